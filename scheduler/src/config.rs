@@ -44,19 +44,19 @@ impl FromStr for MasterAddress {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || ConfigError::Master(text.to_owned());
-        let (id, rest) = text.split_once('=').ok_or_else(wrong)?;
-        let (peer, api_port) = rest.rsplit_once('/').ok_or_else(wrong)?;
-        let (host, peer_port) = peer.rsplit_once(':').ok_or_else(wrong)?;
+        let invalid = || ConfigError::Master(text.to_owned());
+        let (id, rest) = text.split_once('=').ok_or_else(invalid)?;
+        let (peer, api_port) = rest.rsplit_once('/').ok_or_else(invalid)?;
+        let (host, peer_port) = peer.rsplit_once(':').ok_or_else(invalid)?;
         // Clients of the v1 API split addresses at the first colon, so an IPv6 literal cannot be advertised.
         if host.is_empty() || host.contains([':', '/', ' ']) {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(MasterAddress {
-            node_id: id.trim().parse().map_err(|_| wrong())?,
+            node_id: id.trim().parse().map_err(|_| invalid())?,
             host: host.to_owned(),
-            peer_port: peer_port.parse().map_err(|_| wrong())?,
-            api_port: api_port.parse().map_err(|_| wrong())?,
+            peer_port: peer_port.parse().map_err(|_| invalid())?,
+            api_port: api_port.parse().map_err(|_| invalid())?,
         })
     }
 }
@@ -101,11 +101,11 @@ pub struct Timers {
     /// Minimum interval between two updates of the same object on the dashboard's event stream.
     pub event_coalescing: Duration,
     /// Maximum interval between consistency checks while entries are being applied; zero disables the checks.
-    pub checkpoint_interval: Duration,
+    pub consistency_check_interval: Duration,
     /// A leader that gets no response from a quorum for this long steps down.
     pub leader_contact_timeout: Duration,
     /// How long a leader that is shutting down waits for the leadership transfer.
-    pub hand_over_timeout: Duration,
+    pub leadership_transfer_timeout: Duration,
     /// How long open connections may drain when the master shuts down.
     pub drain_timeout: Duration,
 }
@@ -131,9 +131,9 @@ impl Default for Timers {
             registry_max_agent_age: Duration::from_hours(14 * 24),
             event_heartbeat_interval: Duration::from_secs(5),
             event_coalescing: Duration::from_millis(200),
-            checkpoint_interval: Duration::from_secs(10),
+            consistency_check_interval: Duration::from_secs(10),
             leader_contact_timeout: Duration::from_secs(1),
-            hand_over_timeout: Duration::from_secs(1),
+            leadership_transfer_timeout: Duration::from_secs(1),
             drain_timeout: Duration::from_millis(500),
         }
     }
@@ -155,7 +155,7 @@ pub struct Limits {
     /// Maximum number of open client connections; further ones are closed immediately.
     pub connections: usize,
     /// Maximum number of large responses streamed concurrently; further requests get 503.
-    pub long_answers: usize,
+    pub large_responses: usize,
     /// Maximum number of subscribers to the operator event stream; a new one evicts the oldest.
     pub operator_subscribers: usize,
     /// Maximum number of subscribers to the dashboard's event stream; further ones get 503.
@@ -177,7 +177,7 @@ impl Default for Limits {
             stream_records: 1 << 18,
             stream_bytes: 64 << 20,
             connections: 65_536,
-            long_answers: 64,
+            large_responses: 64,
             operator_subscribers: 1000,
             event_subscribers: 1000,
             event_tasks: 5000,
@@ -192,14 +192,14 @@ pub type SetVerbosity = Arc<dyn Fn(u32) + Send + Sync>;
 
 /// The process's own log, which the master serves and whose verbosity it can change.
 #[derive(Clone, Default)]
-pub struct Log {
+pub struct LogConfig {
     /// Path of the log file, if the process logs to a file.
     pub file: Option<PathBuf>,
     /// `None` if the verbosity cannot be changed at runtime.
     pub set_verbosity: Option<SetVerbosity>,
 }
 
-impl fmt::Debug for Log {
+impl fmt::Debug for LogConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let changes = self.set_verbosity.is_some();
         f.debug_struct("Log").field("file", &self.file).field("changes", &changes).finish()
@@ -221,7 +221,7 @@ pub struct Authentication {
 
 /// Cluster-wide allocation settings.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Offers {
+pub struct OfferConfig {
     /// Sorter for roles. `framework_sorter` orders the frameworks within a role.
     pub role_sorter: Sorter,
     pub framework_sorter: Sorter,
@@ -235,7 +235,7 @@ pub struct Offers {
     pub filter_gpu_resources: bool,
 }
 
-impl Default for Offers {
+impl Default for OfferConfig {
     fn default() -> Self {
         Self {
             role_sorter: Sorter::default(),
@@ -279,7 +279,7 @@ pub struct Config {
     pub rate_limits: RateLimits,
     /// Whether frameworks may run as `root`.
     pub root_submissions: bool,
-    pub log: Log,
+    pub log: LogConfig,
     /// Whether `/metrics/snapshot` includes per-framework metrics.
     pub per_framework_metrics: bool,
     /// The commit that the executable was built from.
@@ -292,7 +292,7 @@ pub struct Config {
     pub require_agent_domain: bool,
     /// File that lists the hosts whose agents may be offered; `None` allows all hosts.
     pub whitelist: Option<PathBuf>,
-    pub offers: Offers,
+    pub offers: OfferConfig,
     /// Feature level that this master advertises. Upgrade tests lower it to simulate an older build.
     pub feature_level: u32,
     pub raft_timing: Timing,
@@ -308,7 +308,7 @@ pub struct Config {
     pub limits: Limits,
     /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
-    pub astray: Arc<AtomicBool>,
+    pub inject_divergence: Arc<AtomicBool>,
 }
 
 /// Error for an invalid configuration.
@@ -358,14 +358,14 @@ impl Config {
             authentication: Authentication::default(),
             rate_limits: RateLimits::default(),
             root_submissions: true,
-            log: Log::default(),
+            log: LogConfig::default(),
             per_framework_metrics: true,
             origin: Origin::default(),
             cluster: None,
             domain: None,
             require_agent_domain: false,
             whitelist: None,
-            offers: Offers::default(),
+            offers: OfferConfig::default(),
             feature_level: FEATURE_LEVEL,
             raft_timing: Timing::default(),
             disk: DiskLimits::default(),
@@ -374,7 +374,7 @@ impl Config {
             raft_keep_entries: None,
             timers: Timers::default(),
             limits: Limits::default(),
-            astray: Arc::default(),
+            inject_divergence: Arc::default(),
         }
     }
 
@@ -382,7 +382,7 @@ impl Config {
     ///
     /// # Errors
     /// Returns the first invalid or contradictory setting.
-    pub fn check(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), ConfigError> {
         let mut seen = BTreeMap::new();
         for master in &self.masters {
             if seen.insert(master.node_id, ()).is_some() {
@@ -392,7 +392,7 @@ impl Config {
         if !self.masters.is_empty() && !seen.contains_key(&self.node_id) {
             return Err(ConfigError::NotAMaster(self.node_id));
         }
-        self.check_join()?;
+        self.validate_join()?;
         if self.feature_level > FEATURE_LEVEL {
             return Err(ConfigError::FeatureLevel(self.feature_level));
         }
@@ -447,16 +447,16 @@ impl Config {
         Ok(())
     }
 
-    fn check_join(&self) -> Result<(), ConfigError> {
-        let wrong = |text: &str| Err(ConfigError::Join(text.to_owned()));
+    fn validate_join(&self) -> Result<(), ConfigError> {
+        let invalid = |text: &str| Err(ConfigError::Join(text.to_owned()));
         if self.join.is_empty() {
             return Ok(());
         }
         if self.bootstrap || !self.masters.is_empty() {
-            return wrong("it cannot be combined with --bootstrap or --masters, which create a cluster");
+            return invalid("it cannot be combined with --bootstrap or --masters, which create a cluster");
         }
         if self.peer_port == 0 {
-            return wrong("peer_port cannot be 0, because the other masters must know it in advance");
+            return invalid("peer_port cannot be 0, because the other masters must know it in advance");
         }
         let host = |contact: &str| {
             let (host, port) = contact.rsplit_once(':')?;
@@ -465,9 +465,9 @@ impl Config {
         let local = |host: &str| host == "localhost" || host.starts_with("127.");
         for contact in &self.join {
             match host(contact) {
-                None => return wrong(&format!("{contact:?} is not of the form host:peer_port")),
-                Some(there) if local(&self.advertised_host()) && !local(&there) => {
-                    return wrong(
+                None => return invalid(&format!("{contact:?} is not of the form host:peer_port")),
+                Some(remote_host) if local(&self.advertised_host()) && !local(&remote_host) => {
+                    return invalid(
                         "this master would advertise a loopback address; set --ip or --hostname to a reachable one",
                     );
                 }
@@ -491,8 +491,8 @@ impl Config {
 /// Returns whether the domain names both a region and a zone.
 fn is_complete(domain: &tepui_proto::v1::DomainInfo) -> bool {
     let fault = domain.fault_domain.as_ref();
-    let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|one| !one.name().is_empty());
-    let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|one| !one.name().is_empty());
+    let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|info| !info.name().is_empty());
+    let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|info| !info.name().is_empty());
     region && zone
 }
 
@@ -528,9 +528,9 @@ mod tests {
     #[test]
     fn contradictory_settings_are_rejected() {
         let good = Config::new(1, "/nowhere");
-        good.check().unwrap();
-        type Spoil = fn(&mut Config);
-        let cases: [(Spoil, ConfigError); 7] = [
+        good.validate().unwrap();
+        type Mutation = fn(&mut Config);
+        let cases: [(Mutation, ConfigError); 7] = [
             (|c| c.require_agent_domain = true, ConfigError::RequiredDomain),
             (|c| c.authentication.frameworks = true, ConfigError::NoCredentials),
             (|c| c.masters = vec!["2=h:1/2".parse().unwrap()], ConfigError::NotAMaster(1)),
@@ -542,10 +542,10 @@ mod tests {
             (|c| c.timers.heartbeat_interval = Duration::ZERO, ConfigError::Zero("heartbeat_interval")),
             (|c| c.limits.stream_records = 0, ConfigError::Zero("stream_records")),
         ];
-        for (spoil, expected) in cases {
+        for (mutate, expected) in cases {
             let mut config = good.clone();
-            spoil(&mut config);
-            assert_eq!(config.check(), Err(expected));
+            mutate(&mut config);
+            assert_eq!(config.validate(), Err(expected));
         }
     }
 

@@ -9,7 +9,7 @@
 //!     ▲                               │  effects
 //!     │                               ├──▶ runtime/streams (frameworks, agents)
 //!     │                               └──▶ raft-store ──▶ runtime/registrar ──▶ core::Registry
-//!     └────────── runtime/board ◀─────────────────────────────────┘
+//!     └────────── runtime/applied_state ◀─────────────────────────┘
 //! ```
 
 mod config;
@@ -25,7 +25,7 @@ mod stats;
 mod view;
 
 pub use config::{
-    Authentication, Config, ConfigError, Limits, Log, MasterAddress, Offers, SetVerbosity, Timers,
+    Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
 pub use rate_limits::parse_rate_limits;
 pub use secret::Secret;

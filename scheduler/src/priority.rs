@@ -3,11 +3,11 @@
 use rustix::process::setpriority_process;
 
 /// Nice value of low-priority threads.
-pub(crate) const LOWERED: i32 = 10;
+pub(crate) const BACKGROUND_NICE: i32 = 10;
 
 /// Permanently lowers the priority of the calling thread.
 pub(crate) fn lower() {
-    if let Err(error) = setpriority_process(None, LOWERED) {
+    if let Err(error) = setpriority_process(None, BACKGROUND_NICE) {
         tracing::debug!(%error, "failed to lower the thread's priority");
     }
 }

@@ -15,7 +15,7 @@ use tepui_scheduler_core::rate_limits::{InvalidRate, Rate, RateLimits};
 pub fn parse_rate_limits(text: &str) -> Result<RateLimits, String> {
     let value: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
     let Value::Object(object) = value else { return Err("must be an object".to_owned()) };
-    known(&object, "", &["limits", "aggregate_default_qps", "aggregate_default_capacity"])?;
+    check_known_fields(&object, "", &["limits", "aggregate_default_qps", "aggregate_default_capacity"])?;
     let mut all = RateLimits::default();
     let entries = match object.get("limits") {
         None | Some(Value::Null) => &[][..],
@@ -23,68 +23,78 @@ pub fn parse_rate_limits(text: &str) -> Result<RateLimits, String> {
         Some(_) => return Err("limits must be a list".to_owned()),
     };
     for (index, entry) in entries.iter().enumerate() {
-        let at = format!("limits[{index}]");
-        let Value::Object(entry) = entry else { return Err(format!("{at} must be an object")) };
-        let at = format!("{at}.");
-        known(entry, &at, &["principal", "qps", "capacity"])?;
+        let prefix = format!("limits[{index}]");
+        let Value::Object(entry) = entry else { return Err(format!("{prefix} must be an object")) };
+        let prefix = format!("{prefix}.");
+        check_known_fields(entry, &prefix, &["principal", "qps", "capacity"])?;
         let principal = match entry.get("principal") {
             Some(Value::String(name)) if !name.is_empty() => name.clone(),
-            _ => return Err(format!("{at}principal must be a non-empty string")),
+            _ => return Err(format!("{prefix}principal must be a non-empty string")),
         };
-        let rate = rate(entry, &at, "qps", "capacity")?;
+        let rate = parse_rate(entry, &prefix, "qps", "capacity")?;
         if all.limits.insert(principal.clone(), rate).is_some() {
-            return Err(format!("{at}principal '{principal}' has more than one limit"));
+            return Err(format!("{prefix}principal '{principal}' has more than one limit"));
         }
     }
-    all.aggregate_default = rate(&object, "", "aggregate_default_qps", "aggregate_default_capacity")?;
+    all.aggregate_default = parse_rate(&object, "", "aggregate_default_qps", "aggregate_default_capacity")?;
     Ok(all)
 }
 
 /// Formats the limits as one line of JSON, or as an empty string if there are none.
-pub(crate) fn text(limits: &RateLimits) -> String {
+pub(crate) fn format_rate_limits(limits: &RateLimits) -> String {
     if *limits == RateLimits::default() {
         return String::new();
     }
     let mut all = Map::new();
     let entries = limits.limits.iter().map(|(principal, rate)| {
         let mut entry = Map::from_iter([("principal".to_owned(), json!(principal))]);
-        put(&mut entry, rate.as_ref(), "qps", "capacity");
+        insert_rate(&mut entry, rate.as_ref(), "qps", "capacity");
         Value::Object(entry)
     });
     all.insert("limits".to_owned(), entries.collect());
-    put(&mut all, limits.aggregate_default.as_ref(), "aggregate_default_qps", "aggregate_default_capacity");
+    insert_rate(
+        &mut all,
+        limits.aggregate_default.as_ref(),
+        "aggregate_default_qps",
+        "aggregate_default_capacity",
+    );
     Value::Object(all).to_string()
 }
 
-fn put(object: &mut Map<String, Value>, rate: Option<&Rate>, qps: &str, capacity: &str) {
+fn insert_rate(object: &mut Map<String, Value>, rate: Option<&Rate>, qps: &str, capacity: &str) {
     if let Some(rate) = rate {
         object.insert(qps.to_owned(), json!(rate.qps()));
         object.insert(capacity.to_owned(), json!(rate.capacity() as u64));
     }
 }
 
-fn known(object: &Map<String, Value>, at: &str, names: &[&str]) -> Result<(), String> {
+fn check_known_fields(object: &Map<String, Value>, prefix: &str, names: &[&str]) -> Result<(), String> {
     match object.keys().find(|name| !names.contains(&name.as_str())) {
-        Some(name) => Err(format!("{at}{name} is not known; valid fields are {}", names.join(", "))),
+        Some(name) => Err(format!("{prefix}{name} is not known; valid fields are {}", names.join(", "))),
         None => Ok(()),
     }
 }
 
 /// Parses one rate. Without `qps` there is no limit, regardless of the capacity.
-fn rate(object: &Map<String, Value>, at: &str, qps: &str, capacity: &str) -> Result<Option<Rate>, String> {
-    let wrong_qps = || format!("{at}{qps} must be a number above 0");
-    let wrong_capacity = || format!("{at}{capacity} must be a positive integer");
-    let places = match object.get(capacity) {
+fn parse_rate(
+    object: &Map<String, Value>,
+    prefix: &str,
+    qps: &str,
+    capacity: &str,
+) -> Result<Option<Rate>, String> {
+    let invalid_qps = || format!("{prefix}{qps} must be a number above 0");
+    let invalid_capacity = || format!("{prefix}{capacity} must be a positive integer");
+    let burst = match object.get(capacity) {
         None | Some(Value::Null) => None,
-        Some(value) => Some(value.as_u64().ok_or_else(wrong_capacity)?),
+        Some(value) => Some(value.as_u64().ok_or_else(invalid_capacity)?),
     };
     let calls = match object.get(qps) {
         None | Some(Value::Null) => return Ok(None),
-        Some(value) => value.as_f64().ok_or_else(wrong_qps)?,
+        Some(value) => value.as_f64().ok_or_else(invalid_qps)?,
     };
-    Rate::new(calls, places).map(Some).map_err(|wrong| match wrong {
-        InvalidRate::Qps => wrong_qps(),
-        InvalidRate::Capacity => wrong_capacity(),
+    Rate::new(calls, burst).map(Some).map_err(|error| match error {
+        InvalidRate::Qps => invalid_qps(),
+        InvalidRate::Capacity => invalid_capacity(),
     })
 }
 
@@ -103,8 +113,8 @@ mod tests {
         assert_eq!(limits.limits["bar"], Some(Rate::new(300.0, None).unwrap()));
         assert_eq!(limits.limits["baz"], None);
         assert_eq!(limits.aggregate_default, Some(Rate::new(333.0, Some(1_000_000)).unwrap()));
-        assert_eq!(parse_rate_limits(&text(&limits)).unwrap(), limits);
-        assert_eq!(text(&RateLimits::default()), "");
+        assert_eq!(parse_rate_limits(&format_rate_limits(&limits)).unwrap(), limits);
+        assert_eq!(format_rate_limits(&RateLimits::default()), "");
         // Mesos ignores a capacity without a rate.
         assert!(parse_rate_limits(r#"{"aggregate_default_capacity":5}"#).unwrap().is_empty());
     }

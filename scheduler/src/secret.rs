@@ -25,10 +25,10 @@ impl Secret {
         &self.text
     }
 
-    /// Returns whether `shown` equals the secret. Compares digests, so that timing does not reveal how much of it
+    /// Returns whether `presented` equals the secret. Compares digests, so that timing does not reveal how much of it
     /// matched.
-    pub(crate) fn is(&self, shown: &[u8]) -> bool {
-        self.digest == <[u8; 32]>::from(Sha256::digest(shown))
+    pub(crate) fn matches(&self, presented: &[u8]) -> bool {
+        self.digest == <[u8; 32]>::from(Sha256::digest(presented))
     }
 }
 
@@ -52,9 +52,9 @@ mod tests {
     #[test]
     fn a_secret_is_compared_by_its_digest_alone() {
         let secret = Secret { text: String::new(), ..Secret::new("hush\n") };
-        assert!(secret.is(b"hush"));
+        assert!(secret.matches(b"hush"));
         for other in [&b""[..], b"hus", b"hush\n", b"Hush"] {
-            assert!(!secret.is(other), "{other:?}");
+            assert!(!secret.matches(other), "{other:?}");
         }
     }
 }

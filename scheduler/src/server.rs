@@ -25,32 +25,32 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{Config, ConfigError};
-use crate::http::flow::Flows;
+use crate::http::flow::ChunkedBodies;
 use crate::http::metrics::Metrics;
-use crate::http::{self, App, Info};
+use crate::http::{self, App, ProcessInfo};
 use crate::runtime::audit;
-use crate::runtime::board::{Board, ChangeFeed};
-use crate::runtime::effects::Hands;
+use crate::runtime::board::{AppliedState, ChangeFeed};
+use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{self, EventLoop};
-use crate::runtime::handle::Handle;
-use crate::runtime::masters::{Announcer, Told};
+use crate::runtime::handle::EventLoopHandle;
+use crate::runtime::masters::{EncodedLeaderUpdate, LeaderAnnouncer};
 use crate::runtime::operator_events::{self, OperatorEvents};
 use crate::runtime::registrar::Registrar;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
-use crate::runtime::streams::{Bounds, Streams};
+use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::runtime::{events, levels, regions, timers, whitelist};
 use crate::settings;
-use crate::stats::{Changes, Stats};
+use crate::stats::{Stats, TransitionCounter};
 use crate::view::master::MESOS_VERSION;
 
 /// Number of large responses that are rendered concurrently.
-const RENDERERS: usize = 2;
+const MAX_RENDERERS: usize = 2;
 /// Timeout for a joining master to find a leader and obtain a node ID.
-const JOIN_WITHIN: Duration = Duration::from_mins(2);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for shutting down Raft.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Error that prevented a master from starting or made it stop.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub enum ServerError {
          --node-id and --masters. Otherwise run `tepui raft recover` on another master's directory, \
          or `tepui raft restore`"
     )]
-    Damaged(OpenError),
+    Corrupt(OpenError),
     #[error("--join: {0}")]
     Join(#[from] JoinError),
     #[error("failed to bootstrap the cluster: {0}")]
@@ -84,7 +84,7 @@ pub enum ServerError {
 impl From<OpenError> for ServerError {
     fn from(error: OpenError) -> ServerError {
         match error {
-            OpenError::Damaged { .. } => ServerError::Damaged(error),
+            OpenError::Damaged { .. } => ServerError::Corrupt(error),
             _ => ServerError::Open(error),
         }
     }
@@ -106,9 +106,9 @@ pub struct Server {
     config: Config,
     addresses: Addresses,
     store: RaftStore,
-    handle: Handle,
+    handle: EventLoopHandle,
     role: watch::Receiver<Role>,
-    board: Arc<Board>,
+    applied_state: Arc<AppliedState>,
     event_loop: JoinHandle<()>,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -126,9 +126,9 @@ impl Server {
     }
 
     async fn open(mut config: Config) -> Result<Self, ServerError> {
-        config.check()?;
-        warn_of_exposure(&config);
-        prepare_folder(&config)?;
+        config.validate()?;
+        warn_if_exposed(&config);
+        prepare_work_dir(&config)?;
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {
             address: SocketAddr::new(config.ip, config.port),
@@ -140,15 +140,20 @@ impl Server {
         let event_feed = Arc::new(ChangeFeed::default());
         let operator_feed = Arc::new(ChangeFeed::default());
         let stats_feed = Arc::new(ChangeFeed::default());
-        let board = Board::new(vec![event_feed.clone(), operator_feed.clone(), stats_feed.clone()]);
+        let applied_state =
+            AppliedState::new(vec![event_feed.clone(), operator_feed.clone(), stats_feed.clone()]);
         let me = Peer { peer_addr: peer_address(&config, config.peer_port), api_addr: advertised.clone() };
         if !config.join.is_empty() {
-            config.node_id = number(&config, me.clone()).await?;
+            config.node_id = claim_node_id(&config, me.clone()).await?;
         }
-        let registrar =
-            Registrar::new(config.node_id, config.feature_level, board.clone(), config.astray.clone());
-        let findings = registrar.findings();
-        let store = RaftStore::open(settings::store(&config, me), registrar).await?;
+        let registrar = Registrar::new(
+            config.node_id,
+            config.feature_level,
+            applied_state.clone(),
+            config.inject_divergence.clone(),
+        );
+        let check_results = registrar.check_results();
+        let store = RaftStore::open(settings::store_config(&config, me), registrar).await?;
         let addresses = Addresses { api, peer: store.peer_listen_addr(), advertised };
         let members = members(&config, &addresses);
         bootstrap(&config, &store, members.clone()).await?;
@@ -168,7 +173,15 @@ impl Server {
             None => None,
         };
         let masters = masters.join(",");
-        let parts = Assembly { board, findings, event_feed, operator_feed, stats_feed, masters, whitelist };
+        let parts = Assembly {
+            applied_state,
+            check_results,
+            event_feed,
+            operator_feed,
+            stats_feed,
+            masters,
+            whitelist,
+        };
         let server = assemble(config, addresses, store, listener, parts);
         tracing::info!(api = %server.addresses.api, peer = %server.addresses.peer, "master started");
         Ok(server)
@@ -180,7 +193,7 @@ impl Server {
     }
 
     /// Returns whether this master is the leader and is serving requests.
-    pub fn serving(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         matches!(*self.role.borrow(), Role::Serving { .. })
     }
 
@@ -191,11 +204,11 @@ impl Server {
     /// non-zero status.
     pub async fn run_until(mut self, signal: impl Future<Output = ()>) -> Result<(), ServerError> {
         let mut store_fatal = self.store.fatal();
-        let mut board_fatal = self.board.fatal();
+        let mut state_fatal = self.applied_state.fatal();
         let result = tokio::select! {
             () = signal => Ok(()),
-            reason = first_reason(&mut store_fatal) => Err(ServerError::Fatal(self.advice(reason))),
-            reason = first_reason(&mut board_fatal) => Err(ServerError::Fatal(reason)),
+            reason = wait_for_fatal(&mut store_fatal) => Err(ServerError::Fatal(self.add_recovery_advice(reason))),
+            reason = wait_for_fatal(&mut state_fatal) => Err(ServerError::Fatal(reason)),
             _ = &mut self.event_loop => Err(ServerError::Fatal("the event loop exited unexpectedly".to_owned())),
         };
         // Transfer leadership even after a fatal error, as long as the log still works.
@@ -208,14 +221,14 @@ impl Server {
     }
 
     /// Appends recovery instructions to the store's fatal error, where any are known.
-    fn advice(&self, reason: String) -> String {
+    fn add_recovery_advice(&self, reason: String) -> String {
         let id = self.config.node_id;
-        let again = "empty its --work-dir and start it with --join instead of --node-id and --masters; \
+        let rejoin = "empty its --work-dir and start it with --join instead of --node-id and --masters; \
                      it will get a new node ID";
         match self.store.expelled() {
-            Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {again}"),
+            Some(Expelled::Removed) => format!("{reason}; to use this host for a master again, {rejoin}"),
             Some(_) => format!(
-                "{reason}; run `tepui raft remove {id}` if it is still in `tepui raft status`, then {again}"
+                "{reason}; run `tepui raft remove {id}` if it is still in `tepui raft status`, then {rejoin}"
             ),
             None => reason,
         }
@@ -224,7 +237,7 @@ impl Server {
     /// Transfers leadership, so that the other masters need not wait to detect a dead leader.
     async fn step_down(&self) {
         self.handle.drain().await;
-        match self.store.hand_over(self.config.timers.hand_over_timeout).await {
+        match self.store.hand_over(self.config.timers.leadership_transfer_timeout).await {
             Ok(to) => tracing::info!(to, "transferred leadership"),
             Err(HandOverError::NoCandidate) => tracing::info!("no other master could take over"),
             Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
@@ -240,7 +253,7 @@ impl Server {
                 "some connections were still open after the drain timeout"
             );
         }
-        if tokio::time::timeout(LEAVE_TIMEOUT, self.store.shutdown()).await.is_err() {
+        if tokio::time::timeout(RAFT_SHUTDOWN_TIMEOUT, self.store.shutdown()).await.is_err() {
             tracing::warn!("timed out shutting down Raft");
         }
         tracing::info!("master stopped");
@@ -249,8 +262,8 @@ impl Server {
 
 /// Components that are created before the log is opened.
 struct Assembly {
-    board: Arc<Board>,
-    findings: Arc<audit::Findings>,
+    applied_state: Arc<AppliedState>,
+    check_results: Arc<audit::CheckResults>,
     event_feed: Arc<ChangeFeed>,
     operator_feed: Arc<ChangeFeed>,
     stats_feed: Arc<ChangeFeed>,
@@ -265,26 +278,27 @@ fn assemble(
     listener: TcpListener,
     parts: Assembly,
 ) -> Server {
-    let Assembly { board, findings, event_feed, operator_feed, stats_feed, masters, whitelist } = parts;
+    let Assembly { applied_state, check_results, event_feed, operator_feed, stats_feed, masters, whitelist } =
+        parts;
     let (stop, tracker, metrics) = (CancellationToken::new(), TaskTracker::new(), Arc::new(Metrics::new()));
     let stats = Arc::new(Stats::new(config.per_framework_metrics));
     let verbosity = Verbosity::new(config.log.set_verbosity.clone());
     let replica: Arc<dyn Replica> = Arc::new(store.clone());
     let (role_sender, role) = watch::channel(Role::Following { leader: None });
     let limits = config.limits.clone();
-    let bounds = Bounds { records: limits.stream_records, bytes: limits.stream_bytes };
+    let bounds = QueueLimits { records: limits.stream_records, bytes: limits.stream_bytes };
 
-    let (told, masters_told) = watch::channel(Told::nothing());
-    let (handle, messages) = Handle::new(limits.queued_inputs);
-    let (streams, closed) = Streams::new(bounds);
+    let (updates, updates_rx) = watch::channel(EncodedLeaderUpdate::empty());
+    let (handle, messages) = EventLoopHandle::new(limits.queued_inputs);
+    let (streams, closed) = StreamTable::new(bounds);
     let info = info(&config, &addresses);
     let event_loop = EventLoop::new(event_loop::Parts {
-        master: Master::new(settings::core(&config, masters)),
+        master: Master::new(settings::core_config(&config, masters)),
         identity: MasterIdentity { domain: config.domain.clone(), ..identity(&info) },
         node_id: config.node_id,
         replica: replica.clone(),
-        board: board.clone(),
-        hands: Hands::new(replica.clone(), board.clone(), streams, stats.clone()),
+        applied_state: applied_state.clone(),
+        runner: EffectRunner::new(replica.clone(), applied_state.clone(), streams, stats.clone()),
         messages,
         closed,
         role: role_sender,
@@ -293,20 +307,20 @@ fn assemble(
         whitelist: whitelist.clone(),
         stop: stop.clone(),
     });
-    let (streams, gone) = Streams::new(bounds);
+    let (streams, closed) = StreamTable::new(bounds);
     let (operator_handle, operator_events) = OperatorEvents::new(operator_events::Parts {
-        board: board.clone(),
+        applied_state: applied_state.clone(),
         feed: operator_feed,
         role: role.clone(),
         streams,
-        gone,
+        closed,
         heartbeat_interval: config.timers.heartbeat_interval,
         subscribers: limits.operator_subscribers,
     });
-    let hub = Arc::new(events::Hub::new(events::Parts {
+    let hub = Arc::new(events::EventHub::new(events::Parts {
         node_id: config.node_id,
         cluster_name: config.cluster.clone(),
-        board: board.clone(),
+        applied_state: applied_state.clone(),
         feed: event_feed,
         replica: replica.clone(),
         role: role.clone(),
@@ -319,24 +333,24 @@ fn assemble(
         info,
         handle: handle.clone(),
         role: role.clone(),
-        board: board.clone(),
+        applied_state: applied_state.clone(),
         replica,
         operator_events: operator_handle,
         events: hub.clone(),
-        masters: masters_told,
-        listeners: Arc::new(Semaphore::new(limits.connections)),
+        masters: updates_rx,
+        leader_subscribers: Arc::new(Semaphore::new(limits.connections)),
         metrics: metrics.clone(),
         stats: stats.clone(),
-        findings: findings.clone(),
+        consistency_checks: check_results.clone(),
         verbosity: verbosity.clone(),
         secret: config.secret.clone(),
         authentication: config.authentication.clone(),
-        rate: http::rate::Gate::new(&config.rate_limits),
+        rate_limiter: http::rate::CallLimiter::new(&config.rate_limits),
         limits: limits.clone(),
-        flows: Flows::new(RENDERERS, limits.long_answers, stop.clone()),
-        renderers: Arc::new(Semaphore::new(RENDERERS)),
-        backups: Arc::new(Semaphore::new(http::backup::AT_ONCE)),
-        relays: Arc::new(Semaphore::new(http::sandbox::AT_ONCE)),
+        chunked_bodies: ChunkedBodies::new(MAX_RENDERERS, limits.large_responses, stop.clone()),
+        render_permits: Arc::new(Semaphore::new(MAX_RENDERERS)),
+        backup_permits: Arc::new(Semaphore::new(http::backup::MAX_CONCURRENT)),
+        proxy_permits: Arc::new(Semaphore::new(http::sandbox::MAX_CONCURRENT)),
         stop: stop.clone(),
     });
 
@@ -346,42 +360,51 @@ fn assemble(
     if let (Some(path), Some(hosts)) = (config.whitelist.clone(), whitelist) {
         tracker.spawn(whitelist::watch(path, hosts, handle.clone(), stop.clone()));
     }
-    let auditing = audit::Parts {
+    let coordinator = audit::CheckCoordinator {
         node_id: config.node_id,
-        board: board.clone(),
+        applied_state: applied_state.clone(),
         replica: app.replica.clone(),
-        findings: findings.clone(),
+        results: check_results.clone(),
         handle: handle.clone(),
         role: role.clone(),
-        interval: config.timers.checkpoint_interval,
+        interval: config.timers.consistency_check_interval,
     };
-    tracker.spawn(audit::lead(auditing, stop.clone()));
-    let announcer = Announcer {
+    tracker.spawn(audit::coordinate(coordinator, stop.clone()));
+    let announcer = LeaderAnnouncer {
         api_address: addresses.advertised.clone(),
-        board: board.clone(),
+        applied_state: applied_state.clone(),
         members: app.replica.members(),
         role: role.clone(),
         handle: handle.clone(),
-        told,
+        updates,
     };
     tracker.spawn(announcer.run(stop.clone()));
     tracker.spawn(operator_events.run(stop.clone()));
-    tracker.spawn(Changes::new(board.clone(), stats_feed, role.clone(), stats).run(stop.clone()));
-    tracker.spawn(regions::watch(config.domain.clone(), board.clone(), app.replica.clone(), stop.clone()));
-    let looking = levels::watch(board.clone(), app.replica.clone(), handle.clone(), stop.clone());
-    tracker.spawn(looking);
+    tracker.spawn(
+        TransitionCounter::new(applied_state.clone(), stats_feed, role.clone(), stats).run(stop.clone()),
+    );
+    tracker.spawn(regions::watch(
+        config.domain.clone(),
+        applied_state.clone(),
+        app.replica.clone(),
+        stop.clone(),
+    ));
+    let level_watcher =
+        levels::watch(applied_state.clone(), app.replica.clone(), handle.clone(), stop.clone());
+    tracker.spawn(level_watcher);
     tracker.spawn(verbosity.run(stop.clone()));
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });
     let router = http::router::router(app);
-    let granted = connections::Bounds::new(limits.connections);
-    let serving = http::listener::serve(listener, router, granted, metrics, tracker.clone(), stop.clone());
+    let connection_bounds = connections::Bounds::new(limits.connections);
+    let serving =
+        http::listener::serve(listener, router, connection_bounds, metrics, tracker.clone(), stop.clone());
     tracker.spawn(serving);
-    Server { config, addresses, store, handle, role, board, event_loop, tracker, stop }
+    Server { config, addresses, store, handle, role, applied_state, event_loop, tracker, stop }
 }
 
-fn info(config: &Config, addresses: &Addresses) -> Info {
-    Info {
+fn info(config: &Config, addresses: &Addresses) -> ProcessInfo {
+    ProcessInfo {
         node_id: config.node_id,
         hostname: config.advertised_host(),
         ip: addresses.api.ip().to_string(),
@@ -396,7 +419,7 @@ fn info(config: &Config, addresses: &Addresses) -> Info {
 }
 
 /// Returns the fixed part of the master's identity. The rest is filled in for each leadership.
-fn identity(info: &Info) -> MasterIdentity {
+fn identity(info: &ProcessInfo) -> MasterIdentity {
     MasterIdentity {
         master_id: String::new(),
         node_id: info.node_id,
@@ -433,10 +456,10 @@ fn members(config: &Config, addresses: &Addresses) -> BTreeMap<NodeId, Peer> {
 }
 
 /// Returns a joining master's node ID, from its working directory or else from the cluster.
-async fn number(config: &Config, me: Peer) -> Result<NodeId, ServerError> {
+async fn claim_node_id(config: &Config, me: Peer) -> Result<NodeId, ServerError> {
     let dir = config.work_dir.join("raft");
     let secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
-    Ok(RaftStore::claim(&dir, me, &config.join, secret, JOIN_WITHIN).await?)
+    Ok(RaftStore::claim(&dir, me, &config.join, secret, JOIN_TIMEOUT).await?)
 }
 
 /// Bootstraps the cluster if that was requested and has not been done yet.
@@ -459,7 +482,7 @@ async fn bootstrap(
     Ok(())
 }
 
-fn warn_of_exposure(config: &Config) {
+fn warn_if_exposed(config: &Config) {
     if !config.ip.is_loopback() {
         let secret = config.secret.is_some();
         let authentication = config.authentication.readwrite && config.authentication.frameworks;
@@ -468,7 +491,7 @@ fn warn_of_exposure(config: &Config) {
 }
 
 /// Creates the working directory and removes the `endpoint.json` of a previous run.
-fn prepare_folder(config: &Config) -> Result<(), ServerError> {
+fn prepare_work_dir(config: &Config) -> Result<(), ServerError> {
     let path = &config.work_dir;
     std::fs::create_dir_all(path).map_err(|source| ServerError::File {
         what: "create",
@@ -495,13 +518,13 @@ fn write_endpoint(config: &Config, addresses: &Addresses) -> Result<(), ServerEr
         "peer": addresses.peer.to_string(),
         "pid": std::process::id(),
     });
-    let (path, draft) = (config.work_dir.join("endpoint.json"), config.work_dir.join("endpoint.json.new"));
-    std::fs::write(&draft, format!("{text}\n"))
-        .and_then(|()| std::fs::rename(&draft, &path))
+    let (path, temp) = (config.work_dir.join("endpoint.json"), config.work_dir.join("endpoint.json.new"));
+    std::fs::write(&temp, format!("{text}\n"))
+        .and_then(|()| std::fs::rename(&temp, &path))
         .map_err(|source| ServerError::File { what: "write", path, source })
 }
 
-async fn first_reason(fatal: &mut watch::Receiver<Option<String>>) -> String {
+async fn wait_for_fatal(fatal: &mut watch::Receiver<Option<String>>) -> String {
     let reason = fatal.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
     match reason {
         Some(reason) => reason,

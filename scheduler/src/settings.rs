@@ -8,16 +8,16 @@ use tepui_raft_store::Peer;
 use tepui_scheduler_core::allocator::{Minimums, Options};
 
 use crate::config::Config;
-use crate::offline::STORE;
+use crate::offline::RAFT_DIR;
 use crate::rate_limits;
 
 /// Represents "never" in cluster time, yet is small enough to add to a timestamp without overflow.
 const NEVER_MS: u64 = 1 << 52;
 /// Maximum size of a Raft command in bytes. A launch can carry several task descriptions.
-const LONGEST_COMMAND: usize = 16 << 20;
+const MAX_COMMAND_BYTES: usize = 16 << 20;
 
 /// Returns the core's settings. `masters` is passed to drivers: the comma-separated `host:port` of every master.
-pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Config {
+pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_core::Config {
     let timers = &config.timers;
     tepui_scheduler_core::Config {
         heartbeat_interval_ms: ms(timers.heartbeat_interval),
@@ -61,9 +61,9 @@ pub(crate) fn core(config: &Config, masters: String) -> tepui_scheduler_core::Co
 }
 
 /// Returns the Raft store's settings.
-pub(crate) fn store(config: &Config, me: Peer) -> tepui_raft_store::Config {
+pub(crate) fn store_config(config: &Config, me: Peer) -> tepui_raft_store::Config {
     let listen = SocketAddr::new(config.ip, config.peer_port);
-    let mut store = tepui_raft_store::Config::new(config.node_id, config.work_dir.join(STORE), listen, me);
+    let mut store = tepui_raft_store::Config::new(config.node_id, config.work_dir.join(RAFT_DIR), listen, me);
     store.secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
     store.level = config.feature_level;
     store.timing = config.raft_timing;
@@ -72,7 +72,7 @@ pub(crate) fn store(config: &Config, me: Peer) -> tepui_raft_store::Config {
     store.disk = config.disk;
     store.faults.clone_from(&config.disk_faults);
     store.leader_contact_timeout = config.timers.leader_contact_timeout;
-    store.max_command_bytes = LONGEST_COMMAND;
+    store.max_command_bytes = MAX_COMMAND_BYTES;
     store.snapshot_every_entries = config.raft_snapshot_entries.unwrap_or(store.snapshot_every_entries);
     store.keep_entries = config.raft_keep_entries.unwrap_or(store.keep_entries);
     store
@@ -104,7 +104,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("authenticate_http_readonly", text(&config.authentication.readonly)),
         ("authenticate_http_readwrite", text(&config.authentication.readwrite)),
         ("authenticate_http_frameworks", text(&config.authentication.frameworks)),
-        ("rate_limits", rate_limits::text(&config.rate_limits)),
+        ("rate_limits", rate_limits::format_rate_limits(&config.rate_limits)),
         ("max_operator_event_stream_subscribers", text(&config.limits.operator_subscribers)),
         ("publish_per_framework_metrics", text(&config.per_framework_metrics)),
         ("log_file", config.log.file.as_ref().map_or_else(String::new, |path| path.display().to_string())),
@@ -170,14 +170,14 @@ mod tests {
     #[test]
     fn server_and_core_have_the_same_defaults() {
         let config = Config::new(1, "/nowhere");
-        assert_eq!(core(&config, String::new()), tepui_scheduler_core::Config::default());
+        assert_eq!(core_config(&config, String::new()), tepui_scheduler_core::Config::default());
     }
 
     #[test]
     fn the_secret_is_in_the_store_and_not_in_the_flags() {
         let mut config = Config::new(1, "/nowhere");
         config.secret = Some(Secret::new("hush"));
-        assert_eq!(store(&config, Peer::default()).secret.as_deref(), Some("hush"));
+        assert_eq!(store_config(&config, Peer::default()).secret.as_deref(), Some("hush"));
         assert!(flags(&config).iter().all(|(_, value)| !value.contains("hush")));
     }
 }

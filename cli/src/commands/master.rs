@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_raft_store::Timing;
-use tepui_scheduler::{Config, Log, MasterAddress, Secret, Server, SetVerbosity};
+use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, SetVerbosity};
 
 use super::disk_flags::DiskArgs;
 use super::master_http::HttpArgs;
@@ -190,7 +190,7 @@ impl RaftProfile {
 /// Fails if the master cannot start or hits a fatal error.
 pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
     let mut config = config(&args)?;
-    config.log = Log { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
+    config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
     let server = Server::start(config).await.context("start the master")?;
     server.run_until(interrupted()).await.context("run the master")?;
     Ok(ExitCode::SUCCESS)
@@ -328,6 +328,6 @@ mod tests {
         assert_eq!(config.disk.slow_sync, Duration::from_secs(1));
         let guarded = &config.authentication;
         assert_eq!((guarded.readonly, guarded.readwrite, guarded.frameworks), (false, true, true));
-        config.check().unwrap();
+        config.validate().unwrap();
     }
 }

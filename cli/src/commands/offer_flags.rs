@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use tepui_proto::v1::DomainInfo;
-use tepui_scheduler::{Config, Offers, Sorter};
+use tepui_scheduler::{Config, OfferConfig, Sorter};
 
 /// Cluster-wide offer allocation flags.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,8 +45,8 @@ pub(super) struct OfferArgs {
 
 impl OfferArgs {
     pub(super) fn apply(&self, config: &mut Config) {
-        let house = Offers::default();
-        config.offers = Offers {
+        let house = OfferConfig::default();
+        config.offers = OfferConfig {
             role_sorter: self.role_sorter.unwrap_or(house.role_sorter),
             framework_sorter: self.framework_sorter.unwrap_or(house.framework_sorter),
             roles: self.roles.as_deref().map(named),
@@ -96,7 +96,7 @@ mod tests {
                 config
             })
         };
-        assert_eq!(apply(&[]).unwrap().offers, Offers::default());
+        assert_eq!(apply(&[]).unwrap().offers, OfferConfig::default());
         let all = [
             "--role-sorter=random",
             "--framework-sorter=random",
@@ -107,7 +107,7 @@ mod tests {
             "--whitelist=/hosts",
         ];
         let set = apply(&all).unwrap();
-        let wanted = Offers {
+        let wanted = OfferConfig {
             role_sorter: Sorter::Random,
             framework_sorter: Sorter::Random,
             roles: Some(named(&["a".to_owned(), "b/c".to_owned()])),

@@ -13,16 +13,16 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use tepui_proto::MediaType;
 
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 
-/// An oversized body is drained for at most this long, and up to `DISCARDED_LIMITS` times the size limit.
-const DISCARD: Duration = Duration::from_secs(10);
-const DISCARDED_LIMITS: usize = 4;
+/// An oversized body is drained for at most this long, and up to `DRAIN_LIMIT_FACTOR` times the size limit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_LIMIT_FACTOR: usize = 4;
 
 /// A request that has passed admission.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedRequest {
     pub(crate) parts: Parts,
-    pub(crate) media: MediaType,
+    pub(crate) parse_content_type: MediaType,
     pub(crate) body: Bytes,
 }
 
@@ -30,31 +30,31 @@ pub(crate) struct Admitted {
 ///
 /// # Errors
 /// In this order: 405 (method), 400 or 415 (`Content-Type`), 413 (size), 400 (unreadable body).
-pub(crate) async fn post(request: Request, limit: usize) -> Result<Admitted, Refusal> {
+pub(crate) async fn admit_post(request: Request, limit: usize) -> Result<AdmittedRequest, HttpError> {
     if request.method() != Method::POST {
-        return Err(Refusal::method("POST", request.method()));
+        return Err(HttpError::method_not_allowed("POST", request.method()));
     }
-    let media = media(request.headers())?;
+    let media = parse_content_type(request.headers())?;
     let (parts, body) = request.into_parts();
-    let body = read(body, limit).await?;
-    Ok(Admitted { parts, media, body })
+    let body = read_body(body, limit).await?;
+    Ok(AdmittedRequest { parts, parse_content_type: media, body })
 }
 
 /// Reads a whole body of at most `limit` bytes. Excess data is drained for a bounded time, because a client that is
 /// still sending when the connection closes would never see the response.
-pub(crate) async fn read(mut body: Body, limit: usize) -> Result<Bytes, Refusal> {
+pub(crate) async fn read_body(mut body: Body, limit: usize) -> Result<Bytes, HttpError> {
     // Nearly every body arrives in a single frame, which need not be copied.
     let (mut first, mut bytes) = (Bytes::new(), BytesMut::new());
     let mut length = 0_usize;
-    let deadline = tokio::time::Instant::now() + DISCARD;
-    while length <= limit.saturating_mul(DISCARDED_LIMITS) {
+    let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
+    while length <= limit.saturating_mul(DRAIN_LIMIT_FACTOR) {
         let frame = match length <= limit {
             true => body.frame().await,
             false => tokio::time::timeout_at(deadline, body.frame()).await.unwrap_or(None),
         };
         let Some(frame) = frame else { break };
         let frame =
-            frame.map_err(|error| Refusal::bad_request(format!("failed to read the body: {error}")))?;
+            frame.map_err(|error| HttpError::bad_request(format!("failed to read the body: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         length = length.saturating_add(data.len());
         if length > limit {
@@ -67,17 +67,17 @@ pub(crate) async fn read(mut body: Body, limit: usize) -> Result<Bytes, Refusal>
         }
     }
     if length > limit {
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds {limit} bytes")));
+        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds {limit} bytes")));
     }
     Ok(if bytes.is_empty() { first } else { bytes.freeze() })
 }
 
-fn media(headers: &HeaderMap) -> Result<MediaType, Refusal> {
+fn parse_content_type(headers: &HeaderMap) -> Result<MediaType, HttpError> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
-        return Err(Refusal::bad_request("expecting 'Content-Type' to be present"));
+        return Err(HttpError::bad_request("expecting 'Content-Type' to be present"));
     };
     value.to_str().ok().and_then(MediaType::from_content_type).ok_or_else(|| {
-        Refusal::new(
+        HttpError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             format!("expecting 'Content-Type' of {} or {}", MediaType::Json, MediaType::Protobuf),
         )
@@ -88,14 +88,14 @@ fn media(headers: &HeaderMap) -> Result<MediaType, Refusal> {
 ///
 /// # Errors
 /// 406 if the client accepts no supported encoding.
-pub(crate) fn accepted(headers: &HeaderMap) -> Result<MediaType, Refusal> {
+pub(crate) fn negotiate_accept(headers: &HeaderMap) -> Result<MediaType, HttpError> {
     let mut values = headers.get_all(ACCEPT).iter();
     let first = values.next().map(|value| value.to_str().unwrap_or("?").to_owned());
     // Repeated headers are equivalent to one comma-separated header.
     let all =
         values.fold(first, |all, value| all.map(|all| format!("{all},{}", value.to_str().unwrap_or("?"))));
     MediaType::negotiate(all.as_deref()).ok_or_else(|| {
-        Refusal::new(
+        HttpError::new(
             StatusCode::NOT_ACCEPTABLE,
             format!("expecting 'Accept' to allow {} or {}", MediaType::Json, MediaType::Protobuf),
         )
@@ -109,8 +109,8 @@ pub(crate) fn header(headers: &HeaderMap, name: &str) -> Option<String> {
 
 /// Returns whether the client wants this master to respond even if it is not the leader, with a local read or a
 /// consistent read.
-pub(crate) fn wants_local(parts_headers: &HeaderMap, query: Option<&str>) -> bool {
-    let by_header = parts_headers.get("tepui-read").is_some_and(|value| value.as_bytes() == b"local");
-    let asks = |pair: &str| matches!(pair, "tepui_read=local" | "consistent=true");
-    by_header || query.is_some_and(|query| query.split('&').any(asks))
+pub(crate) fn wants_local(headers: &HeaderMap, query: Option<&str>) -> bool {
+    let by_header = headers.get("tepui-read").is_some_and(|value| value.as_bytes() == b"local");
+    let requests_local = |pair: &str| matches!(pair, "tepui_read=local" | "consistent=true");
+    by_header || query.is_some_and(|query| query.split('&').any(requests_local))
 }

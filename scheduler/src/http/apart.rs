@@ -14,39 +14,39 @@ use hyper::header::{
 };
 use tepui_proto::plain;
 
-use crate::http::error::Refusal;
-use crate::http::flow::Sink;
-use crate::http::terms::Terms;
+use crate::http::error::HttpError;
+use crate::http::flow::BodySink;
+use crate::http::terms::ReadOptions;
 use crate::http::{App, answer};
 use crate::runtime::reads::ReadView;
 
 /// States with up to this many agents and tasks are rendered inline, which is faster than switching threads.
-const SMALL: usize = 1000;
+const MAX_INLINE_OBJECTS: usize = 1000;
 
 /// Content type and JSONP wrapping of a response.
 #[derive(Clone)]
-pub(crate) struct Form {
+pub(crate) struct ResponseFormat {
     content_type: &'static str,
     /// The JSONP callback named by `?jsonp=`.
     callback: Option<String>,
 }
 
-impl Form {
-    pub(crate) fn of(content_type: &'static str) -> Form {
-        Form { content_type, callback: None }
+impl ResponseFormat {
+    pub(crate) fn new(content_type: &'static str) -> ResponseFormat {
+        ResponseFormat { content_type, callback: None }
     }
 
     /// Returns the JSON format, or JSONP if the query has `?jsonp=`.
-    pub(crate) fn json(query: Option<&str>) -> Form {
+    pub(crate) fn json(query: Option<&str>) -> ResponseFormat {
         match plain::callback(query) {
-            Some(name) => Form { content_type: "text/javascript", callback: Some(name) },
-            None => Form::of("application/json"),
+            Some(name) => ResponseFormat { content_type: "text/javascript", callback: Some(name) },
+            None => ResponseFormat::new("application/json"),
         }
     }
 
-    fn write<F>(&self, sink: &mut Sink, content: F) -> io::Result<()>
+    fn write<F>(&self, sink: &mut BodySink, content: F) -> io::Result<()>
     where
-        F: FnOnce(&mut Sink) -> io::Result<()>,
+        F: FnOnce(&mut BodySink) -> io::Result<()>,
     {
         let Some(name) = &self.callback else { return content(sink) };
         sink.write_all(name.as_bytes())?;
@@ -56,7 +56,7 @@ impl Form {
     }
 
     /// Wraps `body` in a 200 response with this format's headers.
-    fn around(&self, body: Body) -> Response {
+    fn wrap(&self, body: Body) -> Response {
         let mut response = Response::new(body);
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if self.callback.is_some() {
@@ -71,40 +71,41 @@ impl Form {
 ///
 /// # Errors
 /// 503 if a consistent read cannot be confirmed, or too many large responses are in flight.
-pub(crate) async fn answer<F>(
+pub(crate) async fn to_response<F>(
     app: &Arc<App>,
-    terms: &Terms,
-    form: Form,
+    options: &ReadOptions,
+    format: ResponseFormat,
     write: F,
-) -> Result<Response, Refusal>
+) -> Result<Response, HttpError>
 where
-    F: FnOnce(&App, &ReadView, &mut Sink) -> io::Result<()> + Send + 'static,
+    F: FnOnce(&App, &ReadView, &mut BodySink) -> io::Result<()> + Send + 'static,
 {
-    if terms.consistent {
-        app.settle().await?;
+    if options.consistent {
+        app.read_barrier().await?;
     }
     let view = app.read_view();
-    let tag = terms.tagged().then(|| view.tag(&app.info));
-    let mut response = match &tag {
-        Some(tag) if terms.knows(tag) => {
+    let etag = options.uses_etag().then(|| view.etag(&app.info));
+    let mut response = match &etag {
+        Some(etag) if options.matches_etag(etag) => {
             let mut unchanged = Response::new(Body::empty());
             *unchanged.status_mut() = StatusCode::NOT_MODIFIED;
             unchanged
         }
         _ if is_small(&view) => {
-            let mut sink = Sink::memory();
-            form.write(&mut sink, |sink| write(app, &view, sink)).map_err(|_| answer::unavailable())?;
-            form.around(Body::from(sink.into_bytes()))
+            let mut sink = BodySink::memory();
+            format.write(&mut sink, |sink| write(app, &view, sink)).map_err(|_| answer::unavailable())?;
+            format.wrap(Body::from(sink.into_bytes()))
         }
         _ => {
-            let (app_there, view_there, form_there) = (Arc::clone(app), view.clone(), form.clone());
-            let body = app.flows.open(terms.gzip, move |sink| {
-                form_there.write(sink, |sink| write(&app_there, &view_there, sink))
+            let (thread_app, thread_view, thread_format) = (Arc::clone(app), view.clone(), format.clone());
+            let body = app.chunked_bodies.spawn(options.gzip, move |sink| {
+                thread_format.write(sink, |sink| write(&thread_app, &thread_view, sink))
             });
-            let body = body
-                .ok_or_else(|| Refusal::unavailable("too many large responses are in flight; retry later"))?;
-            let mut response = form.around(body);
-            if terms.gzip {
+            let body = body.ok_or_else(|| {
+                HttpError::unavailable("too many large responses are in flight; retry later")
+            })?;
+            let mut response = format.wrap(body);
+            if options.gzip {
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
                 headers.append(VARY, HeaderValue::from_static("accept-encoding"));
@@ -112,25 +113,25 @@ where
             response
         }
     };
-    if let Some(tag) = tag.and_then(|tag| HeaderValue::try_from(tag).ok()) {
-        response.headers_mut().insert(ETAG, tag);
+    if let Some(etag) = etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
+        response.headers_mut().insert(ETAG, etag);
         // Caches must revalidate on every use.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
-    Ok(answer::stamp(response, &view))
+    Ok(answer::with_freshness(response, &view))
 }
 
 fn is_small(view: &ReadView) -> bool {
     let registry = &view.registry;
-    let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
-    registry.tasks.len() + ended + registry.agents.len() <= SMALL
+    let completed: usize = registry.history.values().map(|completed| completed.len()).sum();
+    registry.tasks.len() + completed + registry.agents.len() <= MAX_INLINE_OBJECTS
 }
 
 /// Runs `render` on a view of the current state. Also returns the view, so that the response can report its freshness.
 ///
 /// # Errors
 /// 503 if the process shuts down in the meantime.
-pub(crate) async fn render<F>(app: &Arc<App>, render: F) -> Result<(Bytes, ReadView), Refusal>
+pub(crate) async fn to_bytes<F>(app: &Arc<App>, render: F) -> Result<(Bytes, ReadView), HttpError>
 where
     F: FnOnce(&App, &ReadView) -> Bytes + Send + 'static,
 {
@@ -138,7 +139,7 @@ where
     if is_small(&view) {
         return Ok((render(app, &view), view));
     }
-    let permit = app.renderers.clone().acquire_owned().await.map_err(|_| answer::unavailable())?;
+    let permit = app.render_permits.clone().acquire_owned().await.map_err(|_| answer::unavailable())?;
     // Take the view after the wait, so that time spent in the queue does not make the response stale.
     let view = app.read_view();
     let app = app.clone();

@@ -9,15 +9,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Authentication, Limits};
-use crate::http::error::Refusal;
-use crate::http::flow::Flows;
+use crate::http::error::HttpError;
+use crate::http::flow::ChunkedBodies;
 use crate::http::metrics::Metrics;
-use crate::http::rate::Gate;
-use crate::runtime::audit::Findings;
-use crate::runtime::board::Board;
-use crate::runtime::events::Hub;
-use crate::runtime::handle::Handle;
-use crate::runtime::masters::Told;
+use crate::http::rate::CallLimiter;
+use crate::runtime::audit::CheckResults;
+use crate::runtime::board::AppliedState;
+use crate::runtime::events::EventHub;
+use crate::runtime::handle::EventLoopHandle;
+use crate::runtime::masters::EncodedLeaderUpdate;
 use crate::runtime::operator_events;
 use crate::runtime::reads::ReadView;
 use crate::runtime::replica::Replica;
@@ -28,7 +28,7 @@ use crate::stats::Stats;
 
 /// Information about this master that is constant for the life of the process.
 #[derive(Clone, Debug)]
-pub(crate) struct Info {
+pub(crate) struct ProcessInfo {
     pub(crate) node_id: NodeId,
     pub(crate) hostname: String,
     pub(crate) ip: String,
@@ -46,34 +46,34 @@ pub(crate) struct Info {
 
 /// State shared by all handlers.
 pub(crate) struct App {
-    pub(crate) info: Info,
-    pub(crate) handle: Handle,
+    pub(crate) info: ProcessInfo,
+    pub(crate) handle: EventLoopHandle,
     pub(crate) role: watch::Receiver<Role>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) replica: Arc<dyn Replica>,
-    pub(crate) operator_events: operator_events::Handle,
-    pub(crate) events: Arc<Hub>,
+    pub(crate) operator_events: operator_events::OperatorEventsHandle,
+    pub(crate) events: Arc<EventHub>,
     /// The current leader and member list.
-    pub(crate) masters: watch::Receiver<Arc<Told>>,
+    pub(crate) masters: watch::Receiver<Arc<EncodedLeaderUpdate>>,
     /// Limits the number of subscribers to `masters`.
-    pub(crate) listeners: Arc<Semaphore>,
+    pub(crate) leader_subscribers: Arc<Semaphore>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) stats: Arc<Stats>,
     /// Results of the consistency checks.
-    pub(crate) findings: Arc<Findings>,
+    pub(crate) consistency_checks: Arc<CheckResults>,
     pub(crate) verbosity: Arc<Verbosity>,
     pub(crate) secret: Option<Secret>,
     pub(crate) authentication: Authentication,
-    pub(crate) rate: Gate,
+    pub(crate) rate_limiter: CallLimiter,
     pub(crate) limits: Limits,
     /// Limits the large responses in flight.
-    pub(crate) flows: Flows,
+    pub(crate) chunked_bodies: ChunkedBodies,
     /// Limits how many large responses are rendered concurrently.
-    pub(crate) renderers: Arc<Semaphore>,
+    pub(crate) render_permits: Arc<Semaphore>,
     /// Limits concurrent backup downloads.
-    pub(crate) backups: Arc<Semaphore>,
+    pub(crate) backup_permits: Arc<Semaphore>,
     /// Limits concurrent requests proxied to agents.
-    pub(crate) relays: Arc<Semaphore>,
+    pub(crate) proxy_permits: Arc<Semaphore>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -82,10 +82,10 @@ impl App {
     ///
     /// # Errors
     /// 503 if that cannot be confirmed.
-    pub(crate) async fn settle(&self) -> Result<(), Refusal> {
-        let settled = self.replica.settle().await;
-        settled.map_err(unproven)?;
-        self.sound()
+    pub(crate) async fn read_barrier(&self) -> Result<(), HttpError> {
+        let confirmed = self.replica.wait_caught_up().await;
+        confirmed.map_err(unconfirmed_read)?;
+        self.ensure_healthy()
     }
 
     /// Checks that the registry still follows the log. After a fatal error the registry is frozen while the log keeps
@@ -93,20 +93,20 @@ impl App {
     ///
     /// # Errors
     /// 503 after a fatal error.
-    pub(crate) fn sound(&self) -> Result<(), Refusal> {
-        match &*self.board.fatal().borrow() {
-            Some(reason) => Err(unproven(reason)),
+    pub(crate) fn ensure_healthy(&self) -> Result<(), HttpError> {
+        match &*self.applied_state.fatal().borrow() {
+            Some(reason) => Err(unconfirmed_read(reason)),
             None => Ok(()),
         }
     }
 
     /// Returns the latest view of this replica's registry.
     pub(crate) fn read_view(&self) -> ReadView {
-        ReadView::aged(&self.board, &*self.replica)
+        ReadView::with_age(&self.applied_state, &*self.replica)
     }
 }
 
 /// Returns the 503 for a consistent read that could not be confirmed.
-pub(crate) fn unproven(reason: impl std::fmt::Display) -> Refusal {
-    Refusal::unavailable(format!("failed to confirm that the read is current: {reason}"))
+pub(crate) fn unconfirmed_read(reason: impl std::fmt::Display) -> HttpError {
+    HttpError::unavailable(format!("failed to confirm that the read is current: {reason}"))
 }

@@ -10,9 +10,9 @@ use tepui_scheduler_core::Registry;
 
 use crate::config::Authentication;
 use crate::http::admission;
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 
-const DRIVER_TOKEN: &str = "tepui-driver-token";
+const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 
 /// The authenticated principal; `None` if the realm is open or the caller is a supervised driver.
 pub(crate) type Principal = Option<String>;
@@ -38,7 +38,7 @@ impl Realm {
         }
     }
 
-    fn protected(self, authentication: &Authentication) -> bool {
+    fn is_protected(self, authentication: &Authentication) -> bool {
         match self {
             Realm::ReadOnly => authentication.readonly,
             Realm::ReadWrite => authentication.readwrite,
@@ -51,28 +51,28 @@ impl Realm {
 ///
 /// # Errors
 /// 401 with a challenge.
-pub(crate) fn admit(
+pub(crate) fn authenticate(
     authentication: &Authentication,
     registry: impl FnOnce() -> Registry,
     realm: Option<Realm>,
     headers: &HeaderMap,
-) -> Result<Principal, Refusal> {
-    let Some(realm) = realm.filter(|realm| realm.protected(authentication)) else { return Ok(None) };
-    let shown = admission::header(headers, AUTHORIZATION.as_str());
-    if let Some(principal) = authentication.credentials.principal(shown.as_deref()) {
+) -> Result<Principal, HttpError> {
+    let Some(realm) = realm.filter(|realm| realm.is_protected(authentication)) else { return Ok(None) };
+    let presented = admission::header(headers, AUTHORIZATION.as_str());
+    if let Some(principal) = authentication.credentials.principal(presented.as_deref()) {
         return Ok(Some(principal.to_owned()));
     }
-    if let Some(token) = headers.get(DRIVER_TOKEN)
+    if let Some(token) = headers.get(DRIVER_TOKEN_HEADER)
         && realm != Realm::ReadOnly
         && is_driver(&registry(), token.as_bytes())
     {
         return Ok(None);
     }
     let challenge = HeaderValue::from_str(&format!("Basic realm=\"{}\"", realm.name()));
-    let refusal = Refusal::new(StatusCode::UNAUTHORIZED, "authentication is required");
+    let error = HttpError::new(StatusCode::UNAUTHORIZED, "authentication is required");
     Err(match challenge {
-        Ok(challenge) => refusal.with_header(WWW_AUTHENTICATE, challenge),
-        Err(_) => refusal,
+        Ok(challenge) => error.with_header(WWW_AUTHENTICATE, challenge),
+        Err(_) => error,
     })
 }
 
@@ -102,7 +102,7 @@ mod tests {
             .collect()
     }
 
-    fn guarded() -> Authentication {
+    fn auth_config() -> Authentication {
         let credentials = Credentials::parse("alice secret").unwrap();
         Authentication { readonly: false, readwrite: true, frameworks: true, credentials }
     }
@@ -113,15 +113,18 @@ mod tests {
         let right = headers("authorization", &authorization("alice", "secret"));
         let wrong = headers("authorization", &authorization("alice", "guess"));
         for realm in [Realm::ReadWrite, Realm::Scheduler] {
-            assert_eq!(admit(&guarded(), none, Some(realm), &right).unwrap().as_deref(), Some("alice"));
+            assert_eq!(
+                authenticate(&auth_config(), none, Some(realm), &right).unwrap().as_deref(),
+                Some("alice")
+            );
             for headers in [&wrong, &HeaderMap::new()] {
-                assert!(admit(&guarded(), none, Some(realm), headers).is_err(), "{realm:?}");
+                assert!(authenticate(&auth_config(), none, Some(realm), headers).is_err(), "{realm:?}");
             }
         }
         // Credentials are ignored where authentication is not required.
         for realm in [Some(Realm::ReadOnly), None] {
             for headers in [&right, &wrong] {
-                assert_eq!(admit(&guarded(), none, realm, headers).unwrap(), None);
+                assert_eq!(authenticate(&auth_config(), none, realm, headers).unwrap(), None);
             }
         }
     }
@@ -142,8 +145,8 @@ mod tests {
         let token = headers("tepui-driver-token", "token");
         let other = headers("tepui-driver-token", "else");
         let realm = Some(Realm::Scheduler);
-        assert_eq!(admit(&guarded(), || registry(DriverRunning), realm, &token).unwrap(), None);
-        assert!(admit(&guarded(), || registry(DriverRunning), realm, &other).is_err());
-        assert!(admit(&guarded(), || registry(DriverFinished), realm, &token).is_err());
+        assert_eq!(authenticate(&auth_config(), || registry(DriverRunning), realm, &token).unwrap(), None);
+        assert!(authenticate(&auth_config(), || registry(DriverRunning), realm, &other).is_err());
+        assert!(authenticate(&auth_config(), || registry(DriverFinished), realm, &token).is_err());
     }
 }

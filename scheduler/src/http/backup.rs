@@ -16,51 +16,52 @@ use tepui_raft_store::Backup;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::http::App;
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 
 /// Maximum number of concurrent backup downloads; each holds a file open.
-pub(crate) const AT_ONCE: usize = 2;
+pub(crate) const MAX_CONCURRENT: usize = 2;
 /// Size of the chunks that are read and sent.
-const PIECE_BYTES: usize = 256 << 10;
-const INDEX: HeaderName = HeaderName::from_static("tepui-backup-index");
+const CHUNK_BYTES: usize = 256 << 10;
+const INDEX_HEADER: HeaderName = HeaderName::from_static("tepui-backup-index");
 
 /// Handles one backup request.
-pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, Refusal> {
+pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, HttpError> {
     if method != Method::GET {
-        return Err(Refusal::method("GET", method));
+        return Err(HttpError::method_not_allowed("GET", method));
     }
-    let permit = permit(&app.backups)?;
+    let permit = acquire_permit(&app.backup_permits)?;
     let backup = app.replica.backup().await;
     let backup =
-        backup.map_err(|error| Refusal::unavailable(format!("failed to create a backup: {error}")))?;
+        backup.map_err(|error| HttpError::unavailable(format!("failed to create a backup: {error}")))?;
     let (bytes, index) = (backup.info().bytes, backup.info().last.map_or(0, |last| last.index));
-    let mut response = Response::new(body(&backup, permit));
+    let mut response = Response::new(stream_body(&backup, permit));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
-    headers.insert(INDEX, HeaderValue::from(index));
+    headers.insert(INDEX_HEADER, HeaderValue::from(index));
     Ok(response)
 }
 
-fn permit(all: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
-    let busy = || Refusal::unavailable(format!("{AT_ONCE} backups are already in progress; retry later"));
-    all.clone().try_acquire_owned().map_err(|_| busy())
+fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, HttpError> {
+    let busy =
+        || HttpError::unavailable(format!("{MAX_CONCURRENT} backups are already in progress; retry later"));
+    permits.clone().try_acquire_owned().map_err(|_| busy())
 }
 
 /// Streams the backup. Each chunk is read on a blocking thread once the previous one has been sent.
-fn body(backup: &Backup, permit: OwnedSemaphorePermit) -> Body {
-    let pieces = futures::stream::try_unfold((backup.reader(), permit), |(mut input, permit)| async move {
+fn stream_body(backup: &Backup, permit: OwnedSemaphorePermit) -> Body {
+    let chunks = futures::stream::try_unfold((backup.reader(), permit), |(mut input, permit)| async move {
         let read = tokio::task::spawn_blocking(move || {
-            let mut piece = vec![0; PIECE_BYTES];
-            let length = input.read(&mut piece)?;
-            piece.truncate(length);
-            Ok::<_, std::io::Error>((piece, input))
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let length = input.read(&mut chunk)?;
+            chunk.truncate(length);
+            Ok::<_, std::io::Error>((chunk, input))
         });
-        let (piece, input) = read.await.map_err(std::io::Error::other)??;
-        if piece.is_empty() {
+        let (chunk, input) = read.await.map_err(std::io::Error::other)??;
+        if chunk.is_empty() {
             return Ok::<_, std::io::Error>(None);
         }
-        Ok(Some((Bytes::from(piece), (input, permit))))
+        Ok(Some((Bytes::from(chunk), (input, permit))))
     });
-    Body::from_stream(pieces)
+    Body::from_stream(chunks)
 }

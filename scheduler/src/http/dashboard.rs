@@ -14,11 +14,11 @@ const SCRIPT: &str = include_str!("../../dashboard/app.js");
 
 /// Content security policy. The page loads nothing from other origins, but may connect to them, because it fails over
 /// to the leader when its own master is down.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src *; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src *; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Serves one static file.
-pub(crate) fn asset(asset: Asset) -> Response {
+pub(crate) fn serve_asset(asset: Asset) -> Response {
     let mut response = match asset {
         Asset::Page => answer::body("text/html; charset=utf-8", PAGE),
         Asset::Style => answer::body("text/css; charset=utf-8", STYLE),
@@ -27,7 +27,7 @@ pub(crate) fn asset(asset: Asset) -> Response {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CSP));
     headers.insert(HeaderName::from_static("referrer-policy"), HeaderValue::from_static("no-referrer"));
     response
 }

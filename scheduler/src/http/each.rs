@@ -4,9 +4,9 @@ use serde::{Serialize, Serializer};
 
 /// A list whose items are produced one at a time during serialization, so that output starts early and the items are
 /// never all in memory.
-pub(crate) struct Each<F>(pub(crate) F);
+pub(crate) struct LazySeq<F>(pub(crate) F);
 
-impl<F, I> Serialize for Each<F>
+impl<F, I> Serialize for LazySeq<F>
 where
     F: Fn() -> I,
     I: Iterator,

@@ -9,17 +9,18 @@ use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_TYPE, He
 use hyper::{HeaderMap, Method, StatusCode};
 
 use crate::http::App;
-use crate::http::error::{Refusal, empty};
+use crate::http::error::{HttpError, empty};
 
 /// Handles one subscription request.
-pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> {
+pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError> {
     let origin = allowed_origin(app, request.headers());
     match *request.method() {
         Method::GET => {}
         Method::HEAD => return Ok(with_headers(empty(StatusCode::OK), origin)),
-        ref other => return Err(Refusal::method("GET", other)),
+        ref other => return Err(HttpError::method_not_allowed("GET", other)),
     }
-    let subscription = app.events.subscribe().ok_or_else(|| Refusal::unavailable("too many subscribers"))?;
+    let subscription =
+        app.events.subscribe().ok_or_else(|| HttpError::unavailable("too many subscribers"))?;
     let chunks = subscription.take_until(app.stop.clone().cancelled_owned());
     let body = Body::from_stream(chunks.map(Ok::<_, std::convert::Infallible>));
     Ok(with_headers(Response::new(body), origin))

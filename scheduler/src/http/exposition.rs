@@ -9,77 +9,77 @@ use std::fmt::Write;
 type Sample = (Vec<(&'static str, String)>, f64);
 
 /// Renders all metrics, grouped by family, with the prefix `mesos_`.
-pub(crate) fn render(numbers: &[(String, f64)]) -> String {
+pub(crate) fn render(metrics: &[(String, f64)]) -> String {
     let mut families: BTreeMap<String, Vec<Sample>> = BTreeMap::new();
-    for (name, number) in numbers {
-        let (family, labels) = family(name);
-        families.entry(family).or_default().push((labels, *number));
+    for (name, sample) in metrics {
+        let (family, labels) = split_name(name);
+        families.entry(family).or_default().push((labels, *sample));
     }
-    let mut text = String::with_capacity(numbers.len() * 64);
+    let mut text = String::with_capacity(metrics.len() * 64);
     for (family, samples) in &families {
         text.push_str(&format!("# TYPE {family} unknown\n"));
-        for (labels, number) in samples {
+        for (labels, sample) in samples {
             text.push_str(family);
-            let mut before = '{';
+            let mut separator = '{';
             for (label, value) in labels {
                 // Writing to a `String` cannot fail.
-                let _ = write!(text, "{before}{label}=\"{}\"", escaped(value));
-                before = ',';
+                let _ = write!(text, "{separator}{label}=\"{}\"", escape_label(value));
+                separator = ',';
             }
             if !labels.is_empty() {
                 text.push('}');
             }
-            let _ = writeln!(text, " {number}");
+            let _ = writeln!(text, " {sample}");
         }
     }
     text
 }
 
 /// Splits a Mesos metric name into a Prometheus family name and labels.
-fn family(name: &str) -> (String, Vec<(&'static str, String)>) {
-    let own = |text: &str| text.to_owned();
+fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
+    let owned = |text: &str| text.to_owned();
     if let Some(rest) = name.strip_prefix("master/frameworks/") {
         let mut parts = rest.splitn(3, '/');
         if let (Some(framework), Some(id), Some(rest)) = (parts.next(), parts.next(), parts.next()) {
-            let mut labels = vec![("framework", own(framework)), ("framework_id", own(id))];
+            let mut labels = vec![("framework", owned(framework)), ("framework_id", owned(id))];
             let rest = match rest.strip_prefix("roles/").and_then(|rest| rest.rsplit_once('/')) {
                 Some((role, last)) => {
-                    labels.push(("role", own(role)));
+                    labels.push(("role", owned(role)));
                     format!("role/{last}")
                 }
                 None => match rest.rsplit_once('/') {
                     Some((kind, value)) if matches!(kind, "calls" | "events" | "operations") => {
-                        labels.push(("type", own(value)));
+                        labels.push(("type", owned(value)));
                         format!("{kind}_by_type")
                     }
                     Some((kind, state)) if kind.starts_with("tasks/") => {
-                        labels.push(("state", own(state)));
-                        own(kind)
+                        labels.push(("state", owned(state)));
+                        owned(kind)
                     }
-                    _ => own(rest),
+                    _ => owned(rest),
                 },
             };
-            return (plain(&format!("master/framework/{rest}")), labels);
+            return (sanitize_name(&format!("master/framework/{rest}")), labels);
         }
     }
     if let Some(rest) = name.strip_prefix("master/task_") {
         let mut parts = rest.splitn(3, '/');
         if let (Some(state), Some(source), Some(reason)) = (parts.next(), parts.next(), parts.next()) {
-            let cut = |text: &str, prefix: &str| own(text.strip_prefix(prefix).unwrap_or(text));
+            let strip = |text: &str, prefix: &str| owned(text.strip_prefix(prefix).unwrap_or(text));
             let labels = vec![
-                ("state", own(state)),
-                ("source", cut(source, "source_")),
-                ("reason", cut(reason, "reason_")),
+                ("state", owned(state)),
+                ("source", strip(source, "source_")),
+                ("reason", strip(reason, "reason_")),
             ];
-            return (plain("master/task_transitions"), labels);
+            return (sanitize_name("master/task_transitions"), labels);
         }
     }
     if let Some(rest) = name.strip_prefix("master/operations/") {
         return match rest.split_once('/') {
             Some((kind, state)) => {
-                (plain(&format!("master/operations_by_type/{state}")), vec![("type", own(kind))])
+                (sanitize_name(&format!("master/operations_by_type/{state}")), vec![("type", owned(kind))])
             }
-            None => (plain(name), Vec::new()),
+            None => (sanitize_name(name), Vec::new()),
         };
     }
     for (start, end) in
@@ -87,8 +87,8 @@ fn family(name: &str) -> (String, Vec<(&'static str, String)>) {
     {
         if let Some(role) = name.strip_prefix(start).and_then(|rest| rest.strip_suffix(end)) {
             return (
-                plain(&format!("{start}{}", &end[1..]).replace("roles/", "role/")),
-                vec![("role", own(role))],
+                sanitize_name(&format!("{start}{}", &end[1..]).replace("roles/", "role/")),
+                vec![("role", owned(role))],
             );
         }
     }
@@ -96,23 +96,23 @@ fn family(name: &str) -> (String, Vec<(&'static str, String)>) {
         name.strip_prefix("allocator/mesos/quota/roles/").and_then(|rest| rest.split_once("/resources/"))
         && let Some((resource, kind)) = rest.rsplit_once('/')
     {
-        let labels = vec![("role", own(role)), ("resource", own(resource))];
-        return (plain(&format!("allocator/mesos/quota/{kind}")), labels);
+        let labels = vec![("role", owned(role)), ("resource", owned(resource))];
+        return (sanitize_name(&format!("allocator/mesos/quota/{kind}")), labels);
     }
     // A principal may contain slashes; the metric name after it does not.
     if let Some((principal, kind)) = name.strip_prefix("frameworks/").and_then(|rest| rest.rsplit_once('/')) {
-        return (plain(&format!("frameworks/{kind}")), vec![("principal", own(principal))]);
+        return (sanitize_name(&format!("frameworks/{kind}")), vec![("principal", owned(principal))]);
     }
-    (plain(name), Vec::new())
+    (sanitize_name(name), Vec::new())
 }
 
 /// Converts a name to a valid Prometheus metric name.
-fn plain(name: &str) -> String {
-    let safe = name.chars().map(|one| if one.is_ascii_alphanumeric() { one } else { '_' });
+fn sanitize_name(name: &str) -> String {
+    let safe = name.chars().map(|ch| if ch.is_ascii_alphanumeric() { ch } else { '_' });
     std::iter::once("mesos_".to_owned()).chain(safe.map(String::from)).collect()
 }
 
-pub(super) fn escaped(value: &str) -> String {
+pub(super) fn escape_label(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
@@ -171,11 +171,11 @@ mod tests {
 
     #[test]
     fn samples_of_a_family_are_grouped() {
-        let number = |name: &str| (name.to_owned(), 1.0);
+        let metric = |name: &str| (name.to_owned(), 1.0);
         let text = render(&[
-            number("allocator/mesos/roles/a/shares/dominant"),
-            number("master/elected"),
-            number("allocator/mesos/roles/b/shares/dominant"),
+            metric("allocator/mesos/roles/a/shares/dominant"),
+            metric("master/elected"),
+            metric("allocator/mesos/roles/b/shares/dominant"),
         ]);
         assert_eq!(text.matches("# TYPE").count(), 2, "{text}");
     }

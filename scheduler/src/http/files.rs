@@ -19,117 +19,121 @@ use tepui_proto::v1::master::{call, response};
 use tepui_proto::v1::{FileInfo, TimeInfo};
 use tokio_util::io::ReaderStream;
 
-use crate::http::error::Refusal;
-use crate::http::route::Files;
+use crate::http::error::HttpError;
+use crate::http::route::FileEndpoint;
 use crate::http::{App, plain};
 
 /// Virtual path of the log file.
-const LOG: &str = "/master/log";
+const LOG_PATH: &str = "/master/log";
 /// Maximum size of one read: 16 pages, as in Mesos.
-const READ_BYTES_MAX: u64 = 64 << 10;
+const MAX_READ_BYTES: u64 = 64 << 10;
 
 /// Handles one request to `/files/*`.
-pub(crate) async fn handle(app: &App, files: Files, request: Request) -> Result<Response, Refusal> {
+pub(crate) async fn handle(
+    app: &App,
+    endpoint: FileEndpoint,
+    request: Request,
+) -> Result<Response, HttpError> {
     let query = request.uri().query();
-    if files == Files::Debug {
-        let known = app.info.log_file.iter().map(|path| (LOG, path.display().to_string()));
-        let known: std::collections::BTreeMap<_, _> = known.collect();
-        return Ok(plain::json(query, plain::bytes(&known)));
+    if endpoint == FileEndpoint::Debug {
+        let paths = app.info.log_file.iter().map(|path| (LOG_PATH, path.display().to_string()));
+        let paths: std::collections::BTreeMap<_, _> = paths.collect();
+        return Ok(plain::json_response(query, plain::to_json(&paths)));
     }
     let Some(path) = parameter(query, "path").filter(|path| !path.is_empty()) else {
-        return Err(Refusal::bad_request("expecting 'path=value' in query"));
+        return Err(HttpError::bad_request("expecting 'path=value' in query"));
     };
     let file = resolve(app, &path)?;
-    match files {
-        Files::Browse => {
-            let info = blocking(move || info(&file)).await?;
+    match endpoint {
+        FileEndpoint::Browse => {
+            let info = run_blocking(move || read_file_info(&file)).await?;
             let mtime = info.mtime.as_ref().and_then(|time| time.nanoseconds).unwrap_or_default();
             let entry = json!({
                 "path": info.path(),
                 "nlink": info.nlink(),
                 "size": info.size(),
                 "mtime": mtime / 1_000_000_000,
-                "mode": mode_text(info.mode()),
+                "mode": format_mode(info.mode()),
                 "uid": info.uid(),
                 "gid": info.gid(),
             });
-            Ok(plain::json(query, plain::bytes(&[entry])))
+            Ok(plain::json_response(query, plain::to_json(&[entry])))
         }
-        Files::Read => {
+        FileEndpoint::Read => {
             let number = |name: &'static str| match parameter(query, name) {
                 Some(text) => match text.parse::<i64>() {
                     Ok(number) if number >= -1 => Ok(Some(number)),
-                    _ => Err(Refusal::bad_request(format!("'{name}' must be an integer of at least -1"))),
+                    _ => Err(HttpError::bad_request(format!("'{name}' must be an integer of at least -1"))),
                 },
                 None => Ok(None),
             };
             // A missing offset, or -1, requests only the file size.
             let offset = number("offset")?.and_then(|offset| u64::try_from(offset).ok());
             let length = number("length")?.and_then(|length| u64::try_from(length).ok());
-            let length = if offset.is_some() { length.unwrap_or(READ_BYTES_MAX) } else { 0 };
-            let (size, data) = blocking(move || part(&file, offset.unwrap_or(0), length)).await?;
-            let answer = json!({
+            let length = if offset.is_some() { length.unwrap_or(MAX_READ_BYTES) } else { 0 };
+            let (size, data) = run_blocking(move || read_range(&file, offset.unwrap_or(0), length)).await?;
+            let response = json!({
                 "data": String::from_utf8_lossy(&data),
                 "offset": offset.map_or(size, |offset| offset.min(size)),
             });
-            Ok(plain::json(query, plain::bytes(&answer)))
+            Ok(plain::json_response(query, plain::to_json(&response)))
         }
-        Files::Download | Files::Debug => {
+        FileEndpoint::Download | FileEndpoint::Debug => {
             let name = file.file_name().and_then(|name| name.to_str()).unwrap_or("log").to_owned();
-            let open = blocking(move || File::open(&file)).await?;
+            let open = run_blocking(move || File::open(&file)).await?;
             let stream = ReaderStream::new(tokio::fs::File::from_std(open));
-            let mut answer = Response::new(Body::from_stream(stream));
-            let headers = answer.headers_mut();
+            let mut response = Response::new(Body::from_stream(stream));
+            let headers = response.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
             let name: String =
-                name.chars().filter(|one| one.is_ascii_graphic() && !"\"\\".contains(*one)).collect();
+                name.chars().filter(|ch| ch.is_ascii_graphic() && !"\"\\".contains(*ch)).collect();
             if let Ok(value) = HeaderValue::from_str(&format!("attachment; filename=\"{name}\"")) {
                 headers.insert(CONTENT_DISPOSITION, value);
             }
-            Ok(answer)
+            Ok(response)
         }
     }
 }
 
 /// Handles LIST_FILES.
-pub(crate) async fn list(app: &App, call: &call::ListFiles) -> Result<response::ListFiles, Refusal> {
+pub(crate) async fn list(app: &App, call: &call::ListFiles) -> Result<response::ListFiles, HttpError> {
     let file = resolve(app, call.path())?;
-    Ok(response::ListFiles { file_infos: vec![blocking(move || info(&file)).await?] })
+    Ok(response::ListFiles { file_infos: vec![run_blocking(move || read_file_info(&file)).await?] })
 }
 
 /// Handles READ_FILE.
-pub(crate) async fn read(app: &App, call: &call::ReadFile) -> Result<response::ReadFile, Refusal> {
+pub(crate) async fn read(app: &App, call: &call::ReadFile) -> Result<response::ReadFile, HttpError> {
     let file = resolve(app, call.path())?;
-    let (offset, length) = (call.offset(), call.length.unwrap_or(READ_BYTES_MAX));
-    let (size, data) = blocking(move || part(&file, offset, length)).await?;
+    let (offset, length) = (call.offset(), call.length.unwrap_or(MAX_READ_BYTES));
+    let (size, data) = run_blocking(move || read_range(&file, offset, length)).await?;
     Ok(response::ReadFile { size: Some(size), data: Some(data.into()) })
 }
 
-fn resolve(app: &App, path: &str) -> Result<PathBuf, Refusal> {
-    let unknown = || Refusal::new(StatusCode::NOT_FOUND, format!("no such file: {path}"));
-    if path.trim_end_matches('/') != LOG {
+fn resolve(app: &App, path: &str) -> Result<PathBuf, HttpError> {
+    let unknown = || HttpError::new(StatusCode::NOT_FOUND, format!("no such file: {path}"));
+    if path.trim_end_matches('/') != LOG_PATH {
         return Err(unknown());
     }
     app.info.log_file.clone().ok_or_else(unknown)
 }
 
 /// Runs disk I/O on a blocking thread.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, HttpError> {
     let failed =
-        |error: String| Refusal::new(StatusCode::NOT_FOUND, format!("failed to read {LOG}: {error}"));
+        |error: String| HttpError::new(StatusCode::NOT_FOUND, format!("failed to read {LOG_PATH}: {error}"));
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done.map_err(|error| failed(error.to_string())),
+        Ok(result) => result.map_err(|error| failed(error.to_string())),
         Err(error) => Err(failed(error.to_string())),
     }
 }
 
-fn info(file: &Path) -> io::Result<FileInfo> {
+fn read_file_info(file: &Path) -> io::Result<FileInfo> {
     let metadata = std::fs::metadata(file)?;
     let nanoseconds = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
     Ok(FileInfo {
-        path: Some(LOG.to_owned()),
+        path: Some(LOG_PATH.to_owned()),
         nlink: i32::try_from(metadata.nlink()).ok(),
         size: Some(metadata.len()),
         mtime: Some(TimeInfo { nanoseconds: Some(nanoseconds) }),
@@ -140,7 +144,7 @@ fn info(file: &Path) -> io::Result<FileInfo> {
 }
 
 /// Formats a file mode as `ls -l` does.
-fn mode_text(mode: u32) -> String {
+fn format_mode(mode: u32) -> String {
     let bits = (0..9).rev().zip("rwxrwxrwx".chars());
     std::iter::once('-')
         .chain(bits.map(|(bit, letter)| if mode >> bit & 1 == 1 { letter } else { '-' }))
@@ -148,13 +152,13 @@ fn mode_text(mode: u32) -> String {
 }
 
 /// Returns the size of a file and a range of its bytes, which is empty past the end of the file.
-fn part(path: &Path, offset: u64, length: u64) -> io::Result<(u64, Vec<u8>)> {
+fn read_range(path: &Path, offset: u64, length: u64) -> io::Result<(u64, Vec<u8>)> {
     let mut file = File::open(path)?;
     let size = file.metadata()?.len();
     let mut data = Vec::new();
     if offset < size && length > 0 {
         file.seek(SeekFrom::Start(offset))?;
-        file.take(length.min(READ_BYTES_MAX)).read_to_end(&mut data)?;
+        file.take(length.min(MAX_READ_BYTES)).read_to_end(&mut data)?;
     }
     Ok((size, data))
 }
@@ -165,7 +169,7 @@ mod tests {
 
     #[test]
     fn modes_are_formatted_like_ls() {
-        assert_eq!(mode_text(0o100_644), "-rw-r--r--");
-        assert_eq!(mode_text(0o750), "-rwxr-x---");
+        assert_eq!(format_mode(0o100_644), "-rw-r--r--");
+        assert_eq!(format_mode(0o750), "-rwxr-x---");
     }
 }

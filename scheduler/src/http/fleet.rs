@@ -15,12 +15,12 @@ use tepui_proto::v1::master::call::{StartMaintenance, Type};
 use tepui_proto::wire;
 use tepui_scheduler_core::{FleetCall, OperatorCall};
 
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 use crate::http::{App, answer, plain, redirect};
 
 /// The legacy endpoints for machine maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plain {
+pub(crate) enum MachineEndpoint {
     Schedule,
     Down,
     Up,
@@ -30,22 +30,22 @@ pub(crate) enum Plain {
 ///
 /// # Errors
 /// 400, naming the invalid field.
-pub(crate) fn change(kind: Type, call: Call) -> Result<Option<FleetCall>, Refusal> {
+pub(crate) fn to_fleet_call(kind: Type, call: Call) -> Result<Option<FleetCall>, HttpError> {
     let change = match kind {
         Type::DrainAgent => {
             let drain = call.drain_agent.unwrap_or_default();
-            let max_grace_ms = drain.max_grace_period.map(milliseconds).transpose()?;
-            let agent = agent(drain.agent_id.as_ref())?;
+            let max_grace_ms = drain.max_grace_period.map(to_millis).transpose()?;
+            let agent = require_agent_id(drain.agent_id.as_ref())?;
             FleetCall::Drain { agent, max_grace_ms, mark_gone: drain.mark_gone.unwrap_or_default() }
         }
-        Type::DeactivateAgent => {
-            FleetCall::Deactivate(agent(call.deactivate_agent.unwrap_or_default().agent_id.as_ref())?)
-        }
-        Type::ReactivateAgent => {
-            FleetCall::Reactivate(agent(call.reactivate_agent.unwrap_or_default().agent_id.as_ref())?)
-        }
+        Type::DeactivateAgent => FleetCall::Deactivate(require_agent_id(
+            call.deactivate_agent.unwrap_or_default().agent_id.as_ref(),
+        )?),
+        Type::ReactivateAgent => FleetCall::Reactivate(require_agent_id(
+            call.reactivate_agent.unwrap_or_default().agent_id.as_ref(),
+        )?),
         Type::MarkAgentGone => {
-            FleetCall::MarkGone(agent(call.mark_agent_gone.unwrap_or_default().agent_id.as_ref())?)
+            FleetCall::MarkGone(require_agent_id(call.mark_agent_gone.unwrap_or_default().agent_id.as_ref())?)
         }
         Type::UpdateMaintenanceSchedule => {
             let update = call.update_maintenance_schedule.unwrap_or_default();
@@ -65,47 +65,52 @@ pub(crate) fn change(kind: Type, call: Call) -> Result<Option<FleetCall>, Refusa
 /// Handles one POST to a legacy maintenance endpoint.
 pub(crate) async fn handle(
     app: &App,
-    endpoint: Plain,
+    endpoint: MachineEndpoint,
     request: Request,
     principal: Option<String>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let uri: Uri = request.uri().clone();
-    if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
-        return Ok(elsewhere.answer(&uri));
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(&uri));
     }
     // Scripts post JSON here without a `Content-Type`.
-    let allowed = if endpoint == Plain::Schedule { "GET, POST" } else { "POST" };
-    let body = plain::body(request, &[(Method::POST, allowed)], app.limits.body_bytes).await?;
+    let allowed = if endpoint == MachineEndpoint::Schedule { "GET, POST" } else { "POST" };
+    let body = plain::read_body(request, &[(Method::POST, allowed)], app.limits.body_bytes).await?;
     let change = match endpoint {
-        Plain::Schedule => FleetCall::UpdateSchedule(wire::decode::<Schedule>(MediaType::Json, &body)?),
-        Plain::Down => FleetCall::StartMaintenance(machines(&body)?),
-        Plain::Up => FleetCall::StopMaintenance(machines(&body)?),
+        MachineEndpoint::Schedule => {
+            FleetCall::UpdateSchedule(wire::decode::<Schedule>(MediaType::Json, &body)?)
+        }
+        MachineEndpoint::Down => FleetCall::StartMaintenance(parse_machines(&body)?),
+        MachineEndpoint::Up => FleetCall::StopMaintenance(parse_machines(&body)?),
     };
-    answer::reply(MediaType::Json, app.handle.operator(OperatorCall::Fleet(change), principal, None).await)
+    answer::from_reply(
+        MediaType::Json,
+        app.handle.operator(OperatorCall::Fleet(change), principal, None).await,
+    )
 }
 
 /// Parses a bare JSON list of machines, which has no protobuf message of its own.
-fn machines(body: &[u8]) -> Result<Vec<tepui_proto::v1::MachineId>, Refusal> {
+fn parse_machines(body: &[u8]) -> Result<Vec<tepui_proto::v1::MachineId>, HttpError> {
     let list: Value = serde_json::from_slice(body)
-        .map_err(|error| Refusal::bad_request(format!("failed to parse the list of machines: {error}")))?;
+        .map_err(|error| HttpError::bad_request(format!("failed to parse the list of machines: {error}")))?;
     if !list.is_array() {
-        return Err(Refusal::bad_request("expecting a JSON list of machines"));
+        return Err(HttpError::bad_request("expecting a JSON list of machines"));
     }
-    let whole = json!({ "machines": list }).to_string();
-    Ok(wire::decode::<StartMaintenance>(MediaType::Json, whole.as_bytes())?.machines)
+    let wrapped = json!({ "machines": list }).to_string();
+    Ok(wire::decode::<StartMaintenance>(MediaType::Json, wrapped.as_bytes())?.machines)
 }
 
-fn agent(id: Option<&tepui_proto::v1::AgentId>) -> Result<tepui_proto::ids::AgentId, Refusal> {
+fn require_agent_id(id: Option<&tepui_proto::v1::AgentId>) -> Result<tepui_proto::ids::AgentId, HttpError> {
     match id {
         Some(id) if !id.value().is_empty() => Ok(id.into()),
-        _ => Err(Refusal::bad_request("'agent_id' is empty")),
+        _ => Err(HttpError::bad_request("'agent_id' is empty")),
     }
 }
 
-fn milliseconds(duration: Duration) -> Result<u64, Refusal> {
+fn to_millis(duration: Duration) -> Result<u64, HttpError> {
     let (seconds, nanos) = (duration.seconds.unwrap_or_default(), duration.nanos.unwrap_or_default());
     let (Ok(seconds), Ok(nanos)) = (u64::try_from(seconds), u64::try_from(nanos)) else {
-        return Err(Refusal::bad_request("'max_grace_period' is negative"));
+        return Err(HttpError::bad_request("'max_grace_period' is negative"));
     };
     Ok(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
 }
@@ -121,7 +126,7 @@ mod tests {
             let max_grace_period = Some(Duration { seconds: Some(seconds), nanos: Some(nanos) });
             let drain =
                 tepui_proto::v1::master::call::DrainAgent { agent_id, max_grace_period, mark_gone: None };
-            change(Type::DrainAgent, Call { drain_agent: Some(drain), ..Call::default() })
+            to_fleet_call(Type::DrainAgent, Call { drain_agent: Some(drain), ..Call::default() })
         };
         let Ok(Some(FleetCall::Drain { max_grace_ms, mark_gone, .. })) = drain(2, 5_000_000) else {
             panic!()
@@ -132,7 +137,7 @@ mod tests {
 
     #[test]
     fn machines_must_be_a_json_list() {
-        let read = |text: &str| machines(text.as_bytes()).map(|list| list.len());
+        let read = |text: &str| parse_machines(text.as_bytes()).map(|list| list.len());
         assert_eq!(read(r#"[{"hostname":"a"},{"ip":"10.0.0.1"}]"#).unwrap(), 2);
         assert_eq!(read("[]").unwrap(), 0);
         for bad in ["", "{}", "[1]", r#"{"machines":[]}"#] {

@@ -20,82 +20,82 @@ use tokio_util::sync::CancellationToken;
 use crate::priority;
 
 /// Chunk size in bytes.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Buffer capacity: one chunk, plus room for the last write, which overshoots the chunk size.
-const ROOM: usize = PIECE + (8 << 10);
+const BUFFER_BYTES: usize = CHUNK_BYTES + (8 << 10);
 /// Maximum number of chunks queued for the client.
-const AHEAD: usize = 2;
+const MAX_QUEUED_CHUNKS: usize = 2;
 /// A client that reads nothing for this long is disconnected.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Destination of a response body: a memory buffer, or chunks sent to the client.
-pub(crate) struct Sink {
-    piece: Vec<u8>,
-    outlet: Option<Outlet>,
+pub(crate) struct BodySink {
+    buffer: Vec<u8>,
+    output: Option<ChunkOutput>,
 }
 
-enum Outlet {
-    Plain(Pieces),
-    Packed(GzEncoder<Pieces>),
+enum ChunkOutput {
+    Plain(ChunkSender),
+    Gzip(GzEncoder<ChunkSender>),
 }
 
-impl Sink {
+impl BodySink {
     /// Creates a sink that buffers the whole body in memory.
-    pub(crate) fn memory() -> Sink {
-        Sink { piece: Vec::with_capacity(1024), outlet: None }
+    pub(crate) fn memory() -> BodySink {
+        BodySink { buffer: Vec::with_capacity(1024), output: None }
     }
 
     /// Returns the buffered bytes.
     pub(crate) fn into_bytes(self) -> Bytes {
-        self.piece.into()
+        self.buffer.into()
     }
 
-    fn flowing(pieces: Pieces, gzip: bool) -> Sink {
-        let outlet = if gzip {
+    fn chunked(chunks: ChunkSender, gzip: bool) -> BodySink {
+        let output = if gzip {
             // Each response is read only once, so favor CPU time over compression ratio.
-            Outlet::Packed(GzEncoder::new(pieces, Compression::fast()))
+            ChunkOutput::Gzip(GzEncoder::new(chunks, Compression::fast()))
         } else {
-            Outlet::Plain(pieces)
+            ChunkOutput::Plain(chunks)
         };
-        Sink { piece: Vec::with_capacity(ROOM), outlet: Some(outlet) }
+        BodySink { buffer: Vec::with_capacity(BUFFER_BYTES), output: Some(output) }
     }
 
-    fn pass(&mut self) -> io::Result<()> {
-        match &mut self.outlet {
+    fn flush_chunk(&mut self) -> io::Result<()> {
+        match &mut self.output {
             None => Ok(()),
-            Some(Outlet::Plain(pieces)) => {
-                pieces.send(std::mem::replace(&mut self.piece, Vec::with_capacity(ROOM)).into())
+            Some(ChunkOutput::Plain(chunks)) => {
+                chunks.send(std::mem::replace(&mut self.buffer, Vec::with_capacity(BUFFER_BYTES)).into())
             }
-            Some(Outlet::Packed(encoder)) => {
-                encoder.write_all(&self.piece)?;
-                self.piece.clear();
-                if encoder.get_ref().begun {
-                    return encoder.get_mut().pass();
+            Some(ChunkOutput::Gzip(encoder)) => {
+                encoder.write_all(&self.buffer)?;
+                self.buffer.clear();
+                if encoder.get_ref().started {
+                    return encoder.get_mut().send_if_full();
                 }
                 // Flush the first chunk so that the client sees the response start immediately.
                 encoder.flush()?;
-                encoder.get_mut().last()
+                encoder.get_mut().send_buffered()
             }
         }
     }
 
     fn finish(mut self) -> io::Result<()> {
-        self.pass()?;
-        match self.outlet {
-            Some(Outlet::Packed(encoder)) => encoder.finish()?.last(),
+        self.flush_chunk()?;
+        match self.output {
+            Some(ChunkOutput::Gzip(encoder)) => encoder.finish()?.send_buffered(),
             _ => Ok(()),
         }
     }
 }
 
-impl Write for Sink {
+impl Write for BodySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_all(bytes).map(|()| bytes.len())
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= PIECE && self.outlet.is_some() { self.pass() } else { Ok(()) }
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= CHUNK_BYTES && self.output.is_some() { self.flush_chunk() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -104,58 +104,58 @@ impl Write for Sink {
 }
 
 /// Sends chunks to the client, releasing the render permit between them.
-struct Pieces {
-    packed: Vec<u8>,
+struct ChunkSender {
+    compressed: Vec<u8>,
     /// Whether any chunk has been sent.
-    begun: bool,
-    reader: mpsc::Sender<Bytes>,
-    turns: Arc<Semaphore>,
-    turn: Option<OwnedSemaphorePermit>,
+    started: bool,
+    sender: mpsc::Sender<Bytes>,
+    render_permits: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
     runtime: Handle,
 }
 
-impl Pieces {
-    fn take_turn(&mut self) -> io::Result<()> {
-        let turns = Arc::clone(&self.turns);
-        let turn = self.runtime.block_on(turns.acquire_owned());
-        self.turn = Some(turn.map_err(|_| gone())?);
+impl ChunkSender {
+    fn acquire_permit(&mut self) -> io::Result<()> {
+        let permits = Arc::clone(&self.render_permits);
+        let permit = self.runtime.block_on(permits.acquire_owned());
+        self.permit = Some(permit.map_err(|_| disconnected())?);
         Ok(())
     }
 
-    fn send(&mut self, piece: Bytes) -> io::Result<()> {
-        if piece.is_empty() {
+    fn send(&mut self, chunk: Bytes) -> io::Result<()> {
+        if chunk.is_empty() {
             return Ok(());
         }
-        (self.turn, self.begun) = (None, true);
+        (self.permit, self.started) = (None, true);
         let sent = async {
             tokio::select! {
                 biased;
-                () = self.stop.cancelled() => Err(gone()),
-                sent = tokio::time::timeout(PATIENCE, self.reader.send(piece)) => match sent {
-                    Ok(sent) => sent.map_err(|_| gone()),
+                () = self.stop.cancelled() => Err(disconnected()),
+                sent = tokio::time::timeout(SEND_TIMEOUT, self.sender.send(chunk)) => match sent {
+                    Ok(sent) => sent.map_err(|_| disconnected()),
                     Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut)),
                 },
             }
         };
         self.runtime.block_on(sent)?;
-        self.take_turn()
+        self.acquire_permit()
     }
 
     /// Sends the compressed data, unless there is too little of it yet.
-    fn pass(&mut self) -> io::Result<()> {
-        if self.packed.len() < PIECE / 8 { Ok(()) } else { self.last() }
+    fn send_if_full(&mut self) -> io::Result<()> {
+        if self.compressed.len() < CHUNK_BYTES / 8 { Ok(()) } else { self.send_buffered() }
     }
 
-    fn last(&mut self) -> io::Result<()> {
-        let piece = std::mem::take(&mut self.packed);
-        self.send(piece.into())
+    fn send_buffered(&mut self) -> io::Result<()> {
+        let chunk = std::mem::take(&mut self.compressed);
+        self.send(chunk.into())
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkSender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.packed.extend_from_slice(bytes);
+        self.compressed.extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -164,49 +164,49 @@ impl Write for Pieces {
     }
 }
 
-fn gone() -> io::Error {
+fn disconnected() -> io::Error {
     io::Error::from(io::ErrorKind::BrokenPipe)
 }
 
 /// Concurrency limits for rendering and for responses in flight.
 #[derive(Clone)]
-pub(crate) struct Flows {
-    turns: Arc<Semaphore>,
-    places: Arc<Semaphore>,
+pub(crate) struct ChunkedBodies {
+    render_permits: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Flows {
-    /// Allows `writers` responses to render at a time and `readers` to be in flight. Cancelling `stop` aborts them all.
-    pub(crate) fn new(writers: usize, readers: usize, stop: CancellationToken) -> Flows {
+impl ChunkedBodies {
+    /// Allows `max_rendering` responses to render at a time and `max_in_flight` to be in flight. Cancelling `stop` aborts them all.
+    pub(crate) fn new(max_rendering: usize, max_in_flight: usize, stop: CancellationToken) -> ChunkedBodies {
         let semaphore = |count| Arc::new(Semaphore::new(count));
-        Flows { turns: semaphore(writers), places: semaphore(readers), stop }
+        ChunkedBodies { render_permits: semaphore(max_rendering), slots: semaphore(max_in_flight), stop }
     }
 
     /// Runs `write` on its own thread to produce a body. Returns `None` if too many responses are in flight. If `write`
     /// fails, the body ends with an error, so that the client cannot mistake it for a complete one.
-    pub(crate) fn open<F>(&self, gzip: bool, write: F) -> Option<Body>
+    pub(crate) fn spawn<F>(&self, gzip: bool, write: F) -> Option<Body>
     where
-        F: FnOnce(&mut Sink) -> io::Result<()> + Send + 'static,
+        F: FnOnce(&mut BodySink) -> io::Result<()> + Send + 'static,
     {
-        let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
-        let (reader, pieces) = mpsc::channel(AHEAD);
+        let slot = Arc::clone(&self.slots).try_acquire_owned().ok()?;
+        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
         // Separate from the chunks, whose queue may be full when the writer fails.
         let (report, outcome) = oneshot::channel();
-        let mut out = Pieces {
-            packed: Vec::new(),
-            begun: false,
-            reader,
-            turns: Arc::clone(&self.turns),
-            turn: None,
+        let mut out = ChunkSender {
+            compressed: Vec::new(),
+            started: false,
+            sender,
+            render_permits: Arc::clone(&self.render_permits),
+            permit: None,
             stop: self.stop.clone(),
             runtime: Handle::current(),
         };
         let writer = std::thread::Builder::new().name("answer".to_owned()).spawn(move || {
             // Writes, small responses and the log apply thread take priority.
             priority::lower();
-            let written = out.take_turn().and_then(|()| {
-                let mut sink = Sink::flowing(out, gzip);
+            let written = out.acquire_permit().and_then(|()| {
+                let mut sink = BodySink::chunked(out, gzip);
                 write(&mut sink)?;
                 sink.finish()
             });
@@ -215,16 +215,16 @@ impl Flows {
             }
             // The client may have disconnected already.
             drop(report.send(written));
-            drop(place);
+            drop(slot);
         });
         if let Err(error) = writer {
             tracing::warn!(%error, "failed to spawn a thread for a large response");
             return None;
         }
-        let pieces = futures::stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
+        let chunks = futures::stream::unfold(chunks, async |mut chunks| Some((chunks.recv().await?, chunks)));
         let failure = futures::stream::once(outcome)
-            .filter_map(async |outcome| outcome.unwrap_or_else(|_| Err(gone())).err().map(Err));
-        Some(Body::from_stream(pieces.map(Ok).chain(failure)))
+            .filter_map(async |outcome| outcome.unwrap_or_else(|_| Err(disconnected())).err().map(Err));
+        Some(Body::from_stream(chunks.map(Ok).chain(failure)))
     }
 }
 
@@ -239,80 +239,81 @@ mod tests {
 
     const LINES: usize = 160_000;
 
-    fn flows(readers: usize) -> Flows {
-        Flows::new(1, readers, CancellationToken::new())
+    fn chunked_bodies(max_in_flight: usize) -> ChunkedBodies {
+        ChunkedBodies::new(1, max_in_flight, CancellationToken::new())
     }
 
-    fn lines(sink: &mut Sink) -> io::Result<()> {
+    fn write_lines(sink: &mut BodySink) -> io::Result<()> {
         (0..LINES).try_for_each(|line| writeln!(sink, "line {line}"))
     }
 
     fn expected() -> Vec<u8> {
-        let mut sink = Sink::memory();
-        lines(&mut sink).unwrap();
+        let mut sink = BodySink::memory();
+        write_lines(&mut sink).unwrap();
         sink.into_bytes().to_vec()
     }
 
     #[tokio::test]
     async fn the_body_arrives_intact_with_and_without_gzip() {
-        let plain = flows(1).open(false, lines).unwrap().collect().await.unwrap().to_bytes();
+        let plain = chunked_bodies(1).spawn(false, write_lines).unwrap().collect().await.unwrap().to_bytes();
         assert_eq!(plain, expected());
-        let packed = flows(1).open(true, lines).unwrap().collect().await.unwrap().to_bytes();
-        let mut unpacked = Vec::new();
-        GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).unwrap();
-        assert!(unpacked == expected() && packed.len() < unpacked.len() / 3);
+        let compressed =
+            chunked_bodies(1).spawn(true, write_lines).unwrap().collect().await.unwrap().to_bytes();
+        let mut decompressed = Vec::new();
+        GzDecoder::new(&compressed[..]).read_to_end(&mut decompressed).unwrap();
+        assert!(decompressed == expected() && compressed.len() < decompressed.len() / 3);
     }
 
     #[tokio::test]
     async fn a_stalled_client_does_not_block_others() {
-        let flows = flows(2);
-        let mut slow = flows.open(false, lines).unwrap().into_data_stream();
+        let bodies = chunked_bodies(2);
+        let mut slow = bodies.spawn(false, write_lines).unwrap().into_data_stream();
         slow.next().await.unwrap().unwrap();
-        let quick = flows.open(false, lines).unwrap();
-        assert!(flows.open(false, lines).is_none(), "a third response exceeds the limit");
-        assert_eq!(quick.collect().await.unwrap().to_bytes(), expected());
+        let fast = bodies.spawn(false, write_lines).unwrap();
+        assert!(bodies.spawn(false, write_lines).is_none(), "a third response exceeds the limit");
+        assert_eq!(fast.collect().await.unwrap().to_bytes(), expected());
         let mut rest = 0;
-        while let Some(piece) = slow.next().await {
-            rest += piece.unwrap().len();
+        while let Some(chunk) = slow.next().await {
+            rest += chunk.unwrap().len();
         }
         assert!(rest > 0);
     }
 
     #[tokio::test]
     async fn a_failed_write_ends_the_body_with_an_error() {
-        let fails = |sink: &mut Sink| {
-            lines(sink)?;
+        let fails = |sink: &mut BodySink| {
+            write_lines(sink)?;
             Err(io::Error::other("no more"))
         };
-        assert!(flows(1).open(false, fails).unwrap().collect().await.is_err());
+        assert!(chunked_bodies(1).spawn(false, fails).unwrap().collect().await.is_err());
     }
 
     #[tokio::test]
     async fn a_failure_is_reported_although_the_queue_is_full() {
-        let flows = flows(1);
-        let fills_and_fails = |sink: &mut Sink| {
-            (0..AHEAD).try_for_each(|_| sink.write_all(&vec![0; PIECE]))?;
+        let bodies = chunked_bodies(1);
+        let fills_and_fails = |sink: &mut BodySink| {
+            (0..MAX_QUEUED_CHUNKS).try_for_each(|_| sink.write_all(&vec![0; CHUNK_BYTES]))?;
             Err(io::Error::other("no more"))
         };
-        let unread = flows.open(false, fills_and_fails).unwrap();
-        drop(flows.places.acquire().await);
+        let unread = bodies.spawn(false, fills_and_fails).unwrap();
+        drop(bodies.slots.acquire().await);
         assert!(unread.collect().await.is_err());
     }
 
     #[tokio::test]
     async fn a_panic_of_the_writer_ends_the_body_with_an_error() {
-        let body = flows(1).open(false, |_| panic!("injected")).unwrap();
+        let body = chunked_bodies(1).spawn(false, |_| panic!("injected")).unwrap();
         assert!(body.collect().await.is_err());
     }
 
     #[tokio::test]
     async fn writer_threads_run_at_low_priority() {
-        let niceness = |sink: &mut Sink| write!(sink, "{}", rustix::process::getpriority_process(None)?);
-        let told = flows(1).open(false, niceness).unwrap().collect().await.unwrap().to_bytes();
-        assert_eq!(told, priority::LOWERED.to_string().as_bytes());
+        let niceness = |sink: &mut BodySink| write!(sink, "{}", rustix::process::getpriority_process(None)?);
+        let reported = chunked_bodies(1).spawn(false, niceness).unwrap().collect().await.unwrap().to_bytes();
+        assert_eq!(reported, priority::BACKGROUND_NICE.to_string().as_bytes());
         assert_ne!(
             rustix::process::getpriority_process(None).unwrap(),
-            priority::LOWERED,
+            priority::BACKGROUND_NICE,
             "only that thread"
         );
     }
@@ -320,10 +321,10 @@ mod tests {
     #[tokio::test]
     async fn shutdown_aborts_an_unread_response() {
         let stop = CancellationToken::new();
-        let flows = Flows::new(1, 1, stop.clone());
-        let unread = flows.open(false, lines).unwrap();
+        let bodies = ChunkedBodies::new(1, 1, stop.clone());
+        let unread = bodies.spawn(false, write_lines).unwrap();
         stop.cancel();
-        while flows.places.available_permits() == 0 {
+        while bodies.slots.available_permits() == 0 {
             tokio::task::yield_now().await;
         }
         assert!(unread.collect().await.is_err());

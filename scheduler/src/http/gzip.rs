@@ -18,15 +18,15 @@ use tepui_proto::plain::{COMPRESSED_FROM_BYTES, accepts_gzip};
 use crate::http::{App, admission, answer};
 
 /// Bodies up to this size are compressed inline, which is faster than switching threads.
-const SMALL_BYTES: u64 = 64 << 10;
+const MAX_INLINE_BYTES: u64 = 64 << 10;
 
 /// Returns whether the client accepts gzip.
-pub(crate) fn wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_accepted(headers: &HeaderMap) -> bool {
     accepts_gzip(admission::header(headers, ACCEPT_ENCODING.as_str()).as_deref())
 }
 
 /// Compresses a response if its body is fully buffered and large enough.
-pub(crate) async fn squeeze(app: &App, response: Response) -> Response {
+pub(crate) async fn compress_response(app: &App, response: Response) -> Response {
     // Only a buffered body has an exact size; a stream does not.
     let length = response.body().size_hint().exact().unwrap_or_default();
     if length < COMPRESSED_FROM_BYTES as u64 || response.headers().contains_key(CONTENT_ENCODING) {
@@ -36,26 +36,26 @@ pub(crate) async fn squeeze(app: &App, response: Response) -> Response {
     let Ok(bytes) = body.collect().await.map(Collected::to_bytes) else {
         return answer::unavailable().into_response();
     };
-    let packed = if length <= SMALL_BYTES {
-        pack(&bytes)
+    let compressed = if length <= MAX_INLINE_BYTES {
+        compress(&bytes)
     } else {
-        let permit = app.renderers.clone().acquire_owned().await;
+        let permit = app.render_permits.clone().acquire_owned().await;
         let plain = bytes.clone();
-        let packing = tokio::task::spawn_blocking(move || {
-            let packed = pack(&plain);
+        let compressing = tokio::task::spawn_blocking(move || {
+            let compressed = compress(&plain);
             drop(permit);
-            packed
+            compressed
         });
-        packing.await.ok().flatten()
+        compressing.await.ok().flatten()
     };
-    let Some(packed) = packed else { return Response::from_parts(parts, Body::from(bytes)) };
+    let Some(compressed) = compressed else { return Response::from_parts(parts, Body::from(bytes)) };
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(VARY, HeaderValue::from_static("accept-encoding"));
-    Response::from_parts(parts, Body::from(packed))
+    Response::from_parts(parts, Body::from(compressed))
 }
 
-fn pack(bytes: &[u8]) -> Option<Vec<u8>> {
+fn compress(bytes: &[u8]) -> Option<Vec<u8>> {
     // Each response is read only once, so favor CPU time over compression ratio.
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::fast());
     encoder.write_all(bytes).ok()?;

@@ -5,9 +5,9 @@ use hyper::StatusCode;
 use tepui_proto::process::{self, Page};
 
 use crate::http::answer;
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 
-const TEXT: &str = "text/plain";
+const TEXT_PLAIN: &str = "text/plain";
 
 /// Endpoints of `master` are also served without that prefix.
 const PAGES: &[Page] = &[
@@ -57,10 +57,10 @@ const PAGES: &[Page] = &[
 ];
 
 /// Returns a page under `/help`: all endpoints, those of one process, or a single endpoint.
-pub(crate) fn page(path: &str) -> Result<Response, Refusal> {
+pub(crate) fn page(path: &str) -> Result<Response, HttpError> {
     let text = process::help(PAGES, "master", path)
-        .map_err(|name| Refusal::new(StatusCode::NOT_FOUND, format!("there is no help for '{name}'")))?;
-    Ok(answer::body(TEXT, text))
+        .map_err(|name| HttpError::new(StatusCode::NOT_FOUND, format!("there is no help for '{name}'")))?;
+    Ok(answer::body(TEXT_PLAIN, text))
 }
 
 #[cfg(test)]
@@ -105,8 +105,8 @@ mod tests {
             ("/help/nothing", 404),
             ("/help/master/nothing", 404),
         ] {
-            let answered = page(path).map_or(404, |response| response.status().as_u16());
-            assert_eq!(answered, status, "{path}");
+            let actual = page(path).map_or(404, |response| response.status().as_u16());
+            assert_eq!(actual, status, "{path}");
         }
     }
 }

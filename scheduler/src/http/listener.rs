@@ -23,9 +23,9 @@ use tokio_util::task::TaskTracker;
 use crate::http::metrics::Metrics;
 
 /// Delay after a failed accept (usually out of file descriptors), so that the loop does not spin.
-const REST: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Rate limit for log lines, so that a connection flood does not flood the log.
-const LINES_PER_SECOND: u32 = 1;
+const MAX_LOG_LINES_PER_SECOND: u32 = 1;
 /// Listen backlog; the kernel caps it at `net.core.somaxconn`. All agents connect to a newly started master at once,
 /// and one that finds the queue full retries after a second at best. With the usual 128, 10,000 agents take 12 s or
 /// more.
@@ -47,13 +47,13 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 pub(crate) async fn serve(
     listener: TcpListener,
     router: Router,
-    bounds: Bounds,
+    limits: Bounds,
     metrics: Arc<Metrics>,
     tracker: TaskTracker,
     stop: CancellationToken,
 ) {
-    let room = Arc::new(Semaphore::new(bounds.connections));
-    let (start, mut lines) = (Instant::now(), Lines::new(LINES_PER_SECOND));
+    let permits = Arc::new(Semaphore::new(limits.connections));
+    let (start, mut log_limiter) = (Instant::now(), Lines::new(MAX_LOG_LINES_PER_SECOND));
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -63,19 +63,19 @@ pub(crate) async fn serve(
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let Ok(permit) = room.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let more = lines.left_out(now_ms).unwrap_or(0);
-            if lines.pass(now_ms) {
-                tracing::warn!(open = bounds.connections, more, "rejected a connection: too many are open");
+            let more = log_limiter.left_out(now_ms).unwrap_or(0);
+            if log_limiter.pass(now_ms) {
+                tracing::warn!(open = limits.connections, more, "rejected a connection: too many are open");
             }
             continue;
         };
-        let connection = connection(stream, router.clone(), bounds, stop.clone());
+        let connection = serve_connection(stream, router.clone(), limits, stop.clone());
         let open = metrics.connections.clone();
         open.inc();
         tracker.spawn(async move {
@@ -86,7 +86,7 @@ pub(crate) async fn serve(
     }
 }
 
-async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: CancellationToken) {
+async fn serve_connection(stream: TcpStream, router: Router, limits: Bounds, stop: CancellationToken) {
     // Events are small and must not be delayed by Nagle's algorithm.
     if stream.set_nodelay(true).is_err() {
         return;
@@ -95,17 +95,17 @@ async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: Can
     // `Watch` distinguishes a stalled request head from an idle connection; hyper's timeout does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder.http2().timer(TokioTimer::new());
-    let watch = Watch::new(bounds);
+    let watch = Watch::new(limits);
     let service = watch.service(TowerToHyperService::new(router));
     let mut connection = pin!(builder.serve_connection(watch.stream(TokioIo::new(stream)), service));
-    let ended = tokio::select! {
-        ended = watch.over(connection.as_mut(), TokioTimer::new()) => ended,
+    let result = tokio::select! {
+        result = watch.over(connection.as_mut(), TokioTimer::new()) => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             Some(connection.await)
         }
     };
-    match ended {
+    match result {
         Some(Ok(())) => {}
         Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),
         None => tracing::trace!("connection timed out"),
@@ -120,23 +120,23 @@ mod tests {
 
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
     /// Test timeout, reached only on failure.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-    struct Served {
+    struct TestServer {
         address: SocketAddr,
         metrics: Arc<Metrics>,
         tracker: TaskTracker,
         stop: CancellationToken,
     }
 
-    impl Served {
-        async fn start(bounds: Bounds) -> Self {
+    impl TestServer {
+        async fn start(limits: Bounds) -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let (metrics, tracker, stop) =
                 (Arc::new(Metrics::new()), TaskTracker::new(), CancellationToken::new());
             let router = Router::new().fallback(async || "ok");
-            let serving = serve(listener, router, bounds, metrics.clone(), tracker.clone(), stop.clone());
+            let serving = serve(listener, router, limits, metrics.clone(), tracker.clone(), stop.clone());
             tracker.spawn(serving);
             Self { address, metrics, tracker, stop }
         }
@@ -146,22 +146,22 @@ mod tests {
         }
 
         /// Stops the server. Clients that are still connected must not delay that.
-        async fn end(self) {
+        async fn shut_down(self) {
             self.stop.cancel();
             self.tracker.close();
-            tokio::time::timeout(PATIENCE, self.tracker.wait()).await.expect("all connections close");
+            tokio::time::timeout(TEST_TIMEOUT, self.tracker.wait()).await.expect("all connections close");
         }
     }
 
     /// Returns whether a request on this connection gets a response. If so, the connection stays open.
-    async fn is_answered(stream: &mut TcpStream) -> bool {
+    async fn gets_response(stream: &mut TcpStream) -> bool {
         if stream.write_all(REQUEST).await.is_err() {
             return false;
         }
-        let mut answer = [0; 1_024];
-        let read = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await;
+        let mut response = [0; 1_024];
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut response)).await;
         match read.expect("a response or a closed connection") {
-            Ok(length) => answer[..length].starts_with(b"HTTP/1.1 200"),
+            Ok(length) => response[..length].starts_with(b"HTTP/1.1 200"),
             Err(_) => false,
         }
     }
@@ -173,7 +173,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let mut waiting = Vec::new();
         for number in 0..allowed.trim().parse::<usize>().unwrap().min(300) {
-            let connected = tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await;
+            let connected = tokio::time::timeout(TEST_TIMEOUT, TcpStream::connect(address)).await;
             waiting.push(
                 connected
                     .unwrap_or_else(|_| panic!("connection {number} did not fit in the backlog"))
@@ -184,47 +184,47 @@ mod tests {
 
     #[tokio::test]
     async fn connections_over_the_limit_are_rejected_without_affecting_others() {
-        let served = Served::start(Bounds::new(3)).await;
+        let server = TestServer::start(Bounds::new(3)).await;
         let mut held = Vec::new();
         for _ in 0..3 {
-            let mut stream = served.connect().await;
-            assert!(is_answered(&mut stream).await);
+            let mut stream = server.connect().await;
+            assert!(gets_response(&mut stream).await);
             held.push(stream);
         }
         for _ in 0..50 {
-            assert!(!is_answered(&mut served.connect().await).await);
+            assert!(!gets_response(&mut server.connect().await).await);
         }
-        assert_eq!(served.metrics.connections.get(), 3);
+        assert_eq!(server.metrics.connections.get(), 3);
         for stream in &mut held {
-            assert!(is_answered(stream).await, "existing connections still work");
+            assert!(gets_response(stream).await, "existing connections still work");
         }
         held.pop();
-        let deadline = Instant::now() + PATIENCE;
-        while !is_answered(&mut served.connect().await).await {
+        let deadline = Instant::now() + TEST_TIMEOUT;
+        while !gets_response(&mut server.connect().await).await {
             assert!(Instant::now() < deadline, "no slot was freed after a client disconnected");
         }
-        served.end().await;
+        server.shut_down().await;
     }
 
     #[tokio::test]
     async fn the_header_timeout_closes_stalled_connections_but_not_idle_ones() {
-        let bounds = Bounds { head: Duration::from_millis(300), ..Bounds::new(100) };
-        let served = Served::start(bounds).await;
-        let mut idle = served.connect().await;
-        assert!(is_answered(&mut idle).await);
-        let silent = served.connect().await;
-        let mut half = served.connect().await;
+        let limits = Bounds { head: Duration::from_millis(300), ..Bounds::new(100) };
+        let server = TestServer::start(limits).await;
+        let mut idle = server.connect().await;
+        assert!(gets_response(&mut idle).await);
+        let silent = server.connect().await;
+        let mut half = server.connect().await;
         half.write_all(&REQUEST[..10]).await.unwrap();
-        let mut second = served.connect().await;
-        assert!(is_answered(&mut second).await);
+        let mut second = server.connect().await;
+        assert!(gets_response(&mut second).await);
         second.write_all(&REQUEST[..10]).await.unwrap();
         for mut stream in [silent, half, second] {
             let mut rest = Vec::new();
-            let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
             // A clean close and a reset both count.
             drop(end.expect("the server closes the connection"));
         }
-        assert!(is_answered(&mut idle).await, "an idle connection outlives the header timeout");
-        served.end().await;
+        assert!(gets_response(&mut idle).await, "an idle connection outlives the header timeout");
+        server.shut_down().await;
     }
 }

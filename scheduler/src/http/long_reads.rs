@@ -14,49 +14,49 @@ use tepui_proto::json::{self, packed::Packed};
 use tepui_proto::v1::master::Response as Message;
 use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::master::response::{
-    GetAgents, GetExecutors, GetFrameworks, GetState, GetTasks, Type as Answer,
+    GetAgents, GetExecutors, GetFrameworks, GetState, GetTasks, Type as ResponseType,
 };
 use tepui_proto::{MediaType, v1, wire};
 use tepui_scheduler_core::registry::TaskRow;
 
-use crate::http::each::Each;
-use crate::http::flow::Sink;
+use crate::http::each::LazySeq;
+use crate::http::flow::BodySink;
 use crate::http::holders;
 use crate::runtime::reads::ReadView;
-use crate::view::tasks::Lying;
-use crate::view::wanted::Wanted;
+use crate::view::tasks::EncodedTask;
+use crate::view::wanted::ReadFilter;
 use crate::view::{agents, frameworks, tasks};
 
 /// Number of objects per partial protobuf message.
-const AT_ONCE: usize = 64;
+const OBJECTS_PER_MESSAGE: usize = 64;
 
 /// A read whose size grows with the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Long {
+pub(crate) enum LargeRead {
     State,
     Tasks,
     Frameworks,
     Agents,
 }
 
-impl Long {
+impl LargeRead {
     /// Returns the large read for a call type, or `None` for other calls.
-    pub(crate) fn of(kind: Type) -> Option<Long> {
+    pub(crate) fn of(kind: Type) -> Option<LargeRead> {
         match kind {
-            Type::GetState => Some(Long::State),
-            Type::GetTasks => Some(Long::Tasks),
-            Type::GetFrameworks => Some(Long::Frameworks),
-            Type::GetAgents => Some(Long::Agents),
+            Type::GetState => Some(LargeRead::State),
+            Type::GetTasks => Some(LargeRead::Tasks),
+            Type::GetFrameworks => Some(LargeRead::Frameworks),
+            Type::GetAgents => Some(LargeRead::Agents),
             _ => None,
         }
     }
 
-    fn answer(self) -> Answer {
+    fn response_type(self) -> ResponseType {
         match self {
-            Long::State => Answer::GetState,
-            Long::Tasks => Answer::GetTasks,
-            Long::Frameworks => Answer::GetFrameworks,
-            Long::Agents => Answer::GetAgents,
+            LargeRead::State => ResponseType::GetState,
+            LargeRead::Tasks => ResponseType::GetTasks,
+            LargeRead::Frameworks => ResponseType::GetFrameworks,
+            LargeRead::Agents => ResponseType::GetAgents,
         }
     }
 
@@ -68,134 +68,138 @@ impl Long {
         self,
         media: MediaType,
         view: &ReadView,
-        wanted: &Wanted,
-        sink: &mut Sink,
+        filter: &ReadFilter,
+        sink: &mut BodySink,
     ) -> io::Result<()> {
-        let whole = Whole { view, wanted };
+        let filtered = FilteredView { view, filter };
         match media {
-            MediaType::Json => Ok(json::to_writer(sink, &Named { long: self, whole })?),
-            MediaType::Protobuf => self.write_parts(&whole, sink),
+            MediaType::Json => Ok(json::to_writer(sink, &JsonResponse { read: self, view: filtered })?),
+            MediaType::Protobuf => self.write_parts(&filtered, sink),
         }
     }
 
-    fn write_parts(self, whole: &Whole<'_>, sink: &mut Sink) -> io::Result<()> {
-        put(sink, &Message { r#type: Some(self.answer() as i32), ..Message::default() })?;
+    fn write_parts(self, filtered: &FilteredView<'_>, sink: &mut BodySink) -> io::Result<()> {
+        write_message(sink, &Message { r#type: Some(self.response_type() as i32), ..Message::default() })?;
         match self {
-            Long::State => {
+            LargeRead::State => {
                 let state = |part| Message { get_state: Some(part), ..Message::default() };
-                whole.tasks(|part| {
-                    put(sink, &state(GetState { get_tasks: Some(part), ..GetState::default() }))
+                filtered.emit_tasks(|part| {
+                    write_message(sink, &state(GetState { get_tasks: Some(part), ..GetState::default() }))
                 })?;
-                let executors = Some(whole.executors());
-                put(sink, &state(GetState { get_executors: executors, ..GetState::default() }))?;
-                whole.frameworks(|part| {
-                    put(sink, &state(GetState { get_frameworks: Some(part), ..GetState::default() }))
+                let executors = Some(filtered.executors());
+                write_message(sink, &state(GetState { get_executors: executors, ..GetState::default() }))?;
+                filtered.emit_frameworks(|part| {
+                    write_message(
+                        sink,
+                        &state(GetState { get_frameworks: Some(part), ..GetState::default() }),
+                    )
                 })?;
-                whole.agents(|part| {
-                    put(sink, &state(GetState { get_agents: Some(part), ..GetState::default() }))
+                filtered.emit_agents(|part| {
+                    write_message(sink, &state(GetState { get_agents: Some(part), ..GetState::default() }))
                 })
             }
-            Long::Tasks => {
-                whole.tasks(|part| put(sink, &Message { get_tasks: Some(part), ..Message::default() }))
-            }
-            Long::Frameworks => whole
-                .frameworks(|part| put(sink, &Message { get_frameworks: Some(part), ..Message::default() })),
-            Long::Agents => {
-                whole.agents(|part| put(sink, &Message { get_agents: Some(part), ..Message::default() }))
-            }
+            LargeRead::Tasks => filtered.emit_tasks(|part| {
+                write_message(sink, &Message { get_tasks: Some(part), ..Message::default() })
+            }),
+            LargeRead::Frameworks => filtered.emit_frameworks(|part| {
+                write_message(sink, &Message { get_frameworks: Some(part), ..Message::default() })
+            }),
+            LargeRead::Agents => filtered.emit_agents(|part| {
+                write_message(sink, &Message { get_agents: Some(part), ..Message::default() })
+            }),
         }
     }
 }
 
-fn put(sink: &mut Sink, message: &Message) -> io::Result<()> {
+fn write_message(sink: &mut BodySink, message: &Message) -> io::Result<()> {
     sink.write_all(&wire::encode(MediaType::Protobuf, message))
 }
 
 /// A read view together with the request's filter.
-struct Whole<'a> {
+struct FilteredView<'a> {
     view: &'a ReadView,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 }
 
-impl Whole<'_> {
+impl FilteredView<'_> {
     fn executors(&self) -> GetExecutors {
-        tasks::get_executors(&self.view.registry, self.wanted)
+        tasks::get_executors(&self.view.registry, self.filter)
     }
 
-    fn tasks(&self, mut put: impl FnMut(GetTasks) -> io::Result<()>) -> io::Result<()> {
-        let (registry, wanted) = (&self.view.registry, self.wanted);
-        let shown = |row: &Arc<TaskRow>| tasks::task(row);
+    fn emit_tasks(&self, mut emit: impl FnMut(GetTasks) -> io::Result<()>) -> io::Result<()> {
+        let (registry, filter) = (&self.view.registry, self.filter);
+        let decode = |row: &Arc<TaskRow>| tasks::task(row);
         // The field must be present even if all its lists are empty.
-        put(GetTasks::default())?;
-        in_parts(tasks::there(registry, wanted).filter_map(shown), |part| {
-            put(GetTasks { tasks: part, ..GetTasks::default() })
+        emit(GetTasks::default())?;
+        emit_in_parts(tasks::reachable(registry, filter).filter_map(decode), |part| {
+            emit(GetTasks { tasks: part, ..GetTasks::default() })
         })?;
-        in_parts(tasks::ended(registry, wanted).filter_map(shown), |part| {
-            put(GetTasks { completed_tasks: part, ..GetTasks::default() })
+        emit_in_parts(tasks::completed(registry, filter).filter_map(decode), |part| {
+            emit(GetTasks { completed_tasks: part, ..GetTasks::default() })
         })?;
-        in_parts(tasks::away(registry, wanted).filter_map(shown), |part| {
-            put(GetTasks { unreachable_tasks: part, ..GetTasks::default() })
+        emit_in_parts(tasks::unreachable(registry, filter).filter_map(decode), |part| {
+            emit(GetTasks { unreachable_tasks: part, ..GetTasks::default() })
         })
     }
 
-    fn frameworks(&self, mut put: impl FnMut(GetFrameworks) -> io::Result<()>) -> io::Result<()> {
-        let (view, wanted) = (self.view, self.wanted);
-        put(GetFrameworks::default())?;
-        in_parts(frameworks::live(&view.registry, view.local.as_deref(), wanted), |part| {
-            put(GetFrameworks { frameworks: part, ..GetFrameworks::default() })
+    fn emit_frameworks(&self, mut emit: impl FnMut(GetFrameworks) -> io::Result<()>) -> io::Result<()> {
+        let (view, filter) = (self.view, self.filter);
+        emit(GetFrameworks::default())?;
+        emit_in_parts(frameworks::live(&view.registry, view.local.as_deref(), filter), |part| {
+            emit(GetFrameworks { frameworks: part, ..GetFrameworks::default() })
         })?;
-        in_parts(frameworks::completed(&view.registry, wanted), |part| {
-            put(GetFrameworks { completed_frameworks: part, ..GetFrameworks::default() })
+        emit_in_parts(frameworks::completed(&view.registry, filter), |part| {
+            emit(GetFrameworks { completed_frameworks: part, ..GetFrameworks::default() })
         })
     }
 
-    fn agents(&self, mut put: impl FnMut(GetAgents) -> io::Result<()>) -> io::Result<()> {
-        let (view, wanted) = (self.view, self.wanted);
-        put(GetAgents::default())?;
-        in_parts(agents::there(&view.registry, view.local.as_deref(), wanted), |part| {
-            put(GetAgents { agents: part, ..GetAgents::default() })
+    fn emit_agents(&self, mut emit: impl FnMut(GetAgents) -> io::Result<()>) -> io::Result<()> {
+        let (view, filter) = (self.view, self.filter);
+        emit(GetAgents::default())?;
+        emit_in_parts(agents::listed(&view.registry, view.local.as_deref(), filter), |part| {
+            emit(GetAgents { agents: part, ..GetAgents::default() })
         })?;
         let recovered =
-            agents::recovered(&view.registry, wanted).filter_map(|record| record.info.as_deref().cloned());
-        in_parts(recovered, |part| put(GetAgents { recovered_agents: part, ..GetAgents::default() }))
+            agents::recovered(&view.registry, filter).filter_map(|record| record.info.as_deref().cloned());
+        emit_in_parts(recovered, |part| emit(GetAgents { recovered_agents: part, ..GetAgents::default() }))
     }
 }
 
-fn in_parts<T>(
+fn emit_in_parts<T>(
     mut items: impl Iterator<Item = T>,
-    mut put: impl FnMut(Vec<T>) -> io::Result<()>,
+    mut emit: impl FnMut(Vec<T>) -> io::Result<()>,
 ) -> io::Result<()> {
     loop {
-        let part: Vec<T> = items.by_ref().take(AT_ONCE).collect();
+        let part: Vec<T> = items.by_ref().take(OBJECTS_PER_MESSAGE).collect();
         if part.is_empty() {
             return Ok(());
         }
-        put(part)?;
+        emit(part)?;
     }
 }
 
 /// The complete JSON response.
-struct Named<'a> {
-    long: Long,
-    whole: Whole<'a>,
+struct JsonResponse<'a> {
+    read: LargeRead,
+    view: FilteredView<'a>,
 }
 
-impl Serialize for Named<'_> {
+impl Serialize for JsonResponse<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("type", self.long.answer().as_str_name())?;
-        let whole = &self.whole;
-        match self.long {
-            Long::State => map.serialize_entry("get_state", &State(whole))?,
-            Long::Tasks => map.serialize_entry("get_tasks", &Tasks(whole))?,
-            Long::Frameworks => map.serialize_entry("get_frameworks", &Frameworks(whole))?,
-            Long::Agents => map.serialize_entry("get_agents", &Agents(whole))?,
+        map.serialize_entry("type", self.read.response_type().as_str_name())?;
+        let filtered = &self.view;
+        match self.read {
+            LargeRead::State => map.serialize_entry("get_state", &State(filtered))?,
+            LargeRead::Tasks => map.serialize_entry("get_tasks", &Tasks(filtered))?,
+            LargeRead::Frameworks => map.serialize_entry("get_frameworks", &Frameworks(filtered))?,
+            LargeRead::Agents => map.serialize_entry("get_agents", &Agents(filtered))?,
         }
         map.end()
     }
 }
 
-struct State<'a>(&'a Whole<'a>);
+struct State<'a>(&'a FilteredView<'a>);
 
 impl Serialize for State<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -209,25 +213,29 @@ impl Serialize for State<'_> {
 }
 
 /// Serializes a list field. An empty list is omitted, as in every message.
-fn entry<S, F, I>(map: &mut S, name: &'static str, items: F) -> Result<(), S::Error>
+fn serialize_list<S, F, I>(map: &mut S, name: &'static str, items: F) -> Result<(), S::Error>
 where
     S: SerializeMap,
     F: Fn() -> I,
     I: Iterator,
     I::Item: Serialize,
 {
-    if items().next().is_some() { map.serialize_entry(name, &Each(items)) } else { Ok(()) }
+    if items().next().is_some() { map.serialize_entry(name, &LazySeq(items)) } else { Ok(()) }
 }
 
-struct Tasks<'a>(&'a Whole<'a>);
+struct Tasks<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Tasks<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (registry, wanted) = (&self.0.view.registry, self.0.wanted);
+        let (registry, filter) = (&self.0.view.registry, self.0.filter);
         let mut map = serializer.serialize_map(None)?;
-        entry(&mut map, "tasks", || tasks::there(registry, wanted).filter_map(Task::of))?;
-        entry(&mut map, "completed_tasks", || tasks::ended(registry, wanted).filter_map(Task::of))?;
-        entry(&mut map, "unreachable_tasks", || tasks::away(registry, wanted).filter_map(Task::of))?;
+        serialize_list(&mut map, "tasks", || tasks::reachable(registry, filter).filter_map(Task::of))?;
+        serialize_list(&mut map, "completed_tasks", || {
+            tasks::completed(registry, filter).filter_map(Task::of)
+        })?;
+        serialize_list(&mut map, "unreachable_tasks", || {
+            tasks::unreachable(registry, filter).filter_map(Task::of)
+        })?;
         map.end()
     }
 }
@@ -235,52 +243,52 @@ impl Serialize for Tasks<'_> {
 /// A task together with its latest status.
 struct Task<'a> {
     row: &'a TaskRow,
-    lying: Lying<'a>,
+    encoded: EncodedTask<'a>,
 }
 
 impl<'a> Task<'a> {
     fn of(row: &'a Arc<TaskRow>) -> Option<Task<'a>> {
-        Some(Task { row, lying: Lying::of(row)? })
+        Some(Task { row, encoded: EncodedTask::from_row(row)? })
     }
 }
 
 impl Serialize for Task<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.lying.last {
-            None => Packed::<v1::Task>::new(self.lying.task).serialize(serializer),
+        match self.encoded.last_status {
+            None => Packed::<v1::Task>::new(self.encoded.task).serialize(serializer),
             // The latest status belongs in the middle of the task's fields, so the task has to be decoded.
             Some(_) => tasks::task(self.row).serialize(serializer),
         }
     }
 }
 
-struct Frameworks<'a>(&'a Whole<'a>);
+struct Frameworks<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Frameworks<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (view, wanted) = (self.0.view, self.0.wanted);
+        let (view, filter) = (self.0.view, self.0.filter);
         let (registry, local) = (&view.registry, view.local.as_deref());
         let mut map = serializer.serialize_map(None)?;
-        if registry.frameworks.keys().any(|id| wanted.framework(id.as_str())) {
-            map.serialize_entry("frameworks", &Each(|| holders::frameworks(registry, local, wanted)))?;
+        if registry.frameworks.keys().any(|id| filter.includes_framework(id.as_str())) {
+            map.serialize_entry("frameworks", &LazySeq(|| holders::frameworks(registry, local, filter)))?;
         }
-        entry(&mut map, "completed_frameworks", || frameworks::completed(registry, wanted))?;
+        serialize_list(&mut map, "completed_frameworks", || frameworks::completed(registry, filter))?;
         map.end()
     }
 }
 
-struct Agents<'a>(&'a Whole<'a>);
+struct Agents<'a>(&'a FilteredView<'a>);
 
 impl Serialize for Agents<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (view, wanted) = (self.0.view, self.0.wanted);
+        let (view, filter) = (self.0.view, self.0.filter);
         let (registry, local) = (&view.registry, view.local.as_deref());
         let mut map = serializer.serialize_map(None)?;
-        if agents::records_there(registry, wanted).next().is_some() {
-            map.serialize_entry("agents", &Each(|| holders::agents(registry, local, wanted)))?;
+        if agents::listed_records(registry, filter).next().is_some() {
+            map.serialize_entry("agents", &LazySeq(|| holders::agents(registry, local, filter)))?;
         }
-        entry(&mut map, "recovered_agents", || {
-            agents::recovered(registry, wanted).filter_map(|record| record.info.as_deref())
+        serialize_list(&mut map, "recovered_agents", || {
+            agents::recovered(registry, filter).filter_map(|record| record.info.as_deref())
         })?;
         map.end()
     }

@@ -17,27 +17,27 @@ use hyper::{Method, StatusCode};
 use tepui_proto::MediaType;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::http::error::{Refusal, empty};
+use crate::http::error::{HttpError, empty};
 use crate::http::route::Route;
 use crate::http::{App, admission};
-use crate::runtime::masters::Told;
+use crate::runtime::masters::EncodedLeaderUpdate;
 
 /// The last record is repeated at this interval, so that a subscriber can distinguish an idle master from a dead one.
-const REPEAT: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Response header in which the leader lists the masters.
-const MASTERS: HeaderName = HeaderName::from_static("tepui-masters");
+const MASTERS_HEADER: HeaderName = HeaderName::from_static("tepui-masters");
 
 /// Handles one subscription request.
-pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> {
+pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError> {
     match *request.method() {
         Method::GET => {}
         Method::HEAD => return Ok(empty(StatusCode::OK)),
-        ref other => return Err(Refusal::method("GET", other)),
+        ref other => return Err(HttpError::method_not_allowed("GET", other)),
     }
-    let media = admission::accepted(request.headers())?;
-    let place = app.listeners.clone().try_acquire_owned();
-    let place = place.map_err(|_| Refusal::unavailable("too many subscribers"))?;
-    let records = records(app.masters.clone(), media, place).take_until(app.stop.clone().cancelled_owned());
+    let media = admission::negotiate_accept(request.headers())?;
+    let permit = app.leader_subscribers.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| HttpError::unavailable("too many subscribers"))?;
+    let records = records(app.masters.clone(), media, permit).take_until(app.stop.clone().cancelled_owned());
     let mut response = Response::new(Body::from_stream(records.map(Ok::<_, Infallible>)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media.as_str()));
@@ -46,26 +46,26 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, Refusal> 
 }
 
 fn records(
-    mut told: watch::Receiver<Arc<Told>>,
+    mut updates: watch::Receiver<Arc<EncodedLeaderUpdate>>,
     media: MediaType,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> impl Stream<Item = bytes::Bytes> {
-    told.mark_changed();
-    stream::unfold((told, place), move |(mut told, place)| async move {
-        if let Ok(Err(_)) = tokio::time::timeout(REPEAT, told.changed()).await {
+    updates.mark_changed();
+    stream::unfold((updates, permit), move |(mut updates, permit)| async move {
+        if let Ok(Err(_)) = tokio::time::timeout(HEARTBEAT_INTERVAL, updates.changed()).await {
             return None;
         }
-        let record = told.borrow_and_update().record(media);
-        Some((record, (told, place)))
+        let record = updates.borrow_and_update().record(media);
+        Some((record, (updates, permit)))
     })
 }
 
 /// Adds the list of masters to the leader's responses, for clients that cache it. A header keeps the bodies identical
 /// to those of Mesos.
-pub(crate) fn stamp(app: &App, route: Option<Route>, response: &mut Response) {
+pub(crate) fn add_header(app: &App, route: Option<Route>, response: &mut Response) {
     if matches!(route, Some(Route::Scheduler | Route::Operator | Route::TepuiOperator | Route::Redirect))
         && let Some(list) = app.masters.borrow().header()
     {
-        response.headers_mut().insert(MASTERS, list.clone());
+        response.headers_mut().insert(MASTERS_HEADER, list.clone());
     }
 }

@@ -22,12 +22,12 @@ use crate::view::counts;
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct State {
+struct StateLabel {
     state: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Code {
+struct CodeLabel {
     code: u16,
 }
 
@@ -37,17 +37,17 @@ pub(crate) struct Metrics {
     leader: Gauge,
     epoch: Gauge,
     applied_index: Gauge,
-    checkpoint: Gauge,
+    consistency_check: Gauge,
     states_compared: Gauge,
     states_undecided: Gauge,
     state_differs: Gauge,
     offers: Gauge,
     event_subscribers: Gauge,
-    agents: Family<State, Gauge>,
-    frameworks: Family<State, Gauge>,
-    tasks: Family<State, Gauge>,
-    drivers: Family<State, Gauge>,
-    answers: Family<Code, Counter>,
+    agents: Family<StateLabel, Gauge>,
+    frameworks: Family<StateLabel, Gauge>,
+    tasks: Family<StateLabel, Gauge>,
+    drivers: Family<StateLabel, Gauge>,
+    responses: Family<CodeLabel, Counter>,
     storage: StorageMetrics,
     pub(crate) connections: Gauge,
     pub(crate) streams_open: Gauge,
@@ -70,7 +70,7 @@ impl Metrics {
             leader: Gauge::default(),
             epoch: Gauge::default(),
             applied_index: Gauge::default(),
-            checkpoint: Gauge::default(),
+            consistency_check: Gauge::default(),
             states_compared: Gauge::default(),
             states_undecided: Gauge::default(),
             state_differs: Gauge::default(),
@@ -80,7 +80,7 @@ impl Metrics {
             frameworks: Family::default(),
             tasks: Family::default(),
             drivers: Family::default(),
-            answers: Family::default(),
+            responses: Family::default(),
             storage: StorageMetrics::default(),
             connections: Gauge::default(),
             streams_open: Gauge::default(),
@@ -100,7 +100,7 @@ impl Metrics {
         registry.register("epoch", "current leader epoch", self.epoch.clone());
         registry.register("applied_index", "log index of the last applied entry", self.applied_index.clone());
         let checkpoint = "latest consistency check for which this master has a state hash";
-        registry.register("checkpoint", checkpoint, self.checkpoint.clone());
+        registry.register("checkpoint", checkpoint, self.consistency_check.clone());
         let compared = "consistency checks in which this master agreed with the others";
         registry.register("states_compared", compared, self.states_compared.clone());
         let undecided = "consistency checks in which the masters differed with no majority";
@@ -117,7 +117,7 @@ impl Metrics {
         registry.register("frameworks", "frameworks by state", self.frameworks.clone());
         registry.register("tasks", "tasks by state, including retained terminal tasks", self.tasks.clone());
         registry.register("drivers", "supervised drivers by state", self.drivers.clone());
-        registry.register("http_answers", "HTTP responses by status code", self.answers.clone());
+        registry.register("http_answers", "HTTP responses by status code", self.responses.clone());
         registry.register("connections", "open client connections", self.connections.clone());
         registry.register("streams", "open streams of frameworks and agents", self.streams_open.clone());
         registry.register(
@@ -137,16 +137,16 @@ impl Metrics {
     }
 
     /// Counts one HTTP response.
-    pub(crate) fn count_answer(&self, status: StatusCode) {
-        self.answers.get_or_create(&Code { code: status.as_u16() }).inc();
+    pub(crate) fn count_response(&self, status: StatusCode) {
+        self.responses.get_or_create(&CodeLabel { code: status.as_u16() }).inc();
     }
 
     /// Renders the current values of all metrics.
     pub(crate) fn render(&self, app: &App, view: &ReadView) -> Bytes {
-        self.look(app, view);
+        self.sample(app, view);
         let mut text = String::new();
         let written = encode_registry(&mut text, &self.registry).and_then(|()| {
-            text.push_str(&stream_metrics::render(&view.registry, gauge(wall_ms())));
+            text.push_str(&stream_metrics::render(&view.registry, to_gauge(wall_ms())));
             text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
             encode_eof(&mut text)
         });
@@ -159,41 +159,44 @@ impl Metrics {
         }
     }
 
-    fn look(&self, app: &App, view: &ReadView) {
+    fn sample(&self, app: &App, view: &ReadView) {
         let counts = counts::count(&view.registry);
         self.leader.set(i64::from(app.role.borrow().is_leader()));
-        self.storage.look(&app.replica.storage());
-        self.epoch.set(gauge(view.registry.epoch));
-        self.applied_index.set(gauge(view.applied_index));
-        let audit = app.findings.counts();
-        self.checkpoint.set(gauge(audit.newest));
-        self.states_compared.set(gauge(audit.compared));
-        self.states_undecided.set(gauge(audit.undecided));
-        self.state_differs.set(i64::from(audit.odd));
-        self.offers.set(gauge(view.local.as_ref().map_or(0, |local| local.offers.len() as u64)));
-        self.event_subscribers.set(gauge(app.events.subscribers() as u64));
+        self.storage.sample(&app.replica.storage());
+        self.epoch.set(to_gauge(view.registry.epoch));
+        self.applied_index.set(to_gauge(view.applied_index));
+        let checks = app.consistency_checks.counts();
+        self.consistency_check.set(to_gauge(checks.latest));
+        self.states_compared.set(to_gauge(checks.compared));
+        self.states_undecided.set(to_gauge(checks.undecided));
+        self.state_differs.set(i64::from(checks.diverged));
+        self.offers.set(to_gauge(view.local.as_ref().map_or(0, |local| local.offers.len() as u64)));
+        self.event_subscribers.set(to_gauge(app.events.subscribers() as u64));
         let agents = [
             ("registered", counts.agents_registered),
             ("disconnected", counts.agents_disconnected),
             ("unreachable", counts.agents_unreachable),
         ];
-        set(&self.agents, agents);
+        replace_values(&self.agents, agents);
         let frameworks =
             [("connected", counts.frameworks_connected), ("disconnected", counts.frameworks_disconnected)];
-        set(&self.frameworks, frameworks);
-        set(&self.tasks, counts.tasks);
-        set(&self.drivers, counts.drivers);
+        replace_values(&self.frameworks, frameworks);
+        replace_values(&self.tasks, counts.tasks);
+        replace_values(&self.drivers, counts.drivers);
     }
 }
 
 /// Replaces the family's values, dropping states that no longer occur.
-fn set(family: &Family<State, Gauge>, numbers: impl IntoIterator<Item = (&'static str, usize)>) {
+fn replace_values(
+    family: &Family<StateLabel, Gauge>,
+    values: impl IntoIterator<Item = (&'static str, usize)>,
+) {
     family.clear();
-    for (state, number) in numbers {
-        family.get_or_create(&State { state: state.to_owned() }).set(gauge(number as u64));
+    for (state, number) in values {
+        family.get_or_create(&StateLabel { state: state.to_owned() }).set(to_gauge(number as u64));
     }
 }
 
-fn gauge(number: u64) -> i64 {
+fn to_gauge(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -49,4 +49,4 @@ mod together;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use app::{App, Info};
+pub(crate) use app::{App, ProcessInfo};

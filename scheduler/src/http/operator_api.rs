@@ -13,120 +13,127 @@ use hyper::StatusCode;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator;
 use tepui_proto::v1::master::call::Type;
-use tepui_proto::v1::master::response::{self, Type as Answer};
+use tepui_proto::v1::master::response::{self, Type as ResponseType};
 use tepui_proto::v1::master::{Call, Response as Message};
 use tepui_proto::v1::{Flag, Metric};
 use tepui_proto::wire;
 
-use crate::http::apart::Form;
+use crate::http::apart::ResponseFormat;
 use crate::http::auth::Principal;
-use crate::http::error::{Refusal, empty};
-use crate::http::long_reads::Long;
-use crate::http::terms::Terms;
+use crate::http::error::{HttpError, empty};
+use crate::http::long_reads::LargeRead;
+use crate::http::terms::ReadOptions;
 use crate::http::{App, admission, answer, apart, files, operator_changes, redirect};
 use crate::runtime::reads::ReadView;
-use crate::runtime::verbosity::Fixed;
+use crate::runtime::verbosity::FixedVerbosity;
 use crate::view;
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// Handles one operator call.
 pub(crate) async fn handle(
     app: &Arc<App>,
     request: Request,
     principal: Principal,
-) -> Result<Response, Refusal> {
-    let leading = redirect::leading(&app.role.borrow());
+) -> Result<Response, HttpError> {
+    let leading = redirect::ensure_leader(&app.role.borrow());
     let local = admission::wants_local(request.headers(), request.uri().query());
     let uri = request.uri().clone();
-    let terms = Terms::of(&request);
-    if let (Err(elsewhere), false) = (&leading, local) {
-        return Ok(elsewhere.clone().answer(&uri));
+    let options = ReadOptions::from_request(&request);
+    if let (Err(not_serving), false) = (&leading, local) {
+        return Ok(not_serving.clone().response(&uri));
     }
-    let admitted = admission::post(request, app.limits.body_bytes).await?;
-    let call: Call = wire::decode(admitted.media, &admitted.body)?;
+    let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
+    let call: Call = wire::decode(admitted.parse_content_type, &admitted.body)?;
     let Some(number) = call.r#type else {
-        let unknown = wire::unknown_type(admitted.media, &admitted.body);
-        return Err(Refusal::bad_request(
+        let unknown = wire::unknown_type(admitted.parse_content_type, &admitted.body);
+        return Err(HttpError::bad_request(
             unknown.unwrap_or_else(|| "expecting 'type' to be present".to_owned()),
         ));
     };
     let kind = Type::try_from(number).unwrap_or(Type::Unknown);
     if kind == Type::Unknown {
-        return Err(Refusal::not_implemented(&format!("call type {number}")));
+        return Err(HttpError::not_implemented(&format!("call type {number}")));
     }
-    check_member(kind, &call)?;
-    let media = admission::accepted(&admitted.parts.headers)?;
+    validate_payload(kind, &call)?;
+    let media = admission::negotiate_accept(&admitted.parts.headers)?;
     match (kind, leading) {
-        (Type::Subscribe, Err(elsewhere)) => Ok(elsewhere.answer(&uri)),
+        (Type::Subscribe, Err(not_serving)) => Ok(not_serving.response(&uri)),
         (Type::Subscribe, Ok(())) => {
             let inlet = app.operator_events.subscribe(media).await.map_err(|_| answer::unavailable())?;
             Ok(answer::stream(media, inlet))
         }
         (Type::ListFiles | Type::ReadFile | Type::GetLoggingLevel | Type::SetLoggingLevel, _) => {
-            own(app, kind, call, media).await
+            handle_local(app, kind, call, media).await
         }
-        (kind, leading) => match (operator_changes::change(kind, call)?, leading) {
+        (kind, leading) => match (operator_changes::to_operator_call(kind, call)?, leading) {
             (None, _) => {
-                let wanted = Wanted::from_query(uri.query());
-                read(app, kind, media, &terms, wanted).await
+                let filter = ReadFilter::from_query(uri.query());
+                handle_read(app, kind, media, &options, filter).await
             }
-            (Some(_), Err(elsewhere)) => Ok(elsewhere.answer(&uri)),
+            (Some(_), Err(not_serving)) => Ok(not_serving.response(&uri)),
             (Some(change), Ok(())) => {
-                answer::reply(media, app.handle.operator(change, principal, None).await)
+                answer::from_reply(media, app.handle.operator(change, principal, None).await)
             }
         },
     }
 }
 
 /// Handles the calls that concern only this process: its files and its log level.
-async fn own(app: &Arc<App>, kind: Type, call: Call, media: MediaType) -> Result<Response, Refusal> {
+async fn handle_local(
+    app: &Arc<App>,
+    kind: Type,
+    call: Call,
+    media: MediaType,
+) -> Result<Response, HttpError> {
     let message = match kind {
         Type::ListFiles => {
             let files = files::list(app, &call.list_files.unwrap_or_default()).await?;
-            Message { list_files: Some(files), ..of(Answer::ListFiles) }
+            Message { list_files: Some(files), ..typed_response(ResponseType::ListFiles) }
         }
         Type::ReadFile => {
             let part = files::read(app, &call.read_file.unwrap_or_default()).await?;
-            Message { read_file: Some(part), ..of(Answer::ReadFile) }
+            Message { read_file: Some(part), ..typed_response(ResponseType::ReadFile) }
         }
         Type::SetLoggingLevel => {
             let set = call.set_logging_level.unwrap_or_default();
             let nanoseconds = set.duration.and_then(|duration| duration.nanoseconds).unwrap_or_default();
             let Ok(nanoseconds) = u64::try_from(nanoseconds) else {
-                return Err(Refusal::bad_request("'set_logging_level.duration' is negative"));
+                return Err(HttpError::bad_request("'set_logging_level.duration' is negative"));
             };
             return match app.verbosity.raise(set.level(), Duration::from_nanos(nanoseconds)) {
                 Ok(()) => Ok(empty(StatusCode::ACCEPTED)),
-                Err(Fixed) => Err(Refusal::not_implemented("SET_LOGGING_LEVEL")),
+                Err(FixedVerbosity) => Err(HttpError::not_implemented("SET_LOGGING_LEVEL")),
             };
         }
         _ => {
             let level = response::GetLoggingLevel { level: Some(app.verbosity.level()) };
-            Message { get_logging_level: Some(level), ..of(Answer::GetLoggingLevel) }
+            Message { get_logging_level: Some(level), ..typed_response(ResponseType::GetLoggingLevel) }
         }
     };
     Ok(answer::message(media, &message))
 }
 
 /// Handles the reads that are served from this replica.
-async fn read(
+async fn handle_read(
     app: &Arc<App>,
     kind: Type,
     media: MediaType,
-    terms: &Terms,
-    wanted: Wanted,
-) -> Result<Response, Refusal> {
-    let form = Form::of(media.as_str());
-    if let Some(long) = Long::of(kind) {
-        return apart::answer(app, terms, form, move |_, view, sink| long.write(media, view, &wanted, sink))
-            .await;
+    options: &ReadOptions,
+    filter: ReadFilter,
+) -> Result<Response, HttpError> {
+    let format = ResponseFormat::new(media.as_str());
+    if let Some(large) = LargeRead::of(kind) {
+        return apart::to_response(app, options, format, move |_, view, sink| {
+            large.write(media, view, &filter, sink)
+        })
+        .await;
     }
     if kind == Type::GetExecutors {
         let render = move |view: &ReadView| Message {
-            get_executors: Some(view::tasks::get_executors(&view.registry, &wanted)),
-            ..of(Answer::GetExecutors)
+            get_executors: Some(view::tasks::get_executors(&view.registry, &filter)),
+            ..typed_response(ResponseType::GetExecutors)
         };
-        return apart::answer(app, terms, form, move |_, view, sink| {
+        return apart::to_response(app, options, format, move |_, view, sink| {
             sink.write_all(&wire::encode(media, &render(view)))
         })
         .await;
@@ -134,69 +141,70 @@ async fn read(
     let render: fn(&App, &ReadView) -> Message = match kind {
         Type::GetHealth => |_, _| Message {
             get_health: Some(response::GetHealth { healthy: Some(true) }),
-            ..of(Answer::GetHealth)
+            ..typed_response(ResponseType::GetHealth)
         },
         Type::GetFlags => |app, _| Message {
             get_flags: Some(response::GetFlags { flags: flags(app) }),
-            ..of(Answer::GetFlags)
+            ..typed_response(ResponseType::GetFlags)
         },
         Type::GetVersion => |app, _| Message {
             get_version: Some(response::GetVersion {
                 version_info: Some(view::master::version_info(app.info.origin)),
             }),
-            ..of(Answer::GetVersion)
+            ..typed_response(ResponseType::GetVersion)
         },
         Type::GetMetrics => |app, view| Message {
             get_metrics: Some(response::GetMetrics { metrics: metrics(app, view) }),
-            ..of(Answer::GetMetrics)
+            ..typed_response(ResponseType::GetMetrics)
         },
         Type::GetOperations => |_, view| Message {
             get_operations: Some(view::operations::get_operations(&view.registry)),
-            ..of(Answer::GetOperations)
+            ..typed_response(ResponseType::GetOperations)
         },
         Type::GetRoles => |_, view| Message {
             get_roles: Some(view::roles::get_roles(&view.registry, view.local.as_deref())),
-            ..of(Answer::GetRoles)
+            ..typed_response(ResponseType::GetRoles)
         },
         Type::GetWeights => |_, view| Message {
             get_weights: Some(view::settings::get_weights(&view.registry)),
-            ..of(Answer::GetWeights)
+            ..typed_response(ResponseType::GetWeights)
         },
         Type::GetQuota => |_, view| Message {
             get_quota: Some(response::GetQuota {
                 status: Some(view::settings::quota_status(&view.registry)),
             }),
-            ..of(Answer::GetQuota)
+            ..typed_response(ResponseType::GetQuota)
         },
-        Type::GetMaster => {
-            |app, view| Message { get_master: Some(get_master(app, view)), ..of(Answer::GetMaster) }
-        }
+        Type::GetMaster => |app, view| Message {
+            get_master: Some(get_master(app, view)),
+            ..typed_response(ResponseType::GetMaster)
+        },
         Type::GetMaintenanceSchedule => |_, view| Message {
             get_maintenance_schedule: Some(response::GetMaintenanceSchedule {
                 schedule: Some(view::maintenance::schedule(&view.registry)),
             }),
-            ..of(Answer::GetMaintenanceSchedule)
+            ..typed_response(ResponseType::GetMaintenanceSchedule)
         },
         Type::GetMaintenanceStatus => |_, view| Message {
             get_maintenance_status: Some(response::GetMaintenanceStatus {
                 status: Some(view::maintenance::status(&view.registry, view.local.as_deref())),
             }),
-            ..of(Answer::GetMaintenanceStatus)
+            ..typed_response(ResponseType::GetMaintenanceStatus)
         },
-        other => return Err(Refusal::not_implemented(other.as_str_name())),
+        other => return Err(HttpError::not_implemented(other.as_str_name())),
     };
-    apart::answer(app, terms, form, move |app, view, sink| {
+    apart::to_response(app, options, format, move |app, view, sink| {
         sink.write_all(&wire::encode(media, &render(app, view)))
     })
     .await
 }
 
-fn of(kind: Answer) -> Message {
+fn typed_response(kind: ResponseType) -> Message {
     Message { r#type: Some(kind as i32), ..Default::default() }
 }
 
 /// Checks that the field required by the call's type is present.
-fn check_member(kind: Type, call: &Call) -> Result<(), Refusal> {
+fn validate_payload(kind: Type, call: &Call) -> Result<(), HttpError> {
     let present = match kind {
         Type::GetMetrics => call.get_metrics.is_some(),
         Type::SetLoggingLevel => call.set_logging_level.is_some(),
@@ -225,7 +233,10 @@ fn check_member(kind: Type, call: &Call) -> Result<(), Refusal> {
     if present {
         Ok(())
     } else {
-        Err(Refusal::bad_request(format!("expecting '{}' to be present", kind.as_str_name().to_lowercase())))
+        Err(HttpError::bad_request(format!(
+            "expecting '{}' to be present",
+            kind.as_str_name().to_lowercase()
+        )))
     }
 }
 
@@ -278,10 +289,12 @@ pub(crate) fn get_raft(app: &App, view: &ReadView) -> operator::response::GetRaf
         feature_level: status.levels.get(&status.node_id).copied(),
         cluster_feature_level: Some(view.registry.feature_level),
         changing: status.changing.then_some(true),
-        state_hashes: app.findings.digests().into_iter().map(in_words).collect(),
+        state_hashes: app.consistency_checks.digests().into_iter().map(to_state_hash).collect(),
     }
 }
 
-fn in_words((checkpoint, digest): (u64, tepui_scheduler_core::registry::StateDigest)) -> operator::StateHash {
+fn to_state_hash(
+    (checkpoint, digest): (u64, tepui_scheduler_core::registry::StateDigest),
+) -> operator::StateHash {
     operator::StateHash { checkpoint: Some(checkpoint), hash: Some(digest.to_string()) }
 }

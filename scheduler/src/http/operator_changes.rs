@@ -4,7 +4,7 @@ use tepui_proto::v1::master::Call;
 use tepui_proto::v1::master::call::Type;
 use tepui_scheduler_core::OperatorCall;
 
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 use crate::http::fleet;
 use crate::http::resources;
 
@@ -12,7 +12,7 @@ use crate::http::resources;
 ///
 /// # Errors
 /// 400, naming the invalid field.
-pub(crate) fn change(kind: Type, call: Call) -> Result<Option<OperatorCall>, Refusal> {
+pub(crate) fn to_operator_call(kind: Type, call: Call) -> Result<Option<OperatorCall>, HttpError> {
     let change = match kind {
         Type::Teardown => {
             let id = call.teardown.and_then(|teardown| teardown.framework_id).unwrap_or_default();
@@ -55,7 +55,7 @@ pub(crate) fn change(kind: Type, call: Call) -> Result<Option<OperatorCall>, Ref
             let call = call.shrink_volume.unwrap_or_default();
             resources::shrink(call.agent_id, call.volume, call.subtract)
         }
-        _ => return Ok(fleet::change(kind, call)?.map(OperatorCall::Fleet)),
+        _ => return Ok(fleet::to_fleet_call(kind, call)?.map(OperatorCall::Fleet)),
     };
     Ok(Some(change))
 }

@@ -9,11 +9,11 @@ use serde::Serialize;
 use tepui_proto::json::to_vec;
 use tepui_proto::plain::{self, Form, FormError};
 
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 use crate::http::{admission, answer};
 
 /// Returns 200 with JSON, or with JSONP if the query has `?jsonp=`.
-pub(crate) fn json(query: Option<&str>, bytes: Bytes) -> Response {
+pub(crate) fn json_response(query: Option<&str>, bytes: Bytes) -> Response {
     match plain::callback(query) {
         Some(name) => {
             let mut response = answer::body("text/javascript", plain::wrapped(&name, &bytes));
@@ -26,7 +26,7 @@ pub(crate) fn json(query: Option<&str>, bytes: Bytes) -> Response {
 }
 
 /// Serializes a value as single-line, ASCII-only JSON.
-pub(crate) fn bytes<T: Serialize + ?Sized>(value: &T) -> Bytes {
+pub(crate) fn to_json<T: Serialize + ?Sized>(value: &T) -> Bytes {
     match to_vec(value) {
         Ok(bytes) => bytes.into(),
         Err(error) => {
@@ -40,30 +40,30 @@ pub(crate) fn bytes<T: Serialize + ?Sized>(value: &T) -> Bytes {
 ///
 /// # Errors
 /// 405 for another method, 413 for an oversized body.
-pub(crate) async fn body(
+pub(crate) async fn read_body(
     request: Request,
     allowed: &[(Method, &'static str)],
     limit: usize,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, HttpError> {
     if !allowed.iter().any(|(method, _)| method == request.method()) {
         let names = allowed.first().map_or("POST", |(_, names)| *names);
-        return Err(Refusal::method(names, request.method()));
+        return Err(HttpError::method_not_allowed(names, request.method()));
     }
-    admission::read(request.into_body(), limit).await
+    admission::read_body(request.into_body(), limit).await
 }
 
 /// Parses the form in a POST body. As in Mesos, `Content-Type` is ignored.
 ///
 /// # Errors
 /// 405 for another method, 413 for an oversized body, 400 for a malformed form.
-pub(crate) async fn form(request: Request, limit: usize) -> Result<Form, Refusal> {
-    let body = body(request, &[(Method::POST, "POST")], limit).await?;
+pub(crate) async fn read_form(request: Request, limit: usize) -> Result<Form, HttpError> {
+    let body = read_body(request, &[(Method::POST, "POST")], limit).await?;
     Ok(Form::parse(&body)?)
 }
 
-impl From<FormError> for Refusal {
-    fn from(error: FormError) -> Refusal {
-        Refusal::bad_request(error.to_string())
+impl From<FormError> for HttpError {
+    fn from(error: FormError) -> HttpError {
+        HttpError::bad_request(error.to_string())
     }
 }
 
@@ -78,8 +78,8 @@ mod tests {
             ("jsonp=angular.callbacks._0", "text/javascript"),
             ("", "application/json"),
         ] {
-            let answer = json(Some(query), Bytes::from_static(b"{}"));
-            assert_eq!(answer.headers()["content-type"], content_type, "{query}");
+            let response = json_response(Some(query), Bytes::from_static(b"{}"));
+            assert_eq!(response.headers()["content-type"], content_type, "{query}");
         }
     }
 
@@ -88,12 +88,12 @@ mod tests {
         let request = |method: Method, body: &'static str| {
             axum::http::Request::builder().method(method).body(axum::body::Body::from(body)).unwrap()
         };
-        let form = form(request(Method::POST, "frameworkId=f%2D1"), 100);
+        let form = read_form(request(Method::POST, "frameworkId=f%2D1"), 100);
         assert_eq!(form.await.unwrap().get("frameworkId"), Some("f-1"));
         for (method, body, limit) in
             [(Method::GET, "", 100), (Method::POST, "a=%", 100), (Method::POST, "a=bcd", 3)]
         {
-            assert!(super::form(request(method, body), limit).await.is_err(), "{body}");
+            assert!(super::read_form(request(method, body), limit).await.is_err(), "{body}");
         }
     }
 }

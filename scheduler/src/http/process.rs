@@ -12,53 +12,60 @@ use serde_json::{Map, Value, json};
 use tepui_proto::plain::parameter;
 use tepui_proto::process;
 
-use crate::http::error::Refusal;
-use crate::http::plain::{self, bytes};
-use crate::http::route::Process;
+use crate::http::error::HttpError;
+use crate::http::plain::{self, to_json};
+use crate::http::route::Diagnostic;
 use crate::http::{App, answer, apart, help};
-use crate::runtime::verbosity::Fixed;
+use crate::runtime::verbosity::FixedVerbosity;
 use crate::{stats, view};
 
-const TEXT: &str = "text/plain";
+const TEXT_PLAIN: &str = "text/plain";
 
 /// Handles one request to a diagnostic endpoint.
-pub(crate) async fn handle(app: &Arc<App>, endpoint: Process, request: Request) -> Result<Response, Refusal> {
+pub(crate) async fn handle(
+    app: &Arc<App>,
+    endpoint: Diagnostic,
+    request: Request,
+) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     match endpoint {
-        Process::System => Ok(plain::json(query.as_deref(), bytes(&system()))),
-        Process::Logging => logging(app, query.as_deref()),
-        Process::Help => help::page(request.uri().path()),
-        Process::Registry => {
+        Diagnostic::System => Ok(plain::json_response(query.as_deref(), to_json(&system_stats()))),
+        Diagnostic::Logging => toggle_logging(app, query.as_deref()),
+        Diagnostic::Help => help::page(request.uri().path()),
+        Diagnostic::Registry => {
             drop(request);
-            let render = |_: &App, view: &_| bytes(&view::registry::registry(view));
-            let (bytes, view) = apart::render(app, render).await?;
-            Ok(answer::stamp(plain::json(query.as_deref(), bytes), &view))
+            let render = |_: &App, view: &_| to_json(&view::registry::registry(view));
+            let (bytes, view) = apart::to_bytes(app, render).await?;
+            Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view))
         }
-        Process::Constraints => {
+        Diagnostic::Constraints => {
             drop(request);
             let render = |_: &App, view: &crate::runtime::reads::ReadView| {
-                bytes(&json!({ "frameworks": view::frameworks::constraints(&view.registry) }))
+                to_json(&json!({ "frameworks": view::frameworks::constraints(&view.registry) }))
             };
-            let (bytes, view) = apart::render(app, render).await?;
-            Ok(answer::stamp(plain::json(query.as_deref(), bytes), &view))
+            let (bytes, view) = apart::to_bytes(app, render).await?;
+            Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view))
         }
     }
 }
 
 /// Returns the host statistics under this endpoint's names, which predate the metric names.
-fn system() -> Map<String, Value> {
-    stats::system().into_iter().map(|(name, number)| (process::system_name(&name), json!(number))).collect()
+fn system_stats() -> Map<String, Value> {
+    stats::system_metrics()
+        .into_iter()
+        .map(|(name, number)| (process::system_name(&name), json!(number)))
+        .collect()
 }
 
 /// Returns the log level, or changes it temporarily if the query has `level` and `duration`.
-fn logging(app: &App, query: Option<&str>) -> Result<Response, Refusal> {
+fn toggle_logging(app: &App, query: Option<&str>) -> Result<Response, HttpError> {
     let (level, duration) = (parameter(query, "level"), parameter(query, "duration"));
-    let wanted = process::toggle(level.as_deref(), duration.as_deref()).map_err(Refusal::bad_request)?;
-    let Some((level, duration)) = wanted else {
-        return Ok(answer::body(TEXT, format!("{}\n", app.verbosity.level())));
+    let requested = process::toggle(level.as_deref(), duration.as_deref()).map_err(HttpError::bad_request)?;
+    let Some((level, duration)) = requested else {
+        return Ok(answer::body(TEXT_PLAIN, format!("{}\n", app.verbosity.level())));
     };
     match app.verbosity.raise(level, duration) {
         Ok(()) => Ok(crate::http::error::empty(StatusCode::OK)),
-        Err(Fixed) => Err(Refusal::not_implemented("/logging/toggle")),
+        Err(FixedVerbosity) => Err(HttpError::not_implemented("/logging/toggle")),
     }
 }

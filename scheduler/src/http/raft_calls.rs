@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
 use tepui_proto::tepui::operator::call::Type;
-use tepui_proto::tepui::operator::response::{self, Type as Answer};
+use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, Response as Message};
 use tepui_raft_store::{HandOverError, Leadership, MembershipError, Peer, RaftStore};
 
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 use crate::http::redirect::{self, NotServing};
 use crate::http::{App, answer};
 use crate::runtime::role::Role;
@@ -20,7 +20,7 @@ use axum::response::Response;
 use tepui_proto::MediaType;
 
 /// How long one call waits for a change. A client that wants to wait longer repeats the call.
-const WITHIN: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles a Raft administration call. Returns `None` for other call types.
 pub(crate) async fn handle(
@@ -29,50 +29,50 @@ pub(crate) async fn handle(
     call: &Call,
     media: MediaType,
     uri: &Uri,
-) -> Option<Result<Response, Refusal>> {
-    let ours = matches!(
+) -> Option<Result<Response, HttpError>> {
+    let is_raft_call = matches!(
         kind,
         Type::RaftAdd | Type::RaftRemove | Type::RaftMove | Type::RaftTransfer | Type::RaftSnapshot
     );
-    if !ours {
+    if !is_raft_call {
         return None;
     }
     let Some(store) = app.replica.store() else {
-        return Some(Err(Refusal::not_implemented(kind.as_str_name())));
+        return Some(Err(HttpError::not_implemented(kind.as_str_name())));
     };
     if kind != Type::RaftSnapshot
-        && let Some(elsewhere) = elsewhere(&store, &app.role.borrow())
+        && let Some(not_serving) = redirect_target(&store, &app.role.borrow())
     {
-        return Some(Ok(elsewhere.answer(uri)));
+        return Some(Ok(not_serving.response(uri)));
     }
-    Some(perform(&store, kind, call).await.map(|message| answer::message(media, &message)))
+    Some(execute(&store, kind, call).await.map(|message| answer::message(media, &message)))
 }
 
 /// Returns where to redirect the call, or `None` on the Raft leader. A leader that is not serving yet may still change
 /// the membership, because that may be what unblocks it.
-fn elsewhere(store: &RaftStore, role: &Role) -> Option<NotServing> {
+fn redirect_target(store: &RaftStore, role: &Role) -> Option<NotServing> {
     match &*store.leadership().borrow() {
         Leadership::Leading(_) => None,
-        Leadership::Following { .. } => redirect::leading(role)
+        Leadership::Following { .. } => redirect::ensure_leader(role)
             .err()
-            .or(Some(NotServing::Nobody("the leading master is transferring leadership"))),
+            .or(Some(NotServing::Unavailable("the leading master is transferring leadership"))),
     }
 }
 
-async fn perform(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, Refusal> {
+async fn execute(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, HttpError> {
     let node = |id: Option<u64>, name: &str| {
-        id.ok_or_else(|| Refusal::bad_request(format!("expecting '{name}.node_id' to be present")))
+        id.ok_or_else(|| HttpError::bad_request(format!("expecting '{name}.node_id' to be present")))
     };
     match kind {
         Type::RaftAdd => {
             let id = node(call.raft_add.as_ref().and_then(|add| add.node_id), "raft_add")?;
-            store.promote_member(id, WITHIN).await.map_err(refusal)?;
-            Ok(of(Answer::RaftAdd))
+            store.promote_member(id, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftAdd))
         }
         Type::RaftRemove => {
             let id = node(call.raft_remove.as_ref().and_then(|remove| remove.node_id), "raft_remove")?;
-            store.remove_member(id, WITHIN).await.map_err(refusal)?;
-            Ok(of(Answer::RaftRemove))
+            store.remove_member(id, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftRemove))
         }
         Type::RaftMove => {
             let to = call.raft_move.clone().unwrap_or_default();
@@ -85,58 +85,58 @@ async fn perform(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, 
                 {
                     Ok(text)
                 }
-                _ => Err(Refusal::bad_request(format!("'raft_move.{name}' must be host:port"))),
+                _ => Err(HttpError::bad_request(format!("'raft_move.{name}' must be host:port"))),
             };
             let peer = Peer {
                 peer_addr: address(to.peer_addr, "peer_addr")?,
                 api_addr: address(to.api_addr, "api_addr")?,
             };
-            store.relocate_member(id, peer, WITHIN).await.map_err(refusal)?;
-            Ok(of(Answer::RaftMove))
+            store.relocate_member(id, peer, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftMove))
         }
         Type::RaftTransfer => {
-            let handed = match call.raft_transfer.as_ref().and_then(|transfer| transfer.node_id) {
-                Some(id) => store.hand_over_to(id, WITHIN).await,
-                None => store.hand_over(WITHIN).await,
+            let transferred = match call.raft_transfer.as_ref().and_then(|transfer| transfer.node_id) {
+                Some(id) => store.hand_over_to(id, CHANGE_TIMEOUT).await,
+                None => store.hand_over(CHANGE_TIMEOUT).await,
             };
-            let node_id = handed.map_err(not_handed)?;
+            let node_id = transferred.map_err(transfer_error)?;
             let raft_transfer = Some(response::RaftTransfer { node_id: Some(node_id) });
-            Ok(Message { raft_transfer, ..of(Answer::RaftTransfer) })
+            Ok(Message { raft_transfer, ..typed_response(ResponseType::RaftTransfer) })
         }
         _ => {
-            let taken = store.trigger_snapshot().await;
-            let taken =
-                taken.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+            let snapshot = store.trigger_snapshot().await;
+            let snapshot = snapshot
+                .map_err(|error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
             let raft_snapshot = Some(response::RaftSnapshot {
                 node_id: Some(store.status().node_id),
-                index: Some(taken.index),
-                bytes: Some(taken.bytes),
+                index: Some(snapshot.index),
+                bytes: Some(snapshot.bytes),
             });
-            Ok(Message { raft_snapshot, ..of(Answer::RaftSnapshot) })
+            Ok(Message { raft_snapshot, ..typed_response(ResponseType::RaftSnapshot) })
         }
     }
 }
 
-fn refusal(error: MembershipError) -> Refusal {
+fn membership_error(error: MembershipError) -> HttpError {
     match error {
-        MembershipError::Refused(text) => Refusal::new(StatusCode::CONFLICT, text),
+        MembershipError::Refused(text) => HttpError::new(StatusCode::CONFLICT, text),
         MembershipError::Busy(_) | MembershipError::NotLeading { .. } => {
-            Refusal::unavailable(error.to_string())
+            HttpError::unavailable(error.to_string())
         }
-        other => Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
+        other => HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
     }
 }
 
-fn not_handed(error: HandOverError) -> Refusal {
+fn transfer_error(error: HandOverError) -> HttpError {
     match error {
         HandOverError::Unfit { .. } | HandOverError::NoCandidate => {
-            Refusal::new(StatusCode::CONFLICT, error.to_string())
+            HttpError::new(StatusCode::CONFLICT, error.to_string())
         }
-        HandOverError::NotLeading { .. } => Refusal::unavailable(error.to_string()),
-        other => Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
+        HandOverError::NotLeading { .. } => HttpError::unavailable(error.to_string()),
+        other => HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
     }
 }
 
-fn of(kind: Answer) -> Message {
+fn typed_response(kind: ResponseType) -> Message {
     Message { r#type: Some(kind as i32), ..Default::default() }
 }

@@ -14,38 +14,38 @@ use tepui_scheduler_core::rate_limits::{RateLimiter, RateLimits};
 use tokio::time::Instant;
 
 use crate::http::auth::Principal;
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 
 /// Rate limiter in front of the core.
-pub(crate) struct Gate {
+pub(crate) struct CallLimiter {
     /// `None` if no limits are configured.
     limiter: Option<Mutex<RateLimiter>>,
-    begun: Instant,
+    started_at: Instant,
 }
 
 /// The sender of a call.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Sender {
+pub(crate) struct Caller {
     /// The authenticated principal, or else the framework's principal.
     pub(crate) principal: Option<String>,
     /// Whether the framework is in the registry.
-    pub(crate) known: bool,
+    pub(crate) registered: bool,
 }
 
-impl Sender {
+impl Caller {
     /// Identifies the sender of a call.
-    pub(crate) fn of(call: &Call, shown: &Principal, registry: &Registry) -> Sender {
+    pub(crate) fn identify(call: &Call, authenticated: &Principal, registry: &Registry) -> Caller {
         let id = call.framework_id.as_ref().map(FrameworkId::from);
         let record = id.and_then(|id| registry.frameworks.get(&id));
-        let told = record.and_then(|record| record.info.as_ref()?.principal.clone());
-        Sender { principal: shown.clone().or(told), known: record.is_some() }
+        let declared = record.and_then(|record| record.info.as_ref()?.principal.clone());
+        Caller { principal: authenticated.clone().or(declared), registered: record.is_some() }
     }
 }
 
-impl Gate {
-    pub(crate) fn new(limits: &RateLimits) -> Gate {
+impl CallLimiter {
+    pub(crate) fn new(limits: &RateLimits) -> CallLimiter {
         let limiter = (!limits.is_empty()).then(|| Mutex::new(RateLimiter::new(limits)));
-        Gate { limiter, begun: Instant::now() }
+        CallLimiter { limiter, started_at: Instant::now() }
     }
 
     /// Admits a call. A call from an unknown framework without a principal is not counted: it is rejected later anyway,
@@ -53,15 +53,15 @@ impl Gate {
     ///
     /// # Errors
     /// 429 with `Retry-After`.
-    pub(crate) fn admit(&self, sender: &Sender) -> Result<(), Refusal> {
+    pub(crate) fn admit(&self, caller: &Caller) -> Result<(), HttpError> {
         let Some(limiter) = &self.limiter else { return Ok(()) };
-        if !sender.known && sender.principal.is_none() {
+        if !caller.registered && caller.principal.is_none() {
             return Ok(());
         }
-        let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        limiter.try_acquire(sender.principal.as_deref(), now_ms).map_err(|exceeded| {
-            Refusal::new(StatusCode::TOO_MANY_REQUESTS, exceeded.to_string())
+        limiter.try_acquire(caller.principal.as_deref(), now_ms).map_err(|exceeded| {
+            HttpError::new(StatusCode::TOO_MANY_REQUESTS, exceeded.to_string())
                 .with_header(RETRY_AFTER, HeaderValue::from(exceeded.retry_after_secs))
         })
     }

@@ -10,18 +10,18 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame};
 
-use crate::runtime::streams::Inlet;
+use crate::runtime::streams::StreamReceiver;
 
-/// Pulls records from an [`Inlet`] as the socket accepts them. Each record is one frame, which hyper writes as one
+/// Pulls records from an [`StreamReceiver`] as the socket accepts them. Each record is one frame, which hyper writes as one
 /// chunk.
 pub(crate) struct RecordBody {
-    inlet: Inlet,
+    receiver: StreamReceiver,
 }
 
 impl RecordBody {
     /// Wraps the receiving end of a connection's queue.
-    pub(crate) fn new(inlet: Inlet) -> RecordBody {
-        RecordBody { inlet }
+    pub(crate) fn new(receiver: StreamReceiver) -> RecordBody {
+        RecordBody { receiver }
     }
 
     /// Converts to an axum body.
@@ -38,6 +38,6 @@ impl HttpBody for RecordBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.inlet.poll_record(context).map(|record| record.map(|bytes| Ok(Frame::data(bytes))))
+        self.receiver.poll_record(context).map(|record| record.map(|bytes| Ok(Frame::data(bytes))))
     }
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
 use crate::http::auth::Realm;
-use crate::http::fleet::Plain;
+use crate::http::fleet::MachineEndpoint;
 
 /// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(crate) enum Route {
     /// The scheduler API.
     Scheduler,
     /// A batch of scheduler calls.
-    Calls,
+    SchedulerBatch,
     /// The operator API.
     Operator,
     /// The protocol between agents and the leader.
@@ -37,20 +37,20 @@ pub(crate) enum Route {
     /// The form endpoint that tears down a framework.
     Teardown,
     /// The form endpoints for reservations and volumes.
-    Resources(Resources),
+    Resources(ResourceEndpoint),
     Metrics,
     /// The metrics under their Mesos names.
-    Numbers,
+    MetricsSnapshot,
     /// The legacy endpoints for machine maintenance.
-    Machines(Plain),
+    Machines(MachineEndpoint),
     /// The legacy read endpoints.
-    Legacy(Legacy),
+    Legacy(LegacyRead),
     /// Role weights and quotas.
-    Setting(Setting),
+    Setting(SettingEndpoint),
     /// The `/files/*` endpoints.
-    Files(Files),
+    Files(FileEndpoint),
     /// Diagnostic endpoints of the process.
-    Process(Process),
+    Diagnostics(Diagnostic),
     /// A static file of the dashboard.
     Asset(Asset),
 }
@@ -60,23 +60,23 @@ impl Route {
     /// realm, including its reads. Agents authenticate with the cluster secret instead.
     pub(crate) fn realm(self) -> Option<Realm> {
         match self {
-            Route::Scheduler | Route::Calls => Some(Realm::Scheduler),
+            Route::Scheduler | Route::SchedulerBatch => Some(Realm::Scheduler),
             Route::Operator
             | Route::TepuiOperator
             | Route::Backup
             | Route::Teardown
             | Route::Machines(_)
             | Route::Setting(_)
-            | Route::Process(Process::Logging)
+            | Route::Diagnostics(Diagnostic::Logging)
             | Route::Resources(_) => Some(Realm::ReadWrite),
             Route::Events
             | Route::Sandbox
             | Route::Metrics
-            | Route::Numbers
+            | Route::MetricsSnapshot
             | Route::Legacy(_)
             | Route::Files(_)
             | Route::Asset(_) => Some(Realm::ReadOnly),
-            Route::Process(Process::System | Process::Registry | Process::Constraints) => {
+            Route::Diagnostics(Diagnostic::System | Diagnostic::Registry | Diagnostic::Constraints) => {
                 Some(Realm::ReadOnly)
             }
             Route::AgentLink
@@ -84,21 +84,21 @@ impl Route {
             | Route::Health
             | Route::Version
             | Route::Redirect
-            | Route::Process(Process::Help) => None,
+            | Route::Diagnostics(Diagnostic::Help) => None,
         }
     }
 }
 
 /// The legacy endpoints that read and change role settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Setting {
+pub(crate) enum SettingEndpoint {
     Weights,
     Quota,
 }
 
 /// The legacy read endpoints that render the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Legacy {
+pub(crate) enum LegacyRead {
     State,
     Summary,
     Frameworks,
@@ -112,7 +112,7 @@ pub(crate) enum Legacy {
 
 /// The form endpoints for reservations and volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Resources {
+pub(crate) enum ResourceEndpoint {
     Reserve,
     Unreserve,
     CreateVolumes,
@@ -121,7 +121,7 @@ pub(crate) enum Resources {
 
 /// The `/files/*` endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Files {
+pub(crate) enum FileEndpoint {
     Browse,
     Read,
     Download,
@@ -130,7 +130,7 @@ pub(crate) enum Files {
 
 /// The diagnostic endpoints of a Mesos process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Process {
+pub(crate) enum Diagnostic {
     System,
     Logging,
     Help,
@@ -147,49 +147,53 @@ pub(crate) enum Asset {
 }
 const TABLE: &Table<Route> = &[
     ("", Tail::None, Route::Asset(Asset::Page)),
-    ("allocator(1)/offer_constraints_debug", Tail::Any, Route::Process(Process::Constraints)),
+    ("allocator(1)/offer_constraints_debug", Tail::Any, Route::Diagnostics(Diagnostic::Constraints)),
     ("api/v1", Tail::Any, Route::Operator),
     ("api/v1/scheduler", Tail::Any, Route::Scheduler),
-    ("create-volumes", Tail::Any, Route::Resources(Resources::CreateVolumes)),
-    ("destroy-volumes", Tail::Any, Route::Resources(Resources::DestroyVolumes)),
-    ("files/browse", Tail::Any, Route::Files(Files::Browse)),
-    ("files/browse.json", Tail::Any, Route::Files(Files::Browse)),
-    ("files/debug", Tail::Any, Route::Files(Files::Debug)),
-    ("files/debug.json", Tail::Any, Route::Files(Files::Debug)),
-    ("files/download", Tail::Any, Route::Files(Files::Download)),
-    ("files/download.json", Tail::Any, Route::Files(Files::Download)),
-    ("files/read", Tail::Any, Route::Files(Files::Read)),
-    ("files/read.json", Tail::Any, Route::Files(Files::Read)),
-    ("flags", Tail::Any, Route::Legacy(Legacy::Flags)),
-    ("flags.json", Tail::Any, Route::Legacy(Legacy::Flags)),
-    ("frameworks", Tail::Any, Route::Legacy(Legacy::Frameworks)),
-    ("frameworks.json", Tail::Any, Route::Legacy(Legacy::Frameworks)),
+    ("create-volumes", Tail::Any, Route::Resources(ResourceEndpoint::CreateVolumes)),
+    ("destroy-volumes", Tail::Any, Route::Resources(ResourceEndpoint::DestroyVolumes)),
+    ("files/browse", Tail::Any, Route::Files(FileEndpoint::Browse)),
+    ("files/browse.json", Tail::Any, Route::Files(FileEndpoint::Browse)),
+    ("files/debug", Tail::Any, Route::Files(FileEndpoint::Debug)),
+    ("files/debug.json", Tail::Any, Route::Files(FileEndpoint::Debug)),
+    ("files/download", Tail::Any, Route::Files(FileEndpoint::Download)),
+    ("files/download.json", Tail::Any, Route::Files(FileEndpoint::Download)),
+    ("files/read", Tail::Any, Route::Files(FileEndpoint::Read)),
+    ("files/read.json", Tail::Any, Route::Files(FileEndpoint::Read)),
+    ("flags", Tail::Any, Route::Legacy(LegacyRead::Flags)),
+    ("flags.json", Tail::Any, Route::Legacy(LegacyRead::Flags)),
+    ("frameworks", Tail::Any, Route::Legacy(LegacyRead::Frameworks)),
+    ("frameworks.json", Tail::Any, Route::Legacy(LegacyRead::Frameworks)),
     ("health", Tail::Any, Route::Health),
-    ("help", Tail::Any, Route::Process(Process::Help)),
-    ("hierarchical-allocator(1)/offer_constraints_debug", Tail::Any, Route::Process(Process::Constraints)),
-    ("logging/toggle", Tail::Any, Route::Process(Process::Logging)),
-    ("machine/down", Tail::Any, Route::Machines(Plain::Down)),
-    ("machine/up", Tail::Any, Route::Machines(Plain::Up)),
-    ("maintenance/schedule", Tail::Any, Route::Machines(Plain::Schedule)),
-    ("maintenance/status", Tail::Any, Route::Legacy(Legacy::MaintenanceStatus)),
+    ("help", Tail::Any, Route::Diagnostics(Diagnostic::Help)),
+    (
+        "hierarchical-allocator(1)/offer_constraints_debug",
+        Tail::Any,
+        Route::Diagnostics(Diagnostic::Constraints),
+    ),
+    ("logging/toggle", Tail::Any, Route::Diagnostics(Diagnostic::Logging)),
+    ("machine/down", Tail::Any, Route::Machines(MachineEndpoint::Down)),
+    ("machine/up", Tail::Any, Route::Machines(MachineEndpoint::Up)),
+    ("maintenance/schedule", Tail::Any, Route::Machines(MachineEndpoint::Schedule)),
+    ("maintenance/status", Tail::Any, Route::Legacy(LegacyRead::MaintenanceStatus)),
     ("metrics", Tail::None, Route::Metrics),
-    ("metrics/snapshot", Tail::Any, Route::Numbers),
-    ("quota", Tail::Any, Route::Setting(Setting::Quota)),
+    ("metrics/snapshot", Tail::Any, Route::MetricsSnapshot),
+    ("quota", Tail::Any, Route::Setting(SettingEndpoint::Quota)),
     ("redirect", Tail::None, Route::Redirect),
-    ("registrar(1)/registry", Tail::Any, Route::Process(Process::Registry)),
-    ("reserve", Tail::Any, Route::Resources(Resources::Reserve)),
-    ("roles", Tail::Any, Route::Legacy(Legacy::Roles)),
-    ("roles.json", Tail::Any, Route::Legacy(Legacy::Roles)),
-    ("slaves", Tail::Any, Route::Legacy(Legacy::Agents)),
-    ("slaves.json", Tail::Any, Route::Legacy(Legacy::Agents)),
-    ("state", Tail::Any, Route::Legacy(Legacy::State)),
-    ("state-summary", Tail::Any, Route::Legacy(Legacy::Summary)),
-    ("state-summary.json", Tail::Any, Route::Legacy(Legacy::Summary)),
-    ("state.json", Tail::Any, Route::Legacy(Legacy::State)),
-    ("stats.json", Tail::Any, Route::Numbers),
-    ("system/stats.json", Tail::Any, Route::Process(Process::System)),
-    ("tasks", Tail::Any, Route::Legacy(Legacy::Tasks)),
-    ("tasks.json", Tail::Any, Route::Legacy(Legacy::Tasks)),
+    ("registrar(1)/registry", Tail::Any, Route::Diagnostics(Diagnostic::Registry)),
+    ("reserve", Tail::Any, Route::Resources(ResourceEndpoint::Reserve)),
+    ("roles", Tail::Any, Route::Legacy(LegacyRead::Roles)),
+    ("roles.json", Tail::Any, Route::Legacy(LegacyRead::Roles)),
+    ("slaves", Tail::Any, Route::Legacy(LegacyRead::Agents)),
+    ("slaves.json", Tail::Any, Route::Legacy(LegacyRead::Agents)),
+    ("state", Tail::Any, Route::Legacy(LegacyRead::State)),
+    ("state-summary", Tail::Any, Route::Legacy(LegacyRead::Summary)),
+    ("state-summary.json", Tail::Any, Route::Legacy(LegacyRead::Summary)),
+    ("state.json", Tail::Any, Route::Legacy(LegacyRead::State)),
+    ("stats.json", Tail::Any, Route::MetricsSnapshot),
+    ("system/stats.json", Tail::Any, Route::Diagnostics(Diagnostic::System)),
+    ("tasks", Tail::Any, Route::Legacy(LegacyRead::Tasks)),
+    ("tasks.json", Tail::Any, Route::Legacy(LegacyRead::Tasks)),
     ("teardown", Tail::Any, Route::Teardown),
     ("tepui/assets/app.css", Tail::None, Route::Asset(Asset::Style)),
     ("tepui/assets/app.js", Tail::None, Route::Asset(Asset::Script)),
@@ -199,10 +203,10 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/masters", Tail::None, Route::Masters),
     ("tepui/v1/operator", Tail::None, Route::TepuiOperator),
     ("tepui/v1/sandbox", Tail::None, Route::Sandbox),
-    ("tepui/v1/scheduler", Tail::None, Route::Calls),
-    ("unreserve", Tail::Any, Route::Resources(Resources::Unreserve)),
+    ("tepui/v1/scheduler", Tail::None, Route::SchedulerBatch),
+    ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
-    ("weights", Tail::Any, Route::Setting(Setting::Weights)),
+    ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),
 ];
 
 /// Finds the route for `path`; `None` means 404. A leading process name (`/master/state`) is ignored.
@@ -246,37 +250,37 @@ mod tests {
             ("/api/v2", None),
             ("/health", Some(Route::Health)),
             ("/healthy", None),
-            ("/master/state.json", Some(Route::Legacy(Legacy::State))),
+            ("/master/state.json", Some(Route::Legacy(LegacyRead::State))),
             ("/masters/state", None),
-            ("/slaves/some-agent", Some(Route::Legacy(Legacy::Agents))),
+            ("/slaves/some-agent", Some(Route::Legacy(LegacyRead::Agents))),
             ("/redirect", Some(Route::Redirect)),
-            ("/master/reserve", Some(Route::Resources(Resources::Reserve))),
-            ("/create-volumes", Some(Route::Resources(Resources::CreateVolumes))),
+            ("/master/reserve", Some(Route::Resources(ResourceEndpoint::Reserve))),
+            ("/create-volumes", Some(Route::Resources(ResourceEndpoint::CreateVolumes))),
             ("/redirect/x", None),
-            ("/master/machine/down/x", Some(Route::Machines(Plain::Down))),
+            ("/master/machine/down/x", Some(Route::Machines(MachineEndpoint::Down))),
             ("/machine", None),
             ("/maintenance", None),
-            ("/master/state-summary", Some(Route::Legacy(Legacy::Summary))),
-            ("/state-summary.json", Some(Route::Legacy(Legacy::Summary))),
-            ("/files/read.json", Some(Route::Files(Files::Read))),
+            ("/master/state-summary", Some(Route::Legacy(LegacyRead::Summary))),
+            ("/state-summary.json", Some(Route::Legacy(LegacyRead::Summary))),
+            ("/files/read.json", Some(Route::Files(FileEndpoint::Read))),
             ("/files", None),
-            ("/roles", Some(Route::Legacy(Legacy::Roles))),
+            ("/roles", Some(Route::Legacy(LegacyRead::Roles))),
             ("/teardown/x", Some(Route::Teardown)),
             ("/metrics", Some(Route::Metrics)),
             ("/metrics/x", None),
-            ("/metrics/snapshot", Some(Route::Numbers)),
+            ("/metrics/snapshot", Some(Route::MetricsSnapshot)),
             ("/tepui/assets/app.js", Some(Route::Asset(Asset::Script))),
             ("/tepui/assets/../app.js", None),
             ("/tepui/v1/events", Some(Route::Events)),
-            ("/tepui/v1/scheduler", Some(Route::Calls)),
+            ("/tepui/v1/scheduler", Some(Route::SchedulerBatch)),
             ("/tepui/v1/scheduler/x", None),
             ("/tepui/v1/events/x", None),
-            ("/registrar(1)/registry", Some(Route::Process(Process::Registry))),
-            ("/registrar%281%29/registry", Some(Route::Process(Process::Registry))),
+            ("/registrar(1)/registry", Some(Route::Diagnostics(Diagnostic::Registry))),
+            ("/registrar%281%29/registry", Some(Route::Diagnostics(Diagnostic::Registry))),
             ("/registrar(2)/registry", None),
-            ("/system/stats.json", Some(Route::Process(Process::System))),
+            ("/system/stats.json", Some(Route::Diagnostics(Diagnostic::System))),
             ("/system", None),
-            ("/help/master/state", Some(Route::Process(Process::Help))),
+            ("/help/master/state", Some(Route::Diagnostics(Diagnostic::Help))),
             ("/nothing/at/all", None),
         ];
         for (path, route) in cases {

@@ -8,9 +8,9 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use hyper::{Method, StatusCode};
 
-use crate::http::error::{Refusal, empty};
-use crate::http::fleet::Plain;
-use crate::http::route::{self, Legacy, Route};
+use crate::http::error::{HttpError, empty};
+use crate::http::fleet::MachineEndpoint;
+use crate::http::route::{self, LegacyRead, Route};
 use crate::http::{
     App, agent_link, answer, apart, auth, backup, dashboard, events, files, fleet, gzip, legacy, masters,
     metrics, operator_api, process, redirect, resources, sandbox, scheduler_api, teardown, tepui_api,
@@ -25,23 +25,23 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 
 async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
     let route = route::find(request.uri().path());
-    let gzip = gzip::wanted(request.headers());
+    let gzip = gzip::is_accepted(request.headers());
     let mut response = match route {
         Some(route) => handle(&app, route, request).await.unwrap_or_else(IntoResponse::into_response),
-        None => Refusal::new(StatusCode::NOT_FOUND, "no such endpoint; see /help").into_response(),
+        None => HttpError::new(StatusCode::NOT_FOUND, "no such endpoint; see /help").into_response(),
     };
-    masters::stamp(&app, route, &mut response);
-    app.metrics.count_answer(response.status());
-    if gzip { gzip::squeeze(&app, response).await } else { response }
+    masters::add_header(&app, route, &mut response);
+    app.metrics.count_response(response.status());
+    if gzip { gzip::compress_response(&app, response).await } else { response }
 }
 
-async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Response, Refusal> {
+async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Response, HttpError> {
     let registry = || app.read_view().registry;
-    let principal = auth::admit(&app.authentication, registry, route.realm(), request.headers())?;
+    let principal = auth::authenticate(&app.authentication, registry, route.realm(), request.headers())?;
     // Large handler futures are boxed; otherwise every request's future would be as big as the largest.
     match route {
         Route::Scheduler => Box::pin(scheduler_api::handle(app, request, principal)).await,
-        Route::Calls => Box::pin(together::handle(app, request, principal)).await,
+        Route::SchedulerBatch => Box::pin(together::handle(app, request, principal)).await,
         Route::Operator => Box::pin(operator_api::handle(app, request, principal)).await,
         Route::AgentLink => Box::pin(agent_link::handle(app, request)).await,
         Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, principal)).await,
@@ -52,21 +52,21 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
         Route::Events => events::handle(app, &request),
         Route::Masters => masters::handle(app, &request),
         Route::Health => Ok(empty(StatusCode::OK)),
-        Route::Version => Ok(legacy::version(app, &request)),
-        Route::Redirect => Ok(redirect::endpoint(&app.role.borrow(), &app.info.api_address)),
+        Route::Version => Ok(legacy::handle_version(app, &request)),
+        Route::Redirect => Ok(redirect::handle(&app.role.borrow(), &app.info.api_address)),
         Route::Metrics => {
-            let (text, _) = apart::render(app, |app, view| app.metrics.render(app, view)).await?;
+            let (text, _) = apart::to_bytes(app, |app, view| app.metrics.render(app, view)).await?;
             Ok(answer::body(metrics::CONTENT_TYPE, text))
         }
-        Route::Numbers => legacy::numbers(app, request).await,
-        Route::Machines(Plain::Schedule) if request.method() == Method::GET => {
-            legacy::handle(app, Legacy::MaintenanceSchedule, request).await
+        Route::MetricsSnapshot => legacy::handle_metrics(app, request).await,
+        Route::Machines(MachineEndpoint::Schedule) if request.method() == Method::GET => {
+            legacy::handle(app, LegacyRead::MaintenanceSchedule, request).await
         }
         Route::Machines(endpoint) => Box::pin(fleet::handle(app, endpoint, request, principal)).await,
-        Route::Process(endpoint) => process::handle(app, endpoint, request).await,
+        Route::Diagnostics(endpoint) => process::handle(app, endpoint, request).await,
         Route::Files(files) => files::handle(app, files, request).await,
         Route::Legacy(endpoint) => legacy::handle(app, endpoint, request).await,
         Route::Setting(setting) => Box::pin(legacy::settings::handle(app, setting, request, principal)).await,
-        Route::Asset(asset) => Ok(dashboard::asset(asset)),
+        Route::Asset(asset) => Ok(dashboard::serve_asset(asset)),
     }
 }

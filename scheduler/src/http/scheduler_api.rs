@@ -11,53 +11,53 @@ use tepui_proto::wire;
 use tepui_scheduler_core::validation;
 
 use crate::http::auth::Principal;
-use crate::http::error::Refusal;
-use crate::http::rate::Sender;
+use crate::http::error::HttpError;
+use crate::http::rate::Caller;
 use crate::http::{App, admission, answer, redirect};
 
-pub(crate) const STREAM_ID: &str = "mesos-stream-id";
-const DRIVER_TOKEN: &str = "tepui-driver-token";
+pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
+const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 
 /// Handles one call from an authenticated principal. The checks run in the admission order, so the first one that fails
 /// determines the response.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
-    if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
-        return Ok(elsewhere.answer(request.uri()));
+pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(request.uri()));
     }
-    let admitted = admission::post(request, app.limits.body_bytes).await?;
-    let (call, kind) = read(admitted.media, &admitted.body, &principal)?;
+    let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
+    let (call, kind) = parse_call(admitted.parse_content_type, &admitted.body, &principal)?;
     let headers = &admitted.parts.headers;
-    let stream_id = admission::header(headers, STREAM_ID);
+    let stream_id = admission::header(headers, STREAM_ID_HEADER);
     let media = match kind {
-        Type::Subscribe | Type::ReconcileOperations => admission::accepted(headers)?,
-        _ => admitted.media,
+        Type::Subscribe | Type::ReconcileOperations => admission::negotiate_accept(headers)?,
+        _ => admitted.parse_content_type,
     };
     match kind {
         Type::Subscribe => {
-            app.stats.call(&call, kind);
-            if headers.contains_key(STREAM_ID) {
-                return Err(Refusal::bad_request(
+            app.stats.count_call(&call, kind);
+            if headers.contains_key(STREAM_ID_HEADER) {
+                return Err(HttpError::bad_request(
                     "subscribe calls should not include the 'Mesos-Stream-Id' header",
                 ));
             }
-            let token = admission::header(headers, DRIVER_TOKEN);
+            let token = admission::header(headers, DRIVER_TOKEN_HEADER);
             let opened = app
                 .handle
                 .subscribe(call, principal, token, media)
                 .await
                 .map_err(|_| answer::unavailable())?;
-            let mut response = answer::stream(media, opened.inlet);
+            let mut response = answer::stream(media, opened.receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| answer::unavailable())?;
-            response.headers_mut().insert(HeaderName::from_static(STREAM_ID), value);
+            response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
             Ok(response)
         }
         _ => {
-            let counted = let_in(app, &call, kind, &principal)?;
+            let counted = admit_call(app, &call, kind, &principal)?;
             let reply = app.handle.call(call, stream_id, principal).await;
             if let Some(principal) = &counted {
-                app.stats.principals.processed(principal);
+                app.stats.principals.count_processed(principal);
             }
-            answer::reply(media, reply.inspect(|reply| app.stats.answered(kind, reply)))
+            answer::from_reply(media, reply.inspect(|reply| app.stats.count_reply(kind, reply)))
         }
     }
 }
@@ -66,12 +66,16 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
 ///
 /// # Errors
 /// 400 for an invalid call, 501 for a known but unimplemented type.
-pub(crate) fn read(media: MediaType, body: &[u8], principal: &Principal) -> Result<(Call, Type), Refusal> {
+pub(crate) fn parse_call(
+    media: MediaType,
+    body: &[u8],
+    principal: &Principal,
+) -> Result<(Call, Type), HttpError> {
     let call: Call = wire::decode(media, body)?;
     if call.r#type.is_none()
         && let Some(reason) = wire::unknown_type(media, body)
     {
-        return Err(Refusal::bad_request(reason));
+        return Err(HttpError::bad_request(reason));
     }
     validation::validate_call(&call)?;
     validation::validate_principal(&call, principal.as_deref())?;
@@ -84,19 +88,19 @@ pub(crate) fn read(media: MediaType, body: &[u8], principal: &Principal) -> Resu
 ///
 /// # Errors
 /// 429 if the principal exceeds its rate limit.
-pub(crate) fn let_in(
+pub(crate) fn admit_call(
     app: &App,
     call: &Call,
     kind: Type,
     principal: &Principal,
-) -> Result<Option<String>, Refusal> {
-    let newest = app.board.newest();
-    let sender = Sender::of(call, principal, &newest.registry);
-    if let (true, Some(name)) = (sender.known, &sender.principal) {
-        app.stats.principals.received(name, &newest.registry);
+) -> Result<Option<String>, HttpError> {
+    let latest = app.applied_state.latest();
+    let caller = Caller::identify(call, principal, &latest.registry);
+    if let (true, Some(name)) = (caller.registered, &caller.principal) {
+        app.stats.principals.count_received(name, &latest.registry);
     }
-    app.rate.admit(&sender)?;
-    app.stats.call(call, kind);
-    let Sender { principal, known } = sender;
-    Ok(principal.filter(|_| known))
+    app.rate_limiter.admit(&caller)?;
+    app.stats.count_call(call, kind);
+    let Caller { principal, registered } = caller;
+    Ok(principal.filter(|_| registered))
 }

@@ -54,7 +54,7 @@ impl StorageMetrics {
         number("disk_slow", "1 if the disk is considered slow", &self.slow);
     }
 
-    pub(crate) fn look(&self, storage: &Storage) {
+    pub(crate) fn sample(&self, storage: &Storage) {
         self.syncs.inc_by(storage.syncs.saturating_sub(self.syncs.get()));
         let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
         self.sync_p50.set(seconds(storage.sync_p50));
@@ -92,8 +92,8 @@ mod tests {
             slow: true,
             ..Storage::default()
         };
-        metrics.look(&storage);
-        metrics.look(&storage);
+        metrics.sample(&storage);
+        metrics.sample(&storage);
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
         for line in [

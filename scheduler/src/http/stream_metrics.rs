@@ -12,18 +12,19 @@ use tepui_proto::tepui::operator::DriverState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::RegisterKey;
 
-use super::exposition::escaped;
+use super::exposition::escape_label;
 
 /// Key of the register in which a job stores its position.
-const STREAM: &str = "stream";
+const STREAM_KEY: &str = "stream";
 /// Key of the register in which a driver reports what it is stalled on.
-const WAITING: &str = "waiting";
+const STALL_KEY: &str = "waiting";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Stream {
+struct StreamRegister {
     finished: bool,
-    trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    last_error: Option<String>,
     /// Identity of the source. Only topics have one, which distinguishes them from other topics of the same name.
     source: Option<String>,
     unread_bytes: Option<u64>,
@@ -32,7 +33,7 @@ struct Stream {
     totals: Totals,
     stats: Vec<Batch>,
     #[serde(skip)]
-    waits: bool,
+    stalled: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -85,98 +86,111 @@ struct Batch {
 }
 
 /// Returns the backlog of a topic, in messages.
-fn ahead(stream: &Stream) -> Option<f64> {
+fn backlog_messages(stream: &StreamRegister) -> Option<f64> {
     let position = stream.committed.position.as_object().filter(|_| stream.source.is_some())?;
-    let of = |at: &Value, key: &str| at[key].as_u64();
+    let field = |partition: &Value, key: &str| partition[key].as_u64();
     // A position stored in a separate file has neither key.
-    let left = position.values().map(|at| Some(of(at, "size")?.saturating_sub(of(at, "offset")?)));
-    left.sum::<Option<u64>>().map(|messages| messages as f64)
+    let unread = position
+        .values()
+        .map(|partition| Some(field(partition, "size")?.saturating_sub(field(partition, "offset")?)));
+    unread.sum::<Option<u64>>().map(|messages| messages as f64)
 }
 
 /// Returns whether the running driver reports a stall. Reports from other generations are stale.
-fn waits(registry: &Registry, job: &str) -> bool {
-    let said = registry.registers.get(&RegisterKey { scope: job.into(), key: WAITING.into() });
-    let said = said.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    said.zip(registry.driver(job)).is_some_and(|(said, driver)| {
+fn is_stalled(registry: &Registry, job: &str) -> bool {
+    let report = registry.registers.get(&RegisterKey { scope: job.into(), key: STALL_KEY.into() });
+    let report = report.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+    report.zip(registry.driver(job)).is_some_and(|(report, driver)| {
         driver.state() == DriverState::DriverRunning
-            && said["generation"] == driver.generation
-            && said["for"].is_string()
+            && report["generation"] == driver.generation
+            && report["for"].is_string()
     })
 }
 
 /// Renders the metrics of all streams. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
 pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     // A job may stall before it has a position.
-    let waits_to_begin = |key: &RegisterKey| {
-        let position = RegisterKey { scope: key.scope.clone(), key: STREAM.into() };
-        !registry.registers.contains_key(&position) && waits(registry, &key.scope)
+    let stalled_at_start = |key: &RegisterKey| {
+        let position = RegisterKey { scope: key.scope.clone(), key: STREAM_KEY.into() };
+        !registry.registers.contains_key(&position) && is_stalled(registry, &key.scope)
     };
-    let streams: Vec<(String, Stream)> = registry
+    let streams: Vec<(String, StreamRegister)> = registry
         .registers
         .iter()
         .filter_map(|(key, record)| {
             let stream = match &*key.key {
-                STREAM => serde_json::from_slice(&record.value).ok()?,
-                WAITING if waits_to_begin(key) => Stream::default(),
+                STREAM_KEY => serde_json::from_slice(&record.value).ok()?,
+                STALL_KEY if stalled_at_start(key) => StreamRegister::default(),
                 _ => return None,
             };
-            Some((escaped(&key.scope), Stream { waits: waits(registry, &key.scope), ..stream }))
+            Some((
+                escape_label(&key.scope),
+                StreamRegister { stalled: is_stalled(registry, &key.scope), ..stream },
+            ))
         })
         .collect();
     let mut text = String::new();
-    let mut family = |name: &str, help: &str, of: &dyn Fn(&Stream) -> Option<f64>| {
+    let mut family = |name: &str, help: &str, value_of: &dyn Fn(&StreamRegister) -> Option<f64>| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let base = name.strip_suffix("_total").unwrap_or(name);
         // Writing to a `String` cannot fail.
         let _ = write!(text, "# HELP tepui_stream_{base} {help}.\n# TYPE tepui_stream_{base} {kind}\n");
         for (job, stream) in &streams {
-            if let Some(number) = of(stream) {
+            if let Some(number) = value_of(stream) {
                 let _ = writeln!(text, "tepui_stream_{name}{{stream=\"{job}\"}} {number}");
             }
         }
     };
     let seconds = |ms: i64| ms.max(0) as f64 / 1000.0;
     let milliseconds = |ms: u64| ms as f64 / 1000.0;
-    family("records_total", "records read and committed", &|one| Some(one.totals.records as f64));
-    family("late_records_total", "records that arrived after their window had closed", &|one| {
-        Some(one.totals.dropped_late as f64)
+    family("records_total", "records read and committed", &|register| Some(register.totals.records as f64));
+    family("late_records_total", "records that arrived after their window had closed", &|register| {
+        Some(register.totals.dropped_late as f64)
     });
-    family("bad_records_total", "records rejected as invalid", &|one| Some(one.totals.bad_records as f64));
-    family("output_rows_total", "rows written", &|one| Some(one.totals.output_rows as f64));
-    family("batch", "number of the last committed batch", &|one| Some(one.committed.batch as f64));
-    family("batch_records", "records in the last batch", &|one| Some(one.stats.last()?.records as f64));
-    family("batch_seconds", "processing time of the last batch's slots", &|one| {
-        Some(milliseconds(one.stats.last()?.ms))
+    family("bad_records_total", "records rejected as invalid", &|register| {
+        Some(register.totals.bad_records as f64)
     });
-    family("delay_seconds", "scheduling delay of the last batch", &|one| {
-        Some(milliseconds(one.stats.last()?.delay_ms))
+    family("output_rows_total", "rows written", &|register| Some(register.totals.output_rows as f64));
+    family("batch", "number of the last committed batch", &|register| Some(register.committed.batch as f64));
+    family("batch_records", "records in the last batch", &|register| {
+        Some(register.stats.last()?.records as f64)
     });
-    family("state_bytes", "size of the keyed state files", &|one| {
-        let state = &one.committed.state;
+    family("batch_seconds", "processing time of the last batch's slots", &|register| {
+        Some(milliseconds(register.stats.last()?.ms))
+    });
+    family("delay_seconds", "scheduling delay of the last batch", &|register| {
+        Some(milliseconds(register.stats.last()?.delay_ms))
+    });
+    family("state_bytes", "size of the keyed state files", &|register| {
+        let state = &register.committed.state;
         let bases = state.shards.iter().flat_map(|shard| &shard.base).chain(&state.base);
         Some(bases.chain(&state.deltas).map(|file| file.bytes).sum::<u64>() as f64)
     });
-    family("commit_seconds", "duration of the last measured commit", &|one| {
-        one.stats.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
+    family("commit_seconds", "duration of the last measured commit", &|register| {
+        register.stats.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
     });
-    family("idle_seconds", "time since the last commit", &|one| Some(seconds(now_ms - one.stats.last()?.at)));
-    family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|one| {
-        let watermark_ms = one.committed.watermark_ms.filter(|_| !one.finished)?;
+    family("idle_seconds", "time since the last commit", &|register| {
+        Some(seconds(now_ms - register.stats.last()?.at))
+    });
+    family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|register| {
+        let watermark_ms = register.committed.watermark_ms.filter(|_| !register.finished)?;
         Some(seconds(now_ms.saturating_sub(watermark_ms)))
     });
-    family("ahead_messages", "backlog of unread messages in the source topic", &ahead);
-    family("ahead_bytes", "backlog of unread bytes in files or received records", &|one| {
-        Some(one.unread_bytes? as f64)
+    family("ahead_messages", "backlog of unread messages in the source topic", &backlog_messages);
+    family("ahead_bytes", "backlog of unread bytes in files or received records", &|register| {
+        Some(register.unread_bytes? as f64)
     });
-    family("generation", "generation of the driver; increases with each launch", &|one| {
-        Some(one.generation as f64)
+    family("generation", "generation of the driver; increases with each launch", &|register| {
+        Some(register.generation as f64)
     });
-    family("finished", "1 once the input has ended", &|one| Some(f64::from(u8::from(one.finished))));
-    family("waiting", "1 if the job is stalled on its source, executors, state or sink", &|one| {
-        Some(f64::from(u8::from(one.waits)))
+    family("finished", "1 once the input has ended", &|register| {
+        Some(f64::from(u8::from(register.finished)))
     });
-    family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|one| {
-        Some(f64::from(u8::from(one.trouble.is_some())))
+    family("waiting", "1 if the job is stalled on its source, executors, state or sink", &|register| {
+        Some(f64::from(u8::from(register.stalled)))
+    });
+    family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|register| {
+        Some(f64::from(u8::from(register.last_error.is_some())))
     });
     if streams.is_empty() {
         return String::new();
@@ -187,7 +201,7 @@ pub(super) fn render(registry: &Registry, now_ms: i64) -> String {
     for (job, _) in &streams {
         let Some(driver) = registry.driver(job) else { continue };
         for (cause, count) in restarts::by_cause(&driver.attempts) {
-            let cause = escaped(&cause);
+            let cause = escape_label(&cause);
             let _ = writeln!(text, "tepui_stream_restarts{{stream=\"{job}\",cause=\"{cause}\"}} {count}");
         }
     }
@@ -255,7 +269,7 @@ mod tests {
             "tepui_stream_restarts{stream=\"clicks\",cause=\"exit 1\"} 2",
             "tepui_stream_restarts{stream=\"clicks\",cause=\"lost\"} 1",
         ] {
-            assert!(text.lines().any(|one| one == line), "{line}:\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line}:\n{text}");
         }
         assert_eq!(text.matches("tepui_stream_ahead_messages{").count(), 1, "{text}");
         assert!(!text.contains("broken") && !text.contains("batch_seconds{stream=\"young\"}"), "{text}");

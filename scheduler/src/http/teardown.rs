@@ -6,15 +6,15 @@ use tepui_proto::MediaType;
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::auth::Principal;
-use crate::http::error::Refusal;
+use crate::http::error::HttpError;
 use crate::http::{App, answer, plain, redirect};
 
 /// Handles one request.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
-    if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
-        return Ok(elsewhere.answer(request.uri()));
+pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(request.uri()));
     }
-    let form = plain::form(request, app.limits.body_bytes).await?;
+    let form = plain::read_form(request, app.limits.body_bytes).await?;
     let call = OperatorCall::Teardown(form.require("frameworkId")?.into());
-    answer::reply(MediaType::Json, app.handle.operator(call, principal, None).await)
+    answer::from_reply(MediaType::Json, app.handle.operator(call, principal, None).await)
 }

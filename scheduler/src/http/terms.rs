@@ -10,42 +10,42 @@ use crate::http::gzip;
 
 /// Read options parsed from a request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Terms {
+pub(crate) struct ReadOptions {
     pub(crate) gzip: bool,
     /// The read must include every write that was acknowledged before the request.
     pub(crate) consistent: bool,
     /// The ETags in `If-None-Match`.
-    known: Vec<String>,
+    etags: Vec<String>,
     /// Whether ETags apply, which is the case only for GET and HEAD.
-    tagged: bool,
+    uses_etag: bool,
 }
 
-impl Terms {
-    pub(crate) fn of(request: &Request) -> Terms {
+impl ReadOptions {
+    pub(crate) fn from_request(request: &Request) -> ReadOptions {
         let query = request.uri().query().unwrap_or_default();
         let tags = request.headers().get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-        let tags = tags.flat_map(|list| list.split(',')).map(|tag| weak(tag.trim()).to_owned());
-        Terms {
-            gzip: gzip::wanted(request.headers()),
+        let tags = tags.flat_map(|list| list.split(',')).map(|tag| strip_weak_prefix(tag.trim()).to_owned());
+        ReadOptions {
+            gzip: gzip::is_accepted(request.headers()),
             consistent: pairs(query).any(|(name, value)| name == "consistent" && value == "true"),
-            known: tags.collect(),
-            tagged: matches!(*request.method(), Method::GET | Method::HEAD),
+            etags: tags.collect(),
+            uses_etag: matches!(*request.method(), Method::GET | Method::HEAD),
         }
     }
 
     /// Returns whether the response gets an ETag.
-    pub(crate) fn tagged(&self) -> bool {
-        self.tagged
+    pub(crate) fn uses_etag(&self) -> bool {
+        self.uses_etag
     }
 
     /// Returns whether the client already has the version with this ETag.
-    pub(crate) fn knows(&self, tag: &str) -> bool {
-        self.tagged && self.known.iter().any(|known| known == "*" || known == weak(tag))
+    pub(crate) fn matches_etag(&self, tag: &str) -> bool {
+        self.uses_etag && self.etags.iter().any(|etag| etag == "*" || etag == strip_weak_prefix(tag))
     }
 }
 
 /// Strips the weakness prefix, for the weak comparison of ETags (RFC 9110, 8.8.3.2).
-fn weak(tag: &str) -> &str {
+fn strip_weak_prefix(tag: &str) -> &str {
     tag.strip_prefix("W/").unwrap_or(tag)
 }
 
@@ -55,29 +55,29 @@ mod tests {
 
     use super::*;
 
-    fn terms(method: Method, uri: &str, tags: &[&str]) -> Terms {
+    fn options(method: Method, uri: &str, tags: &[&str]) -> ReadOptions {
         let mut request = Request::builder().method(method).uri(uri);
         for tag in tags {
             request = request.header(IF_NONE_MATCH, *tag);
         }
-        Terms::of(&request.body(Body::empty()).unwrap())
+        ReadOptions::from_request(&request.body(Body::empty()).unwrap())
     }
 
     #[test]
     fn tags_are_compared_weakly_and_only_for_reads() {
-        assert!(terms(Method::GET, "/", &[r#""a", W/"b""#]).knows(r#"W/"b""#));
-        assert!(terms(Method::GET, "/", &[r#""a""#, r#""b""#]).knows(r#"W/"b""#));
-        assert!(terms(Method::GET, "/", &["*"]).knows(r#"W/"b""#));
-        assert!(!terms(Method::GET, "/", &[r#""bb""#]).knows(r#"W/"b""#));
-        assert!(!terms(Method::GET, "/", &[]).knows(r#"W/"b""#));
-        assert!(!terms(Method::POST, "/", &["*"]).knows(r#"W/"b""#));
+        assert!(options(Method::GET, "/", &[r#""a", W/"b""#]).matches_etag(r#"W/"b""#));
+        assert!(options(Method::GET, "/", &[r#""a""#, r#""b""#]).matches_etag(r#"W/"b""#));
+        assert!(options(Method::GET, "/", &["*"]).matches_etag(r#"W/"b""#));
+        assert!(!options(Method::GET, "/", &[r#""bb""#]).matches_etag(r#"W/"b""#));
+        assert!(!options(Method::GET, "/", &[]).matches_etag(r#"W/"b""#));
+        assert!(!options(Method::POST, "/", &["*"]).matches_etag(r#"W/"b""#));
     }
 
     #[test]
     fn only_consistent_true_requests_a_consistent_read() {
-        assert!(terms(Method::GET, "/state?a=b&consistent=true", &[]).consistent);
+        assert!(options(Method::GET, "/state?a=b&consistent=true", &[]).consistent);
         for uri in ["/state", "/state?consistent", "/state?consistent=false", "/state?inconsistent=true"] {
-            assert!(!terms(Method::GET, uri, &[]).consistent, "{uri}");
+            assert!(!options(Method::GET, uri, &[]).consistent, "{uri}");
         }
     }
 }

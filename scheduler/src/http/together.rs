@@ -17,12 +17,12 @@ use tepui_proto::v1::scheduler::call::Type;
 use tepui_scheduler_core::Reply;
 
 use crate::http::auth::Principal;
-use crate::http::error::{Refusal, empty};
+use crate::http::error::{HttpError, empty};
 use crate::http::{App, admission, answer, redirect, scheduler_api};
-use crate::runtime::handle::CALLS_TOGETHER;
+use crate::runtime::handle::MAX_BATCH_CALLS;
 
 /// Bookkeeping for a call that was admitted to the core.
-struct LetIn {
+struct AdmittedCall {
     index: u32,
     kind: Type,
     /// The principal that the call is counted for.
@@ -30,45 +30,45 @@ struct LetIn {
 }
 
 /// Handles one batch from an authenticated principal.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, Refusal> {
-    if let Err(elsewhere) = redirect::leading(&app.role.borrow()) {
-        return Ok(elsewhere.answer(request.uri()));
+pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(request.uri()));
     }
-    let admitted = admission::post(request, app.limits.body_bytes).await?;
+    let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     let headers = &admitted.parts.headers;
-    let media = admission::accepted(headers)?;
-    let stream_id = admission::header(headers, scheduler_api::STREAM_ID);
+    let media = admission::negotiate_accept(headers)?;
+    let stream_id = admission::header(headers, scheduler_api::STREAM_ID_HEADER);
 
-    let (mut calls, mut let_in, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
-    let mut early: Option<Refusal> = None;
-    for (index, record) in (0..).zip(records(&admitted.body)?) {
-        let entered = match &early {
+    let (mut calls, mut admitted_calls, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rate_limited: Option<HttpError> = None;
+    for (index, record) in (0..).zip(split_records(&admitted.body)?) {
+        let result = match &rate_limited {
             // The client will retry the rate-limited call, so later calls must not overtake it.
-            Some(refusal) => Err(refusal.clone()),
-            None => enter(app, admitted.media, &record, &principal),
+            Some(error) => Err(error.clone()),
+            None => admit_record(app, admitted.parse_content_type, &record, &principal),
         };
-        match entered {
+        match result {
             Ok((call, kind, counted)) => {
                 calls.push(call);
-                let_in.push(LetIn { index, kind, counted });
+                admitted_calls.push(AdmittedCall { index, kind, counted });
             }
-            Err(refusal) => {
-                outcomes.push(refused(index, &refusal));
-                if refusal.status() == StatusCode::TOO_MANY_REQUESTS {
-                    early = Some(refusal);
+            Err(error) => {
+                outcomes.push(rejected_outcome(index, &error));
+                if error.status() == StatusCode::TOO_MANY_REQUESTS {
+                    rate_limited = Some(error);
                 }
             }
         }
     }
     if !calls.is_empty() {
-        let replies = app.handle.calls(calls, stream_id, principal).await;
-        for principal in let_in.iter().filter_map(|one| one.counted.as_deref()) {
-            app.stats.principals.processed(principal);
+        let replies = app.handle.call_batch(calls, stream_id, principal).await;
+        for principal in admitted_calls.iter().filter_map(|entry| entry.counted.as_deref()) {
+            app.stats.principals.count_processed(principal);
         }
         let replies = replies.map_err(|_| answer::unavailable())?;
-        for (LetIn { index, kind, .. }, reply) in let_in.into_iter().zip(replies) {
-            app.stats.answered(kind, &reply);
-            outcomes.extend(outcome(index, reply));
+        for (AdmittedCall { index, kind, .. }, reply) in admitted_calls.into_iter().zip(replies) {
+            app.stats.count_reply(kind, &reply);
+            outcomes.extend(reply_outcome(index, reply));
         }
         outcomes.sort_by_key(|outcome| outcome.index);
     }
@@ -76,64 +76,66 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
         true => empty(StatusCode::ACCEPTED),
         false => answer::message(media, &Answer { outcomes }),
     };
-    if let Some((name, value)) = early.as_ref().and_then(Refusal::header) {
+    if let Some((name, value)) = rate_limited.as_ref().and_then(HttpError::header) {
         response.headers_mut().insert(name, value.clone());
     }
     Ok(response)
 }
 
 /// Splits the body into one record per call.
-fn records(body: &[u8]) -> Result<Vec<Bytes>, Refusal> {
+fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
     let malformed =
-        |error: RecordError| Refusal::bad_request(format!("expecting a record for each call: {error}"));
+        |error: RecordError| HttpError::bad_request(format!("expecting a record for each call: {error}"));
     let mut decoder = Decoder::new(body.len());
     decoder.push(body);
     let mut records = Vec::new();
     while let Some(record) = decoder.next_record().map_err(malformed)? {
-        if records.len() == CALLS_TOGETHER as usize {
-            return Err(Refusal::bad_request(format!("expecting at most {CALLS_TOGETHER} calls")));
+        if records.len() == MAX_BATCH_CALLS as usize {
+            return Err(HttpError::bad_request(format!("expecting at most {MAX_BATCH_CALLS} calls")));
         }
         records.push(record);
     }
     decoder.finish().map_err(malformed)?;
     match records.is_empty() {
-        true => Err(Refusal::bad_request("expecting a record for each call, but the body is empty")),
+        true => Err(HttpError::bad_request("expecting a record for each call, but the body is empty")),
         false => Ok(records),
     }
 }
 
 /// Decodes, validates and rate-limits one call.
-fn enter(
+fn admit_record(
     app: &App,
     media: MediaType,
     record: &[u8],
     principal: &Principal,
-) -> Result<(Call, Type, Option<String>), Refusal> {
-    let (call, kind) = scheduler_api::read(media, record, principal)?;
+) -> Result<(Call, Type, Option<String>), HttpError> {
+    let (call, kind) = scheduler_api::parse_call(media, record, principal)?;
     if matches!(kind, Type::Subscribe | Type::UpdateFramework) {
         let kind = kind.as_str_name();
-        return Err(Refusal::bad_request(format!("{kind} needs its own response and must be sent alone")));
+        return Err(HttpError::bad_request(format!("{kind} needs its own response and must be sent alone")));
     }
-    let counted = scheduler_api::let_in(app, &call, kind, principal)?;
+    let counted = scheduler_api::admit_call(app, &call, kind, principal)?;
     Ok((call, kind, counted))
 }
 
-fn refused(index: u32, refusal: &Refusal) -> Outcome {
+fn rejected_outcome(index: u32, error: &HttpError) -> Outcome {
     Outcome {
         index: Some(index),
-        status: Some(refusal.status().as_u16().into()),
-        reason: Some(refusal.reason().to_owned()),
+        status: Some(error.status().as_u16().into()),
+        reason: Some(error.reason().to_owned()),
     }
 }
 
 /// Converts the core's reply to an outcome. Returns `None` if the call was accepted without a warning.
-fn outcome(index: u32, reply: Reply) -> Option<Outcome> {
+fn reply_outcome(index: u32, reply: Reply) -> Option<Outcome> {
     match reply {
         Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,
         Reply::AcceptedWithWarning(text) => {
             let status = Some(StatusCode::ACCEPTED.as_u16().into());
             Some(Outcome { index: Some(index), status, reason: Some(text) })
         }
-        Reply::Rejected { status, reason } => Some(refused(index, &Refusal::from_core(status, reason))),
+        Reply::Rejected { status, reason } => {
+            Some(rejected_outcome(index, &HttpError::from_core(status, reason)))
+        }
     }
 }

@@ -20,7 +20,7 @@ use self::state::Replay;
 use crate::runtime::timers;
 
 /// Subdirectory of a master's working directory that holds the Raft store.
-pub(crate) const STORE: &str = "raft";
+pub(crate) const RAFT_DIR: &str = "raft";
 
 /// Error of an offline operation. In every case nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -38,12 +38,12 @@ pub enum OfflineError {
     ClusterId(String),
     /// The state that was read cannot bootstrap a cluster.
     #[error("{}: {reason}", path.display())]
-    State { path: PathBuf, reason: String },
+    InitialState { path: PathBuf, reason: String },
 }
 
 /// Summary of a replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Contents {
+pub struct StateSummary {
     /// Epoch of the last leader.
     pub epoch: u64,
     /// The feature level that every master must support.
@@ -57,9 +57,9 @@ pub struct Contents {
     pub wall_ms: u64,
 }
 
-impl Contents {
-    fn of(registry: &Registry) -> Contents {
-        Contents {
+impl StateSummary {
+    fn from_registry(registry: &Registry) -> StateSummary {
+        StateSummary {
             epoch: registry.epoch,
             feature_level: registry.feature_level,
             agents: registry.agents.len(),
@@ -83,7 +83,7 @@ pub struct BackupReport {
     pub bytes: u64,
     pub sha256: String,
     #[serde(flatten)]
-    pub contents: Contents,
+    pub contents: StateSummary,
 }
 
 /// Verifies a whole backup: every checksum, and that this build can read the state. Blocks the calling thread.
@@ -92,29 +92,29 @@ pub struct BackupReport {
 /// Names the file and what is wrong with it.
 pub fn verify_backup(path: &Path) -> Result<BackupReport, OfflineError> {
     let (info, registry) = read_backup(path)?;
-    let Position { term, index, .. } = last_of(path, &info)?;
-    let sha256 = digest(path).map_err(|source| OfflineError::File { path: path.to_owned(), source })?;
-    let contents = Contents::of(&registry);
+    let Position { term, index, .. } = last_position(path, &info)?;
+    let sha256 = file_digest(path).map_err(|source| OfflineError::File { path: path.to_owned(), source })?;
+    let contents = StateSummary::from_registry(&registry);
     Ok(BackupReport { cluster_id: info.cluster_id, index, term, bytes: info.bytes, sha256, contents })
 }
 
 fn read_backup(path: &Path) -> Result<(BackupInfo, Registry), OfflineError> {
-    Ok(tepui_raft_store::read_backup(path, |input| state::read(input, FEATURE_LEVEL))?)
+    Ok(tepui_raft_store::read_backup(path, |input| state::read_registry(input, FEATURE_LEVEL))?)
 }
 
-fn last_of(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
+fn last_position(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
     let reason = "the backup is empty".to_owned();
-    info.last.ok_or_else(|| OfflineError::State { path: path.to_owned(), reason })
+    info.last.ok_or_else(|| OfflineError::InitialState { path: path.to_owned(), reason })
 }
 
-fn digest(path: &Path) -> std::io::Result<String> {
+fn file_digest(path: &Path) -> std::io::Result<String> {
     let mut file = fs::File::open(path)?;
     let mut hash = Sha256::new();
-    let mut piece = vec![0; 1 << 20];
+    let mut buffer = vec![0; 1 << 20];
     loop {
-        match file.read(&mut piece)? {
+        match file.read(&mut buffer)? {
             0 => break,
-            length => hash.update(&piece[..length]),
+            length => hash.update(&buffer[..length]),
         }
     }
     Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
@@ -122,8 +122,9 @@ fn digest(path: &Path) -> std::io::Result<String> {
 
 /// Report on a stopped master's working directory.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct SurvivorReport {
-    pub folder: PathBuf,
+pub struct ReplicaReport {
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
     pub node_id: NodeId,
     pub cluster_id: String,
     /// Term of the last log entry, committed or not. Of several directories, the most up to date is the one with the
@@ -137,12 +138,12 @@ pub struct SurvivorReport {
     pub peer_addr: Option<String>,
     pub api_addr: Option<String>,
     #[serde(flatten)]
-    pub contents: Contents,
+    pub contents: StateSummary,
 }
 
-impl SurvivorReport {
+impl ReplicaReport {
     /// Returns a sort key: the greater it is, the more up to date the log.
-    pub fn reach(&self) -> (u64, NodeId, u64) {
+    pub fn freshness(&self) -> (u64, NodeId, u64) {
         (self.term, self.leader, self.index)
     }
 }
@@ -151,46 +152,47 @@ impl SurvivorReport {
 ///
 /// # Errors
 /// If a master is running in the directory, or a file in it is corrupt or has another format version.
-pub async fn survey(work_dir: &Path) -> Result<SurvivorReport, OfflineError> {
-    survive(work_dir).await.map(|(report, _, _)| report)
+pub async fn inspect_replica(work_dir: &Path) -> Result<ReplicaReport, OfflineError> {
+    read_replica(work_dir).await.map(|(report, _, _)| report)
 }
 
 // Not an `async fn`, because its body would then be compiled again in the CLI crate.
 #[inline(never)]
-fn survive(
+fn read_replica(
     work_dir: &Path,
-) -> BoxFuture<'_, Result<(SurvivorReport, OfflineReplica, Registry), OfflineError>> {
+) -> BoxFuture<'_, Result<(ReplicaReport, OfflineReplica, Registry), OfflineError>> {
     Box::pin(async move {
-        let wrong = |reason: String| OfflineError::State { path: work_dir.to_owned(), reason };
-        let dir = work_dir.join(STORE);
-        let (survivor, replay) = tepui_raft_store::read_offline(&dir, Replay::new(FEATURE_LEVEL)).await?;
-        let registry = replay.finish().map_err(wrong)?;
-        let last = survivor.last.ok_or_else(|| wrong("the Raft log is empty".to_owned()))?;
-        let cluster_id = survivor
+        let state_error = |reason: String| OfflineError::InitialState { path: work_dir.to_owned(), reason };
+        let dir = work_dir.join(RAFT_DIR);
+        let (replica, replay) = tepui_raft_store::read_offline(&dir, Replay::new(FEATURE_LEVEL)).await?;
+        let registry = replay.finish().map_err(state_error)?;
+        let last = replica.last.ok_or_else(|| state_error("the Raft log is empty".to_owned()))?;
+        let cluster_id = replica
             .cluster_id
             .clone()
-            .ok_or_else(|| wrong("this master belongs to no cluster".to_owned()))?;
-        let own = survivor.members.get(&survivor.node_id).map(|(peer, _)| peer);
-        let report = SurvivorReport {
-            folder: work_dir.to_owned(),
-            node_id: survivor.node_id,
+            .ok_or_else(|| state_error("this master belongs to no cluster".to_owned()))?;
+        let own = replica.members.get(&replica.node_id).map(|(peer, _)| peer);
+        let report = ReplicaReport {
+            dir: work_dir.to_owned(),
+            node_id: replica.node_id,
             cluster_id,
             term: last.term,
             leader: last.node_id,
             index: last.index,
-            committed: survivor.committed.map_or(0, |committed| committed.index),
+            committed: replica.committed.map_or(0, |committed| committed.index),
             peer_addr: own.map(|peer| peer.peer_addr.clone()),
             api_addr: own.map(|peer| peer.api_addr.clone()),
-            contents: Contents::of(&registry),
+            contents: StateSummary::from_registry(&registry),
         };
-        Ok((report, survivor, registry))
+        Ok((report, replica, registry))
     })
 }
 
 /// A newly bootstrapped cluster whose first master has not been started yet.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Founded {
-    pub folder: PathBuf,
+pub struct BootstrapReport {
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
     pub cluster_id: String,
     pub former_cluster_id: String,
     /// Node ID of the first, and so far only, master.
@@ -199,11 +201,11 @@ pub struct Founded {
     pub index: u64,
     pub term: u64,
     #[serde(flatten)]
-    pub contents: Contents,
+    pub contents: StateSummary,
 }
 
 /// Bootstraps a cluster from a backup. `work_dir` becomes the working directory of its first master, which has ID
-/// `node_id` and addresses `me`. `since` lists the IDs of all clusters bootstrapped after the backup was taken, whose
+/// `node_id` and addresses `peer_info`. `successors` lists the IDs of all clusters bootstrapped after the backup was taken, whose
 /// agents should switch over too.
 ///
 /// # Errors
@@ -212,25 +214,31 @@ pub async fn restore(
     file: &Path,
     work_dir: &Path,
     node_id: NodeId,
-    me: Peer,
-    since: &[String],
-) -> Result<Founded, OfflineError> {
-    if let Some(id) = since.iter().find(|id| !is_cluster_id(id)) {
+    peer_info: Peer,
+    successors: &[String],
+) -> Result<BootstrapReport, OfflineError> {
+    if let Some(id) = successors.iter().find(|id| !is_cluster_id(id)) {
         return Err(OfflineError::ClusterId(id.clone()));
     }
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || {
         let (info, registry) = read_backup(&path)?;
-        Ok::<_, OfflineError>((last_of(&path, &info)?, info, registry))
+        Ok::<_, OfflineError>((last_position(&path, &info)?, info, registry))
     });
     let (last, info, registry) = match read.await {
         Ok(read) => read?,
         Err(error) => {
-            return Err(OfflineError::State { path: file.to_owned(), reason: error.to_string() });
+            return Err(OfflineError::InitialState { path: file.to_owned(), reason: error.to_string() });
         }
     };
-    let state = State { former: info.cluster_id, since: since.to_vec(), last, term: 0, registry };
-    found(work_dir, node_id, me, state).await
+    let state = InitialState {
+        former_cluster_id: info.cluster_id,
+        successors: successors.to_vec(),
+        last,
+        term: 0,
+        registry,
+    };
+    bootstrap(work_dir, node_id, peer_info, state).await
 }
 
 /// Accepts only the canonical UUID form: IDs are compared as strings, so another spelling would match no cluster.
@@ -238,28 +246,39 @@ fn is_cluster_id(id: &str) -> bool {
     id.parse::<uuid::Uuid>().is_ok_and(|parsed| parsed.to_string() == id)
 }
 
-/// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without `me`, the
+/// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without `peer_info`, the
 /// first master keeps the survivor's addresses.
 ///
 /// # Errors
 /// If a master is running in the survivor's directory, a file in it is corrupt, or the new directory is not empty.
-pub async fn recover(survivor: &Path, work_dir: &Path, me: Option<Peer>) -> Result<Founded, OfflineError> {
-    let (report, read, registry) = survive(survivor).await?;
-    let wrong = |reason: &str| OfflineError::State { path: survivor.to_owned(), reason: reason.to_owned() };
-    let known = read.members.get(&read.node_id).map(|(peer, _)| peer.clone());
-    let me = me
-        .or(known)
-        .ok_or_else(|| wrong("this master's address is not recorded; specify it with --master"))?;
-    let last = read.last.ok_or_else(|| wrong("the Raft log is empty"))?;
-    let state = State { former: report.cluster_id, since: Vec::new(), last, term: read.term, registry };
-    found(work_dir, read.node_id, me, state).await
+pub async fn recover(
+    source_dir: &Path,
+    work_dir: &Path,
+    peer_info: Option<Peer>,
+) -> Result<BootstrapReport, OfflineError> {
+    let (report, replica, registry) = read_replica(source_dir).await?;
+    let state_error =
+        |reason: &str| OfflineError::InitialState { path: source_dir.to_owned(), reason: reason.to_owned() };
+    let recorded = replica.members.get(&replica.node_id).map(|(peer, _)| peer.clone());
+    let peer_info = peer_info
+        .or(recorded)
+        .ok_or_else(|| state_error("this master's address is not recorded; specify it with --master"))?;
+    let last = replica.last.ok_or_else(|| state_error("the Raft log is empty"))?;
+    let state = InitialState {
+        former_cluster_id: report.cluster_id,
+        successors: Vec::new(),
+        last,
+        term: replica.term,
+        registry,
+    };
+    bootstrap(work_dir, replica.node_id, peer_info, state).await
 }
 
 /// The initial state of a new cluster.
-struct State {
-    former: String,
-    /// Clusters that succeeded `former` after this state was saved.
-    since: Vec<String>,
+struct InitialState {
+    former_cluster_id: String,
+    /// Clusters that succeeded `former_cluster_id` after this state was saved.
+    successors: Vec<String>,
     last: Position,
     /// The highest term known to have had a vote.
     term: u64,
@@ -268,22 +287,22 @@ struct State {
 
 // Not an `async fn`, because its body would then be compiled again in the CLI crate.
 #[inline(never)]
-fn found(
+fn bootstrap(
     work_dir: &Path,
     node_id: NodeId,
-    me: Peer,
-    state: State,
-) -> BoxFuture<'_, Result<Founded, OfflineError>> {
+    peer_info: Peer,
+    state: InitialState,
+) -> BoxFuture<'_, Result<BootstrapReport, OfflineError>> {
     Box::pin(async move {
-        let State { former, since, last, term, mut registry } = state;
-        let file = |source| OfflineError::File { path: work_dir.to_owned(), source };
-        if work_dir.exists() && fs::read_dir(work_dir).map_err(file)?.next().is_some() {
+        let InitialState { former_cluster_id, successors, last, term, mut registry } = state;
+        let file_error = |source| OfflineError::File { path: work_dir.to_owned(), source };
+        if work_dir.exists() && fs::read_dir(work_dir).map_err(file_error)?.next().is_some() {
             return Err(OfflineError::NotEmpty(work_dir.to_owned()));
         }
-        fs::create_dir_all(work_dir).map_err(file)?;
+        fs::create_dir_all(work_dir).map_err(file_error)?;
         let cluster_id = uuid::Uuid::new_v4().to_string();
         // Replay each intermediate bootstrap, so that epoch and generations jump once per cluster, as they did there.
-        for id in since.iter().chain([&cluster_id]) {
+        for id in successors.iter().chain([&cluster_id]) {
             if registry.is_or_succeeds(id) {
                 continue;
             }
@@ -298,19 +317,20 @@ fn found(
             let (outcome, _) = registry.apply(&envelope);
             if outcome != Outcome::Done {
                 let reason = format!("failed to bootstrap a cluster from this state: {outcome:?}");
-                return Err(OfflineError::State { path: work_dir.to_owned(), reason });
+                return Err(OfflineError::InitialState { path: work_dir.to_owned(), reason });
             }
         }
-        let founding = NewCluster { cluster_id: cluster_id.clone(), node_id, me, after: Some(last), term };
-        let contents = Contents::of(&registry);
-        tepui_raft_store::bootstrap_from_state(&work_dir.join(STORE), founding, move |out| {
+        let new_cluster =
+            NewCluster { cluster_id: cluster_id.clone(), node_id, me: peer_info, after: Some(last), term };
+        let contents = StateSummary::from_registry(&registry);
+        tepui_raft_store::bootstrap_from_state(&work_dir.join(RAFT_DIR), new_cluster, move |out| {
             registry.write_snapshot(out)
         })
         .await?;
-        Ok(Founded {
-            folder: work_dir.to_owned(),
+        Ok(BootstrapReport {
+            dir: work_dir.to_owned(),
             cluster_id,
-            former_cluster_id: former,
+            former_cluster_id,
             node_id,
             index: last.index,
             term: last.term,

@@ -13,19 +13,19 @@ use tepui_scheduler_core::registry::decode_envelope;
 ///
 /// # Errors
 /// Names both levels.
-pub(crate) fn check_level(registry: &Registry, own: u32) -> Result<(), String> {
+pub(crate) fn check_level(registry: &Registry, supported: u32) -> Result<(), String> {
     let needed = registry.feature_level;
-    if needed <= own {
+    if needed <= supported {
         return Ok(());
     }
     Err(format!(
-        "the cluster is at feature level {needed}, this build supports only {own}: \
+        "the cluster is at feature level {needed}, this build supports only {supported}: \
          use a newer build, because the level cannot be lowered"
     ))
 }
 
 /// Reads a registry from a snapshot and checks its feature level.
-pub(crate) fn read(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow::Error> {
+pub(crate) fn read_registry(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow::Error> {
     let registry = Registry::read_snapshot(input)?;
     check_level(&registry, level).map_err(anyhow::Error::msg)?;
     Ok(registry)
@@ -35,12 +35,12 @@ pub(crate) fn read(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow:
 pub(crate) struct Replay {
     level: u32,
     registry: Registry,
-    broken: Option<String>,
+    error: Option<String>,
 }
 
 impl Replay {
     pub(crate) fn new(level: u32) -> Replay {
-        Replay { level, registry: Registry::default(), broken: None }
+        Replay { level, registry: Registry::default(), error: None }
     }
 
     /// Returns the state after the last entry.
@@ -48,7 +48,7 @@ impl Replay {
     /// # Errors
     /// Names the entry that could not be applied.
     pub(crate) fn finish(self) -> Result<Registry, String> {
-        self.broken.map_or(Ok(self.registry), Err)
+        self.error.map_or(Ok(self.registry), Err)
     }
 }
 
@@ -56,9 +56,9 @@ impl StateMachine for Replay {
     type Frozen = Registry;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
-        let answers = vec![Bytes::new(); entries.len()];
+        let responses = vec![Bytes::new(); entries.len()];
         for entry in entries {
-            if self.broken.is_some() {
+            if self.error.is_some() {
                 break;
             }
             let applied = decode_envelope(entry.command).map_err(|error| error.to_string());
@@ -66,9 +66,9 @@ impl StateMachine for Replay {
                 self.registry.apply(&envelope);
                 check_level(&self.registry, self.level)
             });
-            self.broken = applied.err().map(|error| format!("log entry {}: {error}", entry.index));
+            self.error = applied.err().map(|error| format!("log entry {}: {error}", entry.index));
         }
-        answers
+        responses
     }
 
     fn freeze(&self) -> Registry {
@@ -80,7 +80,7 @@ impl StateMachine for Replay {
     }
 
     fn install(&mut self, input: &mut dyn Read, _last_index: u64) -> Result<(), anyhow::Error> {
-        self.registry = read(input, self.level)?;
+        self.registry = read_registry(input, self.level)?;
         Ok(())
     }
 }

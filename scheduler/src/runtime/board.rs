@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 
 /// A registry with its position in the log.
 #[derive(Clone)]
-pub(crate) struct Published {
+pub(crate) struct PublishedRegistry {
     pub(crate) registry: Registry,
     /// Index of the last applied entry; 0 before the first.
     pub(crate) applied_index: u64,
@@ -22,34 +22,34 @@ pub(crate) struct Published {
 
 /// The leader-only state with its version number.
 #[derive(Clone)]
-pub(crate) struct Local {
+pub(crate) struct VersionedLocalView {
     pub(crate) view: Arc<LocalView>,
     pub(crate) version: u64,
 }
 
 /// The outcome of an entry that this replica proposed, in any of its leaderships.
-pub(crate) struct Own {
+pub(crate) struct ProposalOutcome {
     pub(crate) proposal: ProposalId,
     pub(crate) outcome: Outcome,
     /// The master ID, if this is the first entry of a leadership.
-    pub(crate) began: Option<String>,
+    pub(crate) master_id: Option<String>,
 }
 
 /// The event loop's input after one or more applied batches.
-pub(crate) struct Batch {
+pub(crate) struct AppliedBatch {
     pub(crate) registry: Registry,
     pub(crate) outcomes: Vec<(ProposalId, Outcome)>,
 }
 
 /// The applied state, shared between threads.
-pub(crate) struct Board {
-    newest: ArcSwap<Published>,
+pub(crate) struct AppliedState {
+    latest: ArcSwap<PublishedRegistry>,
     /// Leader-only state, published by the event loop.
-    local: ArcSwapOption<Local>,
+    local: ArcSwapOption<VersionedLocalView>,
     /// Incremented whenever the leader-only state changes in a way that readers can see.
     local_version: AtomicU64,
     outbox: Mutex<Outbox>,
-    applied: Notify,
+    on_apply: Notify,
     feeds: Vec<Arc<ChangeFeed>>,
     fatal: watch::Sender<Option<String>>,
 }
@@ -71,32 +71,32 @@ enum Session {
     #[default]
     None,
     /// The first entry with this master ID has not been applied yet.
-    Begins(String),
+    Starting(String),
     Open,
 }
 
-impl Board {
+impl AppliedState {
     /// Creates the state with an empty registry. Changed keys are reported to `feeds`.
-    pub(crate) fn new(feeds: Vec<Arc<ChangeFeed>>) -> Arc<Board> {
-        let empty = Published { registry: Registry::default(), applied_index: 0 };
-        Arc::new(Board {
-            newest: ArcSwap::from_pointee(empty),
+    pub(crate) fn new(feeds: Vec<Arc<ChangeFeed>>) -> Arc<AppliedState> {
+        let empty = PublishedRegistry { registry: Registry::default(), applied_index: 0 };
+        Arc::new(AppliedState {
+            latest: ArcSwap::from_pointee(empty),
             local: ArcSwapOption::empty(),
             local_version: AtomicU64::new(0),
             outbox: Mutex::default(),
-            applied: Notify::new(),
+            on_apply: Notify::new(),
             feeds,
             fatal: watch::Sender::new(None),
         })
     }
 
     /// Returns this replica's latest registry.
-    pub(crate) fn newest(&self) -> Arc<Published> {
-        self.newest.load_full()
+    pub(crate) fn latest(&self) -> Arc<PublishedRegistry> {
+        self.latest.load_full()
     }
 
     /// Returns the leader-only state, or `None` on a standby.
-    pub(crate) fn local(&self) -> Option<Local> {
+    pub(crate) fn local(&self) -> Option<VersionedLocalView> {
         self.local.load().as_deref().cloned()
     }
 
@@ -104,43 +104,48 @@ impl Board {
     pub(crate) fn publish_local(&self, local: Option<LocalView>) {
         let before = self.local.load();
         let same = match (before.as_ref(), &local) {
-            (Some(before), Some(now)) => before.view.has_same_state(now),
+            (Some(before), Some(current)) => before.view.has_same_state(current),
             (None, None) => true,
             _ => false,
         };
         let version = self.local_version.load(Ordering::Relaxed) + u64::from(!same);
         self.local_version.store(version, Ordering::Relaxed);
-        self.local.store(local.map(|view| Arc::new(Local { view: Arc::new(view), version })));
+        self.local.store(local.map(|view| Arc::new(VersionedLocalView { view: Arc::new(view), version })));
     }
 
     /// Publishes a batch that the state machine applied. `own` holds the outcomes of this replica's proposals.
-    pub(crate) fn publish(&self, published: Published, own: Vec<Own>, changes: &[Change]) {
+    pub(crate) fn publish(
+        &self,
+        published: PublishedRegistry,
+        own: Vec<ProposalOutcome>,
+        changes: &[Change],
+    ) {
         {
             let mut outbox = self.outbox();
             // Stored under the lock, so that a new session sees either the entry in its registry or its outcome later.
-            self.newest.store(Arc::new(published));
+            self.latest.store(Arc::new(published));
             outbox.fresh = true;
             for own in own {
-                outbox.take_in(own);
+                outbox.push(own);
             }
         }
-        self.applied.notify_one();
+        self.on_apply.notify_one();
         for feed in &self.feeds {
             feed.extend(changes.iter().cloned());
         }
     }
 
     /// Notifies the event streams of changes that are not in the registry.
-    pub(crate) fn touch(&self, changes: impl IntoIterator<Item = Change> + Clone) {
+    pub(crate) fn notify_changes(&self, changes: impl IntoIterator<Item = Change> + Clone) {
         for feed in &self.feeds {
             feed.extend(changes.clone());
         }
     }
 
     /// Replaces the whole state after a snapshot was installed. Consumers of the change feeds must start over.
-    pub(crate) fn reset(&self, published: Published) {
-        self.newest.store(Arc::new(published));
-        self.applied.notify_one();
+    pub(crate) fn reset(&self, published: PublishedRegistry) {
+        self.latest.store(Arc::new(published));
+        self.on_apply.notify_one();
         for feed in &self.feeds {
             feed.reset();
         }
@@ -149,8 +154,8 @@ impl Board {
     /// Starts collecting outcomes for the leadership with this master ID. Returns the current registry.
     pub(crate) fn begin_session(&self, master_id: &str) -> Registry {
         let mut outbox = self.outbox();
-        *outbox = Outbox { session: Session::Begins(master_id.to_owned()), ..Outbox::default() };
-        self.newest.load().registry.clone()
+        *outbox = Outbox { session: Session::Starting(master_id.to_owned()), ..Outbox::default() };
+        self.latest.load().registry.clone()
     }
 
     /// Stops collecting outcomes.
@@ -159,23 +164,23 @@ impl Board {
     }
 
     /// Waits until something may have been applied.
-    pub(crate) async fn applied(&self) {
-        self.applied.notified().await;
+    pub(crate) async fn on_apply(&self) {
+        self.on_apply.notified().await;
     }
 
     /// Takes what was applied since the last call, if anything.
-    pub(crate) fn take(&self) -> Option<Batch> {
+    pub(crate) fn take_batch(&self) -> Option<AppliedBatch> {
         let mut outbox = self.outbox();
         if !outbox.fresh {
             return None;
         }
         outbox.fresh = false;
         let outcomes = std::mem::take(&mut outbox.outcomes);
-        Some(Batch { registry: self.newest.load().registry.clone(), outcomes })
+        Some(AppliedBatch { registry: self.latest.load().registry.clone(), outcomes })
     }
 
     /// Returns the number of outcomes that the event loop has not taken yet.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn pending_outcomes(&self) -> usize {
         self.outbox().outcomes.len()
     }
 
@@ -198,14 +203,14 @@ impl Board {
 }
 
 impl Outbox {
-    fn take_in(&mut self, own: Own) {
-        if let (Session::Begins(awaited), Some(began)) = (&self.session, &own.began)
-            && awaited == began
+    fn push(&mut self, outcome: ProposalOutcome) {
+        if let (Session::Starting(awaited), Some(master_id)) = (&self.session, &outcome.master_id)
+            && awaited == master_id
         {
             self.session = Session::Open;
         }
         if matches!(self.session, Session::Open) {
-            self.outcomes.push((own.proposal, own.outcome));
+            self.outcomes.push((outcome.proposal, outcome.outcome));
         }
     }
 }
@@ -213,20 +218,20 @@ impl Outbox {
 /// Queue of the keys that changed since its consumer last read it: each at most once, oldest first.
 #[derive(Default)]
 pub(crate) struct ChangeFeed {
-    dirty: Mutex<Dirty>,
+    dirty: Mutex<DirtyKeys>,
     ready: Notify,
 }
 
 #[derive(Default)]
-struct Dirty {
+struct DirtyKeys {
     order: VecDeque<Change>,
-    known: BTreeSet<Change>,
+    queued: BTreeSet<Change>,
     reset: bool,
 }
 
 /// One read from a change feed.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Changes {
+pub(crate) struct ChangeBatch {
     /// The whole registry was replaced; `keys` is then empty.
     pub(crate) reset: bool,
     pub(crate) keys: Vec<Change>,
@@ -239,7 +244,7 @@ impl ChangeFeed {
         {
             let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
             for change in changes {
-                if dirty.known.insert(change.clone()) {
+                if dirty.queued.insert(change.clone()) {
                     dirty.order.push_back(change);
                     any = true;
                 }
@@ -252,7 +257,7 @@ impl ChangeFeed {
 
     fn reset(&self) {
         *self.dirty.lock().unwrap_or_else(PoisonError::into_inner) =
-            Dirty { reset: true, ..Dirty::default() };
+            DirtyKeys { reset: true, ..DirtyKeys::default() };
         self.ready.notify_one();
     }
 
@@ -262,17 +267,17 @@ impl ChangeFeed {
     }
 
     /// Takes up to `limit` keys. If any remain, the feed becomes ready again.
-    pub(crate) fn take(&self, limit: usize) -> Changes {
+    pub(crate) fn take(&self, limit: usize) -> ChangeBatch {
         let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
         let count = dirty.order.len().min(limit);
         let keys: Vec<Change> = dirty.order.drain(..count).collect();
         for key in &keys {
-            dirty.known.remove(key);
+            dirty.queued.remove(key);
         }
         if !dirty.order.is_empty() {
             self.ready.notify_one();
         }
-        Changes { reset: std::mem::take(&mut dirty.reset), keys }
+        ChangeBatch { reset: std::mem::take(&mut dirty.reset), keys }
     }
 }
 
@@ -280,37 +285,41 @@ impl ChangeFeed {
 mod tests {
     use super::*;
 
-    fn published(applied_index: u64) -> Published {
+    fn published(applied_index: u64) -> PublishedRegistry {
         let registry = Registry { epoch: applied_index, ..Registry::default() };
-        Published { registry, applied_index }
+        PublishedRegistry { registry, applied_index }
     }
 
-    fn own(proposal: ProposalId, began: Option<&str>) -> Own {
-        Own { proposal, outcome: Outcome::Done, began: began.map(str::to_owned) }
+    fn outcome(proposal: ProposalId, master_id: Option<&str>) -> ProposalOutcome {
+        ProposalOutcome { proposal, outcome: Outcome::Done, master_id: master_id.map(str::to_owned) }
     }
 
-    fn proposals(batch: Option<Batch>) -> Vec<ProposalId> {
+    fn proposals(batch: Option<AppliedBatch>) -> Vec<ProposalId> {
         batch.into_iter().flat_map(|batch| batch.outcomes).map(|(proposal, _)| proposal).collect()
     }
 
     #[test]
     fn outcomes_of_a_former_leadership_do_not_count() {
-        let board = Board::new(Vec::new());
-        board.publish(published(1), vec![own(1, Some("old"))], &[]);
-        assert_eq!(board.begin_session("new").epoch, 1);
-        assert!(board.take().is_none());
-        board.publish(published(2), vec![own(7, None), own(1, Some("old"))], &[]);
-        let batch = board.take().unwrap();
+        let applied_state = AppliedState::new(Vec::new());
+        applied_state.publish(published(1), vec![outcome(1, Some("old"))], &[]);
+        assert_eq!(applied_state.begin_session("new").epoch, 1);
+        assert!(applied_state.take_batch().is_none());
+        applied_state.publish(published(2), vec![outcome(7, None), outcome(1, Some("old"))], &[]);
+        let batch = applied_state.take_batch().unwrap();
         assert_eq!((batch.registry.epoch, batch.outcomes.len()), (2, 0));
-        board.publish(published(3), vec![own(8, None), own(1, Some("new")), own(2, None)], &[]);
-        board.publish(published(4), vec![own(3, None)], &[]);
-        let batch = board.take().unwrap();
+        applied_state.publish(
+            published(3),
+            vec![outcome(8, None), outcome(1, Some("new")), outcome(2, None)],
+            &[],
+        );
+        applied_state.publish(published(4), vec![outcome(3, None)], &[]);
+        let batch = applied_state.take_batch().unwrap();
         assert_eq!(batch.registry.epoch, 4);
         assert_eq!(proposals(Some(batch)), [1, 2, 3]);
-        assert!(board.take().is_none());
-        board.end_session();
-        board.publish(published(5), vec![own(4, None)], &[]);
-        assert!(proposals(board.take()).is_empty());
+        assert!(applied_state.take_batch().is_none());
+        applied_state.end_session();
+        applied_state.publish(published(5), vec![outcome(4, None)], &[]);
+        assert!(proposals(applied_state.take_batch()).is_empty());
     }
 
     #[test]
@@ -318,12 +327,12 @@ mod tests {
         let feed = ChangeFeed::default();
         let driver = |name: &str| Change::Driver(name.to_owned());
         feed.extend([driver("b"), driver("a"), driver("b")]);
-        assert_eq!(feed.take(1), Changes { reset: false, keys: vec![driver("b")] });
+        assert_eq!(feed.take(1), ChangeBatch { reset: false, keys: vec![driver("b")] });
         feed.extend([driver("b")]);
-        assert_eq!(feed.take(9), Changes { reset: false, keys: vec![driver("a"), driver("b")] });
+        assert_eq!(feed.take(9), ChangeBatch { reset: false, keys: vec![driver("a"), driver("b")] });
         feed.extend([driver("c")]);
         feed.reset();
-        assert_eq!(feed.take(9), Changes { reset: true, keys: Vec::new() });
-        assert_eq!(feed.take(9), Changes { reset: false, keys: Vec::new() });
+        assert_eq!(feed.take(9), ChangeBatch { reset: true, keys: Vec::new() });
+        assert_eq!(feed.take(9), ChangeBatch { reset: false, keys: Vec::new() });
     }
 }

@@ -21,48 +21,48 @@ use tepui_scheduler_core::{Change, Effect, ProposalId, Reply, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::runtime::board::Board;
+use crate::runtime::board::AppliedState;
 use crate::runtime::replica::Replica;
-use crate::runtime::streams::{ConnectionId, Streams};
+use crate::runtime::streams::{ConnectionId, StreamTable};
 use crate::runtime::timers::Clock;
 use crate::stats::Stats;
 
 /// A proposal that failed or whose outcome is unknown.
-pub(crate) struct Failed {
+pub(crate) struct FailedProposal {
     pub(crate) proposal: ProposalId,
     pub(crate) unknown: bool,
     pub(crate) reason: String,
 }
 
 /// Performs effects for the event loop.
-pub(crate) struct Hands {
+pub(crate) struct EffectRunner {
     replica: Arc<dyn Replica>,
-    board: Arc<Board>,
-    pub(crate) streams: Streams,
+    applied_state: Arc<AppliedState>,
+    pub(crate) streams: StreamTable,
     pub(crate) stats: Arc<Stats>,
-    waiting: BTreeMap<RequestId, oneshot::Sender<Reply>>,
+    pending_replies: BTreeMap<RequestId, oneshot::Sender<Reply>>,
     next_request: RequestId,
-    in_flight: FuturesUnordered<BoxFuture<'static, Option<Failed>>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Option<FailedProposal>>>,
     /// Slow consumers that were disconnected and have not yet been reported to the core.
-    cut: Vec<ConnectionId>,
+    slow_consumers: Vec<ConnectionId>,
 }
 
-impl Hands {
+impl EffectRunner {
     pub(crate) fn new(
         replica: Arc<dyn Replica>,
-        board: Arc<Board>,
-        streams: Streams,
+        applied_state: Arc<AppliedState>,
+        streams: StreamTable,
         stats: Arc<Stats>,
-    ) -> Hands {
-        Hands {
+    ) -> EffectRunner {
+        EffectRunner {
             replica,
-            board,
+            applied_state,
             streams,
             stats,
-            waiting: BTreeMap::new(),
+            pending_replies: BTreeMap::new(),
             next_request: 1,
             in_flight: FuturesUnordered::new(),
-            cut: Vec::new(),
+            slow_consumers: Vec::new(),
         }
     }
 
@@ -83,11 +83,11 @@ impl Hands {
                 Effect::WakeAt { cluster_ms } => clock.wake_at(cluster_ms, Instant::now()),
                 Effect::Changed(LocalChange::Framework(id)) => touched.push(Change::Framework(id)),
                 Effect::Changed(LocalChange::Agent(id)) => touched.push(Change::Agent(id)),
-                Effect::Log(note) => log(&note),
+                Effect::Log(event) => log(&event),
             }
         }
         if !touched.is_empty() {
-            self.board.touch(touched);
+            self.applied_state.notify_changes(touched);
         }
     }
 
@@ -95,13 +95,13 @@ impl Hands {
     pub(crate) fn expect_reply(&mut self, reply: oneshot::Sender<Reply>) -> RequestId {
         let request = self.next_request;
         self.next_request += 1;
-        self.waiting.insert(request, reply);
+        self.pending_replies.insert(request, reply);
         request
     }
 
     /// Takes the slow consumers that were disconnected since the last call.
-    pub(crate) fn take_cut(&mut self) -> Vec<ConnectionId> {
-        std::mem::take(&mut self.cut)
+    pub(crate) fn take_slow_consumers(&mut self) -> Vec<ConnectionId> {
+        std::mem::take(&mut self.slow_consumers)
     }
 
     /// Returns the number of proposals that await their outcome.
@@ -111,7 +111,7 @@ impl Hands {
 
     /// Waits for the next failed proposal. If at least `limit` proposals were in flight, returns `None` as soon as
     /// fewer are. Otherwise stays pending until one fails.
-    pub(crate) async fn next_failure(&mut self, limit: usize) -> Option<Failed> {
+    pub(crate) async fn next_failure(&mut self, limit: usize) -> Option<FailedProposal> {
         let full = self.in_flight.len() >= limit;
         loop {
             match self.in_flight.next().await {
@@ -126,23 +126,23 @@ impl Hands {
     /// Drops everything that belongs to the current leadership. Pending requests fail as unavailable.
     pub(crate) fn end_session(&mut self) {
         self.in_flight = FuturesUnordered::new();
-        self.cut.clear();
+        self.slow_consumers.clear();
         self.streams.close_all();
         // Dropping a sender makes its request fail as unavailable.
-        self.waiting.clear();
+        self.pending_replies.clear();
     }
 
     fn propose(&mut self, lead: &Lead, proposal: ProposalId, command: Bytes) {
         let outcome = self.replica.propose(lead, command);
-        let (stats, began) = (self.stats.clone(), Instant::now());
+        let (stats, start) = (self.stats.clone(), Instant::now());
         let watched = async move {
             match outcome.await {
-                // The outcome itself arrives through the `Board`, in log order.
+                // The outcome itself arrives through the `AppliedState`, in log order.
                 Ok(_) => {
-                    stats.stored(began.elapsed());
+                    stats.record_commit(start.elapsed());
                     None
                 }
-                Err(error) => Some(Failed {
+                Err(error) => Some(FailedProposal {
                     proposal,
                     unknown: matches!(error, ProposeError::Unknown(_)),
                     reason: error.to_string(),
@@ -154,7 +154,7 @@ impl Hands {
 
     fn send_to_framework(&mut self, connection: ConnectionId, event: &scheduler::Event) {
         let Some(media) = self.streams.media(connection) else { return };
-        self.stats.event(connection, event);
+        self.stats.count_event(connection, event);
         self.push(connection, encode_record(media, event));
     }
 
@@ -165,28 +165,28 @@ impl Hands {
     fn push(&mut self, connection: ConnectionId, record: Bytes) {
         if self.streams.push(connection, record).is_err() {
             tracing::warn!(connection, "disconnected a slow consumer: its stream queue is full");
-            self.cut.push(connection);
+            self.slow_consumers.push(connection);
         }
     }
 
     fn reply(&mut self, request: RequestId, reply: Reply) {
-        if let Some(waiting) = self.waiting.remove(&request) {
+        if let Some(sender) = self.pending_replies.remove(&request) {
             // The client may have disconnected in the meantime.
-            let _ = waiting.send(reply);
+            let _ = sender.send(reply);
         }
     }
 }
 
 /// Writes a log record from the core.
-fn log(note: &LogEvent) {
+fn log(event: &LogEvent) {
     let mut fields = String::new();
-    for (name, value) in &note.fields {
+    for (name, value) in &event.fields {
         fields.push_str(&format!(" {name}={value}"));
     }
     let fields = fields.trim_start();
-    match note.level {
-        LogLevel::Debug => tracing::debug!(fields, "{}", note.message),
-        LogLevel::Info => tracing::info!(fields, "{}", note.message),
-        LogLevel::Warn => tracing::warn!(fields, "{}", note.message),
+    match event.level {
+        LogLevel::Debug => tracing::debug!(fields, "{}", event.message),
+        LogLevel::Info => tracing::info!(fields, "{}", event.message),
+        LogLevel::Warn => tracing::warn!(fields, "{}", event.message),
     }
 }

@@ -6,11 +6,11 @@
 //!
 //! ```text
 //!   leadership ─┐
-//!   applied ────┤                       ┌─▶ Hands (log, streams, replies)
+//!   applied ────┤                       ┌─▶ EffectRunner (log, streams, replies)
 //!   failures ───┼─▶ Master::handle ─────┤
-//!   closed ─────┤                       └─▶ Board (local view), Role
+//!   closed ─────┤                       └─▶ AppliedState (local view), Role
 //!   messages ───┤
-//!   alarm ──────┘
+//!   timer ──────┘
 //! ```
 
 use std::collections::BTreeSet;
@@ -26,9 +26,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::metrics::Metrics;
-use crate::runtime::board::Board;
-use crate::runtime::effects::{Failed, Hands};
-use crate::runtime::handle::{Message, Opened};
+use crate::runtime::board::AppliedState;
+use crate::runtime::effects::{EffectRunner, FailedProposal};
+use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::ConnectionId;
@@ -45,8 +45,8 @@ pub(crate) struct Parts {
     pub(crate) identity: MasterIdentity,
     pub(crate) node_id: NodeId,
     pub(crate) replica: Arc<dyn Replica>,
-    pub(crate) board: Arc<Board>,
-    pub(crate) hands: Hands,
+    pub(crate) applied_state: Arc<AppliedState>,
+    pub(crate) runner: EffectRunner,
     pub(crate) messages: mpsc::Receiver<Message>,
     pub(crate) closed: mpsc::UnboundedReceiver<ConnectionId>,
     pub(crate) role: watch::Sender<Role>,
@@ -66,7 +66,7 @@ pub(crate) struct EventLoop {
     /// When a standby next passes the applied state to its core.
     follow_at: Option<Instant>,
     /// Whether the core has been given the whitelist, which it forgets at the end of each leadership.
-    prepared: bool,
+    has_whitelist: bool,
 }
 
 struct Session {
@@ -74,28 +74,28 @@ struct Session {
     clock: Clock,
     elected_at: Instant,
     /// Whether the time from election to serving has been recorded.
-    fetched: bool,
+    fetch_recorded: bool,
     /// Time spent so far on the slices of the current allocation run.
-    allocating: Duration,
+    allocation_time: Duration,
 }
 
 /// The reason why the loop woke up.
-enum Wake {
+enum WakeReason {
     Stop,
     Leadership,
     Applied,
-    Failed(Failed),
+    Failed(FailedProposal),
     Closed(ConnectionId),
     Messages,
     /// Proposals in flight fell below the limit, so messages can be taken again.
-    Room,
+    Capacity,
     /// A standby is due to process applied entries.
     Follow,
-    Alarm,
+    Timer,
 }
 
 /// Sleeps until `time`, or forever if it is `None`.
-async fn at(time: Option<Instant>) {
+async fn sleep_until_opt(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
@@ -103,11 +103,11 @@ async fn at(time: Option<Instant>) {
 }
 
 /// Returns how many of the received messages fit in one iteration.
-fn in_one_turn(messages: &[Message]) -> usize {
+fn count_for_turn(messages: &[Message]) -> usize {
     let mut taken = 0;
     let fits = |message: &&Message| {
         let fits = taken < MESSAGES_PER_TURN;
-        taken += message.calls();
+        taken += message.call_count();
         fits
     };
     messages.iter().take_while(fits).count()
@@ -116,7 +116,14 @@ fn in_one_turn(messages: &[Message]) -> usize {
 impl EventLoop {
     pub(crate) fn new(parts: Parts) -> EventLoop {
         let follow_at = Some(Instant::now());
-        EventLoop { parts, session: None, draining: false, effects: Vec::new(), follow_at, prepared: false }
+        EventLoop {
+            parts,
+            session: None,
+            draining: false,
+            effects: Vec::new(),
+            follow_at,
+            has_whitelist: false,
+        }
     }
 
     /// Runs until the stop token is cancelled.
@@ -126,27 +133,27 @@ impl EventLoop {
         let mut batch = Vec::with_capacity(MESSAGES_PER_TURN);
         loop {
             match self.wait(&mut leadership, &mut batch).await {
-                Wake::Stop => break,
-                Wake::Leadership => {
-                    let now = leadership.borrow_and_update().clone();
-                    self.on_leadership(now);
+                WakeReason::Stop => break,
+                WakeReason::Leadership => {
+                    let current = leadership.borrow_and_update().clone();
+                    self.on_leadership(current);
                 }
-                Wake::Applied => self.on_applied(),
-                Wake::Failed(failed) => self.on_failure(failed),
-                Wake::Closed(connection) => self.on_closed(connection),
-                Wake::Messages => {
-                    let count = in_one_turn(&batch);
+                WakeReason::Applied => self.on_applied(),
+                WakeReason::Failed(failed) => self.on_failure(failed),
+                WakeReason::Closed(connection) => self.on_closed(connection),
+                WakeReason::Messages => {
+                    let count = count_for_turn(&batch);
                     for message in batch.drain(..count) {
                         self.on_message(message);
                     }
                 }
-                Wake::Follow => self.follow(),
-                Wake::Alarm | Wake::Room => {}
+                WakeReason::Follow => self.follow(),
+                WakeReason::Timer | WakeReason::Capacity => {}
             }
             // Under steady load the biased select would starve the timer, so check it on every iteration.
-            let now = Instant::now();
-            if self.session.as_mut().is_some_and(|session| session.clock.rang(now)) {
-                self.turn(Input::Tick);
+            let current = Instant::now();
+            if self.session.as_mut().is_some_and(|session| session.clock.take_expired(current)) {
+                self.handle_input(Input::Tick);
             }
             self.publish();
         }
@@ -154,26 +161,30 @@ impl EventLoop {
         self.parts.role.send_replace(Role::Following { leader: None });
     }
 
-    async fn wait(&mut self, leadership: &mut watch::Receiver<Leadership>, batch: &mut Vec<Message>) -> Wake {
+    async fn wait(
+        &mut self,
+        leadership: &mut watch::Receiver<Leadership>,
+        batch: &mut Vec<Message>,
+    ) -> WakeReason {
         let parts = &mut self.parts;
-        let room = parts.hands.proposals_in_flight() < parts.proposals_in_flight;
-        let rings = at(self.session.as_ref().map(|session| session.clock.alarm()));
-        let follows = at(self.follow_at.filter(|_| self.session.is_none()));
+        let has_capacity = parts.runner.proposals_in_flight() < parts.proposals_in_flight;
+        let timer = sleep_until_opt(self.session.as_ref().map(|session| session.clock.deadline()));
+        let follow_timer = sleep_until_opt(self.follow_at.filter(|_| self.session.is_none()));
         tokio::select! {
             biased;
-            () = parts.stop.cancelled() => Wake::Stop,
-            Ok(()) = leadership.changed() => Wake::Leadership,
-            () = parts.board.applied() => Wake::Applied,
-            failed = parts.hands.next_failure(parts.proposals_in_flight) => failed.map_or(Wake::Room, Wake::Failed),
-            Some(connection) = parts.closed.recv() => Wake::Closed(connection),
+            () = parts.stop.cancelled() => WakeReason::Stop,
+            Ok(()) = leadership.changed() => WakeReason::Leadership,
+            () = parts.applied_state.on_apply() => WakeReason::Applied,
+            failed = parts.runner.next_failure(parts.proposals_in_flight) => failed.map_or(WakeReason::Capacity, WakeReason::Failed),
+            Some(connection) = parts.closed.recv() => WakeReason::Closed(connection),
             // Messages left over from the previous iteration.
-            () = std::future::ready(()), if room && !batch.is_empty() => Wake::Messages,
-            count = parts.messages.recv_many(batch, MESSAGES_PER_TURN), if room && batch.is_empty() => match count {
-                0 => Wake::Stop,
-                _ => Wake::Messages,
+            () = std::future::ready(()), if has_capacity && !batch.is_empty() => WakeReason::Messages,
+            count = parts.messages.recv_many(batch, MESSAGES_PER_TURN), if has_capacity && batch.is_empty() => match count {
+                0 => WakeReason::Stop,
+                _ => WakeReason::Messages,
             },
-            () = rings => Wake::Alarm,
-            () = follows => Wake::Follow,
+            () = timer => WakeReason::Timer,
+            () = follow_timer => WakeReason::Follow,
         }
     }
 
@@ -203,7 +214,7 @@ impl EventLoop {
             term: lead.term,
             ..self.parts.identity.clone()
         };
-        let registry = self.parts.board.begin_session(&identity.master_id);
+        let registry = self.parts.applied_state.begin_session(&identity.master_id);
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
         tracing::info!(term = lead.term, master_id = %identity.master_id, epoch = registry.epoch + 1, "elected");
@@ -212,12 +223,12 @@ impl EventLoop {
             lead,
             clock: Clock::start(registry.cluster_ms, elected_at),
             elected_at,
-            fetched: false,
-            allocating: Duration::ZERO,
+            fetch_recorded: false,
+            allocation_time: Duration::ZERO,
         });
         self.parts.metrics.elections.inc();
-        self.turn(Input::Elected { registry, identity, seed });
-        self.turn(Input::Whitelist(self.parts.whitelist.clone()));
+        self.handle_input(Input::Elected { registry, identity, seed });
+        self.handle_input(Input::Whitelist(self.parts.whitelist.clone()));
     }
 
     fn depose(&mut self) {
@@ -225,21 +236,21 @@ impl EventLoop {
             return;
         }
         tracing::info!("no longer leading");
-        self.turn(Input::Deposed);
+        self.handle_input(Input::Deposed);
         self.session = None;
-        self.parts.hands.end_session();
-        self.parts.board.end_session();
-        self.parts.board.publish_local(None);
+        self.parts.runner.end_session();
+        self.parts.applied_state.end_session();
+        self.parts.applied_state.publish_local(None);
         self.effects.clear();
-        (self.follow_at, self.prepared) = (Some(Instant::now()), false);
+        (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
     }
 
     /// Warms up a standby's core from the applied state, one slice per iteration.
     fn follow(&mut self) {
-        let registry = self.parts.board.newest().registry.clone();
+        let registry = self.parts.applied_state.latest().registry.clone();
         let now = Now { cluster_ms: registry.cluster_ms, wall_ms: registry.wall_ms };
         let master = &mut self.parts.master;
-        if !std::mem::replace(&mut self.prepared, true) {
+        if !std::mem::replace(&mut self.has_whitelist, true) {
             master.handle(now, Input::Whitelist(self.parts.whitelist.clone()), &mut self.effects);
         }
         let started = Instant::now();
@@ -255,21 +266,21 @@ impl EventLoop {
             self.follow_at.get_or_insert_with(|| Instant::now() + FOLLOW_DELAY);
             return;
         }
-        if let Some(batch) = self.parts.board.take() {
-            self.turn(Input::Applied { registry: batch.registry, outcomes: batch.outcomes });
+        if let Some(batch) = self.parts.applied_state.take_batch() {
+            self.handle_input(Input::Applied { registry: batch.registry, outcomes: batch.outcomes });
         }
     }
 
-    fn on_failure(&mut self, failed: Failed) {
-        let Failed { proposal, unknown, reason } = failed;
+    fn on_failure(&mut self, failed: FailedProposal) {
+        let FailedProposal { proposal, unknown, reason } = failed;
         tracing::warn!(proposal, unknown, %reason, "a proposal was not committed");
         self.parts.metrics.proposals_failed.inc();
-        self.turn(Input::ProposalFailed { proposal, unknown, reason });
+        self.handle_input(Input::ProposalFailed { proposal, unknown, reason });
     }
 
     fn on_closed(&mut self, connection: ConnectionId) {
-        if self.parts.hands.streams.close(connection) {
-            self.turn(Input::ConnectionClosed { connection });
+        if self.parts.runner.streams.close(connection) {
+            self.handle_input(Input::ConnectionClosed { connection });
         }
     }
 
@@ -281,26 +292,26 @@ impl EventLoop {
         }
         if let Message::Whitelist(hosts) = message {
             self.parts.whitelist.clone_from(&hosts);
-            (self.follow_at, self.prepared) = (Some(Instant::now()), false);
-            self.turn(Input::Whitelist(hosts));
+            (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
+            self.handle_input(Input::Whitelist(hosts));
             return;
         }
         if let Message::Masters(masters) = message {
-            self.turn(Input::Masters(masters));
+            self.handle_input(Input::Masters(masters));
             return;
         }
         if !self.parts.master.is_serving() || self.session.is_none() {
             return;
         }
         if let Message::VoterLevel(level) = message {
-            self.turn(Input::VoterLevel(level));
+            self.handle_input(Input::VoterLevel(level));
             return;
         }
         if let Message::Calls { calls, stream_id, principal } = message {
             for (call, reply) in calls {
-                let request = self.parts.hands.expect_reply(reply);
+                let request = self.parts.runner.expect_reply(reply);
                 let (stream_id, principal) = (stream_id.clone(), principal.clone());
-                self.turn(Input::Call { request, stream_id, call, principal });
+                self.handle_input(Input::Call { request, stream_id, call, principal });
             }
             return;
         }
@@ -311,77 +322,79 @@ impl EventLoop {
             // tear down a framework.
             return;
         }
-        let hands = &mut self.parts.hands;
+        let runner = &mut self.parts.runner;
         let input = match message {
             Message::Subscribe { call, principal, driver_token, media, opened } => {
-                let (connection, inlet) = hands.streams.open(media);
+                let (connection, receiver) = runner.streams.open(media);
                 let stream_id = uuid::Uuid::new_v4().to_string();
                 // If the client has already disconnected, dropping the inlet reports the connection as closed.
-                let _ = opened.send(Opened { stream_id: stream_id.clone(), inlet });
+                let _ = opened.send(OpenedStream { stream_id: stream_id.clone(), receiver });
                 Input::Subscribe { connection, stream_id, call: *call, principal, driver_token }
             }
             Message::Call { call, stream_id, principal, reply } => {
-                Input::Call { request: hands.expect_reply(reply), stream_id, call: *call, principal }
+                Input::Call { request: runner.expect_reply(reply), stream_id, call: *call, principal }
             }
             Message::AgentRegister { call, opened } => {
-                let (connection, inlet) = hands.streams.open(tepui_proto::MediaType::Protobuf);
+                let (connection, receiver) = runner.streams.open(tepui_proto::MediaType::Protobuf);
                 let stream_id = uuid::Uuid::new_v4().to_string();
-                let _ = opened.send(Opened { stream_id: stream_id.clone(), inlet });
+                let _ = opened.send(OpenedStream { stream_id: stream_id.clone(), receiver });
                 match call.r#type() {
                     Type::Attach => Input::AgentReregister { connection, stream_id, call: *call },
                     _ => Input::AgentRegister { connection, stream_id, call: *call },
                 }
             }
             Message::AgentCall { call, stream_id, reply } => {
-                Input::AgentCall { request: hands.expect_reply(reply), stream_id, call: *call }
+                Input::AgentCall { request: runner.expect_reply(reply), stream_id, call: *call }
             }
             Message::Operator { call, principal, driver_token, reply } => {
-                Input::Operator { request: hands.expect_reply(reply), call: *call, principal, driver_token }
+                Input::Operator { request: runner.expect_reply(reply), call: *call, principal, driver_token }
             }
-            Message::Checkpoint(checkpoint) => Input::ConsistencyCheck(checkpoint),
+            Message::ConsistencyCheck(checkpoint) => Input::ConsistencyCheck(checkpoint),
             Message::Drain
             | Message::Whitelist(_)
             | Message::VoterLevel(_)
             | Message::Masters(_)
             | Message::Calls { .. } => return,
         };
-        self.turn(input);
+        self.handle_input(input);
     }
 
     /// Handles one input and performs its effects. Slow consumers that those effects disconnect are reported to the
     /// core immediately.
-    fn turn(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         let Some(session) = &mut self.session else { return };
-        let Parts { master, hands, metrics, board, .. } = &mut self.parts;
+        let Parts { master, runner, metrics, applied_state, .. } = &mut self.parts;
         let mut next = Some(input);
-        let mut cut = Vec::new();
+        let mut slow = Vec::new();
         while let Some(input) = next.take() {
             let started = Instant::now();
             let before = master.allocation_metrics();
             master.handle(session.clock.now(started), input, &mut self.effects);
-            let took = started.elapsed();
-            metrics.turn_seconds.observe(took.as_secs_f64());
+            let elapsed = started.elapsed();
+            metrics.turn_seconds.observe(elapsed.as_secs_f64());
             let after = master.allocation_metrics();
             if after.slices > before.slices {
-                session.allocating += took;
+                session.allocation_time += elapsed;
             }
             if after.runs > before.runs {
-                hands.stats.allocated(std::mem::take(&mut session.allocating), after.latency_ms);
+                runner
+                    .stats
+                    .record_allocation(std::mem::take(&mut session.allocation_time), after.latency_ms);
             }
             // Publish before sending anything, so that a client that receives an event can also read its result.
-            board.publish_local(Some(master.local_view()));
-            hands.perform(&mut self.effects, &session.lead, &mut session.clock);
-            cut.extend(hands.take_cut());
-            next = cut.pop().map(|connection| Input::ConnectionClosed { connection });
+            applied_state.publish_local(Some(master.local_view()));
+            runner.perform(&mut self.effects, &session.lead, &mut session.clock);
+            slow.extend(runner.take_slow_consumers());
+            next = slow.pop().map(|connection| Input::ConnectionClosed { connection });
         }
     }
 
     /// Publishes this master's role and updates the gauges.
     fn publish(&mut self) {
         let Some(session) = &mut self.session else { return };
-        if self.parts.master.is_serving() && !session.fetched {
-            session.fetched = true;
-            self.parts.hands.stats.fetched(session.elected_at.elapsed());
+        if self.parts.master.is_serving() && !session.fetch_recorded {
+            session.fetch_recorded = true;
+            self.parts.runner.stats.record_fetch(session.elected_at.elapsed());
         }
         let role = match (self.parts.master.is_serving(), self.draining) {
             (_, true) => Role::Draining,
@@ -394,10 +407,10 @@ impl EventLoop {
             changed
         });
         let metrics = &self.parts.metrics;
-        metrics.streams_open.set(i64::try_from(self.parts.hands.streams.len()).unwrap_or(i64::MAX));
+        metrics.streams_open.set(i64::try_from(self.parts.runner.streams.len()).unwrap_or(i64::MAX));
         metrics
             .proposals_in_flight
-            .set(i64::try_from(self.parts.hands.proposals_in_flight()).unwrap_or(i64::MAX));
+            .set(i64::try_from(self.parts.runner.proposals_in_flight()).unwrap_or(i64::MAX));
     }
 }
 
@@ -408,24 +421,24 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::runtime::handle::CALLS_TOGETHER;
+    use crate::runtime::handle::MAX_BATCH_CALLS;
 
     #[test]
     fn batched_calls_do_not_lengthen_an_iteration() {
-        let together = |_| {
-            let calls = (0..CALLS_TOGETHER).map(|_| (Call::default(), oneshot::channel().0)).collect();
+        let batched = |_| {
+            let calls = (0..MAX_BATCH_CALLS).map(|_| (Call::default(), oneshot::channel().0)).collect();
             Message::Calls { calls, stream_id: None, principal: None }
         };
-        let together: Vec<Message> = (0..MESSAGES_PER_TURN).map(together).collect();
-        assert_eq!(in_one_turn(&together), MESSAGES_PER_TURN / CALLS_TOGETHER as usize);
+        let batched: Vec<Message> = (0..MESSAGES_PER_TURN).map(batched).collect();
+        assert_eq!(count_for_turn(&batched), MESSAGES_PER_TURN / MAX_BATCH_CALLS as usize);
         let of_agent = |_| {
-            let more = (1..CALLS_TOGETHER).map(|_| agent_link::Call::default()).collect();
+            let more = (1..MAX_BATCH_CALLS).map(|_| agent_link::Call::default()).collect();
             let call = Box::new(agent_link::Call { more, ..Default::default() });
             Message::AgentCall { call, stream_id: None, reply: oneshot::channel().0 }
         };
         let of_agents: Vec<Message> = (0..MESSAGES_PER_TURN).map(of_agent).collect();
-        assert_eq!(in_one_turn(&of_agents), MESSAGES_PER_TURN / CALLS_TOGETHER as usize);
+        assert_eq!(count_for_turn(&of_agents), MESSAGES_PER_TURN / MAX_BATCH_CALLS as usize);
         let alone: Vec<Message> = (0..MESSAGES_PER_TURN).map(|_| Message::Drain).collect();
-        assert_eq!(in_one_turn(&alone), MESSAGES_PER_TURN);
+        assert_eq!(count_for_turn(&alone), MESSAGES_PER_TURN);
     }
 }

@@ -14,24 +14,24 @@ use tepui_scheduler_core::registry::ConsistencyCheck;
 use tepui_scheduler_core::{OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::runtime::streams::Inlet;
+use crate::runtime::streams::StreamReceiver;
 
 /// Maximum number of calls in a framework's batch. The event loop handles a whole batch without interruption.
-pub(crate) const CALLS_TOGETHER: u32 = 64;
+pub(crate) const MAX_BATCH_CALLS: u32 = 64;
 /// Reply timeout. It is below ten seconds, after which some clients give up.
-const LONGEST_WAIT: Duration = Duration::from_secs(8);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Reply timeout for agent calls. An agent that gets no response drops its link, re-registers and resends its state,
 /// which only adds load to a busy master, so a late response is better. Older agents time out after ten seconds anyway.
-const LONGEST_WAIT_OF_AGENTS: Duration = Duration::from_secs(18);
+const AGENT_REPLY_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// The event loop cannot handle the request: this master is not serving, is shutting down, or did not reply in time.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Unavailable;
 
 /// A stream that was opened for a framework or an agent.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStream {
     pub(crate) stream_id: String,
-    pub(crate) inlet: Inlet,
+    pub(crate) receiver: StreamReceiver,
 }
 
 /// Input message of the event loop.
@@ -41,7 +41,7 @@ pub(crate) enum Message {
         principal: Option<String>,
         driver_token: Option<String>,
         media: MediaType,
-        opened: oneshot::Sender<Opened>,
+        opened: oneshot::Sender<OpenedStream>,
     },
     Call {
         call: Box<scheduler::Call>,
@@ -57,7 +57,7 @@ pub(crate) enum Message {
     },
     AgentRegister {
         call: Box<agent_link::Call>,
-        opened: oneshot::Sender<Opened>,
+        opened: oneshot::Sender<OpenedStream>,
     },
     AgentCall {
         call: Box<agent_link::Call>,
@@ -75,7 +75,7 @@ pub(crate) enum Message {
     /// The feature level that every voter supports.
     VoterLevel(u32),
     /// The state hashes that the masters reported for an earlier consistency check.
-    Checkpoint(ConsistencyCheck),
+    ConsistencyCheck(ConsistencyCheck),
     /// `host:port` of all masters.
     Masters(Vec<String>),
     /// Stop accepting work: the process is about to exit.
@@ -84,7 +84,7 @@ pub(crate) enum Message {
 
 impl Message {
     /// Returns the number of calls in the message.
-    pub(crate) fn calls(&self) -> usize {
+    pub(crate) fn call_count(&self) -> usize {
         match self {
             Message::Calls { calls, .. } => calls.len(),
             Message::AgentCall { call, .. } => call.more.len() + 1,
@@ -95,33 +95,33 @@ impl Message {
 
 /// Sending end of the event loop's input queue.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub(crate) struct EventLoopHandle {
     messages: mpsc::Sender<Message>,
     /// Number of pending messages from agents.
-    of_agents: Arc<AtomicUsize>,
+    agent_pending: Arc<AtomicUsize>,
 }
 
 /// Guard that counts an agent's message while it is pending.
-struct OfAgent(Arc<AtomicUsize>);
+struct AgentPendingGuard(Arc<AtomicUsize>);
 
-impl OfAgent {
-    fn new(count: &Arc<AtomicUsize>) -> OfAgent {
+impl AgentPendingGuard {
+    fn new(count: &Arc<AtomicUsize>) -> AgentPendingGuard {
         count.fetch_add(1, Ordering::Relaxed);
-        OfAgent(count.clone())
+        AgentPendingGuard(count.clone())
     }
 }
 
-impl Drop for OfAgent {
+impl Drop for AgentPendingGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Handle {
+impl EventLoopHandle {
     /// Creates a handle and the receiving end of its queue.
-    pub(crate) fn new(queued_inputs: usize) -> (Handle, mpsc::Receiver<Message>) {
+    pub(crate) fn new(queued_inputs: usize) -> (EventLoopHandle, mpsc::Receiver<Message>) {
         let (messages, queue) = mpsc::channel(queued_inputs);
-        (Handle { messages, of_agents: Arc::default() }, queue)
+        (EventLoopHandle { messages, agent_pending: Arc::default() }, queue)
     }
 
     /// Opens the stream of a framework.
@@ -131,10 +131,10 @@ impl Handle {
         principal: Option<String>,
         driver_token: Option<String>,
         media: MediaType,
-    ) -> Result<Opened, Unavailable> {
-        let (opened, answer) = oneshot::channel();
+    ) -> Result<OpenedStream, Unavailable> {
+        let (opened, response) = oneshot::channel();
         let call = Box::new(call);
-        self.ask(Message::Subscribe { call, principal, driver_token, media, opened }, answer).await
+        self.request(Message::Subscribe { call, principal, driver_token, media, opened }, response).await
     }
 
     /// Submits a framework call other than SUBSCRIBE.
@@ -144,39 +144,39 @@ impl Handle {
         stream_id: Option<String>,
         principal: Option<String>,
     ) -> Result<Reply, Unavailable> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Message::Call { call: Box::new(call), stream_id, principal, reply }, answer).await
+        let (reply, response) = oneshot::channel();
+        self.request(Message::Call { call: Box::new(call), stream_id, principal, reply }, response).await
     }
 
-    /// Submits a batch of at most [`CALLS_TOGETHER`] calls, each handled as if sent alone. Returns the replies in the
+    /// Submits a batch of at most [`MAX_BATCH_CALLS`] calls, each handled as if sent alone. Returns the replies in the
     /// same order.
-    pub(crate) async fn calls(
+    pub(crate) async fn call_batch(
         &self,
         calls: Vec<scheduler::Call>,
         stream_id: Option<String>,
         principal: Option<String>,
     ) -> Result<Vec<Reply>, Unavailable> {
-        let (senders, mut answers): (Vec<_>, Vec<_>) = calls.iter().map(|_| oneshot::channel()).unzip();
+        let (senders, mut responses): (Vec<_>, Vec<_>) = calls.iter().map(|_| oneshot::channel()).unzip();
         let calls = calls.into_iter().zip(senders).collect();
-        let asked = async {
+        let exchange = async {
             let message = Message::Calls { calls, stream_id, principal };
             self.messages.send(message).await.map_err(|_| Unavailable)?;
-            let mut replies = Vec::with_capacity(answers.len());
+            let mut replies = Vec::with_capacity(responses.len());
             // Await the last reply first: it arrives last, so this task wakes only once.
-            while let Some(answer) = answers.pop() {
-                replies.push(answer.await.map_err(|_| Unavailable)?);
+            while let Some(response) = responses.pop() {
+                replies.push(response.await.map_err(|_| Unavailable)?);
             }
             replies.reverse();
             Ok(replies)
         };
-        tokio::time::timeout(LONGEST_WAIT, asked).await.unwrap_or(Err(Unavailable))
+        tokio::time::timeout(REPLY_TIMEOUT, exchange).await.unwrap_or(Err(Unavailable))
     }
 
     /// Opens the stream of an agent.
-    pub(crate) async fn agent_register(&self, call: agent_link::Call) -> Result<Opened, Unavailable> {
-        let _waiting = OfAgent::new(&self.of_agents);
-        let (opened, answer) = oneshot::channel();
-        self.ask(Message::AgentRegister { call: Box::new(call), opened }, answer).await
+    pub(crate) async fn agent_register(&self, call: agent_link::Call) -> Result<OpenedStream, Unavailable> {
+        let _waiting = AgentPendingGuard::new(&self.agent_pending);
+        let (opened, response) = oneshot::channel();
+        self.request(Message::AgentRegister { call: Box::new(call), opened }, response).await
     }
 
     /// Submits an agent call that does not open a stream.
@@ -185,10 +185,10 @@ impl Handle {
         call: agent_link::Call,
         stream_id: Option<String>,
     ) -> Result<Reply, Unavailable> {
-        let _waiting = OfAgent::new(&self.of_agents);
-        let (reply, answer) = oneshot::channel();
+        let _waiting = AgentPendingGuard::new(&self.agent_pending);
+        let (reply, response) = oneshot::channel();
         let message = Message::AgentCall { call: Box::new(call), stream_id, reply };
-        self.ask_within(LONGEST_WAIT_OF_AGENTS, message, answer).await
+        self.request_with_timeout(AGENT_REPLY_TIMEOUT, message, response).await
     }
 
     /// Submits a mutating operator call.
@@ -198,35 +198,36 @@ impl Handle {
         principal: Option<String>,
         driver_token: Option<String>,
     ) -> Result<Reply, Unavailable> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Message::Operator { call: Box::new(call), principal, driver_token, reply }, answer).await
+        let (reply, response) = oneshot::channel();
+        self.request(Message::Operator { call: Box::new(call), principal, driver_token, reply }, response)
+            .await
     }
 
     /// Sets the hosts whose agents may be offered.
-    pub(crate) async fn whitelist(&self, hosts: Option<BTreeSet<String>>) -> Result<(), Unavailable> {
+    pub(crate) async fn set_whitelist(&self, hosts: Option<BTreeSet<String>>) -> Result<(), Unavailable> {
         self.messages.send(Message::Whitelist(hosts)).await.map_err(|_| Unavailable)
     }
 
     /// Reports the feature level that all voters support.
-    pub(crate) async fn voter_level(&self, level: u32) -> Result<(), Unavailable> {
+    pub(crate) async fn set_voter_level(&self, level: u32) -> Result<(), Unavailable> {
         self.messages.send(Message::VoterLevel(level)).await.map_err(|_| Unavailable)
     }
 
     /// Submits a consistency check to be committed.
-    pub(crate) async fn checkpoint(&self, checkpoint: ConsistencyCheck) -> Result<(), Unavailable> {
-        self.messages.send(Message::Checkpoint(checkpoint)).await.map_err(|_| Unavailable)
+    pub(crate) async fn submit_check(&self, check: ConsistencyCheck) -> Result<(), Unavailable> {
+        self.messages.send(Message::ConsistencyCheck(check)).await.map_err(|_| Unavailable)
     }
 
     /// Reports the current list of masters.
-    pub(crate) async fn masters(&self, masters: Vec<String>) -> Result<(), Unavailable> {
+    pub(crate) async fn set_masters(&self, masters: Vec<String>) -> Result<(), Unavailable> {
         self.messages.send(Message::Masters(masters)).await.map_err(|_| Unavailable)
     }
 
     /// Returns the numbers of pending agent messages and of other queued requests.
     pub(crate) fn queued(&self) -> (usize, usize) {
         let all = self.messages.max_capacity().saturating_sub(self.messages.capacity());
-        let of_agents = self.of_agents.load(Ordering::Relaxed);
-        (of_agents, all.saturating_sub(of_agents))
+        let from_agents = self.agent_pending.load(Ordering::Relaxed);
+        (from_agents, all.saturating_sub(from_agents))
     }
 
     /// Makes the event loop stop accepting work.
@@ -237,20 +238,20 @@ impl Handle {
 
     /// Sends a message and waits for the reply. A dropped reply channel (the loop rejected the message or exited) and a
     /// timeout both count as unavailable.
-    async fn ask<T>(&self, message: Message, answer: oneshot::Receiver<T>) -> Result<T, Unavailable> {
-        self.ask_within(LONGEST_WAIT, message, answer).await
+    async fn request<T>(&self, message: Message, response: oneshot::Receiver<T>) -> Result<T, Unavailable> {
+        self.request_with_timeout(REPLY_TIMEOUT, message, response).await
     }
 
-    async fn ask_within<T>(
+    async fn request_with_timeout<T>(
         &self,
-        longest: Duration,
+        timeout: Duration,
         message: Message,
-        answer: oneshot::Receiver<T>,
+        response: oneshot::Receiver<T>,
     ) -> Result<T, Unavailable> {
-        let asked = async {
+        let exchange = async {
             self.messages.send(message).await.map_err(|_| Unavailable)?;
-            answer.await.map_err(|_| Unavailable)
+            response.await.map_err(|_| Unavailable)
         };
-        tokio::time::timeout(longest, asked).await.unwrap_or(Err(Unavailable))
+        tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(Unavailable))
     }
 }

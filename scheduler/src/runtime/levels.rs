@@ -9,39 +9,41 @@ use std::time::Duration;
 use tepui_raft_store::Status;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::board::Board;
-use crate::runtime::handle::Handle;
+use crate::runtime::board::AppliedState;
+use crate::runtime::handle::EventLoopHandle;
 use crate::runtime::replica::Replica;
 
 /// Poll interval. Raising the level is not urgent, but tests wait for it.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Polls until `stop` is cancelled.
 pub(crate) async fn watch(
-    board: Arc<Board>,
+    applied_state: Arc<AppliedState>,
     replica: Arc<dyn Replica>,
-    handle: Handle,
+    handle: EventLoopHandle,
     stop: CancellationToken,
 ) {
-    let mut look = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = look.tick() => {}
+            _ = ticks.tick() => {}
         }
         // Only the leading master has a local view.
-        if board.local().is_none() {
+        if applied_state.local().is_none() {
             continue;
         }
-        let lowest = lowest(&replica.status()).unwrap_or_default();
-        if lowest > board.newest().registry.feature_level && handle.voter_level(lowest).await.is_err() {
+        let lowest = lowest_voter_level(&replica.status()).unwrap_or_default();
+        if lowest > applied_state.latest().registry.feature_level
+            && handle.set_voter_level(lowest).await.is_err()
+        {
             return;
         }
     }
 }
 
 /// Returns the lowest feature level among the voters, or `None` if any voter is unresponsive or its level is unknown.
-fn lowest(status: &Status) -> Option<u32> {
+fn lowest_voter_level(status: &Status) -> Option<u32> {
     let voters = status.members.iter().filter(|(_, (_, votes))| *votes);
     let level = |id: &u64| status.levels.get(id).copied().filter(|_| !status.silent.contains(id));
     voters.map(|(id, _)| level(id)).min().flatten()
@@ -68,13 +70,13 @@ mod tests {
             (&[1, 2, 3], &[(1, 2), (2, 3), (3, 0)], Some(0)),
             (&[], &[(1, 2)], None),
         ] {
-            assert_eq!(lowest(&status(voters, levels)), expected, "{voters:?} {levels:?}");
+            assert_eq!(lowest_voter_level(&status(voters, levels)), expected, "{voters:?} {levels:?}");
         }
         // An unresponsive voter's last reported level may not apply to the build that comes back.
         let levels = [(1, 2), (2, 2), (3, 2)];
         for (voters, expected) in [(&[1, 2, 3][..], None), (&[1, 2], Some(2))] {
-            let away = Status { silent: vec![3], ..status(voters, &levels) };
-            assert_eq!(lowest(&away), expected, "{voters:?}");
+            let unresponsive = Status { silent: vec![3], ..status(voters, &levels) };
+            assert_eq!(lowest_voter_level(&unresponsive), expected, "{voters:?}");
         }
     }
 }

@@ -18,45 +18,45 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::board::Board;
-use crate::runtime::handle::{CALLS_TOGETHER, Handle};
+use crate::runtime::board::AppliedState;
+use crate::runtime::handle::{EventLoopHandle, MAX_BATCH_CALLS};
 use crate::runtime::role::Role;
 
 /// Base delay before second-hand information is published.
-const HEARSAY_DELAY: Duration = Duration::from_millis(250);
+const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// Additional delay, as a multiple of the agents' reconnect spread. The subscribers are the same agents that are
 /// re-registering with the new leader, and that takes priority.
-const HEARSAY_SPREADS: u32 = 4;
+const RELAY_DELAY_SPREADS: u32 = 4;
 /// Poll interval for the number of agents.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of agents that a leader can re-register per millisecond.
 const AGENTS_PER_MS: usize = 20;
 /// Upper bound of the reconnect spread.
-const SPREAD_MAX_MS: usize = 2_000;
+const MAX_SPREAD_MS: usize = 2_000;
 
 /// A leader update, pre-encoded in every format in which it is sent.
 #[derive(Debug)]
-pub(crate) struct Told {
-    news: News,
+pub(crate) struct EncodedLeaderUpdate {
+    update: News,
     json: Bytes,
     protobuf: Bytes,
     /// The list of masters as a header value; `None` unless this master is serving.
     header: Option<HeaderValue>,
 }
 
-impl Told {
-    pub(crate) fn new(news: News) -> Told {
-        let news = whole(news);
-        let record = |media| wire::encode_record(media, &news);
+impl EncodedLeaderUpdate {
+    pub(crate) fn new(update: News) -> EncodedLeaderUpdate {
+        let update = normalize(update);
+        let record = |media| wire::encode_record(media, &update);
         let (json, protobuf) = (record(MediaType::Json), record(MediaType::Protobuf));
-        let list = Some(news.masters.join(",")).filter(|list| news.serving() && !list.is_empty());
+        let list = Some(update.masters.join(",")).filter(|list| update.serving() && !list.is_empty());
         let header = list.and_then(|list| HeaderValue::from_str(&list).ok());
-        Told { news, json, protobuf, header }
+        EncodedLeaderUpdate { update, json, protobuf, header }
     }
 
     /// Returns the initial update, in which nothing is known.
-    pub(crate) fn nothing() -> Arc<Told> {
-        Arc::new(Told::new(News::default()))
+    pub(crate) fn empty() -> Arc<EncodedLeaderUpdate> {
+        Arc::new(EncodedLeaderUpdate::new(News::default()))
     }
 
     /// Returns the update as one stream record.
@@ -74,25 +74,25 @@ impl Told {
 }
 
 /// Task that publishes leader updates.
-pub(crate) struct Announcer {
+pub(crate) struct LeaderAnnouncer {
     pub(crate) api_address: String,
-    pub(crate) board: Arc<Board>,
+    pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) members: watch::Receiver<Members>,
     pub(crate) role: watch::Receiver<Role>,
-    pub(crate) handle: Handle,
-    pub(crate) told: watch::Sender<Arc<Told>>,
+    pub(crate) handle: EventLoopHandle,
+    pub(crate) updates: watch::Sender<Arc<EncodedLeaderUpdate>>,
 }
 
-impl Announcer {
+impl LeaderAnnouncer {
     /// Publishes updates until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut hearsay_at: Option<Instant> = None;
-        let mut list_told = None;
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut relay_at: Option<Instant> = None;
+        let mut sent_list = None;
         loop {
-            let hearsay = async move {
-                match hearsay_at {
+            let relay = async move {
+                match relay_at {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
@@ -104,27 +104,27 @@ impl Announcer {
                     Err(_) => return,
                 },
                 Ok(()) = self.members.changed() => false,
-                _ = looks.tick() => false,
-                () = hearsay => true,
+                _ = ticks.tick() => false,
+                () = relay => true,
             };
-            let now = self.news();
-            if now.serving() && list_told.as_ref() != Some(&(now.epoch(), now.masters.clone())) {
+            let current = self.current_update();
+            if current.serving() && sent_list.as_ref() != Some(&(current.epoch(), current.masters.clone())) {
                 // The core forwards the list to agents and to the drivers that it launches.
-                if self.handle.masters(now.masters.clone()).await.is_ok() {
-                    list_told = Some((now.epoch(), now.masters.clone()));
+                if self.handle.set_masters(current.masters.clone()).await.is_ok() {
+                    sent_list = Some((current.epoch(), current.masters.clone()));
                 }
             }
-            let urgency = urgency(&self.told.borrow().news, &now);
+            let urgency = urgency(&self.updates.borrow().update, &current);
             match urgency {
-                Urgency::Known => hearsay_at = None,
-                Urgency::Hearsay if !due => {
+                Urgency::Unchanged => relay_at = None,
+                Urgency::Delayed if !due => {
                     let delay =
-                        HEARSAY_DELAY + Duration::from_millis(self.spread_ms() as u64) * HEARSAY_SPREADS;
-                    hearsay_at.get_or_insert_with(|| Instant::now() + delay);
+                        RELAY_DELAY + Duration::from_millis(self.spread_ms() as u64) * RELAY_DELAY_SPREADS;
+                    relay_at.get_or_insert_with(|| Instant::now() + delay);
                 }
-                Urgency::Hearsay | Urgency::AtOnce => {
-                    hearsay_at = None;
-                    self.told.send_replace(Arc::new(Told::new(now)));
+                Urgency::Delayed | Urgency::Immediate => {
+                    relay_at = None;
+                    self.updates.send_replace(Arc::new(EncodedLeaderUpdate::new(current)));
                 }
             }
         }
@@ -132,10 +132,10 @@ impl Announcer {
 
     /// Returns the time over which the agents should spread their reconnects.
     fn spread_ms(&self) -> usize {
-        (self.board.newest().registry.agents.len() / AGENTS_PER_MS).min(SPREAD_MAX_MS)
+        (self.applied_state.latest().registry.agents.len() / AGENTS_PER_MS).min(MAX_SPREAD_MS)
     }
 
-    fn news(&mut self) -> News {
+    fn current_update(&mut self) -> News {
         let role = self.role.borrow_and_update().clone();
         let members = self.members.borrow_and_update().clone();
         let addresses = members.list.into_values().map(|member| member.peer.api_addr);
@@ -145,11 +145,11 @@ impl Announcer {
             Role::Serving { .. } => News {
                 leader: Some(self.api_address.clone()),
                 serving: Some(true),
-                epoch: Some(self.board.newest().registry.epoch),
+                epoch: Some(self.applied_state.latest().registry.epoch),
                 masters,
                 // Rounded, so that not every new agent causes an update.
                 spread_ms: u32::try_from(self.spread_ms().next_multiple_of(50)).ok(),
-                calls_together: Some(CALLS_TOGETHER),
+                calls_together: Some(MAX_BATCH_CALLS),
             },
             Role::Following { leader } => News { leader, masters, ..News::default() },
             Role::Recovering | Role::Draining => News { masters, ..News::default() },
@@ -158,29 +158,29 @@ impl Announcer {
 }
 
 /// Always sets `serving`, so that an update never encodes to an empty record, which is invalid.
-fn whole(news: News) -> News {
-    News { serving: Some(news.serving()), ..news }
+fn normalize(update: News) -> News {
+    News { serving: Some(update.serving()), ..update }
 }
 
 /// When an update is published.
 #[derive(Debug, PartialEq, Eq)]
 enum Urgency {
     /// It has already been published.
-    Known,
+    Unchanged,
     /// Later: another master announces it too, and first.
-    Hearsay,
+    Delayed,
     /// Immediately: clients are waiting for it, and no other master announces it.
-    AtOnce,
+    Immediate,
 }
 
-/// Decides when to publish `now`, given that `before` was published last.
-fn urgency(before: &News, now: &News) -> Urgency {
-    if whole(now.clone()) == *before {
-        return Urgency::Known;
+/// Decides when to publish `current`, given that `before` was published last.
+fn urgency(before: &News, current: &News) -> Urgency {
+    if normalize(current.clone()) == *before {
+        return Urgency::Unchanged;
     }
-    let begins =
-        now.serving() && (!before.serving() || before.epoch != now.epoch || before.masters != now.masters);
-    if begins || before.serving() && !now.serving() { Urgency::AtOnce } else { Urgency::Hearsay }
+    let begins = current.serving()
+        && (!before.serving() || before.epoch != current.epoch || before.masters != current.masters);
+    if begins || before.serving() && !current.serving() { Urgency::Immediate } else { Urgency::Delayed }
 }
 
 #[cfg(test)]
@@ -193,21 +193,25 @@ mod tests {
             leader: Some("a:1".into()),
             serving: Some(true),
             epoch: Some(epoch),
-            masters: masters.iter().map(|one| (*one).to_owned()).collect(),
+            masters: masters.iter().map(|address| (*address).to_owned()).collect(),
             spread_ms: Some(0),
             ..News::default()
         };
-        let heard = |leader: Option<&str>| News { leader: leader.map(str::to_owned), ..News::default() };
-        let told = |before: News, now: &News| urgency(&Told::new(before).news, now);
-        assert_eq!(told(heard(Some("b:2")), &serving(1, &["a:1"])), Urgency::AtOnce);
-        assert_eq!(told(serving(1, &["a:1"]), &serving(2, &["a:1"])), Urgency::AtOnce);
-        assert_eq!(told(serving(1, &["a:1"]), &serving(1, &["a:1", "b:2"])), Urgency::AtOnce);
-        assert_eq!(told(serving(1, &["a:1"]), &heard(None)), Urgency::AtOnce);
-        assert_eq!(told(heard(None), &heard(Some("b:2"))), Urgency::Hearsay);
-        assert_eq!(told(serving(1, &[]), &News { spread_ms: Some(50), ..serving(1, &[]) }), Urgency::Hearsay);
+        let following = |leader: Option<&str>| News { leader: leader.map(str::to_owned), ..News::default() };
+        let urgency_after =
+            |before: News, current: &News| urgency(&EncodedLeaderUpdate::new(before).update, current);
+        assert_eq!(urgency_after(following(Some("b:2")), &serving(1, &["a:1"])), Urgency::Immediate);
+        assert_eq!(urgency_after(serving(1, &["a:1"]), &serving(2, &["a:1"])), Urgency::Immediate);
+        assert_eq!(urgency_after(serving(1, &["a:1"]), &serving(1, &["a:1", "b:2"])), Urgency::Immediate);
+        assert_eq!(urgency_after(serving(1, &["a:1"]), &following(None)), Urgency::Immediate);
+        assert_eq!(urgency_after(following(None), &following(Some("b:2"))), Urgency::Delayed);
+        assert_eq!(
+            urgency_after(serving(1, &[]), &News { spread_ms: Some(50), ..serving(1, &[]) }),
+            Urgency::Delayed
+        );
         // An unchanged update must not be resent to 10,000 subscribers on every poll.
-        for news in [News::default(), heard(None), heard(Some("b:2")), serving(1, &["a:1"])] {
-            assert_eq!(told(news.clone(), &news), Urgency::Known);
+        for update in [News::default(), following(None), following(Some("b:2")), serving(1, &["a:1"])] {
+            assert_eq!(urgency_after(update.clone(), &update), Urgency::Unchanged);
         }
     }
 
@@ -215,7 +219,7 @@ mod tests {
     fn only_the_leader_sends_the_masters_header() {
         let masters = vec!["a:1".to_owned(), "b:2".to_owned()];
         let leading = News { serving: Some(true), masters: masters.clone(), ..News::default() };
-        assert_eq!(Told::new(leading).header().unwrap(), "a:1,b:2");
-        assert!(Told::new(News { masters, ..News::default() }).header().is_none());
+        assert_eq!(EncodedLeaderUpdate::new(leading).header().unwrap(), "a:1,b:2");
+        assert!(EncodedLeaderUpdate::new(News { masters, ..News::default() }).header().is_none());
     }
 }

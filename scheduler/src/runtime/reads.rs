@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tepui_scheduler_core::{LocalView, Registry};
 
-use crate::http::Info;
-use crate::runtime::board::Board;
+use crate::http::ProcessInfo;
+use crate::runtime::board::AppliedState;
 use crate::runtime::replica::Replica;
 
 /// A consistent snapshot of the state, for serving a read.
@@ -28,30 +28,30 @@ pub(crate) struct ReadView {
 
 impl ReadView {
     /// Takes a view of the latest state.
-    pub(crate) fn of(board: &Board) -> ReadView {
+    pub(crate) fn latest(applied_state: &AppliedState) -> ReadView {
         // Load the local view first: it must not refer to an offer or connection of an object that the registry does
         // not have yet.
-        let local = board.local();
-        let newest = board.newest();
+        let local = applied_state.local();
+        let latest = applied_state.latest();
         ReadView {
-            registry: newest.registry.clone(),
+            registry: latest.registry.clone(),
             local_version: local.as_ref().map_or(0, |local| local.version),
             local: local.map(|local| local.view),
-            applied_index: newest.applied_index,
+            applied_index: latest.applied_index,
             age: None,
         }
     }
 
     /// Takes a view of the latest state, with its staleness.
-    pub(crate) fn aged(board: &Board, replica: &dyn Replica) -> ReadView {
+    pub(crate) fn with_age(applied_state: &AppliedState, replica: &dyn Replica) -> ReadView {
         // Get the age first: a view taken afterwards can only be newer.
         let age = replica.age();
-        ReadView { age, ..ReadView::of(board) }
+        ReadView { age, ..ReadView::latest(applied_state) }
     }
 
     /// Returns the view's ETag. Two views of this process with the same tag have the same content. The tag is weak
     /// because the bytes are not guaranteed to be identical.
-    pub(crate) fn tag(&self, info: &Info) -> String {
+    pub(crate) fn etag(&self, info: &ProcessInfo) -> String {
         let (process, local) = (info.started_wall_ms, self.local_version);
         format!("W/\"{}-{process:x}-{:x}-{local:x}\"", info.node_id, self.applied_index)
     }

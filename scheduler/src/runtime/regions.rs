@@ -12,47 +12,47 @@ use tepui_raft_store::Status;
 use tepui_scheduler_core::Registry;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::board::Board;
+use crate::runtime::board::AppliedState;
 use crate::runtime::replica::Replica;
 
 /// Poll interval for the leader's region.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Result of comparing this master's region with the leader's.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum RegionCheck {
     /// The regions match, neither master has one, or there is no other leader to compare with.
-    Fine,
+    Consistent,
     /// Only one of the two masters has a region.
-    Unclear(String),
+    OneSided(String),
     /// The regions differ.
-    Apart(String),
+    Mismatch(String),
 }
 
 /// Polls until `stop` is cancelled, or until a region mismatch takes this master out of service.
 pub(crate) async fn watch(
     domain: Option<DomainInfo>,
-    board: Arc<Board>,
+    applied_state: Arc<AppliedState>,
     replica: Arc<dyn Replica>,
     stop: CancellationToken,
 ) {
-    let mut look = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     let mut warned = 0;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = look.tick() => {}
+            _ = ticks.tick() => {}
         }
-        let registry = board.newest().registry.clone();
+        let registry = applied_state.latest().registry.clone();
         match compare(domain.as_ref(), &registry, &replica.status()) {
-            Verdict::Fine => {}
-            Verdict::Unclear(reason) if warned != registry.epoch => {
+            RegionCheck::Consistent => {}
+            RegionCheck::OneSided(reason) if warned != registry.epoch => {
                 warned = registry.epoch;
                 tracing::warn!("{reason}");
             }
-            Verdict::Unclear(_) => {}
-            Verdict::Apart(reason) => {
-                board.fail(reason);
+            RegionCheck::OneSided(_) => {}
+            RegionCheck::Mismatch(reason) => {
+                applied_state.fail(reason);
                 return;
             }
         }
@@ -61,25 +61,25 @@ pub(crate) async fn watch(
 
 /// Compares this master's region with the leader's. The registry's leader record may be outdated, so it counts only if
 /// it is from the current term.
-fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> Verdict {
-    let Some(leader) = &registry.leader else { return Verdict::Fine };
+fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> RegionCheck {
+    let Some(leader) = &registry.leader else { return RegionCheck::Consistent };
     if leader.node_id == status.node_id || leader.term != status.term || status.leader != Some(leader.node_id)
     {
-        return Verdict::Fine;
+        return RegionCheck::Consistent;
     }
-    let who = format!("the leading master {} ({}:{})", leader.node_id, leader.hostname, leader.port);
+    let leader_name = format!("the leading master {} ({}:{})", leader.node_id, leader.hostname, leader.port);
     match (region(own), region(leader.domain.as_ref())) {
-        (None, None) => Verdict::Fine,
-        (Some(own), Some(other)) if own == other => Verdict::Fine,
-        (Some(own), Some(other)) => Verdict::Apart(format!(
-            "this master is in region '{own}' but {who} is in region '{other}': \
+        (None, None) => RegionCheck::Consistent,
+        (Some(own), Some(other)) if own == other => RegionCheck::Consistent,
+        (Some(own), Some(other)) => RegionCheck::Mismatch(format!(
+            "this master is in region '{own}' but {leader_name} is in region '{other}': \
              all masters must be in one region, see --domain"
         )),
-        (Some(own), None) => Verdict::Unclear(format!(
-            "this master is in region '{own}' and {who} has no domain: set --domain on all masters"
+        (Some(own), None) => RegionCheck::OneSided(format!(
+            "this master is in region '{own}' and {leader_name} has no domain: set --domain on all masters"
         )),
-        (None, Some(other)) => Verdict::Unclear(format!(
-            "this master has no domain and {who} is in region '{other}': set --domain on all masters"
+        (None, Some(other)) => RegionCheck::OneSided(format!(
+            "this master has no domain and {leader_name} is in region '{other}': set --domain on all masters"
         )),
     }
 }
@@ -104,7 +104,7 @@ mod tests {
             .then_some(DomainInfo { fault_domain: Some(FaultDomain { region, zone }) })
     }
 
-    fn judged(own: &str, leader: &str, node_id: u64, term: u64) -> Verdict {
+    fn check(own: &str, leader: &str, node_id: u64, term: u64) -> RegionCheck {
         let record = LeaderRecord { node_id, term, domain: domain(leader), ..Default::default() };
         let registry = Registry { leader: Some(Arc::new(record)), ..Default::default() };
         let status = Status { node_id: 1, term: 7, leader: Some(2), ..Default::default() };
@@ -113,18 +113,28 @@ mod tests {
 
     #[test]
     fn a_standby_must_be_in_the_leaders_region() {
-        assert_eq!(judged("north", "north", 2, 7), Verdict::Fine);
-        assert_eq!(judged("", "", 2, 7), Verdict::Fine);
-        assert!(matches!(judged("north", "south", 2, 7), Verdict::Apart(why) if why.contains("'south'")));
-        assert!(matches!(judged("", "south", 2, 7), Verdict::Unclear(why) if why.contains("'south'")));
-        assert!(matches!(judged("north", "", 2, 7), Verdict::Unclear(why) if why.contains("'north'")));
+        assert_eq!(check("north", "north", 2, 7), RegionCheck::Consistent);
+        assert_eq!(check("", "", 2, 7), RegionCheck::Consistent);
+        assert!(
+            matches!(check("north", "south", 2, 7), RegionCheck::Mismatch(reason) if reason.contains("'south'"))
+        );
+        assert!(
+            matches!(check("", "south", 2, 7), RegionCheck::OneSided(reason) if reason.contains("'south'"))
+        );
+        assert!(
+            matches!(check("north", "", 2, 7), RegionCheck::OneSided(reason) if reason.contains("'north'"))
+        );
     }
 
     #[test]
     fn only_the_leader_of_this_term_counts() {
-        assert_eq!(judged("north", "south", 2, 6), Verdict::Fine, "an earlier term of the same master");
-        assert_eq!(judged("north", "south", 3, 7), Verdict::Fine, "not the current leader");
-        assert_eq!(judged("north", "south", 1, 7), Verdict::Fine, "this master itself");
-        assert_eq!(compare(None, &Registry::default(), &Status::default()), Verdict::Fine);
+        assert_eq!(
+            check("north", "south", 2, 6),
+            RegionCheck::Consistent,
+            "an earlier term of the same master"
+        );
+        assert_eq!(check("north", "south", 3, 7), RegionCheck::Consistent, "not the current leader");
+        assert_eq!(check("north", "south", 1, 7), RegionCheck::Consistent, "this master itself");
+        assert_eq!(compare(None, &Registry::default(), &Status::default()), RegionCheck::Consistent);
     }
 }

@@ -1,7 +1,7 @@
 //! The replicated state machine: decodes committed entries, applies them to this replica's registry, and publishes the
 //! result.
 //!
-//! The semantics of each operation are in the core's `registry/apply.rs`.
+//! The semantics of each operation are in the core's `registry/apply/`.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use tepui_scheduler_core::registry::decode_envelope;
 use tepui_scheduler_core::{Operation, Outcome, Registry};
 
 use crate::offline::state::{self, check_level};
-use crate::runtime::audit::{Auditor, Findings};
-use crate::runtime::board::{Board, Own, Published};
+use crate::runtime::audit::{CheckResults, ConsistencyChecker};
+use crate::runtime::board::{AppliedState, ProposalOutcome, PublishedRegistry};
 
 /// Applies entries for one replica.
 pub(crate) struct Registrar {
@@ -22,115 +22,129 @@ pub(crate) struct Registrar {
     /// The feature level that this master supports. A state that needs a higher one is not applied.
     level: u32,
     registry: Registry,
-    board: Arc<Board>,
-    auditor: Auditor,
+    applied_state: Arc<AppliedState>,
+    checker: ConsistencyChecker,
     /// For tests: once set, the state is made to diverge.
-    astray: Arc<AtomicBool>,
+    inject_divergence: Arc<AtomicBool>,
     /// Set when an entry could not be applied or the state has diverged. From then on nothing is applied and no
     /// snapshot is written, because a replica that skipped an entry would silently differ from the others.
-    broken: Option<String>,
+    fatal_error: Option<String>,
 }
 
 /// Point-in-time copy of the state, from which a snapshot is written.
-pub(crate) struct Frozen {
+pub(crate) struct FrozenState {
     registry: Registry,
-    broken: Option<String>,
+    fatal_error: Option<String>,
 }
 
 impl Registrar {
     /// Creates an empty state machine for replica `node_id`, which supports feature level `level`.
-    pub(crate) fn new(node_id: NodeId, level: u32, board: Arc<Board>, astray: Arc<AtomicBool>) -> Registrar {
-        let auditor = Auditor::start(node_id, board.clone());
-        Registrar { node_id, level, registry: Registry::default(), board, auditor, astray, broken: None }
+    pub(crate) fn new(
+        node_id: NodeId,
+        level: u32,
+        applied_state: Arc<AppliedState>,
+        inject_divergence: Arc<AtomicBool>,
+    ) -> Registrar {
+        let checker = ConsistencyChecker::start(node_id, applied_state.clone());
+        Registrar {
+            node_id,
+            level,
+            registry: Registry::default(),
+            applied_state,
+            checker,
+            inject_divergence,
+            fatal_error: None,
+        }
     }
 
     /// Returns the shared results of the consistency checks.
-    pub(crate) fn findings(&self) -> Arc<Findings> {
-        self.auditor.findings.clone()
+    pub(crate) fn check_results(&self) -> Arc<CheckResults> {
+        self.checker.results.clone()
     }
 
-    fn go_astray(&mut self) {
-        if self.astray.load(Ordering::Relaxed) && self.astray.swap(false, Ordering::Relaxed) {
+    fn maybe_diverge(&mut self) {
+        if self.inject_divergence.load(Ordering::Relaxed)
+            && self.inject_divergence.swap(false, Ordering::Relaxed)
+        {
             self.registry.gone_agents.insert("astray".into(), 0);
         }
     }
 
-    fn published(&self, applied_index: u64) -> Published {
-        Published { registry: self.registry.clone(), applied_index }
+    fn published(&self, applied_index: u64) -> PublishedRegistry {
+        PublishedRegistry { registry: self.registry.clone(), applied_index }
     }
 }
 
 impl StateMachine for Registrar {
-    type Frozen = Frozen;
+    type Frozen = FrozenState;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
-        let answers = vec![Bytes::new(); entries.len()];
+        let responses = vec![Bytes::new(); entries.len()];
         let mut own = Vec::new();
         let mut changes = Vec::new();
         let mut last_index = None;
         // A replica that has diverged must neither serve its state nor write it to a snapshot.
-        self.broken = self.broken.take().or_else(|| self.auditor.findings.odd());
+        self.fatal_error = self.fatal_error.take().or_else(|| self.checker.results.divergence());
         for entry in entries {
-            if self.broken.is_some() {
+            if self.fatal_error.is_some() {
                 break;
             }
             let envelope = match decode_envelope(entry.command.clone()) {
                 Ok(envelope) => envelope,
                 Err(error) => {
                     let reason = format!("log entry {} cannot be applied: {error}", entry.index);
-                    self.board.fail(reason.clone());
-                    self.broken = Some(reason);
+                    self.applied_state.fail(reason.clone());
+                    self.fatal_error = Some(reason);
                     break;
                 }
             };
             let (outcome, changed) = self.registry.apply(&envelope);
             if let Err(reason) = check_level(&self.registry, self.level) {
-                self.board.fail(reason.clone());
-                self.broken = Some(reason);
+                self.applied_state.fail(reason.clone());
+                self.fatal_error = Some(reason);
                 break;
             }
-            self.go_astray();
-            if let (Some(Operation::ConsistencyCheck(checkpoint)), Outcome::Done) =
-                (&envelope.operation, &outcome)
+            self.maybe_diverge();
+            if let (Some(Operation::ConsistencyCheck(check)), Outcome::Done) = (&envelope.operation, &outcome)
             {
-                self.auditor.passed(checkpoint, &self.registry);
+                self.checker.on_check_applied(check, &self.registry);
             }
             if envelope.node_id == self.node_id {
-                let began = match &envelope.operation {
+                let master_id = match &envelope.operation {
                     Some(Operation::TakeLead(take)) => Some(take.master_id.clone()),
                     _ => None,
                 };
-                own.push(Own { proposal: envelope.proposal, outcome, began });
+                own.push(ProposalOutcome { proposal: envelope.proposal, outcome, master_id });
             }
             changes.extend(changed);
             last_index = Some(entry.index);
         }
         if let Some(index) = last_index {
-            self.board.publish(self.published(index), own, &changes);
+            self.applied_state.publish(self.published(index), own, &changes);
         }
-        answers
+        responses
     }
 
-    fn freeze(&self) -> Frozen {
-        let broken = self.broken.clone().or_else(|| self.auditor.findings.odd());
-        Frozen { registry: self.registry.clone(), broken }
+    fn freeze(&self) -> FrozenState {
+        let fatal_error = self.fatal_error.clone().or_else(|| self.checker.results.divergence());
+        FrozenState { registry: self.registry.clone(), fatal_error }
     }
 
-    fn write_snapshot(frozen: &Frozen, out: &mut dyn Write) -> std::io::Result<()> {
-        match &frozen.broken {
+    fn write_snapshot(frozen: &FrozenState, out: &mut dyn Write) -> std::io::Result<()> {
+        match &frozen.fatal_error {
             Some(reason) => Err(std::io::Error::other(reason.clone())),
             None => frozen.registry.write_snapshot(out),
         }
     }
 
-    fn answer(&self, question: &[u8]) -> Bytes {
-        self.auditor.findings.answer(self.node_id, question)
+    fn answer(&self, request: &[u8]) -> Bytes {
+        self.checker.results.respond(self.node_id, request)
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {
-        self.registry = state::read(input, self.level)?;
-        self.auditor.reset(&self.registry);
-        self.board.reset(self.published(last_index));
+        self.registry = state::read_registry(input, self.level)?;
+        self.checker.reset(&self.registry);
+        self.applied_state.reset(self.published(last_index));
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ pub(crate) trait Replica: Send + Sync + 'static {
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>>;
 
     /// See [`RaftStore::await_read_index`].
-    fn settle(&self) -> BoxFuture<'static, Result<u64, ReadError>>;
+    fn wait_caught_up(&self) -> BoxFuture<'static, Result<u64, ReadError>>;
 
     /// See [`RaftStore::age`].
     fn age(&self) -> Option<Duration>;
@@ -60,12 +60,12 @@ pub(crate) trait Replica: Send + Sync + 'static {
     }
 
     /// See [`RaftStore::ask`]. Returns `None` if there is no response.
-    fn ask(
+    fn query_peer(
         &self,
         _: NodeId,
         _: Peer,
-        _question: Bytes,
-        _within: Duration,
+        _request: Bytes,
+        _timeout: Duration,
     ) -> BoxFuture<'static, Option<Bytes>> {
         futures::future::ready(None).boxed()
     }
@@ -85,7 +85,7 @@ impl Replica for RaftStore {
         async move { RaftStore::read_barrier(&store, &lead).await }.boxed()
     }
 
-    fn settle(&self) -> BoxFuture<'static, Result<u64, ReadError>> {
+    fn wait_caught_up(&self) -> BoxFuture<'static, Result<u64, ReadError>> {
         let store = self.clone();
         async move { RaftStore::await_read_index(&store).await }.boxed()
     }
@@ -119,17 +119,17 @@ impl Replica for RaftStore {
         RaftStore::storage(self)
     }
 
-    fn ask(
+    fn query_peer(
         &self,
         target: NodeId,
         peer: Peer,
-        question: Bytes,
-        within: Duration,
+        request: Bytes,
+        timeout: Duration,
     ) -> BoxFuture<'static, Option<Bytes>> {
         let store = self.clone();
         async move {
-            let answer = RaftStore::ask(&store, target, peer, question, within).await;
-            answer
+            let response = RaftStore::ask(&store, target, peer, request, timeout).await;
+            response
                 .inspect_err(|error| tracing::debug!(target, %error, "failed to get a peer's state hash"))
                 .ok()
         }

@@ -9,7 +9,7 @@ use tepui_scheduler_core::Now;
 use tokio::time::Instant;
 
 /// Maximum interval between ticks to the core on the leader.
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clock of one leadership.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Clock {
 impl Clock {
     /// Starts the clock at the registry's cluster time as of this master's election.
     pub(crate) fn start(cluster_ms: u64, started_at: Instant) -> Clock {
-        Clock { cluster_ms_at_start: cluster_ms, started_at, wake_at: started_at + LONGEST_SLEEP }
+        Clock { cluster_ms_at_start: cluster_ms, started_at, wake_at: started_at + MAX_TICK_INTERVAL }
     }
 
     /// Converts `instant` to cluster time, paired with the current wall-clock time.
@@ -35,21 +35,22 @@ impl Clock {
     /// Sets the timer to a cluster time, replacing the previous deadline.
     pub(crate) fn wake_at(&mut self, cluster_ms: u64, now: Instant) {
         let after_start = Duration::from_millis(cluster_ms.saturating_sub(self.cluster_ms_at_start));
-        let latest = now + LONGEST_SLEEP;
-        self.wake_at = self.started_at.checked_add(after_start).map_or(latest, |wanted| wanted.min(latest));
+        let latest = now + MAX_TICK_INTERVAL;
+        self.wake_at =
+            self.started_at.checked_add(after_start).map_or(latest, |requested| requested.min(latest));
     }
 
     /// Returns whether the timer has expired, and rearms it if so.
-    pub(crate) fn rang(&mut self, now: Instant) -> bool {
-        let rang = now >= self.wake_at;
-        if rang {
-            self.wake_at = now + LONGEST_SLEEP;
+    pub(crate) fn take_expired(&mut self, now: Instant) -> bool {
+        let expired = now >= self.wake_at;
+        if expired {
+            self.wake_at = now + MAX_TICK_INTERVAL;
         }
-        rang
+        expired
     }
 
     /// Returns the timer's deadline.
-    pub(crate) fn alarm(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         self.wake_at
     }
 }
@@ -81,12 +82,12 @@ mod tests {
         let mut clock = Clock::start(5000, start);
         clock.wake_at(5100, start);
         clock.wake_at(5300, start);
-        assert!(!clock.rang(start + 200 * MS));
-        assert_eq!(clock.alarm(), start + 300 * MS);
-        assert!(clock.rang(start + 300 * MS));
-        assert!(!clock.rang(start + 300 * MS));
+        assert!(!clock.take_expired(start + 200 * MS));
+        assert_eq!(clock.deadline(), start + 300 * MS);
+        assert!(clock.take_expired(start + 300 * MS));
+        assert!(!clock.take_expired(start + 300 * MS));
         clock.wake_at(u64::MAX, start + 300 * MS);
-        assert!(!clock.rang(start + 1299 * MS));
-        assert!(clock.rang(start + 1300 * MS));
+        assert!(!clock.take_expired(start + 1299 * MS));
+        assert!(clock.take_expired(start + 1300 * MS));
     }
 }

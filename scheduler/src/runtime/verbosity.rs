@@ -22,12 +22,12 @@ pub(crate) struct Verbosity {
 struct State {
     /// 0 is the startup level.
     level: u32,
-    falls_back: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 /// Error: the log verbosity cannot be changed at runtime.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Fixed;
+pub(crate) struct FixedVerbosity;
 
 impl Verbosity {
     /// Starts at level 0. Without `set`, the level cannot be changed.
@@ -44,14 +44,14 @@ impl Verbosity {
     ///
     /// # Errors
     /// If the verbosity cannot be changed.
-    pub(crate) fn raise(&self, level: u32, duration: Duration) -> Result<(), Fixed> {
-        let set = self.set.as_ref().ok_or(Fixed)?;
+    pub(crate) fn raise(&self, level: u32, duration: Duration) -> Result<(), FixedVerbosity> {
+        let set = self.set.as_ref().ok_or(FixedVerbosity)?;
         {
             let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
             set(level);
             // A duration that overflows the clock means forever.
-            let falls_back = (level > 0).then(|| Instant::now().checked_add(duration)).flatten();
-            *state = State { level, falls_back };
+            let expires_at = (level > 0).then(|| Instant::now().checked_add(duration)).flatten();
+            *state = State { level, expires_at };
         }
         self.changed.notify_one();
         Ok(())
@@ -60,9 +60,9 @@ impl Verbosity {
     /// Reverts the level whenever it expires. Runs until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Verbosity>, stop: CancellationToken) {
         loop {
-            let falls_back = self.state.lock().unwrap_or_else(PoisonError::into_inner).falls_back;
-            let over = async move {
-                match falls_back {
+            let expires_at = self.state.lock().unwrap_or_else(PoisonError::into_inner).expires_at;
+            let expiry = async move {
+                match expires_at {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
@@ -70,14 +70,14 @@ impl Verbosity {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.changed.notified() => {}
-                () = over => self.fall_back(),
+                () = expiry => self.revert(),
             }
         }
     }
 
-    fn fall_back(&self) {
+    fn revert(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.falls_back.is_some_and(|at| at <= Instant::now()) {
+        if state.expires_at.is_some_and(|at| at <= Instant::now()) {
             *state = State::default();
             if let Some(set) = &self.set {
                 set(0);
@@ -97,8 +97,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_raised_level_reverts_automatically() {
         let seen = Arc::new(AtomicU32::new(0));
-        let told = seen.clone();
-        let verbosity = Verbosity::new(Some(Arc::new(move |level| told.store(level, Ordering::Relaxed))));
+        let reported = seen.clone();
+        let verbosity = Verbosity::new(Some(Arc::new(move |level| reported.store(level, Ordering::Relaxed))));
         let (stop, tracker) = (CancellationToken::new(), TaskTracker::new());
         tracker.spawn(verbosity.clone().run(stop.clone()));
         verbosity.raise(2, Duration::from_secs(10)).unwrap();
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn raising_a_fixed_level_fails() {
         let verbosity = Verbosity::new(None);
-        assert_eq!(verbosity.raise(1, Duration::ZERO), Err(Fixed));
+        assert_eq!(verbosity.raise(1, Duration::ZERO), Err(FixedVerbosity));
         assert_eq!(verbosity.level(), 0);
     }
 }

@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::handle::Handle;
+use crate::runtime::handle::EventLoopHandle;
 
 /// Reload interval; short, because an operator may be waiting for an edit to take effect.
-const INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the whitelist, ignoring empty lines.
 ///
 /// # Errors
 /// If the file cannot be read as text.
 pub(crate) fn read(path: &Path) -> io::Result<BTreeSet<String>> {
-    Ok(parse(&std::fs::read_to_string(plain(path))?))
+    Ok(parse(&std::fs::read_to_string(strip_file_scheme(path))?))
 }
 
 /// Strips a `file://` prefix, as Mesos does.
-fn plain(path: &Path) -> &Path {
+fn strip_file_scheme(path: &Path) -> &Path {
     path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new)
 }
 
@@ -33,17 +33,17 @@ fn parse(text: &str) -> BTreeSet<String> {
 /// list stays in effect.
 pub(crate) async fn watch(
     path: PathBuf,
-    mut known: BTreeSet<String>,
-    handle: Handle,
+    mut current: BTreeSet<String>,
+    handle: EventLoopHandle,
     stop: CancellationToken,
 ) {
     let mut unreadable = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
         }
-        match tokio::fs::read_to_string(plain(&path)).await {
+        match tokio::fs::read_to_string(strip_file_scheme(&path)).await {
             Err(error) => {
                 if !unreadable {
                     tracing::warn!(path = %path.display(), %error, "failed to read the whitelist");
@@ -53,10 +53,10 @@ pub(crate) async fn watch(
             Ok(text) => {
                 unreadable = false;
                 let hosts = parse(&text);
-                if hosts != known {
+                if hosts != current {
                     tracing::info!(hosts = hosts.len(), "the whitelist changed");
-                    known.clone_from(&hosts);
-                    if handle.whitelist(Some(hosts)).await.is_err() {
+                    current.clone_from(&hosts);
+                    if handle.set_whitelist(Some(hosts)).await.is_err() {
                         return;
                     }
                 }
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn a_path_may_be_a_file_url() {
-        assert_eq!(plain(Path::new("file:///etc/hosts.list")), Path::new("/etc/hosts.list"));
-        assert_eq!(plain(Path::new("/etc/file://")), Path::new("/etc/file://"));
+        assert_eq!(strip_file_scheme(Path::new("file:///etc/hosts.list")), Path::new("/etc/hosts.list"));
+        assert_eq!(strip_file_scheme(Path::new("/etc/file://")), Path::new("/etc/file://"));
     }
 }

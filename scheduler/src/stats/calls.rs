@@ -10,10 +10,10 @@ use super::{Counter, Stats};
 
 impl Stats {
     /// Counts a framework call that has passed stateless validation.
-    pub(crate) fn call(&self, call: &Call, kind: Type) {
+    pub(crate) fn count_call(&self, call: &Call, kind: Type) {
         let counter = match kind {
             Type::Subscribe => {
-                let info = call.subscribe.as_ref().and_then(|it| it.framework_info.as_ref());
+                let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());
                 let id = info.and_then(|info| info.id.as_ref()).and_then(|id| id.value.as_deref());
                 match id.unwrap_or_default() {
                     "" => Some(Counter::MessagesRegisterFramework),
@@ -35,11 +35,11 @@ impl Stats {
             _ => None,
         };
         counter.into_iter().for_each(|counter| self.count(counter));
-        self.frameworks.call(call, kind);
+        self.frameworks.count_call(call, kind);
     }
 
     /// Counts the core's reply to a framework call.
-    pub(crate) fn answered(&self, kind: Type, reply: &Reply) {
+    pub(crate) fn count_reply(&self, kind: Type, reply: &Reply) {
         let rejected = matches!(reply, Reply::Rejected { .. });
         // As in Mesos, an acknowledgment that gets 202 but is dropped counts as invalid.
         let dropped = matches!(reply, Reply::AcceptedWithWarning(_))
@@ -61,7 +61,7 @@ impl Stats {
     }
 
     /// Counts an agent call.
-    pub(crate) fn agent_call(&self, call: &agent_link::Call, kind: AgentType) {
+    pub(crate) fn count_agent_call(&self, call: &agent_link::Call, kind: AgentType) {
         let counter = match kind {
             AgentType::Register => {
                 let info = call.register.as_ref().and_then(|register| register.agent_info.as_ref());
@@ -82,7 +82,7 @@ impl Stats {
     }
 
     /// Counts the core's reply to an agent call.
-    pub(crate) fn agent_answered(&self, kind: AgentType, reply: &Reply) {
+    pub(crate) fn count_agent_reply(&self, kind: AgentType, reply: &Reply) {
         let valid = !matches!(reply, Reply::Rejected { .. });
         let counter = match (kind, valid) {
             (AgentType::Update, true) => Counter::ValidStatusUpdates,
@@ -102,31 +102,31 @@ mod tests {
 
     use super::*;
 
-    fn number(stats: &Stats, name: &str) -> f64 {
+    fn metric(stats: &Stats, name: &str) -> f64 {
         let name = format!("master/{name}");
         let none = tepui_scheduler_core::Registry::default();
-        stats.numbers(&none).into_iter().find(|(known, _)| *known == name).map(|(_, number)| number).unwrap()
+        stats.metrics(&none).into_iter().find(|(key, _)| *key == name).map(|(_, number)| number).unwrap()
     }
 
     #[test]
     fn calls_are_counted_by_type_and_outcome() {
         let stats = Stats::new(true);
-        stats.call(&Call::default(), Type::Subscribe);
+        stats.count_call(&Call::default(), Type::Subscribe);
         let info =
             v1::FrameworkInfo { id: Some(v1::FrameworkId { value: Some("f".into()) }), ..Default::default() };
         let subscribe = v1::scheduler::call::Subscribe { framework_info: Some(info), ..Default::default() };
-        stats.call(&Call { subscribe: Some(subscribe), ..Default::default() }, Type::Subscribe);
-        stats.call(&Call::default(), Type::Acknowledge);
-        stats.answered(Type::Acknowledge, &Reply::Accepted);
-        stats.answered(Type::Acknowledge, &Reply::Rejected { status: 400, reason: String::new() });
-        stats.answered(
+        stats.count_call(&Call { subscribe: Some(subscribe), ..Default::default() }, Type::Subscribe);
+        stats.count_call(&Call::default(), Type::Acknowledge);
+        stats.count_reply(Type::Acknowledge, &Reply::Accepted);
+        stats.count_reply(Type::Acknowledge, &Reply::Rejected { status: 400, reason: String::new() });
+        stats.count_reply(
             Type::AcknowledgeOperationStatus,
             &Reply::AcceptedWithWarning("no such operation".to_owned()),
         );
-        stats.answered(Type::Kill, &Reply::AcceptedWithWarning("no such task".to_owned()));
-        stats.answered(Type::Kill, &Reply::Rejected { status: 400, reason: String::new() });
-        stats.agent_call(&agent_link::Call::default(), AgentType::Update);
-        stats.agent_answered(AgentType::Update, &Reply::Accepted);
+        stats.count_reply(Type::Kill, &Reply::AcceptedWithWarning("no such task".to_owned()));
+        stats.count_reply(Type::Kill, &Reply::Rejected { status: 400, reason: String::new() });
+        stats.count_agent_call(&agent_link::Call::default(), AgentType::Update);
+        stats.count_agent_reply(AgentType::Update, &Reply::Accepted);
         for name in [
             "messages_register_framework",
             "messages_reregister_framework",
@@ -138,8 +138,8 @@ mod tests {
             "messages_status_update",
             "valid_status_updates",
         ] {
-            assert_eq!(number(&stats, name), 1.0, "{name}");
+            assert_eq!(metric(&stats, name), 1.0, "{name}");
         }
-        assert_eq!(number(&stats, "invalid_status_updates"), 0.0);
+        assert_eq!(metric(&stats, "invalid_status_updates"), 0.0);
     }
 }

@@ -11,28 +11,28 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Counter, Stats};
-use crate::runtime::board::{Board, ChangeFeed};
+use crate::runtime::board::{AppliedState, ChangeFeed};
 use crate::runtime::role::Role;
 use crate::view;
-use crate::view::agents::{Standing, standing};
+use crate::view::agents::{ConnectionState, connection_state};
 
 /// Background task that counts transitions from the change feed.
-pub(crate) struct Changes {
-    board: Arc<Board>,
+pub(crate) struct TransitionCounter {
+    applied_state: Arc<AppliedState>,
     feed: Arc<ChangeFeed>,
     role: watch::Receiver<Role>,
     stats: Arc<Stats>,
-    seen: Registry,
+    previous: Registry,
 }
 
-impl Changes {
+impl TransitionCounter {
     pub(crate) fn new(
-        board: Arc<Board>,
+        applied_state: Arc<AppliedState>,
         feed: Arc<ChangeFeed>,
         role: watch::Receiver<Role>,
         stats: Arc<Stats>,
-    ) -> Changes {
-        Changes { board, feed, role, stats, seen: Registry::default() }
+    ) -> TransitionCounter {
+        TransitionCounter { applied_state, feed, role, stats, previous: Registry::default() }
     }
 
     /// Runs until `stop` is cancelled.
@@ -40,37 +40,37 @@ impl Changes {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.feed.ready() => self.look(),
+                () = self.feed.ready() => self.on_changes(),
             }
         }
     }
 
-    fn look(&mut self) {
+    fn on_changes(&mut self) {
         let changes = self.feed.take(usize::MAX);
-        let newest = self.board.newest().registry.clone();
+        let latest = self.applied_state.latest().registry.clone();
         // Only the leader counts; entries replayed at startup or replicated from a leader did not happen here.
         if self.role.borrow().is_leader() {
             for key in &changes.keys {
-                count(&self.stats, &self.seen, &newest, key);
+                count(&self.stats, &self.previous, &latest, key);
             }
         } else {
             self.stats.frameworks.clear();
             self.stats.principals.clear();
         }
-        self.seen = newest;
+        self.previous = latest;
     }
 }
 
 fn count(stats: &Stats, before: &Registry, after: &Registry, key: &Change) {
     match key {
-        Change::Agent(id) => agent(stats, before, before.agents.get(id), after.agents.get(id)),
-        Change::Task(key) => task(stats, before, after, key),
-        Change::Framework(id) if !after.frameworks.contains_key(id) => stats.frameworks.forget(id),
+        Change::Agent(id) => count_agent(stats, before, before.agents.get(id), after.agents.get(id)),
+        Change::Task(key) => count_task(stats, before, after, key),
+        Change::Framework(id) if !after.frameworks.contains_key(id) => stats.frameworks.remove(id),
         _ => {}
     }
 }
 
-fn agent(
+fn count_agent(
     stats: &Stats,
     registry: &Registry,
     before: Option<&Arc<AgentRecord>>,
@@ -89,7 +89,7 @@ fn agent(
             if old.unreachable_ms.is_none() && new.unreachable_ms.is_some() {
                 stats.count(Counter::SlaveRemovals);
                 stats.count(Counter::SlaveRemovalsUnhealthy);
-                if standing(registry, old) == Standing::Recovered {
+                if connection_state(registry, old) == ConnectionState::Recovered {
                     stats.count(Counter::RecoverySlaveRemovals);
                 }
             }
@@ -98,7 +98,7 @@ fn agent(
     }
 }
 
-fn task(stats: &Stats, before: &Registry, after: &Registry, key: &TaskKey) {
+fn count_task(stats: &Stats, before: &Registry, after: &Registry, key: &TaskKey) {
     let Some(new) = view::tasks::find(after, key) else { return };
     let old = view::tasks::find(before, key).filter(|old| old.launch_seq == new.launch_seq);
     if old.is_some_and(|old| old.state() == new.state()) {
@@ -107,7 +107,7 @@ fn task(stats: &Stats, before: &Registry, after: &Registry, key: &TaskKey) {
     // A status with the same state supplies the source and reason; without one, only the state is counted.
     let status = new.last_status().filter(|status| status.state() == new.state());
     let bare = || TaskStatus { state: Some(new.state() as i32), ..Default::default() };
-    stats.transition(&status.unwrap_or_else(bare));
+    stats.count_transition(&status.unwrap_or_else(bare));
 }
 
 #[cfg(test)]
@@ -117,12 +117,12 @@ mod tests {
 
     use super::*;
 
-    fn number(stats: &Stats, name: &str) -> f64 {
+    fn metric(stats: &Stats, name: &str) -> f64 {
         let name = format!("master/{name}");
         stats
-            .numbers(&Registry::default())
+            .metrics(&Registry::default())
             .into_iter()
-            .find(|(known, _)| *known == name)
+            .find(|(key, _)| *key == name)
             .map_or(0.0, |(_, number)| number)
     }
 
@@ -137,10 +137,15 @@ mod tests {
         let stats = Stats::new(true);
         let key = Change::Agent("a".into());
         let none = Registry { epoch: 3, ..Registry::default() };
-        let (old, here, away) = (with(2, None), with(3, None), with(0, Some(5)));
-        for (before, after) in
-            [(&none, &here), (&here, &here), (&old, &here), (&old, &away), (&away, &here), (&here, &none)]
-        {
+        let (old, connected, unreachable) = (with(2, None), with(3, None), with(0, Some(5)));
+        for (before, after) in [
+            (&none, &connected),
+            (&connected, &connected),
+            (&old, &connected),
+            (&old, &unreachable),
+            (&unreachable, &connected),
+            (&connected, &none),
+        ] {
             count(&stats, before, after, &key);
         }
         for (name, expected) in [
@@ -151,7 +156,7 @@ mod tests {
             ("slave_removals/reason_unregistered", 1.0),
             ("recovery_slave_removals", 1.0),
         ] {
-            assert_eq!(number(&stats, name), expected, "{name}");
+            assert_eq!(metric(&stats, name), expected, "{name}");
         }
     }
 
@@ -187,8 +192,8 @@ mod tests {
         ] {
             count(&stats, before, after, &key);
         }
-        assert_eq!(number(&stats, "tasks_failed"), 1.0);
+        assert_eq!(metric(&stats, "tasks_failed"), 1.0);
         let name = "task_failed/source_executor/reason_command_executor_failed";
-        assert_eq!(number(&stats, name), 1.0);
+        assert_eq!(metric(&stats, name), 1.0);
     }
 }

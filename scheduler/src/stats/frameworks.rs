@@ -14,19 +14,19 @@ use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{ConnectionId, Registry};
 
 /// The counters of all frameworks.
-pub(crate) struct PerFramework {
-    wanted: bool,
-    known: Mutex<Known>,
+pub(crate) struct FrameworkStats {
+    enabled: bool,
+    tracked: Mutex<Tracked>,
 }
 
 #[derive(Default)]
-struct Known {
-    frameworks: BTreeMap<FrameworkId, Numbers>,
+struct Tracked {
+    frameworks: BTreeMap<FrameworkId, FrameworkCounters>,
     connections: BTreeMap<ConnectionId, FrameworkId>,
 }
 
 #[derive(Default)]
-struct Numbers {
+struct FrameworkCounters {
     connection: ConnectionId,
     calls: BTreeMap<Type, u64>,
     events: BTreeMap<event::Type, u64>,
@@ -37,125 +37,126 @@ struct Numbers {
     rescinded: u64,
 }
 
-impl PerFramework {
-    pub(super) fn new(wanted: bool) -> PerFramework {
-        PerFramework { wanted, known: Mutex::default() }
+impl FrameworkStats {
+    pub(super) fn new(enabled: bool) -> FrameworkStats {
+        FrameworkStats { enabled, tracked: Mutex::default() }
     }
 
     /// Returns whether per-framework metrics are enabled.
-    pub(crate) fn wanted(&self) -> bool {
-        self.wanted
+    pub(crate) fn enabled(&self) -> bool {
+        self.enabled
     }
 
     /// Counts a framework's call. Calls of untracked frameworks are ignored.
-    pub(super) fn call(&self, call: &Call, kind: Type) {
-        if !self.wanted {
+    pub(super) fn count_call(&self, call: &Call, kind: Type) {
+        if !self.enabled {
             return;
         }
         let Some(id) = call.framework_id.as_ref().map(FrameworkId::from) else { return };
-        let mut known = self.known();
-        let Some(numbers) = known.frameworks.get_mut(&id) else { return };
+        let mut tracked = self.tracked();
+        let Some(counters) = tracked.frameworks.get_mut(&id) else { return };
         // SUBSCRIBE is counted when it succeeds, because only then is its framework known.
         if kind != Type::Subscribe {
-            *numbers.calls.entry(kind).or_default() += 1;
+            *counters.calls.entry(kind).or_default() += 1;
         }
         let offers = |list: usize| u64::try_from(list).unwrap_or(u64::MAX);
         if let Some(accept) = &call.accept {
-            numbers.accepted += offers(accept.offer_ids.len());
+            counters.accepted += offers(accept.offer_ids.len());
             for operation in &accept.operations {
-                *numbers.operations.entry(operation.r#type()).or_default() += 1;
+                *counters.operations.entry(operation.r#type()).or_default() += 1;
             }
         }
         if let Some(decline) = &call.decline {
-            numbers.declined += offers(decline.offer_ids.len());
+            counters.declined += offers(decline.offer_ids.len());
         }
     }
 
     /// Counts an event sent to the framework on `connection`.
-    pub(crate) fn event(&self, connection: ConnectionId, event: &Event) {
-        if !self.wanted {
+    pub(crate) fn count_event(&self, connection: ConnectionId, event: &Event) {
+        if !self.enabled {
             return;
         }
-        let mut known = self.known();
-        let known = &mut *known;
+        let mut tracked = self.tracked();
+        let tracked = &mut *tracked;
         let kind = event.r#type();
         if let Some(subscribed) = &event.subscribed
             && let Some(id) = subscribed.framework_id.as_ref().map(FrameworkId::from)
         {
-            let numbers = known.frameworks.entry(id.clone()).or_default();
-            known.connections.remove(&numbers.connection);
-            numbers.connection = connection;
-            *numbers.calls.entry(Type::Subscribe).or_default() += 1;
-            known.connections.insert(connection, id);
+            let counters = tracked.frameworks.entry(id.clone()).or_default();
+            tracked.connections.remove(&counters.connection);
+            counters.connection = connection;
+            *counters.calls.entry(Type::Subscribe).or_default() += 1;
+            tracked.connections.insert(connection, id);
         }
-        let Some(numbers) = known.connections.get(&connection).and_then(|id| known.frameworks.get_mut(id))
+        let Some(counters) =
+            tracked.connections.get(&connection).and_then(|id| tracked.frameworks.get_mut(id))
         else {
             return;
         };
-        *numbers.events.entry(kind).or_default() += 1;
+        *counters.events.entry(kind).or_default() += 1;
         match kind {
             event::Type::Offers => {
                 let offers = event.offers.as_ref().map_or(0, |offers| offers.offers.len());
-                numbers.sent += u64::try_from(offers).unwrap_or(u64::MAX);
+                counters.sent += u64::try_from(offers).unwrap_or(u64::MAX);
             }
-            event::Type::Rescind => numbers.rescinded += 1,
+            event::Type::Rescind => counters.rescinded += 1,
             _ => {}
         }
     }
 
     /// Drops the counters of a removed framework.
-    pub(super) fn forget(&self, id: &FrameworkId) {
-        let mut known = self.known();
-        if let Some(numbers) = known.frameworks.remove(id) {
-            known.connections.remove(&numbers.connection);
+    pub(super) fn remove(&self, id: &FrameworkId) {
+        let mut tracked = self.tracked();
+        if let Some(counters) = tracked.frameworks.remove(id) {
+            tracked.connections.remove(&counters.connection);
         }
     }
 
     /// Drops all counters, when this master is not the leader.
     pub(super) fn clear(&self) {
-        *self.known() = Known::default();
+        *self.tracked() = Tracked::default();
     }
 
     /// Returns all counters with their metric names, omitting frameworks that are not in the registry.
-    pub(super) fn numbers(&self, registry: &Registry) -> Vec<(String, f64)> {
-        let known = self.known();
+    pub(super) fn metrics(&self, registry: &Registry) -> Vec<(String, f64)> {
+        let tracked = self.tracked();
         let mut all = Vec::new();
-        for (id, numbers) in &known.frameworks {
+        for (id, counters) in &tracked.frameworks {
             let Some(record) = registry.frameworks.get(id) else { continue };
-            let prefix = prefix(record);
+            let prefix = metric_prefix(record);
             let mut put = |name: String, number: u64| all.push((format!("{prefix}/{name}"), number as f64));
-            put("calls".to_owned(), numbers.calls.values().sum());
-            for (kind, number) in &numbers.calls {
+            put("calls".to_owned(), counters.calls.values().sum());
+            for (kind, number) in &counters.calls {
                 put(format!("calls/{}", kind.as_str_name().to_lowercase()), *number);
             }
-            put("events".to_owned(), numbers.events.values().sum());
-            for (kind, number) in &numbers.events {
+            put("events".to_owned(), counters.events.values().sum());
+            for (kind, number) in &counters.events {
                 put(format!("events/{}", kind.as_str_name().to_lowercase()), *number);
             }
-            put("operations".to_owned(), numbers.operations.values().sum());
-            for (kind, number) in &numbers.operations {
+            put("operations".to_owned(), counters.operations.values().sum());
+            for (kind, number) in &counters.operations {
                 put(format!("operations/{}", kind.as_str_name().to_lowercase()), *number);
             }
-            put("offers/sent".to_owned(), numbers.sent);
-            put("offers/accepted".to_owned(), numbers.accepted);
-            put("offers/declined".to_owned(), numbers.declined);
-            put("offers/rescinded".to_owned(), numbers.rescinded);
+            put("offers/sent".to_owned(), counters.sent);
+            put("offers/accepted".to_owned(), counters.accepted);
+            put("offers/declined".to_owned(), counters.declined);
+            put("offers/rescinded".to_owned(), counters.rescinded);
         }
         all
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn tracked(&self) -> MutexGuard<'_, Tracked> {
+        self.tracked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns a framework's metric name prefix: its name, percent-encoded because it may contain slashes, and its ID.
-pub(crate) fn prefix(record: &FrameworkRecord) -> String {
+pub(crate) fn metric_prefix(record: &FrameworkRecord) -> String {
     let name = record.info.as_ref().and_then(|info| info.name.as_deref()).unwrap_or_default();
-    format!("master/frameworks/{}/{}", encoded(name), record.id())
+    format!("master/frameworks/{}/{}", percent_encode(name), record.id())
 }
 
-fn encoded(name: &str) -> String {
+fn percent_encode(name: &str) -> String {
     let mut text = String::with_capacity(name.len());
     for byte in name.bytes() {
         match byte {
@@ -197,7 +198,7 @@ mod tests {
         }
     }
 
-    fn of(kind: event::Type) -> Event {
+    fn event_of(kind: event::Type) -> Event {
         Event { r#type: Some(kind as i32), ..Default::default() }
     }
 
@@ -215,20 +216,20 @@ mod tests {
 
     #[test]
     fn a_framework_is_counted_from_subscribed_until_it_is_gone() {
-        let all = PerFramework::new(true);
+        let all = FrameworkStats::new(true);
         let registry = registry();
-        all.call(&decline("f"), Type::Decline);
-        all.event(1, &of(event::Type::Heartbeat));
-        assert!(all.numbers(&registry).is_empty(), "no framework has subscribed");
+        all.count_call(&decline("f"), Type::Decline);
+        all.count_event(1, &event_of(event::Type::Heartbeat));
+        assert!(all.metrics(&registry).is_empty(), "no framework has subscribed");
 
-        all.event(1, &subscribed("f"));
-        all.event(1, &of(event::Type::Rescind));
-        all.event(2, &subscribed("f"));
-        all.event(1, &of(event::Type::Heartbeat));
-        all.event(2, &of(event::Type::Heartbeat));
-        all.call(&decline("f"), Type::Decline);
-        let numbers: BTreeMap<String, f64> = all.numbers(&registry).into_iter().collect();
-        let find = |name: &str| numbers.get(&format!("master/frameworks/a%20b%2Fc/f/{name}")).copied();
+        all.count_event(1, &subscribed("f"));
+        all.count_event(1, &event_of(event::Type::Rescind));
+        all.count_event(2, &subscribed("f"));
+        all.count_event(1, &event_of(event::Type::Heartbeat));
+        all.count_event(2, &event_of(event::Type::Heartbeat));
+        all.count_call(&decline("f"), Type::Decline);
+        let counters: BTreeMap<String, f64> = all.metrics(&registry).into_iter().collect();
+        let find = |name: &str| counters.get(&format!("master/frameworks/a%20b%2Fc/f/{name}")).copied();
         assert_eq!(find("calls"), Some(3.0));
         assert_eq!(find("calls/subscribe"), Some(2.0));
         assert_eq!(find("events"), Some(4.0));
@@ -236,15 +237,15 @@ mod tests {
         assert_eq!(find("offers/declined"), Some(2.0));
         assert_eq!(find("offers/rescinded"), Some(1.0));
 
-        all.forget(&"f".into());
-        all.event(2, &of(event::Type::Heartbeat));
-        assert!(all.numbers(&registry).is_empty());
+        all.remove(&"f".into());
+        all.count_event(2, &event_of(event::Type::Heartbeat));
+        assert!(all.metrics(&registry).is_empty());
     }
 
     #[test]
     fn nothing_is_counted_when_per_framework_metrics_are_disabled() {
-        let all = PerFramework::new(false);
-        all.event(1, &subscribed("f"));
-        assert!(all.numbers(&registry()).is_empty());
+        let all = FrameworkStats::new(false);
+        all.count_event(1, &subscribed("f"));
+        assert!(all.metrics(&registry()).is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! Mesos-compatible counters and timers of this master, under the names that Mesos dashboards use.
 //!
 //! ```text
-//!   HTTP handlers ──▶ calls, by framework          Hands ──▶ events, by framework; commit latency
+//!   HTTP handlers ──▶ calls, by framework          EffectRunner ──▶ events, by framework; commit latency
 //!   Registry before and after ──▶ changes.rs ──▶ registrations, removals, task states
 //! ```
 //! Gauges are computed from the registry on each request (`http/legacy/snapshot.rs`). As in Mesos, only the leader
@@ -24,13 +24,13 @@ use std::time::Duration;
 use tepui_proto::v1::{TaskState, TaskStatus, scheduler, task_status};
 use tepui_scheduler_core::{ConnectionId, Registry};
 
-pub(crate) use changes::Changes;
-pub(crate) use frameworks::{PerFramework, prefix};
+pub(crate) use changes::TransitionCounter;
+pub(crate) use frameworks::{FrameworkStats, metric_prefix};
 pub(crate) use names::Counter;
-pub(crate) use principals::Principals;
-use size::Size;
-pub(crate) use system::system;
-use window::Window;
+pub(crate) use principals::PrincipalStats;
+use size::RegistrySize;
+pub(crate) use system::system_metrics;
+use window::SampleWindow;
 
 /// A task's new state, with the source and reason of the transition.
 type Transition = (TaskState, task_status::Source, Option<task_status::Reason>);
@@ -40,14 +40,14 @@ pub(crate) struct Stats {
     counters: Vec<AtomicU64>,
     /// Task transitions by state, source and reason; bounded by the protocol's enums.
     transitions: Mutex<BTreeMap<Transition, u64>>,
-    pub(crate) frameworks: PerFramework,
-    pub(crate) principals: Principals,
+    pub(crate) frameworks: FrameworkStats,
+    pub(crate) principals: PrincipalStats,
     /// Time from an election until the master is serving, in milliseconds.
-    fetch: Window,
-    store: Window,
-    allocation: Window,
-    allocation_latency: Window,
-    size: Size,
+    fetch: SampleWindow,
+    store: SampleWindow,
+    allocation: SampleWindow,
+    allocation_latency: SampleWindow,
+    size: RegistrySize,
 }
 
 impl Stats {
@@ -56,13 +56,13 @@ impl Stats {
         Stats {
             counters: names::NAMES.iter().map(|_| AtomicU64::new(0)).collect(),
             transitions: Mutex::default(),
-            frameworks: PerFramework::new(per_framework),
-            principals: Principals::default(),
-            fetch: Window::default(),
-            store: Window::default(),
-            allocation: Window::default(),
-            allocation_latency: Window::default(),
-            size: Size::default(),
+            frameworks: FrameworkStats::new(per_framework),
+            principals: PrincipalStats::default(),
+            fetch: SampleWindow::default(),
+            store: SampleWindow::default(),
+            allocation: SampleWindow::default(),
+            allocation_latency: SampleWindow::default(),
+            size: RegistrySize::default(),
         }
     }
 
@@ -74,9 +74,9 @@ impl Stats {
     }
 
     /// Counts a task's transition to the state in `status`.
-    pub(crate) fn transition(&self, status: &TaskStatus) {
+    pub(crate) fn count_transition(&self, status: &TaskStatus) {
         let state = status.state();
-        if let Some(counter) = names::ended(state) {
+        if let Some(counter) = names::terminal_counter(state) {
             self.count(counter);
         }
         let reason = status.reason.and_then(|reason| task_status::Reason::try_from(reason).ok());
@@ -85,43 +85,43 @@ impl Stats {
     }
 
     /// Counts an event sent to the framework on `connection`.
-    pub(crate) fn event(&self, connection: ConnectionId, event: &scheduler::Event) {
-        self.frameworks.event(connection, event);
+    pub(crate) fn count_event(&self, connection: ConnectionId, event: &scheduler::Event) {
+        self.frameworks.count_event(connection, event);
         // A rejected task never enters the registry, so it is counted when its update is sent.
         let status = event.update.as_ref().and_then(|update| update.status.as_ref());
-        if let Some(status) = status.filter(|status| never_was(status)) {
-            self.transition(status);
+        if let Some(status) = status.filter(|status| is_launch_rejection(status)) {
+            self.count_transition(status);
         }
     }
 
     /// Records the latency of a log entry from proposal to commit.
-    pub(crate) fn stored(&self, took: Duration) {
-        self.store.observe(took.as_secs_f64() * 1000.0);
+    pub(crate) fn record_commit(&self, elapsed: Duration) {
+        self.store.observe(elapsed.as_secs_f64() * 1000.0);
     }
 
     /// Records the time from an election until the master is serving.
-    pub(crate) fn fetched(&self, took: Duration) {
-        self.fetch.observe(took.as_secs_f64() * 1000.0);
+    pub(crate) fn record_fetch(&self, elapsed: Duration) {
+        self.fetch.observe(elapsed.as_secs_f64() * 1000.0);
     }
 
     /// Records an allocation run: the total time of its slices, and how long it waited to start.
-    pub(crate) fn allocated(&self, took: Duration, latency_ms: u64) {
-        self.allocation.observe(took.as_secs_f64() * 1000.0);
+    pub(crate) fn record_allocation(&self, elapsed: Duration, latency_ms: u64) {
+        self.allocation.observe(elapsed.as_secs_f64() * 1000.0);
         self.allocation_latency.observe(latency_ms as f64);
     }
 
     /// Returns the size of the serialized registry in bytes. The value may be slightly stale.
     pub(crate) fn registry_bytes(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
-        self.size.of(registry, applied_index, term)
+        self.size.get(registry, applied_index, term)
     }
 
     /// Returns all counters and timers with their metric names.
-    pub(crate) fn numbers(&self, registry: &Registry) -> Vec<(String, f64)> {
+    pub(crate) fn metrics(&self, registry: &Registry) -> Vec<(String, f64)> {
         let counted = names::NAMES.iter().zip(&self.counters);
         let mut all: Vec<(String, f64)> = counted
             .map(|(name, number)| ((*name).to_owned(), number.load(Ordering::Relaxed) as f64))
             .collect();
-        all.extend(names::ZEROS.iter().map(|name| ((*name).to_owned(), 0.0)));
+        all.extend(names::ALWAYS_ZERO.iter().map(|name| ((*name).to_owned(), 0.0)));
         let transitions = self.transitions.lock().unwrap_or_else(PoisonError::into_inner);
         for ((state, source, reason), number) in transitions.iter() {
             let Some(reason) = reason else { continue };
@@ -140,22 +140,22 @@ impl Stats {
             (&self.allocation, "allocator/mesos/allocation_run_ms"),
             (&self.allocation_latency, "allocator/mesos/allocation_run_latency_ms"),
         ] {
-            all.extend(window.numbers(name));
+            all.extend(window.metrics(name));
         }
-        all.extend(self.frameworks.numbers(registry));
-        all.extend(self.principals.numbers(registry));
+        all.extend(self.frameworks.metrics(registry));
+        all.extend(self.principals.metrics(registry));
         all
     }
 }
 
 /// Returns whether `status` is the master's rejection of a launch.
-fn never_was(status: &TaskStatus) -> bool {
+fn is_launch_rejection(status: &TaskStatus) -> bool {
     use task_status::Reason::{
         InvalidOffers, TaskGroupInvalid, TaskGroupUnauthorized, TaskInvalid, TaskUnauthorized,
     };
-    let refused = [TaskInvalid, TaskGroupInvalid, TaskUnauthorized, TaskGroupUnauthorized, InvalidOffers];
+    let rejections = [TaskInvalid, TaskGroupInvalid, TaskUnauthorized, TaskGroupUnauthorized, InvalidOffers];
     status.source() == task_status::Source::Master
-        && status.reason.is_some_and(|reason| refused.iter().any(|one| *one as i32 == reason))
+        && status.reason.is_some_and(|reason| rejections.iter().any(|candidate| *candidate as i32 == reason))
 }
 
 #[cfg(test)]
@@ -163,19 +163,15 @@ mod tests {
     use super::*;
 
     fn find(stats: &Stats, name: &str) -> Option<f64> {
-        stats
-            .numbers(&Registry::default())
-            .into_iter()
-            .find(|(known, _)| known == name)
-            .map(|(_, number)| number)
+        stats.metrics(&Registry::default()).into_iter().find(|(key, _)| key == name).map(|(_, number)| number)
     }
 
     #[test]
     fn every_counter_is_shown_under_its_own_name_from_the_start() {
         let stats = Stats::new(true);
         let names: std::collections::BTreeSet<String> =
-            stats.numbers(&Registry::default()).into_iter().map(|(name, _)| name).collect();
-        assert_eq!(names.len(), names::NAMES.len() + names::ZEROS.len());
+            stats.metrics(&Registry::default()).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names.len(), names::NAMES.len() + names::ALWAYS_ZERO.len());
         stats.count(Counter::MessagesKillTask);
         stats.count(Counter::MessagesKillTask);
         assert_eq!(find(&stats, "master/messages_kill_task"), Some(2.0));
@@ -191,14 +187,14 @@ mod tests {
             reason: Some(task_status::Reason::CommandExecutorFailed as i32),
             ..Default::default()
         };
-        stats.transition(&status);
+        stats.count_transition(&status);
         assert_eq!(
             find(&stats, "master/task_failed/source_executor/reason_command_executor_failed"),
             Some(1.0)
         );
         assert_eq!(find(&stats, "master/tasks_failed"), Some(1.0));
         status.reason = None;
-        stats.transition(&status);
+        stats.count_transition(&status);
         assert_eq!(find(&stats, "master/tasks_failed"), Some(2.0));
     }
 
@@ -206,7 +202,7 @@ mod tests {
     fn timers_are_exported_with_their_statistics() {
         let stats = Stats::new(false);
         assert_eq!(find(&stats, "registrar/state_store_ms/count"), None);
-        stats.stored(Duration::from_millis(3));
+        stats.record_commit(Duration::from_millis(3));
         assert_eq!(find(&stats, "registrar/state_store_ms/count"), Some(1.0));
         assert_eq!(find(&stats, "registrar/state_store_ms"), Some(3.0));
     }

@@ -67,7 +67,7 @@ counters! {
 
 /// Mesos counters for events that cannot occur in Tepui. They are exported as zero so that existing queries keep
 /// working.
-pub(super) const ZEROS: &[&str] = &[
+pub(super) const ALWAYS_ZERO: &[&str] = &[
     "master/messages_deactivate_framework",
     "master/messages_authenticate",
     "master/messages_update_slave",
@@ -78,7 +78,7 @@ pub(super) const ZEROS: &[&str] = &[
 ];
 
 /// Returns the counter for a terminal task state.
-pub(super) fn ended(state: TaskState) -> Option<Counter> {
+pub(super) fn terminal_counter(state: TaskState) -> Option<Counter> {
     match state {
         TaskState::TaskFinished => Some(Counter::TasksFinished),
         TaskState::TaskFailed => Some(Counter::TasksFailed),

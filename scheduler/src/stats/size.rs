@@ -11,82 +11,82 @@ use tokio::time::Instant;
 use crate::priority;
 use crate::runtime::timers::wall_ms;
 
-/// A registry with more rows than this is measured at most once per [`REST`].
-const SMALL: usize = 1000;
-const REST: Duration = Duration::from_secs(60);
+/// A registry with more rows than this is measured at most once per [`MEASURE_INTERVAL`].
+const SMALL_REGISTRY_ROWS: usize = 1000;
+const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// A large registry is not measured for this long after an election, while all agents re-register.
-const NEW_LEADER_MS: u64 = 10_000;
+const NEW_LEADER_DELAY_MS: u64 = 10_000;
 
 /// Cache of the last measurement.
 #[derive(Clone, Default)]
-pub(super) struct Size(Arc<Mutex<Known>>);
+pub(super) struct RegistrySize(Arc<Mutex<CacheState>>);
 
 #[derive(Default)]
-struct Known {
-    last: Option<Counted>,
+struct CacheState {
+    last: Option<Measurement>,
     /// Whether a background measurement is running.
-    counting: bool,
+    measuring: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Counted {
+struct Measurement {
     applied_index: u64,
     at: Instant,
     bytes: u64,
 }
 
-impl Size {
+impl RegistrySize {
     /// Returns the size of a snapshot of `registry` in bytes. A large registry is measured in the background, while the
     /// caller gets the previous result, or `None` if there is none yet. `term` is the Raft term, which reflects an
     /// election slightly before the registry does.
-    pub(super) fn of(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
+    pub(super) fn get(&self, registry: &Registry, applied_index: u64, term: u64) -> Option<u64> {
         let ended: usize = registry.history.values().map(|ended| ended.len()).sum();
-        let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL;
-        let mut known = self.known();
-        let last = known.last;
+        let small = registry.tasks.len() + ended + registry.agents.len() <= SMALL_REGISTRY_ROWS;
+        let mut cache = self.lock();
+        let last = cache.last;
         if let Some(last) = last
-            && (last.applied_index == applied_index || (!small && last.at.elapsed() < REST))
+            && (last.applied_index == applied_index || (!small && last.at.elapsed() < MEASURE_INTERVAL))
         {
             return Some(last.bytes);
         }
         if small {
-            known.last = count(registry, applied_index, Instant::now());
-            return known.last.map(|last| last.bytes);
+            cache.last = measure(registry, applied_index, Instant::now());
+            return cache.last.map(|last| last.bytes);
         }
         let is_new = registry.leader.as_ref().is_some_and(|leader| {
-            leader.term < term || wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_MS
+            leader.term < term || wall_ms().abs_diff(leader.elected_wall_ms) < NEW_LEADER_DELAY_MS
         });
-        if !is_new && !std::mem::replace(&mut known.counting, true) {
+        if !is_new && !std::mem::replace(&mut cache.measuring, true) {
             let (size, registry, at) = (self.clone(), registry.clone(), Instant::now());
             let thread = std::thread::Builder::new().name("size".to_owned()).spawn(move || {
                 priority::lower();
-                let counted = count(&registry, applied_index, at);
-                let mut known = size.known();
-                known.last = counted.or(known.last);
-                known.counting = false;
+                let measured = measure(&registry, applied_index, at);
+                let mut cache = size.lock();
+                cache.last = measured.or(cache.last);
+                cache.measuring = false;
             });
             // If the spawn failed, a later call retries.
-            known.counting = thread.is_ok();
+            cache.measuring = thread.is_ok();
         }
         last.map(|last| last.bytes)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, CacheState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn count(registry: &Registry, applied_index: u64, at: Instant) -> Option<Counted> {
-    let mut counter = Counter::default();
+fn measure(registry: &Registry, applied_index: u64, at: Instant) -> Option<Measurement> {
+    let mut counter = ByteCounter::default();
     registry.write_snapshot(&mut counter).ok()?;
-    Some(Counted { applied_index, at, bytes: counter.0 })
+    Some(Measurement { applied_index, at, bytes: counter.0 })
 }
 
 /// A writer that counts bytes and discards them.
 #[derive(Default)]
-struct Counter(u64);
+struct ByteCounter(u64);
 
-impl Write for Counter {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 = self.0.saturating_add(bytes.len() as u64);
         Ok(bytes.len())
@@ -105,31 +105,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_large_registry_is_measured_once_a_minute_and_a_small_one_on_every_change() {
-        let size = Size::default();
+        let size = RegistrySize::default();
         let mut registry = Registry::default();
         let mut bytes = Vec::new();
         registry.write_snapshot(&mut bytes).unwrap();
-        assert_eq!(size.of(&registry, 1, 0), Some(bytes.len() as u64));
+        assert_eq!(size.get(&registry, 1, 0), Some(bytes.len() as u64));
         registry
             .agents
             .insert("a".into(), Arc::new(AgentRecord { ip: "x".repeat(999), ..Default::default() }));
-        assert_eq!(size.of(&registry, 1, 0), Some(bytes.len() as u64), "nothing was applied");
-        let more = size.of(&registry, 2, 0).unwrap();
+        assert_eq!(size.get(&registry, 1, 0), Some(bytes.len() as u64), "nothing was applied");
+        let more = size.get(&registry, 2, 0).unwrap();
         assert!(more > bytes.len() as u64 + 999);
-        for agent in 0..=SMALL {
+        for agent in 0..=SMALL_REGISTRY_ROWS {
             registry.agents.insert(format!("a{agent}").as_str().into(), Arc::default());
         }
-        assert_eq!(size.of(&registry, 3, 0), Some(more));
-        tokio::time::advance(REST).await;
+        assert_eq!(size.get(&registry, 3, 0), Some(more));
+        tokio::time::advance(MEASURE_INTERVAL).await;
         let leader = LeaderRecord { elected_wall_ms: wall_ms(), ..Default::default() };
-        size.of(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
-        size.of(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
-        assert!(!size.known().counting, "a new leader does not measure");
+        size.get(&Registry { leader: Some(Arc::new(leader)), ..registry.clone() }, 3, 0);
+        size.get(&Registry { leader: Some(Arc::default()), ..registry.clone() }, 3, 1);
+        assert!(!size.lock().measuring, "a new leader does not measure");
         // The caller does not wait for the measurement.
-        assert_eq!(size.of(&registry, 3, 0), Some(more));
-        while size.of(&registry, 3, 0) == Some(more) {
+        assert_eq!(size.get(&registry, 3, 0), Some(more));
+        while size.get(&registry, 3, 0) == Some(more) {
             std::thread::yield_now();
         }
-        assert!(size.of(&registry, 3, 0).unwrap() > more && !size.known().counting);
+        assert!(size.get(&registry, 3, 0).unwrap() > more && !size.lock().measuring);
     }
 }

@@ -7,21 +7,21 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Samples older than this are ignored.
-const SPAN: Duration = Duration::from_secs(3600);
+const WINDOW_DURATION: Duration = Duration::from_secs(3600);
 /// Maximum number of samples kept.
-const KEPT: usize = 1000;
+const MAX_SAMPLES: usize = 1000;
 
 /// The most recent samples of one timer.
 #[derive(Default)]
-pub(super) struct Window {
+pub(super) struct SampleWindow {
     values: Mutex<VecDeque<(Instant, f64)>>,
 }
 
-impl Window {
+impl SampleWindow {
     /// Records a sample.
     pub(super) fn observe(&self, value: f64) {
         let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
-        if values.len() == KEPT {
+        if values.len() == MAX_SAMPLES {
             values.pop_front();
         }
         values.push_back((Instant::now(), value));
@@ -29,19 +29,19 @@ impl Window {
 
     /// Returns the latest sample as `name`, and the count, minimum, maximum and percentiles as `name/...`. Returns
     /// nothing if there are no samples.
-    pub(super) fn numbers(&self, name: &str) -> Vec<(String, f64)> {
+    pub(super) fn metrics(&self, name: &str) -> Vec<(String, f64)> {
         let values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = values.iter().filter(|(at, _)| at.elapsed() <= SPAN).map(|(_, value)| *value);
+        let recent = values.iter().filter(|(at, _)| at.elapsed() <= WINDOW_DURATION).map(|(_, value)| *value);
         let mut sorted: Vec<f64> = recent.collect();
         drop(values);
         let Some(newest) = sorted.last().copied() else { return Vec::new() };
         sorted.sort_by(f64::total_cmp);
-        let at = |share: f64| {
+        let at = |quantile: f64| {
             // The length is small, so the casts are exact.
-            let position = ((sorted.len() - 1) as f64 * share).round() as usize;
+            let position = ((sorted.len() - 1) as f64 * quantile).round() as usize;
             sorted.get(position).copied().unwrap_or_default()
         };
-        let spread = [
+        let summary = [
             ("count", sorted.len() as f64),
             ("min", at(0.0)),
             ("max", at(1.0)),
@@ -52,7 +52,7 @@ impl Window {
             ("p999", at(0.999)),
             ("p9999", at(0.9999)),
         ];
-        let below = spread.into_iter().map(|(part, number)| (format!("{name}/{part}"), number));
+        let below = summary.into_iter().map(|(part, number)| (format!("{name}/{part}"), number));
         std::iter::once((name.to_owned(), newest)).chain(below).collect()
     }
 }
@@ -63,15 +63,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn statistics_cover_only_the_last_hour() {
-        let window = Window::default();
-        assert!(window.numbers("x").is_empty());
+        let window = SampleWindow::default();
+        assert!(window.metrics("x").is_empty());
         window.observe(1e9);
-        tokio::time::advance(SPAN + Duration::from_secs(1)).await;
+        tokio::time::advance(WINDOW_DURATION + Duration::from_secs(1)).await;
         for value in (1..=100).rev() {
             window.observe(f64::from(value));
         }
-        let numbers = window.numbers("x");
-        let find = |name: &str| numbers.iter().find(|(known, _)| known == name).map(|(_, number)| *number);
+        let metrics = window.metrics("x");
+        let find = |name: &str| metrics.iter().find(|(key, _)| key == name).map(|(_, number)| *number);
         assert_eq!(find("x"), Some(1.0));
         assert_eq!(find("x/count"), Some(100.0));
         assert_eq!((find("x/min"), find("x/max")), (Some(1.0), Some(100.0)));
@@ -80,11 +80,11 @@ mod tests {
 
     #[test]
     fn the_number_of_samples_is_bounded() {
-        let window = Window::default();
-        for value in 0..2 * KEPT {
+        let window = SampleWindow::default();
+        for value in 0..2 * MAX_SAMPLES {
             window.observe(value as f64);
         }
-        assert_eq!(window.numbers("x")[1], ("x/count".to_owned(), KEPT as f64));
-        assert_eq!(window.numbers("x")[2], ("x/min".to_owned(), KEPT as f64));
+        assert_eq!(window.metrics("x")[1], ("x/count".to_owned(), MAX_SAMPLES as f64));
+        assert_eq!(window.metrics("x")[2], ("x/min".to_owned(), MAX_SAMPLES as f64));
     }
 }

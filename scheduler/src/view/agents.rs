@@ -12,12 +12,12 @@ use tepui_proto::v1::{self, Resource};
 use tepui_scheduler_core::registry::AgentRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 
-use crate::view::instant;
-use crate::view::wanted::Wanted;
+use crate::view::time_info;
+use crate::view::wanted::ReadFilter;
 
 /// An agent's connection state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum ConnectionState {
     /// Registered with the current leader.
     Registered,
     /// Its stream to the current leader has closed; it may re-register.
@@ -29,23 +29,23 @@ pub(crate) enum Standing {
 }
 
 /// Returns an agent's connection state.
-pub(crate) fn standing(registry: &Registry, agent: &AgentRecord) -> Standing {
+pub(crate) fn connection_state(registry: &Registry, agent: &AgentRecord) -> ConnectionState {
     if agent.unreachable_ms.is_some() {
-        Standing::Unreachable
+        ConnectionState::Unreachable
     } else if registry.is_agent_connected(agent) {
-        Standing::Registered
+        ConnectionState::Registered
     } else if registry.is_agent_awaited(agent) {
-        Standing::Recovered
+        ConnectionState::Recovered
     } else {
-        Standing::Disconnected
+        ConnectionState::Disconnected
     }
 }
 
 /// Builds GET_AGENTS. As in Mesos, unreachable agents are not listed.
 pub(crate) fn get_agents(registry: &Registry, local: Option<&LocalView>) -> GetAgents {
-    let all = Wanted::default();
+    let all = ReadFilter::default();
     GetAgents {
-        agents: there(registry, local, &all).collect(),
+        agents: listed(registry, local, &all).collect(),
         recovered_agents: recovered(registry, &all)
             .filter_map(|record| record.info.as_deref().cloned())
             .collect(),
@@ -53,39 +53,39 @@ pub(crate) fn get_agents(registry: &Registry, local: Option<&LocalView>) -> GetA
 }
 
 /// Returns the agents that are registered or may still re-register on their own.
-pub(crate) fn there<'a>(
+pub(crate) fn listed<'a>(
     registry: &'a Registry,
     local: Option<&LocalView>,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = Agent> + use<'a> {
     let offered = offered(local);
-    records_there(registry, wanted).map(move |record| agent(registry, &offered, record))
+    listed_records(registry, filter).map(move |record| agent(registry, &offered, record))
 }
 
 /// Returns the registry records of the registered and disconnected agents.
-pub(crate) fn records_there<'a>(
+pub(crate) fn listed_records<'a>(
     registry: &'a Registry,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = &'a Arc<AgentRecord>> {
-    let there = |standing| matches!(standing, Standing::Registered | Standing::Disconnected);
-    standing_as(registry, wanted, there)
+    let is_listed = |state| matches!(state, ConnectionState::Registered | ConnectionState::Disconnected);
+    records_in_state(registry, filter, is_listed)
 }
 
 /// Returns the recovered agents: those known from before the last leader change that have not yet re-registered.
 pub(crate) fn recovered<'a>(
     registry: &'a Registry,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = &'a Arc<AgentRecord>> {
-    standing_as(registry, wanted, |standing| standing == Standing::Recovered)
+    records_in_state(registry, filter, |state| state == ConnectionState::Recovered)
 }
 
-fn standing_as<'a>(
+fn records_in_state<'a>(
     registry: &'a Registry,
-    wanted: &'a Wanted,
-    shown: fn(Standing) -> bool,
+    filter: &'a ReadFilter,
+    include: fn(ConnectionState) -> bool,
 ) -> impl Iterator<Item = &'a Arc<AgentRecord>> {
-    let records = registry.agents.iter().filter(|(id, _)| wanted.agent(id.as_str()));
-    records.map(|(_, record)| record).filter(move |record| shown(standing(registry, record)))
+    let records = registry.agents.iter().filter(|(id, _)| filter.includes_agent(id.as_str()));
+    records.map(|(_, record)| record).filter(move |record| include(connection_state(registry, record)))
 }
 
 /// Builds the message for one agent.
@@ -101,8 +101,8 @@ pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<A
         active: Some(registry.is_agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
         pid: pid(record),
-        registered_time: instant(record.registered_wall_ms),
-        reregistered_time: instant(record.reregistered_wall_ms),
+        registered_time: time_info(record.registered_wall_ms),
+        reregistered_time: time_info(record.reregistered_wall_ms),
         total_resources: record.total().to_vec(),
         allocated_resources: Vec::new(),
         offered_resources: offered.get(record.id().as_str()).cloned().unwrap_or_default(),
@@ -113,7 +113,7 @@ pub(crate) fn unallocated(registry: &Registry, offered: &Offered, record: &Arc<A
         resource_providers: Vec::new(),
         deactivated: Some(record.deactivated),
         drain_info: record.drain.as_ref().map(|drain| drain.info()),
-        estimated_drain_start_time: record.drain.as_ref().and_then(|drain| instant(drain.start_wall_ms)),
+        estimated_drain_start_time: record.drain.as_ref().and_then(|drain| time_info(drain.start_wall_ms)),
     }
 }
 

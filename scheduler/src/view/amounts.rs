@@ -34,15 +34,16 @@ pub(crate) fn scalars<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> 
 
 /// Returns the sums of the revocable and the non-revocable resources. They are kept apart because revocable resources
 /// duplicate capacity that others hold.
-pub(crate) fn split(resources: &[Resource]) -> (Scalars, Scalars) {
-    let those =
-        |revocable: bool| scalars(resources.iter().filter(|one| one.revocable.is_some() == revocable));
-    (those(true), those(false))
+pub(crate) fn split_revocable(resources: &[Resource]) -> (Scalars, Scalars) {
+    let sum = |revocable: bool| {
+        scalars(resources.iter().filter(|resource| resource.revocable.is_some() == revocable))
+    };
+    (sum(true), sum(false))
 }
 
 /// Returns whether these are plain scalars that can be summed across agents: no ranges, sets, volumes or revocable
 /// resources.
-pub(crate) fn are_numbers(resources: &Resources) -> bool {
+pub(crate) fn are_plain_scalars(resources: &Resources) -> bool {
     resources.iter().all(|(identity, amount)| {
         matches!(amount, Amount::Scalar(_)) && !identity.is_revocable() && identity.disk().is_none()
     })
@@ -80,8 +81,8 @@ mod tests {
 
     #[test]
     fn revocable_resources_are_summed_separately() {
-        let lent = Resource { revocable: Some(Default::default()), ..resource("cpus", 1.0) };
-        let (revocable, own) = split(&[resource("cpus", 4.0), lent]);
+        let oversubscribed = Resource { revocable: Some(Default::default()), ..resource("cpus", 1.0) };
+        let (revocable, own) = split_revocable(&[resource("cpus", 4.0), oversubscribed]);
         assert_eq!((revocable.cpus, own.cpus), (1.0, 4.0));
     }
 

@@ -9,13 +9,13 @@ use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
 
-use crate::view::agents::{Standing, standing};
-use crate::view::amounts::{Scalars, are_numbers, round, split};
+use crate::view::agents::{ConnectionState, connection_state};
+use crate::view::amounts::{Scalars, are_plain_scalars, round, split_revocable};
 use crate::view::tasks;
 
 /// Cluster totals.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Counts {
+pub(crate) struct ClusterCounts {
     /// Agents registered with the current leader.
     pub(crate) agents_registered: usize,
     /// Registered agents that are offered, because they are neither deactivated nor draining.
@@ -37,40 +37,40 @@ pub(crate) struct Counts {
 }
 
 /// Computes the cluster totals.
-pub(crate) fn count(registry: &Registry) -> Counts {
-    let mut counts = Counts::default();
+pub(crate) fn count(registry: &Registry) -> ClusterCounts {
+    let mut counts = ClusterCounts::default();
     for agent in registry.agents.values() {
-        match standing(registry, agent) {
-            Standing::Registered => {
+        match connection_state(registry, agent) {
+            ConnectionState::Registered => {
                 counts.agents_registered += 1;
                 counts.agents_active += usize::from(!agent.deactivated);
             }
-            Standing::Disconnected | Standing::Recovered => counts.agents_disconnected += 1,
-            Standing::Unreachable => {
+            ConnectionState::Disconnected | ConnectionState::Recovered => counts.agents_disconnected += 1,
+            ConnectionState::Unreachable => {
                 counts.agents_unreachable += 1;
                 continue;
             }
         }
-        let (revocable, own) = split(agent.total());
+        let (revocable, own) = split_revocable(agent.total());
         add(&mut counts.total, &own);
         add(&mut counts.revocable_total, &revocable);
     }
-    let mut numbers = Resources::new();
+    let mut scalars = Resources::new();
     let mut hold = |resources: &Resources| {
-        let (revocable, own) = split(&resources.to_proto());
+        let (revocable, own) = split_revocable(&resources.to_proto());
         add(&mut counts.allocated, &own);
         add(&mut counts.revocable_allocated, &revocable);
     };
     for (_, charges) in
         registry.charges.iter().filter(|(id, _)| !registry.agent_index.unreachable.contains(*id))
     {
-        if are_numbers(&charges.total) {
-            numbers += &charges.total;
+        if are_plain_scalars(&charges.total) {
+            scalars += &charges.total;
         } else {
             hold(&charges.total);
         }
     }
-    hold(&numbers);
+    hold(&scalars);
     for framework in registry.frameworks.values() {
         if framework.internal || registry.is_framework_connected(framework) {
             counts.frameworks_connected += 1;
@@ -90,11 +90,11 @@ pub(crate) fn count(registry: &Registry) -> Counts {
 pub(crate) fn by_state<'a>(rows: impl Iterator<Item = &'a Arc<TaskRow>>) -> BTreeMap<TaskState, usize> {
     // Few rows are in the CPU cache. A loop that only loads their states lets the cache misses overlap.
     let rows: Vec<&TaskRow> = rows.map(Arc::as_ref).collect();
-    let mut numbers = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for state in rows.iter().map(|row| row.state()).collect::<Vec<_>>() {
-        *numbers.entry(state).or_default() += 1;
+        *counts.entry(state).or_default() += 1;
     }
-    numbers
+    counts
 }
 
 /// Returns the state's wire name.

@@ -12,13 +12,13 @@ use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::view::agents::in_role;
-use crate::view::amounts::are_numbers;
-use crate::view::instant;
-use crate::view::wanted::Wanted;
+use crate::view::amounts::are_plain_scalars;
+use crate::view::time_info;
+use crate::view::wanted::ReadFilter;
 
 /// Builds GET_FRAMEWORKS.
 pub(crate) fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> GetFrameworks {
-    let all = Wanted::default();
+    let all = ReadFilter::default();
     GetFrameworks {
         frameworks: live(registry, local, &all).collect(),
         completed_frameworks: completed(registry, &all).collect(),
@@ -30,12 +30,12 @@ pub(crate) fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> 
 pub(crate) fn live<'a>(
     registry: &'a Registry,
     local: Option<&'a LocalView>,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = Framework> {
-    let held = Held::in_registry(registry);
-    unallocated(registry, local, wanted).map(move |(id, shown)| {
-        let allocated = held.of(id).flat_map(|(role, resources)| in_role(resources, role));
-        Framework { allocated_resources: allocated.collect(), ..shown }
+    let held = AllocationIndex::build(registry);
+    unallocated(registry, local, filter).map(move |(id, message)| {
+        let allocated = held.get(id).flat_map(|(role, resources)| in_role(resources, role));
+        Framework { allocated_resources: allocated.collect(), ..message }
     })
 }
 
@@ -43,26 +43,31 @@ pub(crate) fn live<'a>(
 pub(crate) fn unallocated<'a>(
     registry: &'a Registry,
     local: Option<&'a LocalView>,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = (&'a FrameworkId, Framework)> {
     let offers = offers_by_framework(local);
-    let records = registry.frameworks.iter().filter(|(id, _)| wanted.framework(id.as_str()));
+    let records = registry.frameworks.iter().filter(|(id, _)| filter.includes_framework(id.as_str()));
     records.map(move |(id, record)| {
-        let mut shown = framework(registry, record);
-        shown.offers = offers.get(id.as_str()).cloned().unwrap_or_default();
+        let mut message = framework(registry, record);
+        message.offers = offers.get(id.as_str()).cloned().unwrap_or_default();
         let inverse = local.into_iter().flat_map(|local| local.inverse_offers.values());
-        let inverse =
-            inverse.filter(|offer| offer.framework_id.as_ref().is_some_and(|of| of.value() == id.as_str()));
-        shown.inverse_offers = inverse.map(|offer| offer.as_ref().clone()).collect();
-        shown.offered_resources = shown.offers.iter().flat_map(|offer| offer.resources.clone()).collect();
-        (id, shown)
+        let inverse = inverse
+            .filter(|offer| offer.framework_id.as_ref().is_some_and(|owner| owner.value() == id.as_str()));
+        message.inverse_offers = inverse.map(|offer| offer.as_ref().clone()).collect();
+        message.offered_resources = message.offers.iter().flat_map(|offer| offer.resources.clone()).collect();
+        (id, message)
     })
 }
 
 /// Returns the completed frameworks.
-pub(crate) fn completed<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl Iterator<Item = Framework> {
+pub(crate) fn completed<'a>(
+    registry: &'a Registry,
+    filter: &'a ReadFilter,
+) -> impl Iterator<Item = Framework> {
     let ended = registry.completed_frameworks.iter();
-    ended.filter(|record| wanted.framework(record.id().as_str())).map(|record| framework(registry, record))
+    ended
+        .filter(|record| filter.includes_framework(record.id().as_str()))
+        .map(|record| framework(registry, record))
 }
 
 /// Builds the message for one framework without its resources, which would require a pass over all agents.
@@ -72,9 +77,9 @@ pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framew
         framework_info: record.info.clone(),
         active: Some(connected || record.internal),
         connected: Some(connected || record.internal),
-        registered_time: instant(record.registered_wall_ms),
-        reregistered_time: instant(record.reregistered_wall_ms),
-        unregistered_time: instant(record.unregistered_wall_ms),
+        registered_time: time_info(record.registered_wall_ms),
+        reregistered_time: time_info(record.reregistered_wall_ms),
+        unregistered_time: time_info(record.unregistered_wall_ms),
         offers: Vec::new(),
         inverse_offers: Vec::new(),
         allocated_resources: Vec::new(),
@@ -86,23 +91,23 @@ pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framew
 
 /// A framework's suppressed roles, and the agents that its offer constraints exclude.
 #[derive(Serialize)]
-pub(crate) struct Constraints {
+pub(crate) struct ConstraintReport {
     suppressed_roles: Vec<String>,
     excluded_by_attribute_constraints: BTreeMap<String, Vec<String>>,
 }
 
 /// Evaluates the offer constraints of all frameworks, by framework ID. Unreachable agents are skipped.
-pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, Constraints> {
-    let there = registry.agents.values().filter(|record| record.unreachable_ms.is_none());
-    let agents: Vec<&AgentInfo> = there.filter_map(|record| record.info.as_deref()).collect();
-    let of = |record: &FrameworkRecord| {
+pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, ConstraintReport> {
+    let reachable = registry.agents.values().filter(|record| record.unreachable_ms.is_none());
+    let agents: Vec<&AgentInfo> = reachable.filter_map(|record| record.info.as_deref()).collect();
+    let report = |record: &FrameworkRecord| {
         let excluded = excluded_by_constraints(
             record.offer_constraints.as_ref(),
             &record.roles(),
             agents.iter().copied(),
         );
         let named = |ids: Vec<AgentId>| ids.iter().map(|id| id.as_str().to_owned()).collect();
-        Constraints {
+        ConstraintReport {
             suppressed_roles: record.suppressed_roles.clone(),
             excluded_by_attribute_constraints: excluded
                 .into_iter()
@@ -110,24 +115,25 @@ pub(crate) fn constraints(registry: &Registry) -> BTreeMap<String, Constraints> 
                 .collect(),
         }
     };
-    registry.frameworks.iter().map(|(id, record)| (id.as_str().to_owned(), of(record))).collect()
+    registry.frameworks.iter().map(|(id, record)| (id.as_str().to_owned(), report(record))).collect()
 }
 
 /// Index of the resources that each framework's live tasks hold, with their roles. It is built in one pass over all
 /// agents and borrows from the registry.
 #[derive(Default)]
-pub(crate) struct Held<'a>(BTreeMap<&'a FrameworkId, Vec<(&'a str, &'a Resources)>>);
+pub(crate) struct AllocationIndex<'a>(BTreeMap<&'a FrameworkId, Vec<(&'a str, &'a Resources)>>);
 
-impl<'a> Held<'a> {
-    pub(crate) fn in_registry(registry: &'a Registry) -> Held<'a> {
-        let mut all = Held::default();
+impl<'a> AllocationIndex<'a> {
+    pub(crate) fn build(registry: &'a Registry) -> AllocationIndex<'a> {
+        let mut all = AllocationIndex::default();
         let clients = registry.charges.values().flat_map(|charges| &charges.by_client);
         let mut before: Option<&Resources> = None;
         for ((framework, role), resources) in clients {
             // Deduplicate equal amounts while they are in cache, so that iterating over one framework touches few
             // distinct values.
-            let resources =
-                before.filter(|before| *before == resources && are_numbers(before)).unwrap_or(resources);
+            let resources = before
+                .filter(|before| *before == resources && are_plain_scalars(before))
+                .unwrap_or(resources);
             before = Some(resources);
             all.0.entry(framework).or_default().push((&**role, resources));
         }
@@ -135,7 +141,7 @@ impl<'a> Held<'a> {
     }
 
     /// Returns a framework's allocated resources with their roles.
-    pub(crate) fn of(&self, id: &FrameworkId) -> impl Iterator<Item = (&'a str, &'a Resources)> {
+    pub(crate) fn get(&self, id: &FrameworkId) -> impl Iterator<Item = (&'a str, &'a Resources)> {
         self.0.get(id).into_iter().flatten().copied()
     }
 }

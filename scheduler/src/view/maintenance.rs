@@ -15,7 +15,7 @@ pub(crate) fn schedule(registry: &Registry) -> Schedule {
 /// Returns the draining machines, with the frameworks' responses to inverse offers, and the machines that are down.
 /// Only the leader knows the responses.
 pub(crate) fn status(registry: &Registry, local: Option<&LocalView>) -> ClusterStatus {
-    let mut answers = answers(registry, local);
+    let mut responses = inverse_offer_statuses(registry, local);
     let windows = registry.maintenance.schedule.iter().flat_map(|schedule| &schedule.windows);
     let mut status = ClusterStatus::default();
     for id in windows.flat_map(|window| &window.machine_ids) {
@@ -23,14 +23,17 @@ pub(crate) fn status(registry: &Registry, local: Option<&LocalView>) -> ClusterS
         if registry.machines.get(&key).is_some_and(|machine| machine.down) {
             status.down_machines.push(id.clone());
         } else {
-            let statuses = answers.remove(&key).unwrap_or_default();
+            let statuses = responses.remove(&key).unwrap_or_default();
             status.draining_machines.push(DrainingMachine { id: Some(id.clone()), statuses });
         }
     }
     status
 }
 
-fn answers(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<MachineKey, Vec<InverseOfferStatus>> {
+fn inverse_offer_statuses(
+    registry: &Registry,
+    local: Option<&LocalView>,
+) -> BTreeMap<MachineKey, Vec<InverseOfferStatus>> {
     let mut all: BTreeMap<MachineKey, Vec<InverseOfferStatus>> = BTreeMap::new();
     for ((agent, _), status) in local.into_iter().flat_map(|local| &local.inverse_statuses) {
         let machine = registry.agents.get(agent).and_then(|record| registry.machine_of(record));

@@ -23,14 +23,14 @@ use tepui_scheduler_core::{LocalView, Registry};
 pub(crate) fn get_state(registry: &Registry, local: Option<&LocalView>) -> response::GetState {
     response::GetState {
         get_tasks: Some(tasks::get_tasks(registry)),
-        get_executors: Some(tasks::get_executors(registry, &wanted::Wanted::default())),
+        get_executors: Some(tasks::get_executors(registry, &wanted::ReadFilter::default())),
         get_frameworks: Some(frameworks::get_frameworks(registry, local)),
         get_agents: Some(agents::get_agents(registry, local)),
     }
 }
 
 /// Converts a wall-clock time to `TimeInfo`. Zero means "never" and gives `None`.
-fn instant(wall_ms: u64) -> Option<tepui_proto::v1::TimeInfo> {
+fn time_info(wall_ms: u64) -> Option<tepui_proto::v1::TimeInfo> {
     let nanoseconds = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
     (wall_ms > 0).then_some(tepui_proto::v1::TimeInfo { nanoseconds: Some(nanoseconds) })
 }

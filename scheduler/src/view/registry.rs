@@ -5,7 +5,7 @@ use tepui_proto::v1::{MachineId, TimeInfo};
 use tepui_scheduler_core::Registry;
 
 use crate::runtime::reads::ReadView;
-use crate::view::{instant, maintenance, master, settings};
+use crate::view::{maintenance, master, settings, time_info};
 
 /// Renders the parts that the Mesos registry has. Tepui's also holds frameworks, tasks and operations, which other
 /// endpoints serve.
@@ -27,7 +27,7 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         .agents
         .iter()
         .filter(|(_, record)| record.unreachable_ms.is_some())
-        .map(|(id, record)| left(id.as_str(), instant(record.unreachable_wall_ms)))
+        .map(|(id, record)| removed_agent(id.as_str(), time_info(record.unreachable_wall_ms)))
         .collect();
     let gone: Vec<Value> = registry
         .gone_agents
@@ -35,14 +35,14 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         .map(|(id, cluster_ms)| {
             // Only cluster time is stored, and it stops while there is no leader, so this is approximate.
             let ago = registry.cluster_ms.saturating_sub(*cluster_ms);
-            left(id.as_str(), instant(registry.wall_ms.saturating_sub(ago)))
+            removed_agent(id.as_str(), time_info(registry.wall_ms.saturating_sub(ago)))
         })
         .collect();
     let quota = settings::quota_status(registry);
     let quotas: Vec<Value> = quota.infos.iter().map(|info| json!({ "info": info })).collect();
     let weights = settings::get_weights(registry).weight_infos;
     let weights: Vec<Value> = weights.iter().map(|info| json!({ "info": info })).collect();
-    let mut shown = json!({
+    let mut rendered = json!({
         "slaves": { "slaves": slaves },
         "machines": { "machines": machines(registry) },
         "schedules": registry.maintenance.schedule.iter().map(|_| json!(maintenance::schedule(registry))).collect::<Vec<_>>(),
@@ -53,20 +53,20 @@ pub(crate) fn registry(view: &ReadView) -> Value {
         "gone": { "slaves": gone },
     });
     if let Some(leader) = &registry.leader {
-        shown["master"] = json!({ "info": master::master_info(leader) });
+        rendered["master"] = json!({ "info": master::master_info(leader) });
     }
-    shown
+    rendered
 }
 
-fn left(id: &str, timestamp: Option<TimeInfo>) -> Value {
+fn removed_agent(id: &str, timestamp: Option<TimeInfo>) -> Value {
     json!({ "id": { "value": id }, "timestamp": timestamp })
 }
 
 fn machines(registry: &Registry) -> Vec<Value> {
-    let shown = |id: &MachineId, down: bool, unavailability: Value| {
+    let render = |id: &MachineId, down: bool, unavailability: Value| {
         let mode = if down { "DOWN" } else { "DRAINING" };
         json!({ "info": { "id": id, "mode": mode, "unavailability": unavailability } })
     };
     let machines = registry.machines.values();
-    machines.map(|machine| shown(&machine.id, machine.down, json!(machine.unavailability))).collect()
+    machines.map(|machine| render(&machine.id, machine.down, json!(machine.unavailability))).collect()
 }

@@ -13,12 +13,12 @@ use tepui_scheduler_core::registry::Client;
 use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::view::agents::in_role;
-use crate::view::amounts::are_numbers;
+use crate::view::amounts::are_plain_scalars;
 use crate::view::frameworks::reserved_role;
 
 /// One role. Its resources include those of its descendants. A shared volume that is held several times counts once.
 #[derive(Debug, Default)]
-pub(crate) struct Role {
+pub(crate) struct RoleUsage {
     pub(crate) weight: f64,
     /// Frameworks that subscribe to this exact role or hold resources in it.
     pub(crate) frameworks: Vec<FrameworkId>,
@@ -27,62 +27,63 @@ pub(crate) struct Role {
     pub(crate) reserved: Vec<Resource>,
 }
 
-impl Role {
+impl RoleUsage {
     /// Returns the role's quota consumption: all reserved resources, used or not, plus the unreserved ones that are
     /// allocated or offered.
     pub(crate) fn consumed(&self) -> impl Iterator<Item = &Resource> {
         let held = self.allocated.iter().chain(&self.offered);
-        self.reserved.iter().chain(held.filter(|one| reserved_role(one) == "*"))
+        self.reserved.iter().chain(held.filter(|resource| reserved_role(resource) == "*"))
     }
 }
 
 /// Returns all roles by name. Only the leader knows the offers.
-pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<String, Role> {
-    let mut all: BTreeMap<String, Role> = BTreeMap::new();
+pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<String, RoleUsage> {
+    let mut all: BTreeMap<String, RoleUsage> = BTreeMap::new();
     for (id, record) in &registry.frameworks {
         for name in record.roles() {
             add_framework(&mut all, &name, id);
         }
     }
-    let mut seen = Seen::default();
+    let mut seen = CountedVolumes::default();
     let mut hold = |agent: &str, (framework, name): &Client, resources: &Resources| {
         if !registry.frameworks.contains_key(framework) {
             return;
         }
         add_framework(&mut all, name, framework);
         let held: Vec<_> = in_role(resources, name).collect();
-        for above in with_ancestors(name) {
-            let new = seen.new_ones(above, agent, &held);
-            all.entry(above.to_owned()).or_default().allocated.extend(new);
+        for ancestor in with_ancestors(name) {
+            let new = seen.filter_new(ancestor, agent, &held);
+            all.entry(ancestor.to_owned()).or_default().allocated.extend(new);
         }
     };
     // Monitoring polls this every few seconds, so plain scalars are summed before conversion to messages.
-    let mut numbers: BTreeMap<&Client, Resources> = BTreeMap::new();
+    let mut scalars: BTreeMap<&Client, Resources> = BTreeMap::new();
     for (agent, charges) in &registry.charges {
         for (client, resources) in &charges.by_client {
-            if are_numbers(resources) {
-                *numbers.entry(client).or_default() += resources;
+            if are_plain_scalars(resources) {
+                *scalars.entry(client).or_default() += resources;
             } else {
                 hold(agent.as_str(), client, resources);
             }
         }
     }
-    numbers.iter().for_each(|(client, sum)| hold("", client, sum));
+    scalars.iter().for_each(|(client, sum)| hold("", client, sum));
     for offer in local.into_iter().flat_map(|local| local.offers.values()) {
         let name = offer.allocation_info.as_ref().and_then(|info| info.role.as_deref());
-        let name = name
-            .or_else(|| offer.resources.iter().find_map(|one| one.allocation_info.as_ref()?.role.as_deref()));
+        let name = name.or_else(|| {
+            offer.resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref())
+        });
         let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value);
-        for above in name.into_iter().flat_map(with_ancestors) {
-            let new = seen.new_ones(above, agent, &offer.resources);
-            all.entry(above.to_owned()).or_default().offered.extend(new);
+        for ancestor in name.into_iter().flat_map(with_ancestors) {
+            let new = seen.filter_new(ancestor, agent, &offer.resources);
+            all.entry(ancestor.to_owned()).or_default().offered.extend(new);
         }
     }
     for agent in registry.agents.values().filter(|agent| agent.unreachable_ms.is_none()) {
         for resource in agent.total() {
             let name = reserved_role(resource);
-            for above in Some(name).filter(|name| *name != "*").into_iter().flat_map(with_ancestors) {
-                all.entry(above.to_owned()).or_default().reserved.push(resource.clone());
+            for ancestor in Some(name).filter(|name| *name != "*").into_iter().flat_map(with_ancestors) {
+                all.entry(ancestor.to_owned()).or_default().reserved.push(resource.clone());
             }
         }
     }
@@ -94,8 +95,8 @@ pub(crate) fn roles(registry: &Registry, local: Option<&LocalView>) -> BTreeMap<
     }
     let names: Vec<String> = all.keys().cloned().collect();
     for name in names {
-        for above in with_ancestors(&name) {
-            all.entry(above.to_owned()).or_default();
+        for ancestor in with_ancestors(&name) {
+            all.entry(ancestor.to_owned()).or_default();
         }
     }
     for (name, role) in &mut all {
@@ -110,7 +111,7 @@ pub(crate) fn get_roles(registry: &Registry, local: Option<&LocalView>) -> GetRo
         name: Some(name),
         weight: Some(role.weight),
         frameworks: role.frameworks.iter().map(FrameworkId::to_proto).collect(),
-        resources: summed(role.allocated.iter().chain(&role.offered)),
+        resources: merge(role.allocated.iter().chain(&role.offered)),
     });
     GetRoles { roles: roles.collect() }
 }
@@ -122,10 +123,10 @@ pub(crate) fn weight(registry: &Registry, role: &str) -> f64 {
 
 /// Returns a role and its ancestors, from the bottom up.
 fn with_ancestors(name: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(Some(name), |name| name.rsplit_once('/').map(|(above, _)| above))
+    std::iter::successors(Some(name), |name| name.rsplit_once('/').map(|(ancestor, _)| ancestor))
 }
 
-fn add_framework(all: &mut BTreeMap<String, Role>, name: &str, id: &FrameworkId) {
+fn add_framework(all: &mut BTreeMap<String, RoleUsage>, name: &str, id: &FrameworkId) {
     let frameworks = &mut all.entry(name.to_owned()).or_default().frameworks;
     if !frameworks.contains(id) {
         frameworks.push(id.clone());
@@ -134,11 +135,11 @@ fn add_framework(all: &mut BTreeMap<String, Role>, name: &str, id: &FrameworkId)
 
 /// The shared volumes already counted, by role, agent and persistence ID.
 #[derive(Default)]
-struct Seen(BTreeSet<(String, String, String)>);
+struct CountedVolumes(BTreeSet<(String, String, String)>);
 
-impl Seen {
+impl CountedVolumes {
     /// Returns `resources` without the shared volumes already counted for this role and agent.
-    fn new_ones(&mut self, role: &str, agent: &str, resources: &[Resource]) -> Vec<Resource> {
+    fn filter_new(&mut self, role: &str, agent: &str, resources: &[Resource]) -> Vec<Resource> {
         let new = resources.iter().filter(|resource| {
             let disk = resource.disk.as_ref().filter(|_| resource.shared.is_some());
             let volume = disk.and_then(|disk| disk.persistence.as_ref());
@@ -151,7 +152,7 @@ impl Seen {
 }
 
 /// Merges the resources that can be added. An invalid list is returned unmerged.
-fn summed<'a>(resources: impl Iterator<Item = &'a Resource>) -> Vec<Resource> {
+fn merge<'a>(resources: impl Iterator<Item = &'a Resource>) -> Vec<Resource> {
     let mut plain: Vec<Resource> = resources.cloned().collect();
     for resource in &mut plain {
         resource.allocation_info = None;
@@ -192,20 +193,21 @@ mod tests {
     #[test]
     fn a_quota_counts_reserved_resources_once_and_makes_its_role_known() {
         let reserved = Resource { role: Some("dev".into()), ..cpus(2.0) };
-        let role = Role {
+        let role = RoleUsage {
             allocated: vec![reserved.clone(), cpus(0.5)],
             offered: vec![cpus(1.0)],
             reserved: vec![reserved],
             ..Default::default()
         };
-        let amounts: Vec<f64> = role.consumed().filter_map(|one| one.scalar.as_ref()?.value).collect();
+        let amounts: Vec<f64> =
+            role.consumed().filter_map(|resource| resource.scalar.as_ref()?.value).collect();
         assert_eq!(amounts, [2.0, 0.5, 1.0]);
         let mut registry = Registry::default();
         registry.quotas.insert("dev".into(), Arc::default());
         registry.weights.insert("a/b".into(), 2.5);
-        let shown: Vec<(String, f64)> =
+        let listed: Vec<(String, f64)> =
             roles(&registry, None).into_iter().map(|(name, role)| (name, role.weight)).collect();
-        assert_eq!(shown, [("a".to_owned(), 1.0), ("a/b".to_owned(), 2.5), ("dev".to_owned(), 1.0)]);
+        assert_eq!(listed, [("a".to_owned(), 1.0), ("a/b".to_owned(), 2.5), ("dev".to_owned(), 1.0)]);
     }
 
     #[test]
@@ -248,16 +250,17 @@ mod tests {
             offers: [offer("o1", "a/b/c", 1.0), offer("o2", "a/d", 0.5)].into_iter().collect(),
             ..Default::default()
         };
-        let answer = get_roles(&registry, Some(&local));
-        let shown: Vec<(&str, usize, f64)> = answer
+        let response = get_roles(&registry, Some(&local));
+        let listed: Vec<(&str, usize, f64)> = response
             .roles
             .iter()
             .map(|role| {
-                let cpus = role.resources.first().and_then(|one| one.scalar?.value).unwrap_or_default();
+                let cpus =
+                    role.resources.first().and_then(|resource| resource.scalar?.value).unwrap_or_default();
                 (role.name(), role.frameworks.len(), cpus)
             })
             .collect();
-        assert_eq!(shown, [("a", 0, 1.5), ("a/b", 0, 1.0), ("a/b/c", 1, 1.0), ("a/d", 0, 0.5)]);
-        assert!(answer.roles.iter().all(|role| role.weight() == 1.0));
+        assert_eq!(listed, [("a", 0, 1.5), ("a/b", 0, 1.0), ("a/b/c", 1, 1.0), ("a/d", 0, 0.5)]);
+        assert!(response.roles.iter().all(|role| role.weight() == 1.0));
     }
 }

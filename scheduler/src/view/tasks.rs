@@ -9,55 +9,59 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::TaskKey;
 use tepui_scheduler_core::registry::{TaskRow, without_data};
 
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// Builds GET_TASKS.
 pub(crate) fn get_tasks(registry: &Registry) -> GetTasks {
-    let all = Wanted::default();
+    let all = ReadFilter::default();
     GetTasks {
-        tasks: there(registry, &all).filter_map(|record| task(record)).collect(),
-        unreachable_tasks: away(registry, &all).filter_map(|record| task(record)).collect(),
-        completed_tasks: ended(registry, &all).filter_map(|record| task(record)).collect(),
+        tasks: reachable(registry, &all).filter_map(|record| task(record)).collect(),
+        unreachable_tasks: unreachable(registry, &all).filter_map(|record| task(record)).collect(),
+        completed_tasks: completed(registry, &all).filter_map(|record| task(record)).collect(),
         ..GetTasks::default()
     }
 }
 
 /// Returns the live tasks on agents that are not unreachable.
-pub(crate) fn there<'a>(
+pub(crate) fn reachable<'a>(
     registry: &'a Registry,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = &'a Arc<TaskRow>> {
-    live(registry, wanted).filter(|record| record.unreachable_wall_ms.is_none())
+    live(registry, filter).filter(|record| record.unreachable_wall_ms.is_none())
 }
 
 /// Returns the tasks on unreachable agents.
-pub(crate) fn away<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl Iterator<Item = &'a Arc<TaskRow>> {
-    live(registry, wanted).filter(|record| record.unreachable_wall_ms.is_some())
+pub(crate) fn unreachable<'a>(
+    registry: &'a Registry,
+    filter: &'a ReadFilter,
+) -> impl Iterator<Item = &'a Arc<TaskRow>> {
+    live(registry, filter).filter(|record| record.unreachable_wall_ms.is_some())
 }
 
 /// Returns the retained completed tasks.
-pub(crate) fn ended<'a>(
+pub(crate) fn completed<'a>(
     registry: &'a Registry,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = &'a Arc<TaskRow>> {
-    let all = registry.history.iter().filter(|(id, _)| wanted.framework(id.as_str()));
-    all.flat_map(|(_, ended)| ended).filter(|record| on_wanted(record, wanted))
+    let all = registry.history.iter().filter(|(id, _)| filter.includes_framework(id.as_str()));
+    all.flat_map(|(_, ended)| ended).filter(|record| matches_agent(record, filter))
 }
 
-fn live<'a>(registry: &'a Registry, wanted: &'a Wanted) -> impl Iterator<Item = &'a Arc<TaskRow>> {
-    let ids = registry.frameworks.keys().filter(|id| wanted.framework(id.as_str()));
-    ids.flat_map(|id| of_framework(registry, id)).filter(|record| on_wanted(record, wanted))
+fn live<'a>(registry: &'a Registry, filter: &'a ReadFilter) -> impl Iterator<Item = &'a Arc<TaskRow>> {
+    let ids = registry.frameworks.keys().filter(|id| filter.includes_framework(id.as_str()));
+    ids.flat_map(|id| of_framework(registry, id)).filter(|record| matches_agent(record, filter))
 }
 
-fn on_wanted(row: &TaskRow, wanted: &Wanted) -> bool {
-    wanted.agents.is_empty() || wanted.agent(row.agent.as_str())
+fn matches_agent(row: &TaskRow, filter: &ReadFilter) -> bool {
+    filter.agents.is_empty() || filter.includes_agent(row.agent.as_str())
 }
 
 /// Builds GET_EXECUTORS: every custom executor that has not terminated, with or without tasks.
-pub(crate) fn get_executors(registry: &Registry, wanted: &Wanted) -> GetExecutors {
+pub(crate) fn get_executors(registry: &Registry, filter: &ReadFilter) -> GetExecutors {
     let known = registry.executors.iter().filter(|(key, _)| registry.frameworks.contains_key(&key.framework));
-    let known =
-        known.filter(|(key, _)| wanted.framework(key.framework.as_str()) && wanted.agent(key.agent.as_str()));
+    let known = known.filter(|(key, _)| {
+        filter.includes_framework(key.framework.as_str()) && filter.includes_agent(key.agent.as_str())
+    });
     let executors = known.map(|(key, record)| Executor {
         executor_info: record.info.as_ref().map(without_data),
         agent_id: Some(key.agent.to_proto()),
@@ -101,16 +105,16 @@ pub(crate) fn task(row: &TaskRow) -> Option<Task> {
 
 /// A task in its encoded form, borrowed from its row. Rendering from it takes a fraction of the time that decoding
 /// does.
-pub(crate) struct Lying<'a> {
+pub(crate) struct EncodedTask<'a> {
     /// The encoded task.
     pub(crate) task: &'a [u8],
     /// The encoded latest status, if the task itself contains no status.
-    pub(crate) last: Option<&'a [u8]>,
+    pub(crate) last_status: Option<&'a [u8]>,
 }
 
-impl<'a> Lying<'a> {
-    pub(crate) fn of(row: &'a TaskRow) -> Option<Lying<'a>> {
-        let (task, last) = row.encoded_parts()?;
-        Some(Lying { task, last })
+impl<'a> EncodedTask<'a> {
+    pub(crate) fn from_row(row: &'a TaskRow) -> Option<EncodedTask<'a>> {
+        let (task, last_status) = row.encoded_parts()?;
+        Some(EncodedTask { task, last_status })
     }
 }

@@ -4,31 +4,31 @@ use tepui_proto::plain::pairs;
 
 /// The IDs to include. An empty list includes all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct ReadFilter {
     pub(crate) frameworks: Vec<String>,
     pub(crate) agents: Vec<String>,
 }
 
-impl Wanted {
+impl ReadFilter {
     /// Parses `framework_id` and `agent_id` (or `slave_id`) from a query. Each may be repeated.
-    pub(crate) fn from_query(query: Option<&str>) -> Wanted {
-        let mut wanted = Wanted::default();
+    pub(crate) fn from_query(query: Option<&str>) -> ReadFilter {
+        let mut filter = ReadFilter::default();
         for (name, value) in pairs(query.unwrap_or_default()) {
             match name.as_ref() {
-                "framework_id" => wanted.frameworks.push(value.into_owned()),
-                "agent_id" | "slave_id" => wanted.agents.push(value.into_owned()),
+                "framework_id" => filter.frameworks.push(value.into_owned()),
+                "agent_id" | "slave_id" => filter.agents.push(value.into_owned()),
                 _ => {}
             }
         }
-        wanted
+        filter
     }
 
-    pub(crate) fn framework(&self, id: &str) -> bool {
-        self.frameworks.is_empty() || self.frameworks.iter().any(|wanted| wanted == id)
+    pub(crate) fn includes_framework(&self, id: &str) -> bool {
+        self.frameworks.is_empty() || self.frameworks.iter().any(|listed| listed == id)
     }
 
-    pub(crate) fn agent(&self, id: &str) -> bool {
-        self.agents.is_empty() || self.agents.iter().any(|wanted| wanted == id)
+    pub(crate) fn includes_agent(&self, id: &str) -> bool {
+        self.agents.is_empty() || self.agents.iter().any(|listed| listed == id)
     }
 }
 
@@ -39,15 +39,19 @@ mod tests {
     #[test]
     fn an_empty_filter_matches_everything() {
         for query in [None, Some(""), Some("jsonp=f&limit=3")] {
-            let wanted = Wanted::from_query(query);
-            assert!(wanted.framework("f") && wanted.agent("a"), "{query:?}");
+            let filter = ReadFilter::from_query(query);
+            assert!(filter.includes_framework("f") && filter.includes_agent("a"), "{query:?}");
         }
     }
 
     #[test]
     fn repeated_parameters_are_alternatives() {
-        let wanted = Wanted::from_query(Some("framework_id=f%201&framework_id=g&slave_id=a&agent_id=b"));
-        assert!(wanted.framework("f 1") && wanted.framework("g") && !wanted.framework("h"));
-        assert!(wanted.agent("a") && wanted.agent("b") && !wanted.agent("c"));
+        let filter = ReadFilter::from_query(Some("framework_id=f%201&framework_id=g&slave_id=a&agent_id=b"));
+        assert!(
+            filter.includes_framework("f 1")
+                && filter.includes_framework("g")
+                && !filter.includes_framework("h")
+        );
+        assert!(filter.includes_agent("a") && filter.includes_agent("b") && !filter.includes_agent("c"));
     }
 }

@@ -1,6 +1,6 @@
 //! Integration tests of a single in-process master (a one-voter cluster) over real connections.
 
-use crate::support::{Client, LONG, Records, serving};
+use crate::support::{Client, Records, TIMEOUT, wait_for_leader};
 use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
@@ -26,7 +26,7 @@ fn config(dir: &std::path::Path) -> Config {
 async fn a_framework_subscribes_and_resubscribes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
-    serving(&[&server]).await;
+    wait_for_leader(&[&server]).await;
     let endpoint: Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("endpoint.json")).unwrap()).unwrap();
     assert_eq!(endpoint["api"], server.addresses().api.to_string());
@@ -39,15 +39,15 @@ async fn a_framework_subscribes_and_resubscribes_after_a_restart() {
         stopped.await.unwrap();
     }));
 
-    let mut operator = Records::of(client.post("/api/v1", &[], r#"{"type":"SUBSCRIBE"}"#).await);
+    let mut operator = Records::from_response(client.post("/api/v1", &[], r#"{"type":"SUBSCRIBE"}"#).await);
     assert_eq!(operator.next().await.unwrap()["type"], "SUBSCRIBED");
     assert_eq!(operator.next().await.unwrap()["type"], "HEARTBEAT");
 
-    let answer = client.post("/api/v1/scheduler", &[], SUBSCRIBE).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["transfer-encoding"], "chunked");
-    let stream_id = answer.headers()["mesos-stream-id"].to_str().unwrap().to_owned();
-    let mut events = Records::of(answer);
+    let response = client.post("/api/v1/scheduler", &[], SUBSCRIBE).await;
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["transfer-encoding"], "chunked");
+    let stream_id = response.headers()["mesos-stream-id"].to_str().unwrap().to_owned();
+    let mut events = Records::from_response(response);
     let subscribed = events.next().await.unwrap();
     assert_eq!(subscribed["type"], "SUBSCRIBED");
     assert_eq!(events.next().await.unwrap()["type"], "HEARTBEAT");
@@ -71,22 +71,22 @@ async fn a_framework_subscribes_and_resubscribes_after_a_restart() {
     assert_eq!(absent["state_get"]["version"], 0);
 
     stop.send(()).unwrap();
-    let ended = tokio::time::timeout(LONG, running.join_next()).await.unwrap().unwrap().unwrap();
-    ended.unwrap();
+    let result = tokio::time::timeout(TIMEOUT, running.join_next()).await.unwrap().unwrap().unwrap();
+    result.unwrap();
     while events.next().await.is_some() {}
     while operator.next().await.is_some() {}
 
     let server = Server::start(config(dir.path())).await.unwrap();
-    serving(&[&server]).await;
+    wait_for_leader(&[&server]).await;
     client.address = server.addresses().api.to_string();
-    let again = SUBSCRIBE.replacen(
+    let resubscribe = SUBSCRIBE.replacen(
         r#""subscribe":{"framework_info":{"#,
         &format!(
             r#""framework_id":{{"value":"{id}"}},"subscribe":{{"framework_info":{{"id":{{"value":"{id}"}},"#
         ),
         1,
     );
-    let mut events = Records::of(client.post("/api/v1/scheduler", &[], &again).await);
+    let mut events = Records::from_response(client.post("/api/v1/scheduler", &[], &resubscribe).await);
     let subscribed = events.next().await.unwrap();
     assert_eq!(subscribed["type"], "SUBSCRIBED", "{subscribed}");
     assert_eq!(subscribed["subscribed"]["framework_id"]["value"], id.as_str());
@@ -101,7 +101,7 @@ async fn a_master_without_a_cluster_is_healthy_but_returns_503() {
     assert_eq!(client.send("GET", "/health", &[], "").await.status(), 200);
     assert_eq!(client.post("/api/v1/scheduler", &[], SUBSCRIBE).await.status(), 503);
     assert_eq!(client.send("GET", "/redirect", &[], "").await.status(), 503);
-    assert!(!server.serving());
+    assert!(!server.is_serving());
     server.run_until(std::future::ready(())).await.unwrap();
 }
 
@@ -109,7 +109,7 @@ async fn a_master_without_a_cluster_is_healthy_but_returns_503() {
 async fn one_record_is_one_chunk_of_ascii_and_one_port_speaks_both_versions_of_http() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(dir.path())).await.unwrap();
-    serving(&[&server]).await;
+    wait_for_leader(&[&server]).await;
     let address = server.addresses().api;
 
     let mut socket = TcpStream::connect(address).await.unwrap();
@@ -122,10 +122,10 @@ async fn one_record_is_one_chunk_of_ascii_and_one_port_speaks_both_versions_of_h
     socket.write_all(head.as_bytes()).await.unwrap();
     let mut seen = Vec::new();
     let chunks = loop {
-        let mut piece = [0; 4096];
-        let length = tokio::time::timeout(LONG, socket.read(&mut piece)).await.unwrap().unwrap();
+        let mut buffer = [0; 4096];
+        let length = tokio::time::timeout(TIMEOUT, socket.read(&mut buffer)).await.unwrap().unwrap();
         assert!(length > 0, "the stream ended");
-        seen.extend_from_slice(&piece[..length]);
+        seen.extend_from_slice(&buffer[..length]);
         let chunks = chunks(&seen);
         if chunks.len() >= 2 {
             break chunks;
@@ -145,15 +145,15 @@ async fn one_record_is_one_chunk_of_ascii_and_one_port_speaks_both_versions_of_h
     connections.spawn(async move { connection.await.unwrap() });
     let request =
         Request::builder().uri(format!("http://{address}/version")).body(Full::new(Bytes::new())).unwrap();
-    let answer = tokio::time::timeout(LONG, sender.send_request(request)).await.unwrap().unwrap();
-    assert_eq!((answer.status().as_u16(), answer.version()), (200, hyper::Version::HTTP_2));
+    let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap();
+    assert_eq!((response.status().as_u16(), response.version()), (200, hyper::Version::HTTP_2));
     drop(sender);
     server.run_until(std::future::ready(())).await.unwrap();
 }
 
 /// Returns the complete chunks of a chunked response.
-fn chunks(answer: &[u8]) -> Vec<String> {
-    let text = std::str::from_utf8(answer).unwrap();
+fn chunks(response: &[u8]) -> Vec<String> {
+    let text = std::str::from_utf8(response).unwrap();
     let Some((head, mut rest)) = text.split_once("\r\n\r\n") else { return Vec::new() };
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let mut chunks = Vec::new();

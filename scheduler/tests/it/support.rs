@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// Test timeout, reached only on failure, even on a slow machine.
-pub(crate) const LONG: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends requests to one address.
 pub(crate) struct Client {
@@ -45,7 +45,7 @@ impl Client {
             request = request.header(*name, *value);
         }
         let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
-        tokio::time::timeout(LONG, sender.send_request(request)).await.unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
     }
 
     pub(crate) async fn post(
@@ -60,9 +60,9 @@ impl Client {
     }
 
     pub(crate) async fn json(&mut self, path: &str, body: &str) -> Value {
-        let answer = self.post(path, &[], body).await;
-        assert_eq!(answer.status(), 200, "{body}");
-        serde_json::from_slice(&answer.into_body().collect().await.unwrap().to_bytes()).unwrap()
+        let response = self.post(path, &[], body).await;
+        assert_eq!(response.status(), 200, "{body}");
+        serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
     }
 }
 
@@ -73,8 +73,8 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) fn of(answer: Response<Incoming>) -> Records {
-        Records { body: answer.into_body(), decoder: Decoder::new(1 << 22) }
+    pub(crate) fn from_response(response: Response<Incoming>) -> Records {
+        Records { body: response.into_body(), decoder: Decoder::new(1 << 22) }
     }
 
     /// Returns the next event, or `None` at the end of the stream.
@@ -83,7 +83,7 @@ impl Records {
             if let Some(record) = self.decoder.next_record().unwrap() {
                 return Some(serde_json::from_slice(&record).unwrap());
             }
-            let frame = tokio::time::timeout(LONG, self.body.frame()).await.unwrap()?;
+            let frame = tokio::time::timeout(TIMEOUT, self.body.frame()).await.unwrap()?;
             self.decoder.push(&frame.ok()?.into_data().unwrap());
         }
     }
@@ -99,10 +99,10 @@ impl Records {
 }
 
 /// Waits until one of the masters is serving, and returns its index.
-pub(crate) async fn serving(servers: &[&Server]) -> usize {
-    let deadline = Instant::now() + LONG;
+pub(crate) async fn wait_for_leader(servers: &[&Server]) -> usize {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(leader) = servers.iter().position(|server| server.serving()) {
+        if let Some(leader) = servers.iter().position(|server| server.is_serving()) {
             return leader;
         }
         assert!(Instant::now() < deadline, "no leader was elected");

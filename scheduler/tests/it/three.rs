@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::support::{Client, LONG, Records, serving};
+use crate::support::{Client, Records, TIMEOUT, wait_for_leader};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
@@ -42,19 +42,19 @@ fn domain(region: &str) -> Option<tepui_proto::v1::DomainInfo> {
 async fn a_standby_in_a_different_region_exits_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path());
-    let stranger = configs.pop().unwrap();
+    let remote = configs.pop().unwrap();
     let mut servers = Vec::new();
     for mut config in configs {
         config.domain = domain("north");
         servers.push(Server::start(config).await.unwrap());
     }
-    serving(&servers.iter().collect::<Vec<_>>()).await;
-    let stranger = Server::start(Config { domain: domain("south"), ..stranger }).await.unwrap();
-    let ended = tokio::time::timeout(LONG, stranger.run_until(std::future::pending())).await;
-    let reason = ended.expect("the master in the other region exits").unwrap_err().to_string();
+    wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
+    let remote = Server::start(Config { domain: domain("south"), ..remote }).await.unwrap();
+    let result = tokio::time::timeout(TIMEOUT, remote.run_until(std::future::pending())).await;
+    let reason = result.expect("the master in the other region exits").unwrap_err().to_string();
     assert!(reason.contains("'south'") && reason.contains("'north'"), "{reason}");
     // The masters in the same region continue.
-    serving(&servers.iter().collect::<Vec<_>>()).await;
+    wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     for server in servers {
         server.run_until(std::future::ready(())).await.unwrap();
     }
@@ -64,7 +64,7 @@ async fn a_standby_in_a_different_region_exits_with_the_reason() {
 async fn read_until(body: &mut Incoming, parts: &[&str]) -> String {
     let mut seen = String::new();
     while !parts.iter().all(|part| seen.contains(part)) {
-        let frame = tokio::time::timeout(LONG, body.frame()).await;
+        let frame = tokio::time::timeout(TIMEOUT, body.frame()).await;
         let frame = frame.unwrap_or_else(|_| panic!("{parts:?} did not arrive: {seen}"));
         let frame = frame.expect("the stream stays open").unwrap();
         seen.push_str(std::str::from_utf8(&frame.into_data().unwrap()).unwrap());
@@ -79,29 +79,29 @@ async fn standbys_redirect_and_serve_reads_and_a_stopping_leader_transfers_leade
     for config in configs(dir.path()) {
         servers.push(Server::start(config).await.unwrap());
     }
-    let leader = serving(&servers.iter().collect::<Vec<_>>()).await;
+    let leader = wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     let leader = servers.remove(leader);
     let leader_address = leader.addresses().advertised.clone();
     let mut standby = Client::new(servers[0].addresses().api);
 
     // A standby learns of the election slightly after the leader does.
     let redirect = loop {
-        let answer = standby.post("/api/v1/scheduler", &[], SUBSCRIBE).await;
-        if answer.status() == 307 {
-            break answer;
+        let response = standby.post("/api/v1/scheduler", &[], SUBSCRIBE).await;
+        if response.status() == 307 {
+            break response;
         }
-        assert_eq!(answer.status(), 503);
+        assert_eq!(response.status(), 503);
     };
     assert_eq!(redirect.headers()["location"], format!("//{leader_address}/api/v1/scheduler"));
 
     let mut client = Client::new(&leader_address);
-    let mut events = Records::of(client.post("/api/v1/scheduler", &[], SUBSCRIBE).await);
+    let mut events = Records::from_response(client.post("/api/v1/scheduler", &[], SUBSCRIBE).await);
     let subscribed = events.until("SUBSCRIBED").await;
     let id = subscribed["subscribed"]["framework_id"]["value"].as_str().unwrap().to_owned();
     let first_master = subscribed["subscribed"]["master_info"]["id"].clone();
 
-    let answer = standby.send("GET", "/tepui/v1/events", &[], "").await;
-    let mut live = answer.into_body();
+    let response = standby.send("GET", "/tepui/v1/events", &[], "").await;
+    let mut live = response.into_body();
     let framework = format!(r#""kind":"framework","id":"{id}""#);
     read_until(&mut live, &["event: ready", &framework, r#""standby":true"#, r#""connected":true"#]).await;
     let local = standby.send("GET", "/state", &[("tepui-read", "local")], "").await;
@@ -113,16 +113,16 @@ async fn standbys_redirect_and_serve_reads_and_a_stopping_leader_transfers_leade
     // The stopped leader's streams end, and another master serves without waiting for a timeout.
     leader.run_until(std::future::ready(())).await.unwrap();
     while events.next().await.is_some() {}
-    let next = serving(&servers.iter().collect::<Vec<_>>()).await;
+    let next = wait_for_leader(&servers.iter().collect::<Vec<_>>()).await;
     let mut client = Client::new(servers[next].addresses().api);
-    let again = SUBSCRIBE.replacen(
+    let resubscribe = SUBSCRIBE.replacen(
         r#""subscribe":{"framework_info":{"#,
         &format!(
             r#""framework_id":{{"value":"{id}"}},"subscribe":{{"framework_info":{{"id":{{"value":"{id}"}},"#
         ),
         1,
     );
-    let mut events = Records::of(client.post("/api/v1/scheduler", &[], &again).await);
+    let mut events = Records::from_response(client.post("/api/v1/scheduler", &[], &resubscribe).await);
     let subscribed = events.until("SUBSCRIBED").await;
     assert_eq!(subscribed["subscribed"]["framework_id"]["value"], id.as_str());
     assert_ne!(subscribed["subscribed"]["master_info"]["id"], first_master);

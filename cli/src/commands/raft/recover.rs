@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use tepui_scheduler::MasterAddress;
-use tepui_scheduler::offline::{self, SurvivorReport};
+use tepui_scheduler::offline::{self, ReplicaReport};
 
 use super::restore;
 use crate::output::{self, Format, Table};
@@ -55,17 +55,17 @@ pub(crate) struct RecoverArgs {
 pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     let mut survivors = Vec::new();
     for folder in &args.survivors {
-        let read = offline::survey(folder).await;
+        let read = offline::inspect_replica(folder).await;
         survivors.push(read.with_context(|| format!("read the survivor {}", folder.display()))?);
     }
-    survivors.sort_by_key(|one| std::cmp::Reverse(one.reach()));
+    survivors.sort_by_key(|one| std::cmp::Reverse(one.freshness()));
     let best = survivors.first().context("no survivor directory given")?;
     if let Some(other) = survivors.iter().find(|one| one.cluster_id != best.cluster_id) {
         anyhow::bail!(
             "{} belongs to cluster {} but {} to cluster {}; pass survivors of one cluster only",
-            best.folder.display(),
+            best.dir.display(),
             best.cluster_id,
-            other.folder.display(),
+            other.dir.display(),
             other.cluster_id
         );
     }
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.yes {
         confirm()?;
     }
-    let founded = offline::recover(&best.folder, &into, args.master.map(|master| master.peer())).await?;
+    let founded = offline::recover(&best.dir, &into, args.master.map(|master| master.peer())).await?;
     restore::told(args.output, &founded)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -107,13 +107,13 @@ fn confirm() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn table(survivors: &[SurvivorReport]) -> String {
+fn table(survivors: &[ReplicaReport]) -> String {
     let headings =
         ["DIR", "NODE", "TERM", "INDEX", "COMMITTED", "EPOCH", "AGENTS", "TASKS", "CLUSTER", "NOTE"];
     let mut table = Table::new(headings, "no survivors");
     for (number, one) in survivors.iter().enumerate() {
         table.row([
-            one.folder.display().to_string(),
+            one.dir.display().to_string(),
             one.node_id.to_string(),
             one.term.to_string(),
             one.index.to_string(),

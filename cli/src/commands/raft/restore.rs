@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tepui_scheduler::MasterAddress;
-use tepui_scheduler::offline::{self, Founded};
+use tepui_scheduler::offline::{self, BootstrapReport};
 
 use crate::output::{self, Format, Table};
 
@@ -47,11 +47,11 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints a summary of the new cluster and the next steps.
-pub(super) fn told(format: Format, founded: &Founded) -> anyhow::Result<()> {
+pub(super) fn told(format: Format, founded: &BootstrapReport) -> anyhow::Result<()> {
     output::print(format, founded, || {
         let mut table = Table::new(["NEW CLUSTER", ""], "nothing");
         let rows = [
-            ("directory", founded.folder.display().to_string()),
+            ("directory", founded.dir.display().to_string()),
             ("cluster", founded.cluster_id.clone()),
             ("former cluster", founded.former_cluster_id.clone()),
             ("first master", founded.node_id.to_string()),
@@ -66,7 +66,7 @@ pub(super) fn told(format: Format, founded: &Founded) -> anyhow::Result<()> {
         }
         table.render()
     })?;
-    let (id, folder) = (founded.node_id, founded.folder.display());
+    let (id, folder) = (founded.node_id, founded.dir.display());
     output::note(&format!(
         "Start it with: tepui master --node-id {id} --work-dir {folder} …\nNever start a master of the former cluster again, and take a new backup soon."
     ));

@@ -14,23 +14,23 @@ use tepui_proto::{duration, json};
 use tepui_scheduler_core::registry::TaskRow;
 
 use super::{metrics_snapshot, records, roles, state, summary};
-use crate::http::apart::Form;
-use crate::http::each::Each;
-use crate::http::error::Refusal;
-use crate::http::flow::Sink;
-use crate::http::plain::bytes;
-use crate::http::route::Legacy;
-use crate::http::terms::Terms;
+use crate::http::apart::ResponseFormat;
+use crate::http::each::LazySeq;
+use crate::http::error::HttpError;
+use crate::http::flow::BodySink;
+use crate::http::plain::to_json;
+use crate::http::route::LegacyRead;
+use crate::http::terms::ReadOptions;
 use crate::http::{App, admission, answer, apart, plain, redirect};
 use crate::runtime::reads::ReadView;
 use crate::view::master::{MESOS_VERSION, PRODUCT_VERSION};
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// Default page size of `/tasks`.
-const PAGE: usize = 100;
+const DEFAULT_PAGE_SIZE: usize = 100;
 
 /// Handles `/version`, which every master serves.
-pub(crate) fn version(app: &App, request: &Request) -> Response {
+pub(crate) fn handle_version(app: &App, request: &Request) -> Response {
     let mut version = json!({
         "version": MESOS_VERSION,
         "build_date": "",
@@ -41,142 +41,155 @@ pub(crate) fn version(app: &App, request: &Request) -> Response {
     if let Some(object) = version.as_object_mut() {
         app.info.origin.add_to(object);
     }
-    plain::json(request.uri().query(), bytes(&version))
+    plain::json_response(request.uri().query(), to_json(&version))
 }
 
 /// Handles `/metrics/snapshot`, which every master serves. The response is small at any cluster size, and is not
 /// subject to the limit on large responses.
-pub(crate) async fn numbers(app: &Arc<App>, request: Request) -> Result<Response, Refusal> {
+pub(crate) async fn handle_metrics(app: &Arc<App>, request: Request) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     drop(request);
     if let Some(timeout) = parameter(query.as_deref(), "timeout") {
         // All metrics are available immediately, so the timeout has no effect. It is still validated.
         duration::parse(&timeout)
-            .map_err(|error| Refusal::bad_request(format!("failed to parse 'timeout': {error}")))?;
+            .map_err(|error| HttpError::bad_request(format!("failed to parse 'timeout': {error}")))?;
     }
     let render = |app: &App, view: &ReadView| {
-        let numbers = metrics_snapshot(app, view).into_iter().map(|(name, number)| (name, json!(number)));
-        bytes(&numbers.collect::<Map<String, Value>>())
+        let metrics = metrics_snapshot(app, view).into_iter().map(|(name, number)| (name, json!(number)));
+        to_json(&metrics.collect::<Map<String, Value>>())
     };
-    let (bytes, view) = apart::render(app, render).await?;
-    Ok(answer::stamp(plain::json(query.as_deref(), bytes), &view))
+    let (bytes, view) = apart::to_bytes(app, render).await?;
+    Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view))
 }
 
 /// Handles an endpoint that renders the state.
-pub(crate) async fn handle(app: &Arc<App>, endpoint: Legacy, request: Request) -> Result<Response, Refusal> {
+pub(crate) async fn handle(
+    app: &Arc<App>,
+    endpoint: LegacyRead,
+    request: Request,
+) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
-    if let Err(elsewhere) = redirect::leading(&app.role.borrow())
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow())
         && !admission::wants_local(request.headers(), query.as_deref())
     {
-        return Ok(elsewhere.answer(request.uri()));
+        return Ok(not_serving.response(request.uri()));
     }
-    if endpoint == Legacy::MaintenanceStatus && request.method() != Method::GET {
-        return Err(Refusal::method("GET", request.method()));
+    if endpoint == LegacyRead::MaintenanceStatus && request.method() != Method::GET {
+        return Err(HttpError::method_not_allowed("GET", request.method()));
     }
-    let terms = Terms::of(&request);
+    let options = ReadOptions::from_request(&request);
     drop(request);
-    let (asked, form) = (Asked::from(query.as_deref()), Form::json(query.as_deref()));
-    apart::answer(app, &terms, form, move |app, view, sink| write(app, view, endpoint, &asked, sink)).await
+    let (params, format) = (ReadQuery::from(query.as_deref()), ResponseFormat::json(query.as_deref()));
+    apart::to_response(app, &options, format, move |app, view, sink| {
+        write_response(app, view, endpoint, &params, sink)
+    })
+    .await
 }
 
 /// Parsed query parameters.
 #[derive(Default)]
-struct Asked {
-    wanted: Wanted,
+struct ReadQuery {
+    filter: ReadFilter,
     task: Option<String>,
     limit: Option<usize>,
     offset: usize,
     ascending: bool,
 }
 
-impl From<Option<&str>> for Asked {
-    fn from(query: Option<&str>) -> Asked {
-        let mut asked = Asked { wanted: Wanted::from_query(query), ..Asked::default() };
+impl From<Option<&str>> for ReadQuery {
+    fn from(query: Option<&str>) -> ReadQuery {
+        let mut params = ReadQuery { filter: ReadFilter::from_query(query), ..ReadQuery::default() };
         for (name, value) in pairs(query.unwrap_or_default()) {
             match name.as_ref() {
-                "task_id" => asked.task = Some(value.into_owned()),
-                "limit" => asked.limit = value.parse().ok(),
-                "offset" => asked.offset = value.parse().unwrap_or_default(),
-                "order" => asked.ascending = value == "asc",
+                "task_id" => params.task = Some(value.into_owned()),
+                "limit" => params.limit = value.parse().ok(),
+                "offset" => params.offset = value.parse().unwrap_or_default(),
+                "order" => params.ascending = value == "asc",
                 _ => {}
             }
         }
-        asked
+        params
     }
 }
 
-fn write(app: &App, view: &ReadView, endpoint: Legacy, asked: &Asked, sink: &mut Sink) -> io::Result<()> {
-    let wanted = &asked.wanted;
+fn write_response(
+    app: &App,
+    view: &ReadView,
+    endpoint: LegacyRead,
+    params: &ReadQuery,
+    sink: &mut BodySink,
+) -> io::Result<()> {
+    let filter = &params.filter;
     match endpoint {
-        Legacy::State => json::to_writer(sink, &state::state(app, view, wanted))?,
-        Legacy::Agents => json::to_writer(
+        LegacyRead::State => json::to_writer(sink, &state::state(app, view, filter))?,
+        LegacyRead::Agents => json::to_writer(
             sink,
-            &Agents {
-                slaves: Each(|| state::full_agents(view, wanted)),
-                recovered_slaves: Each(|| state::awaited(view, true, wanted)),
+            &AgentsResponse {
+                slaves: LazySeq(|| state::full_agents(view, filter)),
+                recovered_slaves: LazySeq(|| state::recovered_agents(view, true, filter)),
             },
         )?,
-        Legacy::Frameworks => json::to_writer(
+        LegacyRead::Frameworks => json::to_writer(
             sink,
-            &Frameworks {
-                frameworks: Each(|| state::frameworks(view, wanted)),
-                completed_frameworks: Each(|| state::completed_frameworks(view, wanted)),
+            &FrameworksResponse {
+                frameworks: LazySeq(|| state::frameworks(view, filter)),
+                completed_frameworks: LazySeq(|| state::completed_frameworks(view, filter)),
                 unregistered_frameworks: [],
             },
         )?,
-        Legacy::Tasks => {
-            let page = tasks(view, asked);
-            let shown = records::Tasks(|| page.iter().copied());
-            json::to_writer(sink, &BTreeMap::from([("tasks", shown)]))?;
+        LegacyRead::Tasks => {
+            let page = task_page(view, params);
+            let list = records::LazyTasks(|| page.iter().copied());
+            json::to_writer(sink, &BTreeMap::from([("tasks", list)]))?;
         }
-        Legacy::MaintenanceSchedule => {
+        LegacyRead::MaintenanceSchedule => {
             json::to_writer(sink, &crate::view::maintenance::schedule(&view.registry))?;
         }
-        Legacy::MaintenanceStatus => {
+        LegacyRead::MaintenanceStatus => {
             json::to_writer(sink, &crate::view::maintenance::status(&view.registry, view.local.as_deref()))?;
         }
-        Legacy::Summary => json::to_writer(sink, &summary::summary(app, view, wanted))?,
-        Legacy::Roles => json::to_writer(sink, &roles::roles(view))?,
-        Legacy::Flags => json::to_writer(sink, &json!({ "flags": flags(app) }))?,
+        LegacyRead::Summary => json::to_writer(sink, &summary::summary(app, view, filter))?,
+        LegacyRead::Roles => json::to_writer(sink, &roles::roles(view))?,
+        LegacyRead::Flags => json::to_writer(sink, &json!({ "flags": flags(app) }))?,
     }
     Ok(())
 }
 
 #[derive(Serialize)]
-struct Agents<There, Awaited> {
-    slaves: There,
-    recovered_slaves: Awaited,
+struct AgentsResponse<Registered, Recovered> {
+    slaves: Registered,
+    recovered_slaves: Recovered,
 }
 
 #[derive(Serialize)]
-struct Frameworks<Live, Ended> {
+struct FrameworksResponse<Live, Completed> {
     frameworks: Live,
-    completed_frameworks: Ended,
+    completed_frameworks: Completed,
     unregistered_frameworks: [(); 0],
 }
 
 /// Returns a page of tasks ordered by the time of their first status, newest first by default. A task without a status
 /// sorts as the oldest.
-fn tasks<'a>(view: &'a ReadView, asked: &Asked) -> Vec<&'a Arc<TaskRow>> {
+fn task_page<'a>(view: &'a ReadView, params: &ReadQuery) -> Vec<&'a Arc<TaskRow>> {
     let live = crate::view::tasks::visible(&view.registry);
     let all = live.chain(view.registry.history.values().flatten());
-    let chosen = all.filter(|row| {
-        asked.wanted.framework(row.key.framework.as_str())
-            && asked.wanted.agent(row.agent.as_str())
-            && asked.task.as_deref().is_none_or(|id| row.key.task.as_str() == id)
+    let selected = all.filter(|row| {
+        params.filter.includes_framework(row.key.framework.as_str())
+            && params.filter.includes_agent(row.agent.as_str())
+            && params.task.as_deref().is_none_or(|id| row.key.task.as_str() == id)
     });
     let time = |row: &TaskRow| {
         let record = row.decode();
         let first = record.task.as_ref().and_then(|task| task.statuses.first());
         first.or(record.last_status.as_ref()).and_then(|status| status.timestamp).unwrap_or(f64::MIN)
     };
-    let mut chosen: Vec<_> = chosen.map(|row| (time(row), row)).collect();
-    chosen.sort_by(|(left, _), (right, _)| left.total_cmp(right));
-    if !asked.ascending {
-        chosen.reverse();
+    let mut selected: Vec<_> = selected.map(|row| (time(row), row)).collect();
+    selected.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+    if !params.ascending {
+        selected.reverse();
     }
-    let limit = asked.limit.unwrap_or(PAGE);
-    chosen.into_iter().skip(asked.offset).take(limit).map(|(_, row)| row).collect()
+    let limit = params.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    selected.into_iter().skip(params.offset).take(limit).map(|(_, row)| row).collect()
 }
 
 /// Returns the flags as a JSON object.

@@ -14,24 +14,24 @@ use tepui_proto::v1::{CommandInfo, Environment, Label, Offer, command_info};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{FrameworkRecord, TaskRow};
 
-use super::records::{self, Amounts, text};
-use crate::view::frameworks::Held;
+use super::records::{self, ResourceSummary, or_empty};
+use crate::view::frameworks::AllocationIndex;
 use crate::view::tasks;
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// Lookup tables that are built once and shared by all frameworks of a response.
-pub(super) struct Shared<'a> {
-    pub(super) held: Held<'a>,
+pub(super) struct FrameworkLookups<'a> {
+    pub(super) allocations: AllocationIndex<'a>,
     pub(super) offers: BTreeMap<String, Vec<Offer>>,
 }
 
 /// The fields of a framework that `/state-summary` includes.
 #[derive(Serialize)]
-pub(super) struct Head<'a> {
+pub(super) struct FrameworkHead<'a> {
     pub(super) id: &'a str,
     name: &'a str,
-    used_resources: Amounts,
-    offered_resources: Amounts,
+    used_resources: ResourceSummary,
+    offered_resources: ResourceSummary,
     capabilities: Vec<&'static str>,
     hostname: &'a str,
     webui_url: &'a str,
@@ -41,37 +41,38 @@ pub(super) struct Head<'a> {
 }
 
 /// One of a framework's task lists, serialized lazily.
-struct Tasks<'a> {
+struct TaskList<'a> {
     registry: &'a Registry,
     framework: FrameworkId,
-    list: List,
-    wanted: &'a Wanted,
+    list: TaskListKind,
+    filter: &'a ReadFilter,
 }
 
 #[derive(Clone, Copy)]
-enum List {
-    There,
-    Away,
-    Ended,
+enum TaskListKind {
+    Active,
+    Unreachable,
+    Completed,
 }
 
-impl Serialize for Tasks<'_> {
+impl Serialize for TaskList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let shown =
-            |row: &&Arc<TaskRow>| self.wanted.agents.is_empty() || self.wanted.agent(row.agent.as_str());
-        let live = || tasks::of_framework(self.registry, &self.framework).filter(shown);
+        let selected = |row: &&Arc<TaskRow>| {
+            self.filter.agents.is_empty() || self.filter.includes_agent(row.agent.as_str())
+        };
+        let live = || tasks::of_framework(self.registry, &self.framework).filter(selected);
         match self.list {
-            List::There => {
-                let there = || live().filter(|record| record.unreachable_wall_ms.is_none());
-                records::Tasks(there).serialize(serializer)
+            TaskListKind::Active => {
+                let active = || live().filter(|record| record.unreachable_wall_ms.is_none());
+                records::LazyTasks(active).serialize(serializer)
             }
-            List::Away => {
-                let away = || live().filter(|record| record.unreachable_wall_ms.is_some());
-                records::Tasks(away).serialize(serializer)
+            TaskListKind::Unreachable => {
+                let unreachable = || live().filter(|record| record.unreachable_wall_ms.is_some());
+                records::LazyTasks(unreachable).serialize(serializer)
             }
-            List::Ended => {
-                let ended = self.registry.history.get(&self.framework);
-                records::Tasks(|| ended.into_iter().flatten().filter(shown)).serialize(serializer)
+            TaskListKind::Completed => {
+                let completed = self.registry.history.get(&self.framework);
+                records::LazyTasks(|| completed.into_iter().flatten().filter(selected)).serialize(serializer)
             }
         }
     }
@@ -81,7 +82,7 @@ impl Serialize for Tasks<'_> {
 #[derive(Serialize)]
 pub(super) struct Framework<'a> {
     #[serde(flatten)]
-    head: Head<'a>,
+    head: FrameworkHead<'a>,
     user: &'a str,
     failover_timeout: f64,
     checkpoint: bool,
@@ -95,24 +96,24 @@ pub(super) struct Framework<'a> {
     role: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     roles: Option<Vec<String>>,
-    resources: Amounts,
+    resources: ResourceSummary,
     #[serde(skip_serializing_if = "Option::is_none")]
     labels: Option<&'a [Label]>,
-    tasks: Tasks<'a>,
-    unreachable_tasks: Tasks<'a>,
-    completed_tasks: Tasks<'a>,
-    offers: Vec<ShownOffer>,
+    tasks: TaskList<'a>,
+    unreachable_tasks: TaskList<'a>,
+    completed_tasks: TaskList<'a>,
+    offers: Vec<LegacyOffer>,
     executors: Vec<Executor<'a>>,
     offer_constraints: OfferConstraints,
 }
 
 #[derive(Serialize)]
-struct ShownOffer {
+struct LegacyOffer {
     id: String,
     framework_id: String,
     allocation_info: AllocationInfo,
     slave_id: String,
-    resources: Amounts,
+    resources: ResourceSummary,
 }
 
 #[derive(Serialize)]
@@ -121,7 +122,7 @@ struct Executor<'a> {
     name: &'a str,
     framework_id: &'a str,
     command: Command<'a>,
-    resources: Amounts,
+    resources: ResourceSummary,
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -167,39 +168,40 @@ impl<'a> Framework<'a> {
     pub(super) fn of(
         registry: &'a Registry,
         record: &'a FrameworkRecord,
-        shared: &Shared<'_>,
-        wanted: &'a Wanted,
+        lookups: &FrameworkLookups<'_>,
+        filter: &'a ReadFilter,
     ) -> Option<Framework<'a>> {
         let info = record.info.as_ref()?;
-        let head = Framework::head(registry, record, shared)?;
-        let (id, shown) = (record.id(), head.id);
+        let head = Framework::head(registry, record, lookups)?;
+        let (id, framework_id) = (record.id(), head.id);
         let multi_role = record.has_capability(Type::MultiRole);
         let no_offers = Vec::new();
-        let offers = shared.offers.get(id.as_str()).unwrap_or(&no_offers);
+        let offers = lookups.offers.get(id.as_str()).unwrap_or(&no_offers);
         let offered = || offers.iter().flat_map(|offer| &offer.resources);
-        let tasks = |list| Tasks { registry, framework: id.clone(), list, wanted };
-        let on_wanted =
-            |offer: &&Offer| wanted.agent(text(offer.agent_id.as_ref().and_then(|id| id.value.as_deref())));
-        let resources = head.used_resources.clone().and(offered());
+        let tasks = |list| TaskList { registry, framework: id.clone(), list, filter };
+        let on_selected_agent = |offer: &&Offer| {
+            filter.includes_agent(or_empty(offer.agent_id.as_ref().and_then(|id| id.value.as_deref())))
+        };
+        let resources = head.used_resources.clone().plus(offered());
         Some(Framework {
             head,
-            user: text(info.user.as_deref()),
+            user: or_empty(info.user.as_deref()),
             failover_timeout: info.failover_timeout.unwrap_or_default(),
             checkpoint: info.checkpoint.unwrap_or_default(),
-            registered_time: seconds(record.registered_wall_ms),
+            registered_time: to_seconds(record.registered_wall_ms),
             reregistered_time: (record.reregistered_wall_ms > 0)
-                .then(|| seconds(record.reregistered_wall_ms)),
-            unregistered_time: seconds(record.unregistered_wall_ms),
+                .then(|| to_seconds(record.reregistered_wall_ms)),
+            unregistered_time: to_seconds(record.unregistered_wall_ms),
             principal: info.principal.as_deref(),
             role: (!multi_role).then(|| record.roles().pop().unwrap_or_default()),
             roles: multi_role.then(|| record.roles()),
             resources,
             labels: info.labels.as_ref().map(|labels| labels.labels.as_slice()),
-            tasks: tasks(List::There),
-            unreachable_tasks: tasks(List::Away),
-            completed_tasks: tasks(List::Ended),
-            offers: offers.iter().filter(on_wanted).map(ShownOffer::of).collect(),
-            executors: executors(registry, &id, shown, wanted),
+            tasks: tasks(TaskListKind::Active),
+            unreachable_tasks: tasks(TaskListKind::Unreachable),
+            completed_tasks: tasks(TaskListKind::Completed),
+            offers: offers.iter().filter(on_selected_agent).map(LegacyOffer::of).collect(),
+            executors: executors(registry, &id, framework_id, filter),
             offer_constraints: record.offer_constraints.clone().unwrap_or_default(),
         })
     }
@@ -208,21 +210,22 @@ impl<'a> Framework<'a> {
     pub(super) fn head(
         registry: &'a Registry,
         record: &'a FrameworkRecord,
-        shared: &Shared<'_>,
-    ) -> Option<Head<'a>> {
+        lookups: &FrameworkLookups<'_>,
+    ) -> Option<FrameworkHead<'a>> {
         let info = record.info.as_ref()?;
         let id = record.id();
-        let offered = shared.offers.get(id.as_str()).into_iter().flatten().flat_map(|offer| &offer.resources);
+        let offered =
+            lookups.offers.get(id.as_str()).into_iter().flatten().flat_map(|offer| &offer.resources);
         let completed = record.unregistered_wall_ms > 0;
         let connected = (record.internal || registry.is_framework_connected(record)) && !completed;
-        Some(Head {
-            id: text(info.id.as_ref().and_then(|id| id.value.as_deref())),
-            name: text(info.name.as_deref()),
-            used_resources: Amounts::held(held(shared, &id)),
-            offered_resources: Amounts::of(offered),
+        Some(FrameworkHead {
+            id: or_empty(info.id.as_ref().and_then(|id| id.value.as_deref())),
+            name: or_empty(info.name.as_deref()),
+            used_resources: ResourceSummary::of_allocated(allocated_resources(lookups, &id)),
+            offered_resources: ResourceSummary::of(offered),
             capabilities: capabilities(record),
-            hostname: text(info.hostname.as_deref()),
-            webui_url: text(info.webui_url.as_deref()),
+            hostname: or_empty(info.hostname.as_deref()),
+            webui_url: or_empty(info.webui_url.as_deref()),
             active: connected,
             connected,
             recovered: record.recovered,
@@ -230,18 +233,21 @@ impl<'a> Framework<'a> {
     }
 }
 
-fn held<'a>(shared: &Shared<'a>, id: &FrameworkId) -> impl Iterator<Item = &'a Resources> {
-    shared.held.of(id).map(|(_, resources)| resources)
+fn allocated_resources<'a>(
+    lookups: &FrameworkLookups<'a>,
+    id: &FrameworkId,
+) -> impl Iterator<Item = &'a Resources> {
+    lookups.allocations.get(id).map(|(_, resources)| resources)
 }
 
-impl ShownOffer {
-    fn of(offer: &Offer) -> ShownOffer {
-        ShownOffer {
+impl LegacyOffer {
+    fn of(offer: &Offer) -> LegacyOffer {
+        LegacyOffer {
             id: offer.id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default(),
             framework_id: offer.framework_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default(),
             allocation_info: offer.allocation_info.clone().unwrap_or_default(),
             slave_id: offer.agent_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default(),
-            resources: Amounts::of(&offer.resources),
+            resources: ResourceSummary::of(&offer.resources),
         }
     }
 }
@@ -250,22 +256,21 @@ fn executors<'a>(
     registry: &'a Registry,
     id: &FrameworkId,
     framework_id: &'a str,
-    wanted: &Wanted,
+    filter: &ReadFilter,
 ) -> Vec<Executor<'a>> {
-    let known = registry.executors.iter().filter(|(key, _)| key.framework == *id);
-    let known = known.filter(|(key, _)| wanted.agent(key.agent.as_str()));
-    known
+    let records = registry.executors.iter().filter(|(key, _)| key.framework == *id);
+    let records = records.filter(|(key, _)| filter.includes_agent(key.agent.as_str()));
+    records
         .filter_map(|(key, record)| Some((key, record.info.as_ref()?)))
         .map(|(key, executor)| Executor {
-            executor_id: text(executor.executor_id.as_ref().and_then(|id| id.value.as_deref())),
-            name: text(executor.name.as_deref()),
+            executor_id: or_empty(executor.executor_id.as_ref().and_then(|id| id.value.as_deref())),
+            name: or_empty(executor.name.as_deref()),
             framework_id,
             command: executor.command.as_ref().map(Command::of).unwrap_or_default(),
-            resources: Amounts::of(&executor.resources),
-            role: executor
-                .resources
-                .first()
-                .map(|one| one.allocation_info.as_ref().and_then(|info| info.role.as_deref()).unwrap_or("*")),
+            resources: ResourceSummary::of(&executor.resources),
+            role: executor.resources.first().map(|resource| {
+                resource.allocation_info.as_ref().and_then(|info| info.role.as_deref()).unwrap_or("*")
+            }),
             labels: executor.labels.as_ref().map(|labels| labels.labels.as_slice()),
             kind: executor.r#type.and_then(|kind| Kind::try_from(kind).ok()).map(|kind| kind.as_str_name()),
             slave_id: key.agent.as_str().to_owned(),
@@ -275,10 +280,13 @@ fn executors<'a>(
 
 fn capabilities(record: &FrameworkRecord) -> Vec<&'static str> {
     let declared = record.info.iter().flat_map(|info| &info.capabilities);
-    declared.filter_map(|one| Type::try_from(one.r#type?).ok()).map(|kind| kind.as_str_name()).collect()
+    declared
+        .filter_map(|capability| Type::try_from(capability.r#type?).ok())
+        .map(|kind| kind.as_str_name())
+        .collect()
 }
 
 /// Converts milliseconds to seconds. Zero means "never", as in Mesos.
-pub(super) fn seconds(wall_ms: u64) -> f64 {
+pub(super) fn to_seconds(wall_ms: u64) -> f64 {
     wall_ms as f64 / 1000.0
 }

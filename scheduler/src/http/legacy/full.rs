@@ -11,15 +11,15 @@ use crate::view::frameworks::reserved_role;
 
 /// The fields that `/slaves` has in addition to those of `/state`.
 #[derive(Serialize)]
-pub(super) struct Full {
+pub(super) struct FullResources {
     reserved_resources_full: BTreeMap<String, Vec<Resource>>,
     unreserved_resources_full: Vec<Resource>,
     used_resources_full: Vec<Resource>,
     offered_resources_full: Vec<Resource>,
 }
 
-impl Full {
-    pub(super) fn of(total: &[Resource], used: &[Resource], offered: &[Resource]) -> Full {
+impl FullResources {
+    pub(super) fn of(total: &[Resource], used: &[Resource], offered: &[Resource]) -> FullResources {
         let mut reserved: BTreeMap<String, Vec<Resource>> = BTreeMap::new();
         let mut unreserved = Vec::new();
         for resource in total {
@@ -28,7 +28,7 @@ impl Full {
                 role => reserved.entry(role.to_owned()).or_default().push(both_forms(resource)),
             }
         }
-        Full {
+        FullResources {
             reserved_resources_full: reserved,
             unreserved_resources_full: unreserved,
             used_resources_full: used.iter().map(both_forms).collect(),
@@ -47,7 +47,7 @@ mod tests {
     fn resources_are_split_by_role() {
         let with = |reservations| Resource { reservations, ..Default::default() };
         let reserved = ReservationInfo { role: Some("a".into()), ..Default::default() };
-        let full = Full::of(&[with(vec![]), with(vec![reserved])], &[], &[]);
+        let full = FullResources::of(&[with(vec![]), with(vec![reserved])], &[], &[]);
         assert_eq!(full.unreserved_resources_full.len(), 1);
         assert_eq!(full.reserved_resources_full["a"].len(), 1);
     }

@@ -12,5 +12,5 @@ mod snapshot;
 mod state;
 mod summary;
 
-pub(crate) use endpoint::{handle, numbers, version};
+pub(crate) use endpoint::{handle, handle_metrics, handle_version};
 pub(crate) use snapshot::metrics_snapshot;

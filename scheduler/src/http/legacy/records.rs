@@ -14,95 +14,95 @@ use tepui_proto::v1::{self, Resource, TaskState};
 use tepui_scheduler_core::registry::TaskRow;
 
 use crate::view::amounts;
-use crate::view::tasks::Lying;
+use crate::view::tasks::EncodedTask;
 
-/// Resource names that are always present. Sorted, because `Amounts` keeps its names sorted.
-const ALWAYS: [&str; 4] = ["cpus", "disk", "gpus", "mem"];
+/// Resource names that are always present. Sorted, because `ResourceSummary` keeps its names sorted.
+const STANDARD_RESOURCES: [&str; 4] = ["cpus", "disk", "gpus", "mem"];
 
 /// Resources by name: numbers for scalars, text for ranges and sets. The four standard names are always present.
 ///
 /// One is built per task, so the standard names are borrowed rather than copied.
 #[derive(Clone)]
-pub(super) struct Amounts(Vec<(Cow<'static, str>, Amount)>);
+pub(super) struct ResourceSummary(Vec<(Cow<'static, str>, ResourceValue)>);
 
 #[derive(Clone, Default)]
-struct Amount {
-    number: f64,
+struct ResourceValue {
+    scalar: f64,
     /// The ranges or set items of a non-scalar resource; serialized instead of `number`.
-    parts: Option<Vec<String>>,
+    items: Option<Vec<String>>,
 }
 
-impl Default for Amounts {
-    fn default() -> Amounts {
-        Amounts(ALWAYS.map(|name| (Cow::Borrowed(name), Amount::default())).into())
+impl Default for ResourceSummary {
+    fn default() -> ResourceSummary {
+        ResourceSummary(STANDARD_RESOURCES.map(|name| (Cow::Borrowed(name), ResourceValue::default())).into())
     }
 }
 
-impl Amount {
-    fn add(&mut self, more: f64) {
-        self.number = amounts::round(self.number + more);
+impl ResourceValue {
+    fn add(&mut self, amount: f64) {
+        self.scalar = amounts::round(self.scalar + amount);
     }
 }
 
-impl Amounts {
-    pub(super) fn of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> Amounts {
-        Amounts::default().and(resources)
+impl ResourceSummary {
+    pub(super) fn of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> ResourceSummary {
+        ResourceSummary::default().plus(resources)
     }
 
     /// Sums the resources that live tasks hold. Nearly all are scalars, which are added without conversion to messages.
     /// Runs of equal resources are common and are multiplied.
-    pub(super) fn held<'a>(all: impl IntoIterator<Item = &'a Resources>) -> Amounts {
-        let (mut sums, mut all) = (Amounts::default(), all.into_iter().peekable());
-        while let Some(held) = all.next() {
-            if !amounts::are_numbers(held) {
-                sums = sums.and(&held.to_proto());
+    pub(super) fn of_allocated<'a>(all: impl IntoIterator<Item = &'a Resources>) -> ResourceSummary {
+        let (mut sums, mut all) = (ResourceSummary::default(), all.into_iter().peekable());
+        while let Some(allocated) = all.next() {
+            if !amounts::are_plain_scalars(allocated) {
+                sums = sums.plus(&allocated.to_proto());
                 continue;
             }
-            let times = 1 + std::iter::from_fn(|| all.next_if_eq(&held)).count();
-            for (identity, amount) in held.iter() {
-                sums.slot(identity.name()).add(amount.total().to_f64() * times as f64);
+            let count = 1 + std::iter::from_fn(|| all.next_if_eq(&allocated)).count();
+            for (identity, amount) in allocated.iter() {
+                sums.entry(identity.name()).add(amount.total().to_f64() * count as f64);
             }
         }
         sums
     }
 
     /// Adds `resources` to the sums.
-    pub(super) fn and<'a>(self, resources: impl IntoIterator<Item = &'a Resource>) -> Amounts {
+    pub(super) fn plus<'a>(self, resources: impl IntoIterator<Item = &'a Resource>) -> ResourceSummary {
         let mut sums = self;
         for resource in resources {
             let name = resource.name.as_deref().unwrap_or_default();
-            let lent = resource.revocable.is_some().then(|| format!("{name}_revocable"));
-            let name = lent.as_deref().unwrap_or(name);
+            let revocable = resource.revocable.is_some().then(|| format!("{name}_revocable"));
+            let name = revocable.as_deref().unwrap_or(name);
             if let Some(amount) = amounts::scalar(resource) {
-                sums.slot(name).add(amount);
+                sums.entry(name).add(amount);
             } else if let Some(ranges) = &resource.ranges {
-                let parts = sums.slot(name).parts.get_or_insert_default();
+                let parts = sums.entry(name).items.get_or_insert_default();
                 parts.extend(ranges.range.iter().map(|range| {
                     format!("{}-{}", range.begin.unwrap_or_default(), range.end.unwrap_or_default())
                 }));
             } else if let Some(set) = &resource.set {
-                sums.slot(name).parts.get_or_insert_default().extend(set.item.iter().cloned());
+                sums.entry(name).items.get_or_insert_default().extend(set.item.iter().cloned());
             }
         }
         sums
     }
 
-    fn slot(&mut self, name: &str) -> &mut Amount {
+    fn entry(&mut self, name: &str) -> &mut ResourceValue {
         let found = self.0.binary_search_by(|(other, _)| other.as_ref().cmp(name));
-        let place = found.unwrap_or_else(|place| {
-            self.0.insert(place, (Cow::Owned(name.to_owned()), Amount::default()));
-            place
+        let index = found.unwrap_or_else(|index| {
+            self.0.insert(index, (Cow::Owned(name.to_owned()), ResourceValue::default()));
+            index
         });
-        &mut self.0[place].1
+        &mut self.0[index].1
     }
 }
 
-impl Serialize for Amounts {
+impl Serialize for ResourceSummary {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (name, amount) in &self.0 {
-            match &amount.parts {
-                None => map.serialize_entry(name, &amount.number)?,
+            match &amount.items {
+                None => map.serialize_entry(name, &amount.scalar)?,
                 Some(parts) => map.serialize_entry(name, &format!("[{}]", parts.join(", ")))?,
             }
         }
@@ -112,22 +112,22 @@ impl Serialize for Amounts {
 
 /// A lazily serialized task list. It may hold hundreds of thousands of tasks, so each is rendered directly from its
 /// encoded bytes.
-pub(super) struct Tasks<F>(pub(super) F);
+pub(super) struct LazyTasks<F>(pub(super) F);
 
-impl<'a, F, I> Serialize for Tasks<F>
+impl<'a, F, I> Serialize for LazyTasks<F>
 where
     F: Fn() -> I,
     I: Iterator<Item = &'a Arc<TaskRow>>,
 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (mut list, mut before) = (serializer.serialize_seq(None)?, Before::default());
-        let (mut text, mut parts) = (Vec::new(), Parts::default());
+        let (mut list, mut cache) = (serializer.serialize_seq(None)?, ResourceCache::default());
+        let (mut text, mut parts) = (Vec::new(), TaskFields::default());
         for row in (self.0)() {
-            let Some(lying) = Lying::of(row) else { continue };
-            parts.find(&lying);
-            before.update(row, &parts.resources);
+            let Some(encoded) = EncodedTask::from_row(row) else { continue };
+            parts.scan(&encoded);
+            cache.update(row, &parts.resources);
             text.clear();
-            parts.write(row.state(), &before.shown, &mut text).map_err(S::Error::custom)?;
+            parts.write(row.state(), &cache.json, &mut text).map_err(S::Error::custom)?;
             list.serialize_element(&Written(&text))?;
         }
         list.end()
@@ -136,21 +136,22 @@ where
 
 /// Cache of the previous task's resources and role as JSON. Consecutive tasks often have the same ones.
 #[derive(Default)]
-struct Before<'a> {
+struct ResourceCache<'a> {
     resources: Vec<&'a [u8]>,
-    shown: Vec<u8>,
+    json: Vec<u8>,
 }
 
-impl<'a> Before<'a> {
+impl<'a> ResourceCache<'a> {
     fn update(&mut self, row: &TaskRow, resources: &[&'a [u8]]) {
-        if self.resources == resources && !self.shown.is_empty() {
+        if self.resources == resources && !self.json.is_empty() {
             return;
         }
         let task = row.decode().task.unwrap_or_default();
-        let role = task.resources.iter().find_map(|one| one.allocation_info.as_ref()?.role.as_deref());
-        self.shown.clear();
-        member("resources", &Amounts::of(&task.resources), &mut self.shown)
-            .and_then(|()| member("role", &role.unwrap_or("*"), &mut self.shown))
+        let role =
+            task.resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref());
+        self.json.clear();
+        write_member("resources", &ResourceSummary::of(&task.resources), &mut self.json)
+            .and_then(|()| write_member("role", &role.unwrap_or("*"), &mut self.json))
             .expect("keys are strings and a Vec accepts all writes");
         self.resources = resources.to_vec();
     }
@@ -159,37 +160,37 @@ impl<'a> Before<'a> {
 /// The fields of one task, indexed by their field numbers in `mesos.v1.Task`. Serialized by hand because serde scans
 /// every key for characters to escape, which costs a quarter of the time to render the whole state.
 #[derive(Default)]
-struct Parts<'a> {
-    single: [Option<&'a [u8]>; 16],
+struct TaskFields<'a> {
+    singular: [Option<&'a [u8]>; 16],
     resources: Vec<&'a [u8]>,
     statuses: Vec<&'a [u8]>,
     limits: BTreeMap<&'a str, Value>,
 }
 
-impl<'a> Parts<'a> {
-    fn find(&mut self, lying: &Lying<'a>) {
-        self.single = [None; 16];
+impl<'a> TaskFields<'a> {
+    fn scan(&mut self, encoded: &EncodedTask<'a>) {
+        self.singular = [None; 16];
         self.resources.clear();
         self.statuses.clear();
         self.limits.clear();
-        for (number, value) in fields(lying.task) {
+        for (number, value) in fields(encoded.task) {
             match number {
                 7 => self.resources.push(value.bytes),
                 8 => self.statuses.push(value.bytes),
-                17 => self.limits.extend([limit(value.bytes)]),
-                ..=15 => self.single[number as usize] = Some(value.bytes),
+                17 => self.limits.extend([decode_limit(value.bytes)]),
+                ..=15 => self.singular[number as usize] = Some(value.bytes),
                 _ => {}
             }
         }
-        self.statuses.extend(lying.last);
+        self.statuses.extend(encoded.last_status);
     }
 
     fn write(&self, state: TaskState, resources: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
         // An ID message has a single field, its string value.
-        let id = |number: usize| self.single[number].and_then(|id| Some(fields(id).next()?.1.bytes));
+        let id = |number: usize| self.singular[number].and_then(|id| Some(fields(id).next()?.1.bytes));
         for (key, text) in [
             (r#"{"id":"#, id(2)),
-            (r#","name":"#, self.single[1]),
+            (r#","name":"#, self.singular[1]),
             (r#","framework_id":"#, id(3)),
             (r#","executor_id":"#, id(4)),
             (r#","slave_id":"#, id(5)),
@@ -200,32 +201,32 @@ impl<'a> Parts<'a> {
         }
         out.extend_from_slice(resources);
         out.extend_from_slice(br#","statuses":["#);
-        for (place, one) in self.statuses.iter().enumerate() {
-            out.extend((place > 0).then_some(b','));
-            status(one, out)?;
+        for (index, status) in self.statuses.iter().enumerate() {
+            out.extend((index > 0).then_some(b','));
+            write_status(status, out)?;
         }
         out.push(b']');
-        optional("user", self.single[14].map(String::from_utf8_lossy), out)?;
-        optional("labels", self.single[11].map(labels), out)?;
-        optional("discovery", self.single[12].map(Packed::<v1::DiscoveryInfo>::new), out)?;
-        optional("container", self.single[13].map(Packed::<v1::ContainerInfo>::new), out)?;
-        optional("health_check", self.single[15].map(Packed::<v1::HealthCheck>::new), out)?;
-        optional("limits", Some(&self.limits).filter(|limits| !limits.is_empty()), out)?;
+        write_optional("user", self.singular[14].map(String::from_utf8_lossy), out)?;
+        write_optional("labels", self.singular[11].map(labels), out)?;
+        write_optional("discovery", self.singular[12].map(Packed::<v1::DiscoveryInfo>::new), out)?;
+        write_optional("container", self.singular[13].map(Packed::<v1::ContainerInfo>::new), out)?;
+        write_optional("health_check", self.singular[15].map(Packed::<v1::HealthCheck>::new), out)?;
+        write_optional("limits", Some(&self.limits).filter(|limits| !limits.is_empty()), out)?;
         out.push(b'}');
         Ok(())
     }
 }
 
 /// Appends a JSON member, with a leading comma. `name` must not need escaping.
-fn member(name: &str, value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), Error> {
+fn write_member(name: &str, value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), Error> {
     for part in [",\"", name, "\":"] {
         out.extend_from_slice(part.as_bytes());
     }
     json::to_writer(out, value)
 }
 
-fn optional(name: &str, value: Option<impl Serialize>, out: &mut Vec<u8>) -> Result<(), Error> {
-    value.map_or(Ok(()), |value| member(name, &value, out))
+fn write_optional(name: &str, value: Option<impl Serialize>, out: &mut Vec<u8>) -> Result<(), Error> {
+    value.map_or(Ok(()), |value| write_member(name, &value, out))
 }
 
 fn labels(message: &[u8]) -> Vec<Packed<'_, v1::Label>> {
@@ -233,7 +234,7 @@ fn labels(message: &[u8]) -> Vec<Packed<'_, v1::Label>> {
 }
 
 /// Decodes a resource limit. JSON has no number for infinity, so Mesos writes the string "Infinity".
-fn limit(entry: &[u8]) -> (&str, Value) {
+fn decode_limit(entry: &[u8]) -> (&str, Value) {
     let (mut name, mut limit) = ("", 0.0);
     for (number, value) in fields(entry) {
         match number {
@@ -244,15 +245,16 @@ fn limit(entry: &[u8]) -> (&str, Value) {
     (name, if limit.is_finite() { Value::from(limit) } else { Value::from("Infinity") })
 }
 
-fn status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
-    let (mut state, mut timestamp, mut healthy, mut labelled, mut container) = (None, None, None, None, None);
+fn write_status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+    let (mut state, mut timestamp, mut healthy, mut status_labels, mut container) =
+        (None, None, None, None, None);
     // Field numbers of `mesos.v1.TaskStatus`.
     for (number, value) in fields(message) {
         match number {
             2 => state = TaskState::try_from(value.int()).ok(),
             6 => timestamp = Some(value.double()),
             8 => healthy = Some(value.number != 0),
-            12 => labelled = Some(labels(value.bytes)),
+            12 => status_labels = Some(labels(value.bytes)),
             13 => container = Some(Packed::<v1::ContainerStatus>::new(value.bytes)),
             _ => {}
         }
@@ -262,16 +264,16 @@ fn status(message: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
         Some(state) => quoted(state.as_str_name().as_bytes(), out)?,
         None => out.extend_from_slice(b"null"),
     }
-    member("timestamp", &timestamp, out)?;
-    optional("labels", labelled, out)?;
-    optional("container_status", container, out)?;
-    optional("healthy", healthy, out)?;
+    write_member("timestamp", &timestamp, out)?;
+    write_optional("labels", status_labels, out)?;
+    write_optional("container_status", container, out)?;
+    write_optional("healthy", healthy, out)?;
     out.push(b'}');
     Ok(())
 }
 
 /// Returns the text, or an empty string if it is absent.
-pub(super) fn text(text: Option<&str>) -> &str {
+pub(super) fn or_empty(text: Option<&str>) -> &str {
     text.unwrap_or_default()
 }
 
@@ -295,9 +297,9 @@ mod tests {
         }
     }
 
-    fn shown(records: Vec<TaskRecord>) -> String {
+    fn render(records: Vec<TaskRecord>) -> String {
         let rows: Vec<Arc<TaskRow>> = records.into_iter().map(|record| Arc::new(record.into())).collect();
-        json::to_string(&Tasks(|| rows.iter())).unwrap()
+        json::to_string(&LazyTasks(|| rows.iter())).unwrap()
     }
 
     #[test]
@@ -353,7 +355,7 @@ mod tests {
             &format!(r#""discovery":{discovery},"container":{container},"health_check":{health_check},"#),
             r#""limits":{"cpus":2.0,"mem":"Infinity"}}]"#,
         ];
-        assert_eq!(shown(vec![TaskRecord { task: Some(task), ..Default::default() }]), expected.concat());
+        assert_eq!(render(vec![TaskRecord { task: Some(task), ..Default::default() }]), expected.concat());
     }
 
     #[test]
@@ -365,9 +367,9 @@ mod tests {
         };
         let (one, two) = (vec![resource("cpus", 1.0)], vec![resource("cpus", 2.0)]);
         let all = [vec![], one.clone(), one, two.clone(), vec![], two];
-        let each: Vec<String> = all.iter().map(|resources| shown(vec![task(resources.clone())])).collect();
+        let each: Vec<String> = all.iter().map(|resources| render(vec![task(resources.clone())])).collect();
         let each: Vec<&str> = each.iter().map(|list| &list[1..list.len() - 1]).collect();
-        assert_eq!(shown(all.into_iter().map(task).collect()), format!("[{}]", each.join(",")));
+        assert_eq!(render(all.into_iter().map(task).collect()), format!("[{}]", each.join(",")));
         assert!(
             each[0].contains(r#""role":"*","statuses":[{"state":null,"timestamp":1.0}]}"#),
             "{}",
@@ -378,11 +380,12 @@ mod tests {
 
     #[test]
     fn held_resources_sum_to_the_same_as_their_messages() {
-        let held = ["cpus:0.1;mem:32", "cpus:0.1;mem:32", "cpus:0.2;ports:[1-2,5-5]", "cpus:0.6;ports:[7-7]"];
-        let held = held.map(|text| Resources::parse(text).unwrap());
-        let messages: Vec<Resource> = held.iter().flat_map(Resources::to_proto).collect();
-        let sum = json::to_string(&Amounts::held(&held)).unwrap();
-        assert_eq!(sum, json::to_string(&Amounts::of(&messages)).unwrap());
+        let allocated =
+            ["cpus:0.1;mem:32", "cpus:0.1;mem:32", "cpus:0.2;ports:[1-2,5-5]", "cpus:0.6;ports:[7-7]"];
+        let allocated = allocated.map(|text| Resources::parse(text).unwrap());
+        let messages: Vec<Resource> = allocated.iter().flat_map(Resources::to_proto).collect();
+        let sum = json::to_string(&ResourceSummary::of_allocated(&allocated)).unwrap();
+        assert_eq!(sum, json::to_string(&ResourceSummary::of(&messages)).unwrap());
         assert!(sum.contains(r#""cpus":1.0"#) && sum.contains("[1-2, 5-5, 7-7]"), "{sum}");
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::records::Amounts;
+use super::records::ResourceSummary;
 use crate::runtime::reads::ReadView;
 use crate::view;
 
@@ -19,10 +19,10 @@ struct Role {
     weight: f64,
     frameworks: Vec<String>,
     /// Allocated plus offered resources.
-    resources: Amounts,
-    allocated: Amounts,
-    offered: Amounts,
-    reserved: Amounts,
+    resources: ResourceSummary,
+    allocated: ResourceSummary,
+    offered: ResourceSummary,
+    reserved: ResourceSummary,
     quota: Quota,
 }
 
@@ -32,31 +32,31 @@ struct Quota {
     role: String,
     guarantee: BTreeMap<String, f64>,
     limit: BTreeMap<String, f64>,
-    consumed: Amounts,
+    consumed: ResourceSummary,
 }
 
 /// Returns all roles, including the ancestors of known roles.
 pub(super) fn roles(view: &ReadView) -> Roles {
     let roles = view::roles::roles(&view.registry, view.local.as_deref());
-    let shown = roles.into_iter().map(|(name, role)| Role {
+    let entries = roles.into_iter().map(|(name, role)| Role {
         quota: quota(view, &name, &role),
         name,
         weight: role.weight,
         frameworks: role.frameworks.iter().map(|id| id.as_str().to_owned()).collect(),
-        resources: Amounts::of(role.allocated.iter().chain(&role.offered)),
-        allocated: Amounts::of(&role.allocated),
-        offered: Amounts::of(&role.offered),
-        reserved: Amounts::of(&role.reserved),
+        resources: ResourceSummary::of(role.allocated.iter().chain(&role.offered)),
+        allocated: ResourceSummary::of(&role.allocated),
+        offered: ResourceSummary::of(&role.offered),
+        reserved: ResourceSummary::of(&role.reserved),
     });
-    Roles { roles: shown.collect() }
+    Roles { roles: entries.collect() }
 }
 
-fn quota(view: &ReadView, name: &str, role: &view::roles::Role) -> Quota {
-    let set = view.registry.quotas.get(name);
+fn quota(view: &ReadView, name: &str, role: &view::roles::RoleUsage) -> Quota {
+    let config = view.registry.quotas.get(name);
     Quota {
         role: name.to_owned(),
-        guarantee: set.map(|set| view::settings::numbers(&set.guarantees)).unwrap_or_default(),
-        limit: set.map(|set| view::settings::numbers(&set.limits)).unwrap_or_default(),
-        consumed: Amounts::of(role.consumed()),
+        guarantee: config.map(|config| view::settings::to_floats(&config.guarantees)).unwrap_or_default(),
+        limit: config.map(|config| view::settings::to_floats(&config.limits)).unwrap_or_default(),
+        consumed: ResourceSummary::of(role.consumed()),
     }
 }

@@ -12,61 +12,61 @@ use tepui_proto::v1::{WeightInfo, quota::QuotaRequest};
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::auth::Principal;
-use crate::http::error::Refusal;
-use crate::http::route::Setting;
-use crate::http::terms::Terms;
+use crate::http::error::HttpError;
+use crate::http::route::SettingEndpoint;
+use crate::http::terms::ReadOptions;
 use crate::http::{App, admission, answer, plain, redirect};
 use crate::view::settings;
 
 /// Handles one request.
 pub(crate) async fn handle(
     app: &Arc<App>,
-    setting: Setting,
+    setting: SettingEndpoint,
     request: Request,
     principal: Principal,
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     let read = request.method() == Method::GET;
     let local = read && admission::wants_local(request.headers(), query.as_deref());
-    if let (Err(elsewhere), false) = (redirect::leading(&app.role.borrow()), local) {
-        return Ok(elsewhere.answer(request.uri()));
+    if let (Err(not_serving), false) = (redirect::ensure_leader(&app.role.borrow()), local) {
+        return Ok(not_serving.response(request.uri()));
     }
     if read {
-        if Terms::of(&request).consistent {
-            app.settle().await?;
+        if ReadOptions::from_request(&request).consistent {
+            app.read_barrier().await?;
         }
         let view = app.read_view();
         let bytes = match setting {
-            Setting::Weights => plain::bytes(&settings::get_weights(&view.registry).weight_infos),
-            Setting::Quota => plain::bytes(&settings::quota_status(&view.registry)),
+            SettingEndpoint::Weights => plain::to_json(&settings::get_weights(&view.registry).weight_infos),
+            SettingEndpoint::Quota => plain::to_json(&settings::quota_status(&view.registry)),
         };
-        return Ok(answer::stamp(plain::json(query.as_deref(), bytes), &view));
+        return Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view));
     }
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let allowed: &[(Method, &'static str)] = match setting {
-        Setting::Weights => &[(Method::PUT, "GET, PUT")],
-        Setting::Quota => &[(Method::POST, "GET, POST, DELETE"), (Method::DELETE, "")],
+        SettingEndpoint::Weights => &[(Method::PUT, "GET, PUT")],
+        SettingEndpoint::Quota => &[(Method::POST, "GET, POST, DELETE"), (Method::DELETE, "")],
     };
-    let body = plain::body(request, allowed, app.limits.body_bytes).await?;
+    let body = plain::read_body(request, allowed, app.limits.body_bytes).await?;
     let change = match setting {
-        Setting::Weights => OperatorCall::UpdateWeights(read_json::<Vec<WeightInfo>>(&body)?),
-        Setting::Quota if method == Method::DELETE => OperatorCall::RemoveQuota(role_of(&path)?),
-        Setting::Quota => OperatorCall::SetQuota(read_json::<QuotaRequest>(&body)?),
+        SettingEndpoint::Weights => OperatorCall::UpdateWeights(parse_json::<Vec<WeightInfo>>(&body)?),
+        SettingEndpoint::Quota if method == Method::DELETE => OperatorCall::RemoveQuota(parse_role(&path)?),
+        SettingEndpoint::Quota => OperatorCall::SetQuota(parse_json::<QuotaRequest>(&body)?),
     };
-    answer::reply(MediaType::Json, app.handle.operator(change, principal, None).await)
+    answer::from_reply(MediaType::Json, app.handle.operator(change, principal, None).await)
 }
 
-fn read_json<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
+fn parse_json<T: DeserializeOwned>(body: &Bytes) -> Result<T, HttpError> {
     serde_json::from_slice(body)
-        .map_err(|error| Refusal::bad_request(format!("failed to parse the body as JSON: {error}")))
+        .map_err(|error| HttpError::bad_request(format!("failed to parse the body as JSON: {error}")))
 }
 
 /// Extracts the role from `/quota/<role>`.
-fn role_of(path: &str) -> Result<String, Refusal> {
+fn parse_role(path: &str) -> Result<String, HttpError> {
     let found = path.split_once("/quota/").map(|(_, role)| role.trim_end_matches('/'));
     match found.filter(|role| !role.is_empty()) {
         Some(role) => Ok(tepui_proto::plain::decoded(role).into_owned()),
-        None => Err(Refusal::bad_request("expecting a role after '/quota/'")),
+        None => Err(HttpError::bad_request("expecting a role after '/quota/'")),
     }
 }
 
@@ -76,9 +76,9 @@ mod tests {
 
     #[test]
     fn the_role_is_the_rest_of_the_path() {
-        assert_eq!(role_of("/quota/dev").unwrap(), "dev");
-        assert_eq!(role_of("/master/quota/a%20b/").unwrap(), "a b");
-        assert_eq!(role_of("/quota/a/b").unwrap(), "a/b");
-        assert!(role_of("/quota").is_err() && role_of("/quota/").is_err());
+        assert_eq!(parse_role("/quota/dev").unwrap(), "dev");
+        assert_eq!(parse_role("/master/quota/a%20b/").unwrap(), "a b");
+        assert_eq!(parse_role("/quota/a/b").unwrap(), "a/b");
+        assert!(parse_role("/quota").is_err() && parse_role("/quota/").is_err());
     }
 }

@@ -13,8 +13,8 @@ use crate::runtime::reads::ReadView;
 use crate::runtime::timers::wall_ms;
 use crate::stats;
 use crate::view::amounts::{Scalars, scalars};
-use crate::view::counts::{self, Counts};
-use crate::view::roles::Role;
+use crate::view::counts::{self, ClusterCounts};
+use crate::view::roles::RoleUsage;
 use crate::view::{roles, settings, tasks};
 
 /// Returns all metrics as name-value pairs.
@@ -22,23 +22,23 @@ pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)>
     let counts = counts::count(&view.registry);
     let mut all = Vec::new();
     let mut put = |name: &str, number: f64| all.push((name.to_owned(), number));
-    master(app, view, &counts, &mut put);
-    registrar(app, view, &mut put);
+    report_master(app, view, &counts, &mut put);
+    report_registrar(app, view, &mut put);
     let roles = roles::roles(&view.registry, view.local.as_deref());
-    allocator(view, &counts, &roles, &mut put);
-    quotas(view, &roles, &mut put);
-    operations(view, &mut put);
-    if app.stats.frameworks.wanted() {
+    report_allocator(view, &counts, &roles, &mut put);
+    report_quotas(view, &roles, &mut put);
+    report_operations(view, &mut put);
+    if app.stats.frameworks.enabled() {
         for record in view.registry.frameworks.values() {
-            framework(&view.registry, record, &mut put);
+            report_framework(&view.registry, record, &mut put);
         }
     }
-    all.extend(stats::system());
-    all.extend(app.stats.numbers(&view.registry));
+    all.extend(stats::system_metrics());
+    all.extend(app.stats.metrics(&view.registry));
     all
 }
 
-fn master(app: &App, view: &ReadView, counts: &Counts, put: &mut impl FnMut(&str, f64)) {
+fn report_master(app: &App, view: &ReadView, counts: &ClusterCounts, put: &mut impl FnMut(&str, f64)) {
     let uptime_ms = wall_ms().saturating_sub(app.info.started_wall_ms);
     let offers = view.local.as_ref().map_or(0, |local| local.offers.len());
     let (messages, requests) = app.handle.queued();
@@ -57,7 +57,7 @@ fn master(app: &App, view: &ReadView, counts: &Counts, put: &mut impl FnMut(&str
         ("outstanding_offers", offers),
         ("operator_event_stream_subscribers", app.operator_events.subscribers()),
         ("event_queue_messages", messages),
-        ("event_queue_dispatches", app.board.waiting()),
+        ("event_queue_dispatches", app.applied_state.pending_outcomes()),
         ("event_queue_http_requests", requests),
     ];
     for (name, number) in numbers {
@@ -87,7 +87,7 @@ fn master(app: &App, view: &ReadView, counts: &Counts, put: &mut impl FnMut(&str
 }
 
 /// Reports Raft metrics under the names of the Mesos registrar and replicated log.
-fn registrar(app: &App, view: &ReadView, put: &mut impl FnMut(&str, f64)) {
+fn report_registrar(app: &App, view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     let status = app.replica.status();
     put("registrar/log/recovered", if status.applied_index.is_some() { 1.0 } else { 0.0 });
     put("registrar/log/ensemble_size", status.members.len() as f64);
@@ -97,10 +97,10 @@ fn registrar(app: &App, view: &ReadView, put: &mut impl FnMut(&str, f64)) {
     }
 }
 
-fn allocator(
+fn report_allocator(
     view: &ReadView,
-    counts: &Counts,
-    roles: &BTreeMap<String, Role>,
+    counts: &ClusterCounts,
+    roles: &BTreeMap<String, RoleUsage>,
     put: &mut impl FnMut(&str, f64),
 ) {
     let numbers = view.local.as_ref().map(|local| local.metrics.clone()).unwrap_or_default();
@@ -113,61 +113,61 @@ fn allocator(
     let offers = view.local.iter().flat_map(|local| local.offers.values());
     let offered = scalars(offers.flat_map(|offer| &offer.resources));
     // Offers and shares are relative to all resources, including revocable ones.
-    let total = |pick: Pick| pick(&counts.total) + pick(&counts.revocable_total);
+    let total = |pick: ScalarSelector| pick(&counts.total) + pick(&counts.revocable_total);
     for (name, pick) in SCALARS {
         put(&format!("allocator/mesos/resources/{name}/total"), total(pick));
-        let held = pick(&counts.allocated) + pick(&counts.revocable_allocated) + pick(&offered);
-        put(&format!("allocator/mesos/resources/{name}/offered_or_allocated"), held);
+        let allocated = pick(&counts.allocated) + pick(&counts.revocable_allocated) + pick(&offered);
+        put(&format!("allocator/mesos/resources/{name}/offered_or_allocated"), allocated);
     }
     for (name, role) in roles {
-        let held = scalars(role.allocated.iter().chain(&role.offered));
+        let allocated = scalars(role.allocated.iter().chain(&role.offered));
         let counts_for_share = |name: &str| !numbers.excluded_from_shares.contains(name);
         let share = SCALARS
             .into_iter()
             .filter(|(kind, _)| counts_for_share(kind))
-            .map(|(_, pick)| if total(pick) > 0.0 { pick(&held) / total(pick) } else { 0.0 })
+            .map(|(_, pick)| if total(pick) > 0.0 { pick(&allocated) / total(pick) } else { 0.0 })
             .fold(0.0, f64::max);
         put(&format!("allocator/mesos/roles/{name}/shares/dominant"), share / role.weight);
     }
 }
 
 /// Reports, for each role with a quota, the quota, its consumption, and the offered or allocated resources.
-fn quotas(view: &ReadView, roles: &BTreeMap<String, Role>, put: &mut impl FnMut(&str, f64)) {
-    let nothing = Role::default();
+fn report_quotas(view: &ReadView, roles: &BTreeMap<String, RoleUsage>, put: &mut impl FnMut(&str, f64)) {
+    let empty_role = RoleUsage::default();
     for (name, quota) in &view.registry.quotas {
-        let role = roles.get(&**name).unwrap_or(&nothing);
-        let held = scalars(role.allocated.iter().chain(&role.offered));
+        let role = roles.get(&**name).unwrap_or(&empty_role);
+        let allocated = scalars(role.allocated.iter().chain(&role.offered));
         let consumed = scalars(role.consumed());
-        let start = format!("allocator/mesos/quota/roles/{name}/resources");
+        let prefix = format!("allocator/mesos/quota/roles/{name}/resources");
         for (kind, amounts) in [("guarantee", &quota.guarantees), ("limit", &quota.limits)] {
-            for (resource, amount) in settings::numbers(amounts) {
-                put(&format!("{start}/{resource}/{kind}"), amount);
+            for (resource, amount) in settings::to_floats(amounts) {
+                put(&format!("{prefix}/{resource}/{kind}"), amount);
             }
         }
         for (resource, pick) in SCALARS {
-            put(&format!("{start}/{resource}/offered_or_allocated"), pick(&held));
-            put(&format!("{start}/{resource}/consumed"), pick(&consumed));
+            put(&format!("{prefix}/{resource}/offered_or_allocated"), pick(&allocated));
+            put(&format!("{prefix}/{resource}/consumed"), pick(&consumed));
         }
     }
 }
 
 /// Reports reservation and volume operations by state. They complete on commit, so none is ever lost with an agent.
-fn operations(view: &ReadView, put: &mut impl FnMut(&str, f64)) {
-    let known = view.local.as_ref().map(|local| local.metrics.operations.clone()).unwrap_or_default();
+fn report_operations(view: &ReadView, put: &mut impl FnMut(&str, f64)) {
+    let by_type = view.local.as_ref().map(|local| local.metrics.operations.clone()).unwrap_or_default();
     let mut all = OperationMetrics::default();
     for kind in OPERATIONS {
-        let one = known.get(&(kind as i32)).copied().unwrap_or_default();
-        states(&format!("master/operations/{}", kind.as_str_name().to_lowercase()), &one, put);
-        all.total += one.total;
-        all.pending += one.pending;
-        all.finished += one.finished;
-        all.error += one.error;
-        all.dropped += one.dropped;
+        let of_type = by_type.get(&(kind as i32)).copied().unwrap_or_default();
+        report_states(&format!("master/operations/{}", kind.as_str_name().to_lowercase()), &of_type, put);
+        all.total += of_type.total;
+        all.pending += of_type.pending;
+        all.finished += of_type.finished;
+        all.error += of_type.error;
+        all.dropped += of_type.dropped;
     }
-    states("master/operations", &all, put);
+    report_states("master/operations", &all, put);
 }
 
-fn states(prefix: &str, numbers: &OperationMetrics, put: &mut impl FnMut(&str, f64)) {
+fn report_states(prefix: &str, numbers: &OperationMetrics, put: &mut impl FnMut(&str, f64)) {
     let states = [
         ("total", numbers.total),
         ("pending", numbers.pending),
@@ -185,8 +185,8 @@ fn states(prefix: &str, numbers: &OperationMetrics, put: &mut impl FnMut(&str, f
 }
 
 /// Reports a framework's gauges. Its calls and events are counted as they happen.
-fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut(&str, f64)) {
-    let prefix = stats::prefix(record);
+fn report_framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut(&str, f64)) {
+    let prefix = stats::metric_prefix(record);
     let connected = record.internal || registry.is_framework_connected(record);
     put(&format!("{prefix}/subscribed"), if connected { 1.0 } else { 0.0 });
     for role in record.roles() {
@@ -202,10 +202,10 @@ fn framework(registry: &Registry, record: &FrameworkRecord, put: &mut impl FnMut
 }
 
 /// Selects one resource from a sum of scalars.
-type Pick = fn(&Scalars) -> f64;
+type ScalarSelector = fn(&Scalars) -> f64;
 
 /// The resources for which Mesos has metrics.
-const SCALARS: [(&str, Pick); 4] =
+const SCALARS: [(&str, ScalarSelector); 4] =
     [("cpus", |all| all.cpus), ("mem", |all| all.mem), ("disk", |all| all.disk), ("gpus", |all| all.gpus)];
 
 /// All types of resource operation.

@@ -9,20 +9,20 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::AgentRecord;
 
 use super::endpoint::flags;
-use super::framework::{Framework, Shared, seconds};
-use super::full::Full;
-use super::records::{Amounts, text};
+use super::framework::{Framework, FrameworkLookups, to_seconds};
+use super::full::FullResources;
+use super::records::{ResourceSummary, or_empty};
 use crate::http::App;
-use crate::http::each::Each;
+use crate::http::each::LazySeq;
 use crate::runtime::reads::ReadView;
-use crate::view::agents::{Standing, allocated, capabilities, held, offered, pid, standing};
-use crate::view::frameworks::{self, Held, reserved_role};
+use crate::view::agents::{ConnectionState, allocated, capabilities, connection_state, held, offered, pid};
+use crate::view::frameworks::{self, AllocationIndex, reserved_role};
 use crate::view::master::{self, MESOS_VERSION, PRODUCT_VERSION, master_info};
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// The response of `/state`.
 #[derive(Serialize)]
-struct State<'a, Agents, Awaited, Live, Ended> {
+struct State<'a, Agents, Recovered, Live, Completed> {
     version: &'static str,
     tepui_version: &'static str,
     build_date: &'static str,
@@ -53,9 +53,9 @@ struct State<'a, Agents, Awaited, Live, Ended> {
     leader_info: Value,
     flags: Map<String, Value>,
     slaves: Agents,
-    recovered_slaves: Awaited,
+    recovered_slaves: Recovered,
     frameworks: Live,
-    completed_frameworks: Ended,
+    completed_frameworks: Completed,
     orphan_tasks: [(); 0],
     unregistered_frameworks: [(); 0],
 }
@@ -73,11 +73,11 @@ pub(super) struct Agent<'a> {
     attributes: BTreeMap<&'a str, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     domain: Option<&'a DomainInfo>,
-    resources: Amounts,
-    used_resources: Amounts,
-    offered_resources: Amounts,
-    reserved_resources: BTreeMap<&'a str, Amounts>,
-    unreserved_resources: Amounts,
+    resources: ResourceSummary,
+    used_resources: ResourceSummary,
+    offered_resources: ResourceSummary,
+    reserved_resources: BTreeMap<&'a str, ResourceSummary>,
+    unreserved_resources: ResourceSummary,
     active: bool,
     deactivated: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,20 +87,22 @@ pub(super) struct Agent<'a> {
     version: &'a str,
     capabilities: Vec<&'static str>,
     #[serde(flatten)]
-    full: Option<Full>,
+    full: Option<FullResources>,
 }
 
 /// Returns the whole state, which is rendered lazily during serialization.
-pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) -> impl Serialize + 'a {
+pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter) -> impl Serialize + 'a {
     let registry = &view.registry;
     let leader = registry.leader.as_deref();
     let (mut activated, mut deactivated, mut unreachable) = (0, 0, 0);
     for agent in registry.agents.values() {
-        match standing(registry, agent) {
-            Standing::Unreachable => unreachable += 1,
-            Standing::Recovered => {}
-            Standing::Registered | Standing::Disconnected if is_active(registry, agent) => activated += 1,
-            Standing::Registered | Standing::Disconnected => deactivated += 1,
+        match connection_state(registry, agent) {
+            ConnectionState::Unreachable => unreachable += 1,
+            ConnectionState::Recovered => {}
+            ConnectionState::Registered | ConnectionState::Disconnected if is_active(registry, agent) => {
+                activated += 1
+            }
+            ConnectionState::Registered | ConnectionState::Disconnected => deactivated += 1,
         }
     }
     State {
@@ -112,8 +114,8 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) ->
         git_sha: app.info.origin.git_sha,
         git_branch: app.info.origin.git_branch,
         git_tag: app.info.origin.git_tag,
-        start_time: seconds(app.info.started_wall_ms),
-        elected_time: leader.map_or(0.0, |leader| seconds(leader.elected_wall_ms)),
+        start_time: to_seconds(app.info.started_wall_ms),
+        elected_time: leader.map_or(0.0, |leader| to_seconds(leader.elected_wall_ms)),
         id: leader.map_or("", |leader| leader.master_id.as_str()),
         pid: format!("master@{}:{}", app.info.ip, app.info.port),
         hostname: &app.info.hostname,
@@ -127,59 +129,62 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) ->
         leader: leader.map_or_else(String::new, |leader| format!("master@{}:{}", leader.ip, leader.port)),
         leader_info: leader.map_or(Value::Null, leader_info),
         flags: flags(app),
-        slaves: Each(move || agents(view, wanted)),
-        recovered_slaves: Each(move || awaited(view, false, wanted)),
-        frameworks: Each(move || frameworks(view, wanted)),
-        completed_frameworks: Each(move || completed_frameworks(view, wanted)),
+        slaves: LazySeq(move || agents(view, filter)),
+        recovered_slaves: LazySeq(move || recovered_agents(view, false, filter)),
+        frameworks: LazySeq(move || frameworks(view, filter)),
+        completed_frameworks: LazySeq(move || completed_frameworks(view, filter)),
         orphan_tasks: [],
         unregistered_frameworks: [],
     }
 }
 
 /// Returns the agents that are registered or may still re-register on their own.
-pub(super) fn agents<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Agent<'a>> {
-    agents_that(view, false, wanted, |standing| {
-        matches!(standing, Standing::Registered | Standing::Disconnected)
+pub(super) fn agents<'a>(view: &'a ReadView, filter: &'a ReadFilter) -> impl Iterator<Item = Agent<'a>> {
+    select_agents(view, false, filter, |status| {
+        matches!(status, ConnectionState::Registered | ConnectionState::Disconnected)
     })
 }
 
 /// Like `agents`, but includes their resources as complete messages.
-pub(super) fn full_agents<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Agent<'a>> {
-    agents_that(view, true, wanted, |standing| {
-        matches!(standing, Standing::Registered | Standing::Disconnected)
+pub(super) fn full_agents<'a>(view: &'a ReadView, filter: &'a ReadFilter) -> impl Iterator<Item = Agent<'a>> {
+    select_agents(view, true, filter, |status| {
+        matches!(status, ConnectionState::Registered | ConnectionState::Disconnected)
     })
 }
 
 /// Returns the recovered agents: those known from before the last leader change that have not yet re-registered.
-pub(super) fn awaited<'a>(
+pub(super) fn recovered_agents<'a>(
     view: &'a ReadView,
     full: bool,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = Agent<'a>> {
-    agents_that(view, full, wanted, |standing| standing == Standing::Recovered)
+    select_agents(view, full, filter, |status| status == ConnectionState::Recovered)
 }
 
 /// Returns the registered frameworks.
-pub(super) fn frameworks<'a>(view: &'a ReadView, wanted: &'a Wanted) -> impl Iterator<Item = Framework<'a>> {
-    let shared = shared(view);
-    let records = view.registry.frameworks.iter().filter(|(id, _)| wanted.framework(id.as_str()));
-    records.filter_map(move |(_, record)| Framework::of(&view.registry, record, &shared, wanted))
+pub(super) fn frameworks<'a>(
+    view: &'a ReadView,
+    filter: &'a ReadFilter,
+) -> impl Iterator<Item = Framework<'a>> {
+    let lookups = framework_lookups(view);
+    let records = view.registry.frameworks.iter().filter(|(id, _)| filter.includes_framework(id.as_str()));
+    records.filter_map(move |(_, record)| Framework::of(&view.registry, record, &lookups, filter))
 }
 
 /// Returns the completed frameworks.
 pub(super) fn completed_frameworks<'a>(
     view: &'a ReadView,
-    wanted: &'a Wanted,
+    filter: &'a ReadFilter,
 ) -> impl Iterator<Item = Framework<'a>> {
-    let shared = Shared { held: Held::default(), offers: BTreeMap::new() };
-    let ended = &view.registry.completed_frameworks;
-    let records = ended.iter().filter(|record| wanted.framework(record.id().as_str()));
-    records.filter_map(move |record| Framework::of(&view.registry, record, &shared, wanted))
+    let lookups = FrameworkLookups { allocations: AllocationIndex::default(), offers: BTreeMap::new() };
+    let completed = &view.registry.completed_frameworks;
+    let records = completed.iter().filter(|record| filter.includes_framework(record.id().as_str()));
+    records.filter_map(move |record| Framework::of(&view.registry, record, &lookups, filter))
 }
 
-pub(super) fn shared(view: &ReadView) -> Shared<'_> {
-    Shared {
-        held: Held::in_registry(&view.registry),
+pub(super) fn framework_lookups(view: &ReadView) -> FrameworkLookups<'_> {
+    FrameworkLookups {
+        allocations: AllocationIndex::build(&view.registry),
         offers: frameworks::offers_by_framework(view.local.as_deref()),
     }
 }
@@ -188,82 +193,85 @@ fn is_active(registry: &Registry, record: &AgentRecord) -> bool {
     registry.is_agent_connected(record) && !record.deactivated
 }
 
-fn agents_that<'a>(
+fn select_agents<'a>(
     view: &'a ReadView,
     full: bool,
-    wanted: &'a Wanted,
-    there: fn(Standing) -> bool,
+    filter: &'a ReadFilter,
+    include: fn(ConnectionState) -> bool,
 ) -> impl Iterator<Item = Agent<'a>> {
     let registry = &view.registry;
     let offers = offered(view.local.as_deref());
-    let records = registry.agents.iter().filter(|(id, _)| wanted.agent(id.as_str()));
-    let records = records.map(|(_, record)| record).filter(move |record| there(standing(registry, record)));
+    let records = registry.agents.iter().filter(|(id, _)| filter.includes_agent(id.as_str()));
+    let records =
+        records.map(|(_, record)| record).filter(move |record| include(connection_state(registry, record)));
     records.filter_map(move |record| {
         let info = record.info.as_deref()?;
         let id = record.id();
-        let held = held(registry, &id).map(|(_, resources)| resources);
+        let used = held(registry, &id).map(|(_, resources)| resources);
         let active = is_active(registry, record);
         let drain = record.drain.as_ref();
         let on_offer = offers.get(id.as_str()).map(Vec::as_slice).unwrap_or_default();
         Some(Agent {
-            id: text(info.id.as_ref().and_then(|id| id.value.as_deref())),
-            hostname: text(info.hostname.as_deref()),
+            id: or_empty(info.id.as_ref().and_then(|id| id.value.as_deref())),
+            hostname: or_empty(info.hostname.as_deref()),
             port: info.port.unwrap_or(5051),
             pid: pid(record).unwrap_or_default(),
-            registered_time: seconds(record.registered_wall_ms),
+            registered_time: to_seconds(record.registered_wall_ms),
             reregistered_time: (record.reregistered_wall_ms > 0)
-                .then(|| seconds(record.reregistered_wall_ms)),
+                .then(|| to_seconds(record.reregistered_wall_ms)),
             attributes: info.attributes.iter().map(attribute).collect(),
             domain: info.domain.as_ref(),
-            resources: Amounts::of(record.total()),
-            used_resources: Amounts::held(held),
-            offered_resources: Amounts::of(on_offer),
+            resources: ResourceSummary::of(record.total()),
+            used_resources: ResourceSummary::of_allocated(used),
+            offered_resources: ResourceSummary::of(on_offer),
             reserved_resources: reserved(record.total()),
-            unreserved_resources: Amounts::of(record.total().iter().filter(|one| reserved_role(one) == "*")),
+            unreserved_resources: ResourceSummary::of(
+                record.total().iter().filter(|resource| reserved_role(resource) == "*"),
+            ),
             active,
             deactivated: record.deactivated,
             drain_info: drain.and_then(|drain| serde_json::to_value(drain.info()).ok()),
-            estimated_drain_start_time_seconds: drain.map(|drain| seconds(drain.start_wall_ms)),
+            estimated_drain_start_time_seconds: drain.map(|drain| to_seconds(drain.start_wall_ms)),
             version: &record.version,
             capabilities: capabilities().collect(),
-            full: full.then(|| Full::of(record.total(), &allocated(registry, &id), on_offer)),
+            full: full.then(|| FullResources::of(record.total(), &allocated(registry, &id), on_offer)),
         })
     })
 }
 
-fn reserved(resources: &[Resource]) -> BTreeMap<&str, Amounts> {
+fn reserved(resources: &[Resource]) -> BTreeMap<&str, ResourceSummary> {
     let mut by_role: BTreeMap<&str, Vec<&Resource>> = BTreeMap::new();
-    for resource in resources.iter().filter(|one| reserved_role(one) != "*") {
+    for resource in resources.iter().filter(|entry| reserved_role(entry) != "*") {
         by_role.entry(reserved_role(resource)).or_default().push(resource);
     }
-    by_role.into_iter().map(|(role, list)| (role, Amounts::of(list))).collect()
+    by_role.into_iter().map(|(role, list)| (role, ResourceSummary::of(list))).collect()
 }
 
 fn attribute(attribute: &Attribute) -> (&str, Value) {
     let value = if let Some(scalar) = &attribute.scalar {
         json!(scalar.value)
     } else if let Some(ranges) = &attribute.ranges {
-        let range = |one: &tepui_proto::v1::value::Range| {
-            format!("{}-{}", one.begin.unwrap_or_default(), one.end.unwrap_or_default())
+        let range = |bounds: &tepui_proto::v1::value::Range| {
+            format!("{}-{}", bounds.begin.unwrap_or_default(), bounds.end.unwrap_or_default())
         };
         json!(format!("[{}]", ranges.range.iter().map(range).collect::<Vec<_>>().join(", ")))
     } else {
         json!(attribute.text.as_ref().and_then(|text| text.value.as_deref()))
     };
-    (text(attribute.name.as_deref()), value)
+    (or_empty(attribute.name.as_deref()), value)
 }
 
 fn leader_info(leader: &tepui_scheduler_core::registry::LeaderRecord) -> Value {
     let info = master_info(leader);
-    let mut shown = json!({
+    let mut entry = json!({
         "id": info.id,
         "pid": info.pid,
         "port": info.port,
         "hostname": info.hostname,
         "capabilities": master::capabilities().collect::<Vec<_>>(),
     });
-    if let (Some(domain), Some(object)) = (&info.domain, shown.as_object_mut()) {
+    if let (Some(domain), Some(object)) = (&info.domain, entry.as_object_mut()) {
         object.insert("domain".to_owned(), json!(domain));
     }
-    shown
+    entry
 }

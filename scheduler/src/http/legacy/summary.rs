@@ -7,12 +7,12 @@ use serde::Serialize;
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::registry::TaskRow;
 
-use super::framework::{Framework, Head};
+use super::framework::{Framework, FrameworkHead};
 use super::state;
 use crate::http::App;
 use crate::runtime::reads::ReadView;
 use crate::view::tasks;
-use crate::view::wanted::Wanted;
+use crate::view::wanted::ReadFilter;
 
 /// The task states that are counted.
 const STATES: [TaskState; 14] = [
@@ -38,7 +38,7 @@ pub(super) struct Summary<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<&'a str>,
     slaves: Vec<Agent<'a>>,
-    frameworks: Vec<ShortFramework<'a>>,
+    frameworks: Vec<FrameworkSummary<'a>>,
 }
 
 #[derive(Serialize)]
@@ -51,9 +51,9 @@ struct Agent<'a> {
 }
 
 #[derive(Serialize)]
-struct ShortFramework<'a> {
+struct FrameworkSummary<'a> {
     #[serde(flatten)]
-    head: Head<'a>,
+    head: FrameworkHead<'a>,
     #[serde(flatten)]
     counts: BTreeMap<&'static str, usize>,
     slave_ids: BTreeSet<&'a str>,
@@ -61,15 +61,15 @@ struct ShortFramework<'a> {
 
 /// Task counts of one agent or one framework.
 #[derive(Default)]
-struct Tally<'a> {
+struct TaskCounts<'a> {
     counts: BTreeMap<&'static str, usize>,
-    others: BTreeSet<&'a str>,
+    related_ids: BTreeSet<&'a str>,
 }
 
-impl<'a> Tally<'a> {
-    fn add(&mut self, record: &TaskRow, other: &'a str) {
+impl<'a> TaskCounts<'a> {
+    fn add(&mut self, record: &TaskRow, related_id: &'a str) {
         *self.counts.entry(record.state().as_str_name()).or_default() += 1;
-        self.others.insert(other);
+        self.related_ids.insert(related_id);
     }
 
     /// Returns a count for every state, including zeros.
@@ -80,25 +80,25 @@ impl<'a> Tally<'a> {
 }
 
 /// Builds the state summary.
-pub(super) fn summary<'a>(app: &'a App, view: &'a ReadView, wanted: &'a Wanted) -> Summary<'a> {
+pub(super) fn summary<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter) -> Summary<'a> {
     let registry = &view.registry;
-    let mut by_agent: BTreeMap<&str, Tally> = BTreeMap::new();
-    let mut by_framework: BTreeMap<&str, Tally> = BTreeMap::new();
+    let mut by_agent: BTreeMap<&str, TaskCounts> = BTreeMap::new();
+    let mut by_framework: BTreeMap<&str, TaskCounts> = BTreeMap::new();
     for record in tasks::visible(registry).chain(registry.history.values().flatten()) {
         let (agent, framework) = (record.agent.as_str(), record.key.framework.as_str());
         by_agent.entry(agent).or_default().add(record, framework);
         by_framework.entry(framework).or_default().add(record, agent);
     }
-    let agents = state::agents(view, wanted).map(|agent| {
-        let tally = by_agent.remove(agent.id).unwrap_or_default();
-        Agent { agent, counts: tally.counts(), framework_ids: tally.others }
+    let agents = state::agents(view, filter).map(|agent| {
+        let tasks = by_agent.remove(agent.id).unwrap_or_default();
+        Agent { agent, counts: tasks.counts(), framework_ids: tasks.related_ids }
     });
-    let shared = state::shared(view);
-    let frameworks = registry.frameworks.iter().filter(|(id, _)| wanted.framework(id.as_str()));
+    let lookups = state::framework_lookups(view);
+    let frameworks = registry.frameworks.iter().filter(|(id, _)| filter.includes_framework(id.as_str()));
     let frameworks = frameworks.filter_map(|(_, record)| {
-        let head = Framework::head(registry, record, &shared)?;
-        let tally = by_framework.remove(head.id).unwrap_or_default();
-        Some(ShortFramework { head, counts: tally.counts(), slave_ids: tally.others })
+        let head = Framework::head(registry, record, &lookups)?;
+        let tasks = by_framework.remove(head.id).unwrap_or_default();
+        Some(FrameworkSummary { head, counts: tasks.counts(), slave_ids: tasks.related_ids })
     });
     Summary {
         hostname: &app.info.hostname,

@@ -9,9 +9,9 @@ use tepui_proto::v1::scheduler;
 use tepui_scheduler_core::{OperatorCall, Reply};
 
 use super::fixture::{BODY_LIMIT, Fixture, serving, text};
-use crate::runtime::handle::{Message, Opened};
+use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::role::Role;
-use crate::runtime::streams::{Bounds, Streams};
+use crate::runtime::streams::{QueueLimits, StreamTable};
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
@@ -32,15 +32,15 @@ async fn a_standby_redirects_before_validating_the_request() {
         (Method::GET, "/state"),
         (Method::GET, "/master/slaves?slave_id=a"),
     ] {
-        let answer = standby.send(method, path, &[], "").await;
-        assert_eq!(answer.status(), StatusCode::TEMPORARY_REDIRECT, "{path}");
-        assert_eq!(answer.headers()["location"], format!("//b:5050{path}"));
+        let response = standby.send(method, path, &[], "").await;
+        assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT, "{path}");
+        assert_eq!(response.headers()["location"], format!("//b:5050{path}"));
     }
-    let nobody = Fixture::standby(None);
+    let leaderless = Fixture::standby(None);
     for path in ["/api/v1/scheduler", "/api/v1", "/state", "/tepui/v1/agent"] {
-        let answer = nobody.get(path).await;
-        assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE, "{path}");
-        assert_eq!(answer.headers()["content-type"], "text/plain");
+        let response = leaderless.get(path).await;
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "{path}");
+        assert_eq!(response.headers()["content-type"], "text/plain");
     }
 }
 
@@ -54,7 +54,7 @@ async fn a_recovering_or_draining_leader_returns_503() {
 
 #[tokio::test]
 async fn method_content_type_size_and_syntax_are_checked_in_order() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let long = "x".repeat(BODY_LIMIT + 1);
     let text_plain = ("content-type", "text/plain");
     let cases: [(Method, Headers, &str, u16); 8] = [
@@ -69,19 +69,19 @@ async fn method_content_type_size_and_syntax_are_checked_in_order() {
     ];
     for path in [SCHEDULER, "/api/v1", "/tepui/v1/operator"] {
         for (method, headers, body, status) in &cases {
-            let answer = leader.send(method.clone(), path, headers, (*body).to_owned()).await;
-            assert_eq!(answer.status().as_u16(), *status, "{method} {path} {headers:?}");
+            let response = leader.send(method.clone(), path, headers, (*body).to_owned()).await;
+            assert_eq!(response.status().as_u16(), *status, "{method} {path} {headers:?}");
             if *status == 405 {
-                assert_eq!(answer.headers()["allow"], "POST");
+                assert_eq!(response.headers()["allow"], "POST");
             }
-            assert_eq!(answer.headers()["content-type"], "text/plain");
+            assert_eq!(response.headers()["content-type"], "text/plain");
         }
     }
 }
 
 #[tokio::test]
 async fn a_call_is_validated_before_accept_and_stream_id() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let stream = ("mesos-stream-id", "s");
     let foo = ("accept", "foo/bar");
     let no_name = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u"}}}"#;
@@ -95,11 +95,11 @@ async fn a_call_is_validated_before_accept_and_stream_id() {
         (&[JSON, stream], SUBSCRIBE, 400, "Mesos-Stream-Id"),
         (&[PROTOBUF], "\u{1}\u{1}\u{1}", 400, "protobuf"),
     ];
-    for (headers, body, status, word) in cases {
-        let answer = leader.send(Method::POST, SCHEDULER, headers, body).await;
-        assert_eq!(answer.status().as_u16(), status, "{body}");
-        let reason = text(answer).await;
-        assert!(reason.contains(word), "{reason:?} does not name {word}");
+    for (headers, body, status, expected) in cases {
+        let response = leader.send(Method::POST, SCHEDULER, headers, body).await;
+        assert_eq!(response.status().as_u16(), status, "{body}");
+        let reason = text(response).await;
+        assert!(reason.contains(expected), "{reason:?} does not name {expected}");
     }
 }
 
@@ -111,28 +111,30 @@ async fn subscribe_immediately_returns_a_stream_in_the_accepted_encoding() {
         (Some("application/x-protobuf, application/json"), "application/json"),
         (Some("application/x-protobuf"), "application/x-protobuf"),
     ] {
-        let mut leader = Fixture::leading();
-        let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
+        let mut leader = Fixture::leader();
+        let mut messages =
+            std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
         let headers: Vec<_> = [JSON].into_iter().chain(accept.map(|accept| ("accept", accept))).collect();
-        let (mut streams, _gone) = Streams::new(Bounds { records: 4, bytes: 100 });
-        let play = async {
+        let (mut streams, _closed) = StreamTable::new(QueueLimits { records: 4, bytes: 100 });
+        let fake_core = async {
             let Some(Message::Subscribe { call, media, opened, driver_token, .. }) = messages.recv().await
             else {
                 panic!("no SUBSCRIBE arrived")
             };
             assert_eq!(call.subscribe.unwrap().framework_info.unwrap().name.as_deref(), Some("n"));
             assert_eq!(driver_token, None);
-            let (id, inlet) = streams.open(media);
+            let (id, receiver) = streams.open(media);
             streams.push(id, Bytes::from_static(b"5\nhello")).unwrap();
             streams.close(id);
-            assert!(opened.send(Opened { stream_id: "s-1".into(), inlet }).is_ok());
+            assert!(opened.send(OpenedStream { stream_id: "s-1".into(), receiver }).is_ok());
         };
-        let (answer, ()) = tokio::join!(leader.send(Method::POST, SCHEDULER, &headers, SUBSCRIBE), play);
-        assert_eq!(answer.status(), StatusCode::OK);
-        assert_eq!(answer.headers()["content-type"], chosen);
-        assert_eq!(answer.headers()["mesos-stream-id"], "s-1");
-        assert!(!answer.headers().contains_key("content-length"));
-        assert_eq!(text(answer).await, "5\nhello");
+        let (response, ()) =
+            tokio::join!(leader.send(Method::POST, SCHEDULER, &headers, SUBSCRIBE), fake_core);
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(response.headers()["content-type"], chosen);
+        assert_eq!(response.headers()["mesos-stream-id"], "s-1");
+        assert!(!response.headers().contains_key("content-length"));
+        assert_eq!(text(response).await, "5\nhello");
     }
 }
 
@@ -145,29 +147,32 @@ async fn core_replies_have_a_content_type_only_if_they_have_a_body() {
         (rejected(403), 403, Some("text/plain")),
         (rejected(200), 500, Some("text/plain")),
     ] {
-        let mut leader = Fixture::leading();
-        let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
+        let mut leader = Fixture::leader();
+        let mut messages =
+            std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
         let headers = [JSON, ("mesos-stream-id", "s"), ("accept", "foo/bar")];
-        let play = async {
-            let Some(Message::Call { stream_id, reply: answer, .. }) = messages.recv().await else {
+        let fake_core = async {
+            let Some(Message::Call { stream_id, reply: response, .. }) = messages.recv().await else {
                 panic!("no call arrived")
             };
             assert_eq!(stream_id.as_deref(), Some("s"));
-            answer.send(reply).unwrap();
+            response.send(reply).unwrap();
         };
-        let (answer, ()) = tokio::join!(leader.send(Method::POST, SCHEDULER, &headers, TEARDOWN), play);
-        assert_eq!(answer.status().as_u16(), status);
-        assert_eq!(answer.headers().get("content-type").map(|value| value.to_str().unwrap()), content_type);
+        let (response, ()) =
+            tokio::join!(leader.send(Method::POST, SCHEDULER, &headers, TEARDOWN), fake_core);
+        assert_eq!(response.status().as_u16(), status);
+        assert_eq!(response.headers().get("content-type").map(|value| value.to_str().unwrap()), content_type);
     }
 }
 
 #[tokio::test]
 async fn losing_leadership_during_a_call_returns_503() {
-    let mut leader = Fixture::leading();
-    let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
-    let (answer, _) =
+    let mut leader = Fixture::leader();
+    let mut messages =
+        std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
+    let (response, _) =
         tokio::join!(leader.post_json(SCHEDULER, TEARDOWN), async { messages.recv().await.is_some() });
-    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     drop(messages);
     assert_eq!(leader.post_json(SCHEDULER, SUBSCRIBE).await.status(), StatusCode::SERVICE_UNAVAILABLE);
 }
@@ -175,13 +180,13 @@ async fn losing_leadership_during_a_call_returns_503() {
 /// Clients time out after ten seconds or more, and then do not know the outcome of the call.
 #[tokio::test(start_paused = true)]
 async fn an_unresponsive_core_returns_503_before_clients_time_out() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     for call in [TEARDOWN, SUBSCRIBE] {
-        let begun = tokio::time::Instant::now();
-        let answer = leader.post_json(SCHEDULER, call).await;
-        assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(answer.headers()["retry-after"], "1");
-        assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{call}");
+        let start = tokio::time::Instant::now();
+        let response = leader.post_json(SCHEDULER, call).await;
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(response.headers()["retry-after"], "1");
+        assert!(start.elapsed() < std::time::Duration::from_secs(10), "{call}");
     }
 }
 
@@ -205,14 +210,14 @@ async fn agents_need_the_secret_the_format_and_protobuf() {
         (&[PROTOBUF, secret], call(None).encode_to_vec(), 400),
     ];
     for (headers, body, status) in cases {
-        let answer = leader.send(Method::POST, "/tepui/v1/agent", headers, body).await;
-        assert_eq!(answer.status().as_u16(), status, "{headers:?}");
+        let response = leader.send(Method::POST, "/tepui/v1/agent", headers, body).await;
+        assert_eq!(response.status().as_u16(), status, "{headers:?}");
     }
 }
 
 #[tokio::test]
 async fn operator_calls_need_their_field_and_an_acceptable_encoding() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let foo = ("accept", "foo/bar");
     let cases: [(Headers, &str, u16); 6] = [
         (&[JSON], "{}", 400),
@@ -224,33 +229,34 @@ async fn operator_calls_need_their_field_and_an_acceptable_encoding() {
     ];
     for path in ["/api/v1", "/api/v1/operator"] {
         for (headers, body, status) in &cases {
-            let answer = leader.send(Method::POST, path, headers, *body).await;
-            assert_eq!(answer.status().as_u16(), *status, "{body}");
+            let response = leader.send(Method::POST, path, headers, *body).await;
+            assert_eq!(response.status().as_u16(), *status, "{body}");
         }
     }
 }
 
 #[tokio::test]
 async fn teardown_reaches_the_core() {
-    let mut leader = Fixture::leading();
-    let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
-    let play = async {
+    let mut leader = Fixture::leader();
+    let mut messages =
+        std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
+    let fake_core = async {
         let Some(Message::Operator { call, reply, .. }) = messages.recv().await else { panic!("no call") };
         assert!(matches!(*call, OperatorCall::Teardown(id) if id.as_str() == "f"));
         reply.send(Reply::Ok).unwrap();
     };
     let body = r#"{"type":"TEARDOWN","teardown":{"framework_id":{"value":"f"}}}"#;
-    let (answer, ()) = tokio::join!(leader.post_json("/api/v1", body), play);
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert!(!answer.headers().contains_key("content-type"));
+    let (response, ()) = tokio::join!(leader.post_json("/api/v1", body), fake_core);
+    assert_eq!(response.status(), StatusCode::OK);
+    assert!(!response.headers().contains_key("content-type"));
 }
 
 #[tokio::test]
 async fn protobuf_and_json_are_validated_identically() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let call = scheduler::Call { r#type: Some(scheduler::call::Type::Teardown as i32), ..Default::default() };
-    let answer = leader.send(Method::POST, SCHEDULER, &[PROTOBUF], call.encode_to_vec()).await;
-    assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
-    let protobuf = text(answer).await;
+    let response = leader.send(Method::POST, SCHEDULER, &[PROTOBUF], call.encode_to_vec()).await;
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+    let protobuf = text(response).await;
     assert_eq!(protobuf, text(leader.post_json(SCHEDULER, r#"{"type":"TEARDOWN"}"#).await).await);
 }

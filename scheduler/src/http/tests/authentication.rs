@@ -14,14 +14,17 @@ use crate::runtime::role::Role;
 const JSON: (&str, &str) = ("content-type", "application/json");
 const TEARDOWN: &str = r#"{"type":"TEARDOWN","teardown":{"framework_id":{"value":"f"}}}"#;
 
-fn guarded(role: Role) -> Fixture {
+fn with_auth(role: Role) -> Fixture {
     let credentials = Credentials::parse("alice secret").unwrap();
-    Fixture::guarded(role, Authentication { readonly: true, readwrite: true, frameworks: true, credentials })
+    Fixture::with_auth(
+        role,
+        Authentication { readonly: true, readwrite: true, frameworks: true, credentials },
+    )
 }
 
 #[tokio::test]
 async fn each_realm_challenges_under_its_own_name_before_anything_else() {
-    for fixture in [guarded(serving()), guarded(Role::Following { leader: Some("b:1".into()) })] {
+    for fixture in [with_auth(serving()), with_auth(Role::Following { leader: Some("b:1".into()) })] {
         let wrong = authorization("alice", "guess");
         for (path, realm) in [
             ("/api/v1/scheduler", "scheduler"),
@@ -38,10 +41,10 @@ async fn each_realm_challenges_under_its_own_name_before_anything_else() {
             let headers: [&[(&str, &str)]; 3] =
                 [&[], &[("authorization", &wrong)], &[("authorization", "Bearer x")]];
             for headers in headers {
-                let answer = fixture.send(Method::POST, path, headers, "").await;
-                assert_eq!(answer.status(), StatusCode::UNAUTHORIZED, "{path}");
+                let response = fixture.send(Method::POST, path, headers, "").await;
+                assert_eq!(response.status(), StatusCode::UNAUTHORIZED, "{path}");
                 let challenge = format!("Basic realm=\"mesos-master-{realm}\"");
-                assert_eq!(answer.headers()["www-authenticate"], challenge.as_str(), "{path}");
+                assert_eq!(response.headers()["www-authenticate"], challenge.as_str(), "{path}");
             }
         }
         for path in ["/health", "/version"] {
@@ -54,29 +57,30 @@ async fn each_realm_challenges_under_its_own_name_before_anything_else() {
 #[tokio::test]
 async fn an_authenticated_request_is_handled_as_on_an_open_master() {
     let right = authorization("alice", "secret");
-    let shown = ("authorization", right.as_str());
-    let leader = guarded(serving());
-    assert_eq!(leader.send(Method::GET, "/state", &[shown], "").await.status(), StatusCode::OK);
-    assert_eq!(leader.send(Method::GET, "/api/v1", &[shown], "").await.status().as_u16(), 405);
-    let standby = guarded(Role::Following { leader: Some("b:1".into()) });
-    assert_eq!(standby.send(Method::GET, "/state", &[shown], "").await.status().as_u16(), 307);
+    let credentials = ("authorization", right.as_str());
+    let leader = with_auth(serving());
+    assert_eq!(leader.send(Method::GET, "/state", &[credentials], "").await.status(), StatusCode::OK);
+    assert_eq!(leader.send(Method::GET, "/api/v1", &[credentials], "").await.status().as_u16(), 405);
+    let standby = with_auth(Role::Following { leader: Some("b:1".into()) });
+    assert_eq!(standby.send(Method::GET, "/state", &[credentials], "").await.status().as_u16(), 307);
 }
 
 #[tokio::test]
 async fn the_principal_is_passed_with_the_call_and_must_match_the_framework() {
-    let mut leader = guarded(serving());
-    let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
+    let mut leader = with_auth(serving());
+    let mut messages =
+        std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
     let right = authorization("alice", "secret");
     let headers = [JSON, ("authorization", right.as_str())];
     let bob =
         r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n","principal":"bob"}}}"#;
-    let answer = leader.send(Method::POST, "/api/v1/scheduler", &headers, bob).await;
-    assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
-    assert!(text(answer).await.contains("bob"));
+    let response = leader.send(Method::POST, "/api/v1/scheduler", &headers, bob).await;
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+    assert!(text(response).await.contains("bob"));
 
     let call = r#"{"type":"TEARDOWN","framework_id":{"value":"f"}}"#;
     for (path, body) in [("/api/v1/scheduler", call), ("/api/v1", TEARDOWN), ("/teardown", "frameworkId=f")] {
-        let play = async {
+        let fake_core = async {
             let (principal, reply) = match messages.recv().await {
                 Some(Message::Call { principal, reply, .. } | Message::Operator { principal, reply, .. }) => {
                     (principal, reply)
@@ -86,58 +90,59 @@ async fn the_principal_is_passed_with_the_call_and_must_match_the_framework() {
             assert_eq!(principal.as_deref(), Some("alice"), "{path}");
             reply.send(Reply::Accepted).unwrap();
         };
-        let (answer, ()) = tokio::join!(leader.send(Method::POST, path, &headers, body), play);
-        assert_eq!(answer.status(), StatusCode::ACCEPTED, "{path}");
+        let (response, ()) = tokio::join!(leader.send(Method::POST, path, &headers, body), fake_core);
+        assert_eq!(response.status(), StatusCode::ACCEPTED, "{path}");
     }
 }
 
 #[tokio::test]
 async fn teardown_takes_a_form() {
-    let mut leader = Fixture::leading();
-    let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
+    let mut leader = Fixture::leader();
+    let mut messages =
+        std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
     for (method, body, status) in [
         (Method::GET, "frameworkId=f", 405),
         (Method::POST, "", 400),
         (Method::POST, "framework_id=f", 400),
         (Method::POST, "frameworkId=%zz", 400),
     ] {
-        let answer = leader.send(method, "/teardown", &[], body).await;
-        assert_eq!(answer.status().as_u16(), status, "{body}");
+        let response = leader.send(method, "/teardown", &[], body).await;
+        assert_eq!(response.status().as_u16(), status, "{body}");
     }
-    let play = async {
+    let fake_core = async {
         let Some(Message::Operator { call, reply, .. }) = messages.recv().await else { panic!("no call") };
         assert!(matches!(*call, OperatorCall::Teardown(id) if id.as_str() == "f/1"));
         reply.send(Reply::Ok).unwrap();
     };
     let form = [("content-type", "application/x-www-form-urlencoded")];
-    let (answer, ()) =
-        tokio::join!(leader.send(Method::POST, "/master/teardown", &form, "frameworkId=f%2F1"), play);
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert!(!answer.headers().contains_key("content-type"));
+    let (response, ()) =
+        tokio::join!(leader.send(Method::POST, "/master/teardown", &form, "frameworkId=f%2F1"), fake_core);
+    assert_eq!(response.status(), StatusCode::OK);
+    assert!(!response.headers().contains_key("content-type"));
     let standby = Fixture::standby(Some("b:1"));
     assert_eq!(standby.send(Method::POST, "/teardown", &[], "").await.status().as_u16(), 307);
 }
 
 #[tokio::test]
 async fn large_responses_are_compressed_on_request() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(Registry::default());
     let gzip = [("accept-encoding", "gzip, deflate")];
     let plain = leader.get("/").await;
     assert!(!plain.headers().contains_key("content-encoding"));
     let plain = text(plain).await;
-    let packed = leader.send(Method::GET, "/", &gzip, "").await;
-    assert_eq!(packed.headers()["content-encoding"], "gzip");
-    let bytes = http_body_util::BodyExt::collect(packed.into_body()).await.unwrap().to_bytes();
+    let compressed = leader.send(Method::GET, "/", &gzip, "").await;
+    assert_eq!(compressed.headers()["content-encoding"], "gzip");
+    let bytes = http_body_util::BodyExt::collect(compressed.into_body()).await.unwrap().to_bytes();
     assert!(bytes.len() < plain.len());
-    let mut unpacked = String::new();
-    flate2::read::GzDecoder::new(bytes.as_ref()).read_to_string(&mut unpacked).unwrap();
-    assert_eq!(unpacked, plain);
+    let mut decompressed = String::new();
+    flate2::read::GzDecoder::new(bytes.as_ref()).read_to_string(&mut decompressed).unwrap();
+    assert_eq!(decompressed, plain);
 
     for (path, headers) in
         [("/version", gzip), ("/", [("accept-encoding", "gzip;q=0")]), ("/tepui/v1/events", gzip)]
     {
-        let answer = leader.send(Method::GET, path, &headers, "").await;
-        assert!(!answer.headers().contains_key("content-encoding"), "{path}");
+        let response = leader.send(Method::GET, path, &headers, "").await;
+        assert!(!response.headers().contains_key("content-encoding"), "{path}");
     }
 }

@@ -12,71 +12,76 @@ use tepui_proto::wire;
 use super::contract_tables::{CALLS, SUBSCRIPTIONS};
 use super::contract_values::VALUES;
 use super::fixture::{Fixture, serving, text};
-use super::world::{World, encodings};
+use super::world::{CoreFixture, encodings};
 use crate::config::Authentication;
 
 const PATH: &str = "/api/v1/scheduler";
 
 #[tokio::test]
 async fn every_call_gets_the_expected_response() {
-    let world = World::new(Fixture::leading());
+    let world = CoreFixture::new(Fixture::leader());
     let stream = world.live.stream_id.clone();
-    let mut wrong = Vec::new();
-    for (what, call, status, words) in CALLS.iter().chain(VALUES) {
-        for (media, body) in encodings::<Call>(&world.named(call)) {
+    let mut failures = Vec::new();
+    for (description, call, status, words) in CALLS.iter().chain(VALUES) {
+        for (media, body) in encodings::<Call>(&world.expand_ids(call)) {
             let headers = [("content-type", media.as_str()), ("mesos-stream-id", stream.as_str())];
-            let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-            let found = answer.status().as_u16();
-            let warning = answer.headers().get("tepui-warning").map(|text| text.to_str().unwrap().to_owned());
-            let kind = answer.headers().get("content-type").map(|kind| kind.to_str().unwrap().to_owned());
-            let said = text(answer).await;
-            let expected_kind = (found >= 300).then_some("text/plain");
-            let reason = if found < 300 { warning.clone().unwrap_or_default() } else { said.clone() };
-            let named = words.iter().all(|word| reason.contains(&world.named(word)));
-            let empty = found >= 300 || said.is_empty();
-            let silent = found >= 300 || warning.is_some() != words.is_empty();
-            if found != *status || !named || kind.as_deref() != expected_kind || !empty || !silent {
-                wrong.push(format!(
-                    "{what} in {media}: {found} {kind:?} {reason:?}, not {status} with {words:?}"
+            let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+            let actual = response.status().as_u16();
+            let warning =
+                response.headers().get("tepui-warning").map(|text| text.to_str().unwrap().to_owned());
+            let kind = response.headers().get("content-type").map(|kind| kind.to_str().unwrap().to_owned());
+            let response_body = text(response).await;
+            let expected_kind = (actual >= 300).then_some("text/plain");
+            let reason =
+                if actual < 300 { warning.clone().unwrap_or_default() } else { response_body.clone() };
+            let reason_ok = words.iter().all(|word| reason.contains(&world.expand_ids(word)));
+            let body_ok = actual >= 300 || response_body.is_empty();
+            let warning_ok = actual >= 300 || warning.is_some() != words.is_empty();
+            if actual != *status || !reason_ok || kind.as_deref() != expected_kind || !body_ok || !warning_ok
+            {
+                failures.push(format!(
+                    "{description} in {media}: {actual} {kind:?} {reason:?}, not {status} with {words:?}"
                 ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[tokio::test]
 async fn every_subscription_gets_the_expected_response() {
-    let world = World::new(Fixture::leading());
-    let mut wrong = Vec::new();
-    for (what, call, status, words) in SUBSCRIPTIONS {
-        for (media, body) in encodings::<Call>(&world.named(call)) {
+    let world = CoreFixture::new(Fixture::leader());
+    let mut failures = Vec::new();
+    for (description, call, status, words) in SUBSCRIPTIONS {
+        for (media, body) in encodings::<Call>(&world.expand_ids(call)) {
             let headers = [("content-type", media.as_str()), ("accept", media.as_str())];
-            let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-            let found = answer.status().as_u16();
-            let reason = match found {
+            let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+            let actual = response.status().as_u16();
+            let reason = match actual {
                 200 => {
-                    assert_eq!(answer.headers()["content-type"], media.as_str(), "{what}");
-                    assert!(answer.headers().contains_key("mesos-stream-id"), "{what}");
+                    assert_eq!(response.headers()["content-type"], media.as_str(), "{description}");
+                    assert!(response.headers().contains_key("mesos-stream-id"), "{description}");
                     // The stream ends after a single record.
-                    let bytes = answer.into_body().collect().await.unwrap().to_bytes();
-                    let events = events(media, &bytes);
-                    assert_eq!(events.len(), 1, "{what}: {events:?}");
+                    let bytes = response.into_body().collect().await.unwrap().to_bytes();
+                    let events = decode_events(media, &bytes);
+                    assert_eq!(events.len(), 1, "{description}: {events:?}");
                     events[0].error.clone().and_then(|error| error.message).unwrap_or_default()
                 }
-                _ => text(answer).await,
+                _ => text(response).await,
             };
-            if found != *status || !words.iter().all(|word| reason.contains(word)) {
-                wrong.push(format!("{what} in {media}: {found} {reason:?}, not {status} with {words:?}"));
+            if actual != *status || !words.iter().all(|word| reason.contains(word)) {
+                failures.push(format!(
+                    "{description} in {media}: {actual} {reason:?}, not {status} with {words:?}"
+                ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[tokio::test]
 async fn only_subscribe_and_reconcile_operations_look_at_accept() {
-    let world = World::new(Fixture::leading());
+    let world = CoreFixture::new(Fixture::leader());
     let stream = world.live.stream_id.clone();
     let subscribe = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
     let operations =
@@ -97,30 +102,30 @@ async fn only_subscribe_and_reconcile_operations_look_at_accept() {
     ];
     for (accept, chosen) in accepts {
         let accept = accept.map(|accept| ("accept", accept));
-        let ask = async |body: &str, stream: Option<&str>| {
+        let send = async |body: &str, stream: Option<&str>| {
             let headers: Vec<_> = [("Content-Type", "application/json")]
                 .into_iter()
                 .chain(accept)
                 .chain(stream.map(|stream| ("MESOS-STREAM-ID", stream)))
                 .collect();
-            world.fixture.send(Method::POST, PATH, &headers, world.named(body)).await
+            world.fixture.send(Method::POST, PATH, &headers, world.expand_ids(body)).await
         };
-        let answer = ask(subscribe, None).await;
-        assert_eq!(answer.status().as_u16(), if chosen.is_some() { 200 } else { 406 }, "{accept:?}");
+        let response = send(subscribe, None).await;
+        assert_eq!(response.status().as_u16(), if chosen.is_some() { 200 } else { 406 }, "{accept:?}");
         if let Some(chosen) = chosen {
-            assert_eq!(answer.headers()["content-type"], chosen, "{accept:?}");
-            assert!(!answer.headers().contains_key("content-length"), "a stream has no length");
+            assert_eq!(response.headers()["content-type"], chosen, "{accept:?}");
+            assert!(!response.headers().contains_key("content-length"), "a stream has no length");
         }
-        let status = ask(operations, Some(&stream)).await.status().as_u16();
+        let status = send(operations, Some(&stream)).await.status().as_u16();
         assert_eq!(status, if chosen.is_some() { 202 } else { 406 }, "{accept:?}");
-        assert_eq!(ask(revive, Some(&stream)).await.status().as_u16(), 202, "{accept:?}");
+        assert_eq!(send(revive, Some(&stream)).await.status().as_u16(), 202, "{accept:?}");
     }
 }
 
 #[tokio::test]
 async fn the_stream_id_must_be_that_of_the_live_stream() {
-    let world = World::new(Fixture::leading());
-    let revive = world.named(r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#);
+    let world = CoreFixture::new(Fixture::leader());
+    let revive = world.expand_ids(r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#);
     let subscribe = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
     let stream = world.live.stream_id.as_str();
     for (body, given, status) in [
@@ -136,8 +141,8 @@ async fn the_stream_id_must_be_that_of_the_live_stream() {
                 .into_iter()
                 .chain(given.map(|given| ("mesos-stream-id", given)))
                 .collect();
-            let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-            assert_eq!(answer.status().as_u16(), status, "{given:?} {media}");
+            let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+            assert_eq!(response.status().as_u16(), status, "{given:?} {media}");
         }
     }
 }
@@ -146,14 +151,16 @@ async fn the_stream_id_must_be_that_of_the_live_stream() {
 async fn a_framework_acts_as_its_authenticated_principal() {
     let credentials = Credentials::parse("alice secret\nbob other").unwrap();
     let authentication = Authentication { frameworks: true, credentials, ..Default::default() };
-    let world = World::new(Fixture::guarded(serving(), authentication));
+    let world = CoreFixture::new(Fixture::with_auth(serving(), authentication));
     let (alice, bob) = (authorization("alice", "secret"), authorization("bob", "other"));
-    let subscribe = |named: &str| {
-        format!(r#"{{"type":"SUBSCRIBE","subscribe":{{"framework_info":{{"user":"u","name":"n"{named}}}}}}}"#)
+    let subscribe = |extra_field: &str| {
+        format!(
+            r#"{{"type":"SUBSCRIBE","subscribe":{{"framework_info":{{"user":"u","name":"n"{extra_field}}}}}}}"#
+        )
     };
-    let revive = world.named(r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#);
+    let revive = world.expand_ids(r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#);
     let stream = Some(world.live.stream_id.as_str());
-    for (proof, body, stream, status) in [
+    for (auth_header, body, stream, status) in [
         (None, revive.clone(), stream, 401),
         (Some("Basic ?"), revive.clone(), stream, 401),
         (Some(alice.as_str()), revive.clone(), stream, 202),
@@ -164,18 +171,18 @@ async fn a_framework_acts_as_its_authenticated_principal() {
     ] {
         let headers: Vec<_> = [("content-type", "application/json")]
             .into_iter()
-            .chain(proof.map(|proof| ("authorization", proof)))
+            .chain(auth_header.map(|auth_header| ("authorization", auth_header)))
             .chain(stream.map(|stream| ("mesos-stream-id", stream)))
             .collect();
-        let answer = world.fixture.send(Method::POST, PATH, &headers, body.clone()).await;
-        assert_eq!(answer.status().as_u16(), status, "{proof:?} {body}");
+        let response = world.fixture.send(Method::POST, PATH, &headers, body.clone()).await;
+        assert_eq!(response.status().as_u16(), status, "{auth_header:?} {body}");
     }
 }
 
 #[tokio::test]
 async fn corrupt_or_deeply_nested_bodies_return_400() {
-    let world = World::new(Fixture::leading());
-    let whole = wire::encode(MediaType::Protobuf, &serde_json::from_str::<Call>(SUBSCRIPTIONS[7].1).unwrap());
+    let world = CoreFixture::new(Fixture::leader());
+    let valid = wire::encode(MediaType::Protobuf, &serde_json::from_str::<Call>(SUBSCRIPTIONS[7].1).unwrap());
     // Deeply nested messages: as the parent of a container ID, and as an unknown group.
     let nested = |tag: u8, levels: usize| {
         let mut inner: Vec<u8> = Vec::new();
@@ -191,24 +198,24 @@ async fn corrupt_or_deeply_nested_bodies_return_400() {
         Vec::new(),
         vec![0xff; 64],
         vec![0x0a, 0x80],
-        whole[..whole.len() - 1].to_vec(),
+        valid[..valid.len() - 1].to_vec(),
         vec![0x0b; 4000],
         nested(0x0a, 1000),
         nested(0x1a, 1000),
     ];
     for body in bodies {
         let headers = [("content-type", "application/x-protobuf")];
-        let answer = world.fixture.send(Method::POST, PATH, &headers, body.clone()).await;
-        assert_eq!(answer.status().as_u16(), 400, "{:02x?}", &body[..body.len().min(16)]);
+        let response = world.fixture.send(Method::POST, PATH, &headers, body.clone()).await;
+        assert_eq!(response.status().as_u16(), 400, "{:02x?}", &body[..body.len().min(16)]);
     }
     for open in ["[", "{\"a\":", "{\"subscribe\":", "{\"type\":["] {
         let body = open.repeat(4000 / open.len());
-        let answer = world.fixture.post_json(PATH, &body).await;
-        assert_eq!(answer.status().as_u16(), 400, "{open}");
+        let response = world.fixture.post_json(PATH, &body).await;
+        assert_eq!(response.status().as_u16(), 400, "{open}");
     }
 }
 
-fn events(media: MediaType, bytes: &[u8]) -> Vec<Event> {
+fn decode_events(media: MediaType, bytes: &[u8]) -> Vec<Event> {
     let mut decoder = Decoder::new(1 << 20);
     decoder.push(bytes);
     let mut events = Vec::new();

@@ -11,7 +11,7 @@ use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_proto::wire;
 
 use super::fixture::{Fixture, json, text};
-use super::world::{World, encodings};
+use super::world::{CoreFixture, encodings};
 
 const PATH: &str = "/api/v1/scheduler";
 
@@ -26,7 +26,7 @@ fn field(tag: u8, bytes: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn raw_protobuf_gets_the_expected_response() {
     const REVIVE: &[u8] = &[0x10, 5];
-    let world = World::new(Fixture::leading());
+    let world = CoreFixture::new(Fixture::leader());
     let live = field(0x0a, &field(0x0a, world.live.id.as_str().as_bytes()));
     let with = |parts: &[&[u8]]| [live.as_slice()].iter().chain(parts).copied().collect::<Vec<_>>().concat();
     let table: Vec<(&str, Vec<u8>, u16, &[&str])> = vec![
@@ -65,31 +65,34 @@ async fn raw_protobuf_gets_the_expected_response() {
     ];
     let headers =
         [("content-type", "application/x-protobuf"), ("mesos-stream-id", world.live.stream_id.as_str())];
-    for (what, body, status, words) in table {
-        let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-        assert_eq!(answer.status().as_u16(), status, "{what}");
-        let kind = answer.headers().get("content-type").map(|kind| kind.to_str().unwrap().to_owned());
-        assert_eq!(kind.as_deref(), (status >= 400).then_some("text/plain"), "{what}");
-        let reason = text(answer).await;
-        assert!(words.iter().all(|word| reason.contains(word)), "{what}: {reason:?} instead of {words:?}");
+    for (description, body, status, words) in table {
+        let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+        assert_eq!(response.status().as_u16(), status, "{description}");
+        let kind = response.headers().get("content-type").map(|kind| kind.to_str().unwrap().to_owned());
+        assert_eq!(kind.as_deref(), (status >= 400).then_some("text/plain"), "{description}");
+        let reason = text(response).await;
+        assert!(
+            words.iter().all(|word| reason.contains(word)),
+            "{description}: {reason:?} instead of {words:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn json_that_is_not_utf_8_is_a_400() {
-    let world = World::new(Fixture::leading());
+    let world = CoreFixture::new(Fixture::leader());
     for body in [&b"{\"type\":\"\xff\"}"[..], b"\xff\xfe{\0}\0", b"\xef\xbb\xbf{}"] {
         let headers = [("content-type", "application/json")];
-        let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-        assert_eq!(answer.status().as_u16(), 400, "{body:?}");
-        assert!(text(answer).await.contains("JSON"), "{body:?}");
+        let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+        assert_eq!(response.status().as_u16(), 400, "{body:?}");
+        assert!(text(response).await.contains("JSON"), "{body:?}");
     }
 }
 
 #[tokio::test]
 async fn unusual_but_valid_subscriptions_are_accepted() {
-    let world = World::new(Fixture::leading());
-    for (what, call) in [
+    let world = CoreFixture::new(Fixture::leader());
+    for (description, call) in [
         (
             "an empty id",
             r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n","id":{"value":""}}}}"#,
@@ -133,20 +136,20 @@ async fn unusual_but_valid_subscriptions_are_accepted() {
     ] {
         for (media, body) in encodings::<Call>(call) {
             let headers = [("content-type", media.as_str()), ("accept", media.as_str())];
-            let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-            assert_eq!(answer.status().as_u16(), 200, "{what} in {media}");
-            let first = first_event(media, answer).await;
-            assert_eq!(first.r#type(), event::Type::Subscribed, "{what} in {media}: {first:?}");
+            let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+            assert_eq!(response.status().as_u16(), 200, "{description} in {media}");
+            let first = first_event(media, response).await;
+            assert_eq!(first.r#type(), event::Type::Subscribed, "{description} in {media}: {first:?}");
             let id = first.subscribed.unwrap().framework_id.unwrap();
-            let own = if what == "an id of its own" { "singularity" } else { "m1-0" };
-            assert!(id.value().starts_with(own), "{what} in {media}: {id:?}");
+            let id_prefix = if description == "an id of its own" { "singularity" } else { "m1-0" };
+            assert!(id.value().starts_with(id_prefix), "{description} in {media}: {id:?}");
         }
     }
 }
 
 /// Returns the first event of a stream that stays open.
-async fn first_event(media: MediaType, answer: axum::response::Response) -> Event {
-    let mut body = answer.into_body();
+async fn first_event(media: MediaType, response: axum::response::Response) -> Event {
+    let mut body = response.into_body();
     let mut decoder = Decoder::new(1 << 20);
     loop {
         let frame = http_body_util::BodyExt::frame(&mut body).await.unwrap().unwrap();
@@ -158,7 +161,7 @@ async fn first_event(media: MediaType, answer: axum::response::Response) -> Even
 }
 
 /// Operator calls that have a payload message, each with a field that the message requires.
-const MEMBERS: &[(&str, Option<&str>)] = &[
+const PAYLOAD_CALLS: &[(&str, Option<&str>)] = &[
     ("GET_METRICS", None),
     ("SET_LOGGING_LEVEL", Some("level")),
     ("LIST_FILES", Some("path")),
@@ -185,17 +188,17 @@ const MEMBERS: &[(&str, Option<&str>)] = &[
 
 #[tokio::test]
 async fn invalid_operator_calls_are_rejected_naming_the_field() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let mut table = Vec::new();
-    for (kind, needs) in MEMBERS {
+    for (kind, required) in PAYLOAD_CALLS {
         let member = kind.to_lowercase();
         table.push((format!(r#"{{"type":"{kind}"}}"#), 400, format!("'{member}'")));
         table.push((format!(r#"{{"type":"{kind}","{member}":[]}}"#), 400, format!("`{member}`")));
-        if let Some(needs) = needs {
+        if let Some(required) = required {
             table.push((
                 format!(r#"{{"type":"{kind}","{member}":{{}}}}"#),
                 400,
-                format!("'{member}.{needs}'"),
+                format!("'{member}.{required}'"),
             ));
         }
     }
@@ -260,41 +263,41 @@ async fn invalid_operator_calls_are_rejected_naming_the_field() {
     ] {
         table.push((body.to_owned(), status, word.to_owned()));
     }
-    for (text_of_call, status, word) in &table {
-        for (media, body) in encodings::<master::Call>(text_of_call) {
+    for (call_json, status, word) in &table {
+        for (media, body) in encodings::<master::Call>(call_json) {
             let headers = [("content-type", media.as_str())];
-            let answer = leader.send(Method::POST, "/api/v1", &headers, body).await;
-            assert_eq!(answer.status().as_u16(), *status, "{text_of_call} in {media}");
-            assert_eq!(answer.headers()["content-type"], "text/plain", "{text_of_call} in {media}");
-            let reason = text(answer).await;
-            assert!(reason.contains(word), "{text_of_call} in {media}: {reason:?} does not name {word}");
+            let response = leader.send(Method::POST, "/api/v1", &headers, body).await;
+            assert_eq!(response.status().as_u16(), *status, "{call_json} in {media}");
+            assert_eq!(response.headers()["content-type"], "text/plain", "{call_json} in {media}");
+            let reason = text(response).await;
+            assert!(reason.contains(word), "{call_json} in {media}: {reason:?} does not name {word}");
         }
     }
 }
 
 #[tokio::test]
 async fn the_error_for_an_unknown_type_names_it() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     for path in ["/api/v1", "/api/v1/scheduler", "/tepui/v1/operator"] {
-        let answer = leader.post_json(path, r#"{"type":"FOO"}"#).await;
-        assert_eq!(answer.status().as_u16(), 400, "{path}");
-        let reason = text(answer).await;
+        let response = leader.post_json(path, r#"{"type":"FOO"}"#).await;
+        assert_eq!(response.status().as_u16(), 400, "{path}");
+        let reason = text(response).await;
         assert!(reason.contains("'type'") && reason.contains("\"FOO\" is not known"), "{path}: {reason}");
     }
 }
 
 #[tokio::test]
 async fn unknown_paths_are_a_404_in_plain_text_on_every_master() {
-    for fixture in [Fixture::leading(), Fixture::standby(Some("b:1")), Fixture::standby(None)] {
+    for fixture in [Fixture::leader(), Fixture::standby(Some("b:1")), Fixture::standby(None)] {
         for path in ["/nothing", "/api", "/api/v2", "/master/nothing", "/redirect/x", "/tepui/v1/nothing"] {
             for method in [Method::GET, Method::POST] {
-                let answer = fixture.send(method, path, &[], "").await;
-                assert_eq!(answer.status().as_u16(), 404, "{path}");
-                assert_eq!(answer.headers()["content-type"], "text/plain", "{path}");
+                let response = fixture.send(method, path, &[], "").await;
+                assert_eq!(response.status().as_u16(), 404, "{path}");
+                assert_eq!(response.headers()["content-type"], "text/plain", "{path}");
             }
         }
     }
-    let version = json(Fixture::leading().get("/version").await).await;
+    let version = json(Fixture::leader().get("/version").await).await;
     let version = version["version"].as_str().unwrap();
     assert!(
         version.split('.').all(|part| part.parse::<u32>().is_ok()),

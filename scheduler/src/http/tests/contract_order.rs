@@ -8,114 +8,124 @@ use tepui_proto::basic::{Credentials, authorization};
 use tepui_proto::v1::scheduler::Call;
 
 use super::fixture::{BODY_LIMIT, Fixture, serving, text};
-use super::world::{World, encodings};
+use super::world::{CoreFixture, encodings};
 use crate::config::Authentication;
 use crate::runtime::role::Role;
 
 const PATH: &str = "/api/v1/scheduler?a=%2F&b";
 const SUBSCRIBE: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
-const NAMELESS: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u"}}}"#;
-const BARE: &str = r#"{"type":"SUBSCRIBE"}"#;
+const WITHOUT_NAME: &str = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u"}}}"#;
+const WITHOUT_SUBSCRIBE: &str = r#"{"type":"SUBSCRIBE"}"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Master {
-    Leads,
-    Follows,
-    KnowsNobody,
-    Recovers,
-    HandsOver,
+enum MasterState {
+    Leader,
+    Standby,
+    Leaderless,
+    Recovering,
+    Transferring,
 }
 
-impl Master {
-    const ALL: [Master; 5] =
-        [Master::Leads, Master::Follows, Master::KnowsNobody, Master::Recovers, Master::HandsOver];
+impl MasterState {
+    const ALL: [MasterState; 5] = [
+        MasterState::Leader,
+        MasterState::Standby,
+        MasterState::Leaderless,
+        MasterState::Recovering,
+        MasterState::Transferring,
+    ];
 
     fn role(self) -> Role {
         match self {
-            Master::Leads => serving(),
-            Master::Follows => Role::Following { leader: Some("b.example:5050".to_owned()) },
-            Master::KnowsNobody => Role::Following { leader: None },
-            Master::Recovers => Role::Recovering,
-            Master::HandsOver => Role::Draining,
+            MasterState::Leader => serving(),
+            MasterState::Standby => Role::Following { leader: Some("b.example:5050".to_owned()) },
+            MasterState::Leaderless => Role::Following { leader: None },
+            MasterState::Recovering => Role::Recovering,
+            MasterState::Transferring => Role::Draining,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Proof {
-    NotAsked,
+enum AuthCase {
+    NotRequired,
     /// Credentials are ignored when authentication is not required.
-    NotAskedButWrong,
-    Right,
+    NotRequiredButWrong,
+    Valid,
     Missing,
     WrongSecret,
     OtherScheme,
     NotBase64,
 }
 
-impl Proof {
-    const ALL: [Proof; 7] = [
-        Proof::NotAsked,
-        Proof::NotAskedButWrong,
-        Proof::Right,
-        Proof::Missing,
-        Proof::WrongSecret,
-        Proof::OtherScheme,
-        Proof::NotBase64,
+impl AuthCase {
+    const ALL: [AuthCase; 7] = [
+        AuthCase::NotRequired,
+        AuthCase::NotRequiredButWrong,
+        AuthCase::Valid,
+        AuthCase::Missing,
+        AuthCase::WrongSecret,
+        AuthCase::OtherScheme,
+        AuthCase::NotBase64,
     ];
 
-    fn is_asked(self) -> bool {
-        !matches!(self, Proof::NotAsked | Proof::NotAskedButWrong)
+    fn is_required(self) -> bool {
+        !matches!(self, AuthCase::NotRequired | AuthCase::NotRequiredButWrong)
     }
 
     fn header(self) -> Option<String> {
         match self {
-            Proof::NotAsked | Proof::Missing => None,
-            Proof::Right => Some(authorization("alice", "secret")),
-            Proof::WrongSecret | Proof::NotAskedButWrong => Some(authorization("alice", "guess")),
-            Proof::OtherScheme => Some("Bearer x".to_owned()),
-            Proof::NotBase64 => Some("Basic ???".to_owned()),
+            AuthCase::NotRequired | AuthCase::Missing => None,
+            AuthCase::Valid => Some(authorization("alice", "secret")),
+            AuthCase::WrongSecret | AuthCase::NotRequiredButWrong => Some(authorization("alice", "guess")),
+            AuthCase::OtherScheme => Some("Bearer x".to_owned()),
+            AuthCase::NotBase64 => Some("Basic ???".to_owned()),
         }
     }
 }
 
 /// Suffixes for valid spellings of the content type.
-const RIGHT: [&str; 2] = ["", "; charset=utf-8"];
-const WRONG: [&str; 5] = ["text/plain", "application/jsonx", "application/recordio", "json", ""];
+const VALID_SUFFIXES: [&str; 2] = ["", "; charset=utf-8"];
+const INVALID_TYPES: [&str; 5] = ["text/plain", "application/jsonx", "application/recordio", "json", ""];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Right(usize),
+enum ContentType {
+    Valid(usize),
     Missing,
-    Wrong(usize),
+    Invalid(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Payload {
-    Whole,
-    Broken,
-    Nameless,
-    Bare,
+    Valid,
+    Truncated,
+    WithoutName,
+    WithoutSubscribe,
     TooLong,
 }
 
 impl Payload {
-    const ALL: [Payload; 5] =
-        [Payload::Whole, Payload::Broken, Payload::Nameless, Payload::Bare, Payload::TooLong];
+    const ALL: [Payload; 5] = [
+        Payload::Valid,
+        Payload::Truncated,
+        Payload::WithoutName,
+        Payload::WithoutSubscribe,
+        Payload::TooLong,
+    ];
 
     fn bytes(self, media: MediaType) -> Vec<u8> {
         let encoded = |text: &str| {
-            let of_it = |(one, _): &(MediaType, Vec<u8>)| *one == media;
-            encodings::<Call>(text).into_iter().find(of_it).unwrap().1
+            let has_media = |(encoding, _): &(MediaType, Vec<u8>)| *encoding == media;
+            encodings::<Call>(text).into_iter().find(has_media).unwrap().1
         };
         match self {
-            Payload::Whole => encoded(SUBSCRIBE),
-            Payload::Nameless => encoded(NAMELESS),
-            Payload::Bare => encoded(BARE),
-            Payload::Broken => {
-                let mut whole = encoded(SUBSCRIBE);
-                whole.pop();
-                whole
+            Payload::Valid => encoded(SUBSCRIBE),
+            Payload::WithoutName => encoded(WITHOUT_NAME),
+            Payload::WithoutSubscribe => encoded(WITHOUT_SUBSCRIBE),
+            Payload::Truncated => {
+                let mut bytes = encoded(SUBSCRIBE);
+                bytes.pop();
+                bytes
             }
             Payload::TooLong => vec![b' '; BODY_LIMIT + 1],
         }
@@ -123,55 +133,55 @@ impl Payload {
 }
 
 #[derive(Clone, Debug)]
-struct Wrongs {
-    proof: Proof,
-    master: Master,
+struct RequestCase {
+    auth: AuthCase,
+    master: MasterState,
     method: Method,
-    kind: Kind,
+    content_type: ContentType,
     payload: Payload,
     accept: Option<&'static str>,
     stream_id: bool,
 }
 
 /// The status, a required header, and words that the reason must contain.
-type Answer = (u16, Option<(&'static str, &'static str)>, &'static [&'static str]);
+type ExpectedResponse = (u16, Option<(&'static str, &'static str)>, &'static [&'static str]);
 
 /// Returns the expected response by applying the admission checks in order.
-fn expected(request: &Wrongs, media: MediaType) -> Answer {
+fn expected(request: &RequestCase, media: MediaType) -> ExpectedResponse {
     const TYPES: &[&str] = &["'Content-Type'", "application/json", "application/x-protobuf"];
-    if !matches!(request.proof, Proof::NotAsked | Proof::NotAskedButWrong | Proof::Right) {
+    if !matches!(request.auth, AuthCase::NotRequired | AuthCase::NotRequiredButWrong | AuthCase::Valid) {
         let challenge = ("www-authenticate", "Basic realm=\"mesos-master-scheduler\"");
         return (401, Some(challenge), &["authentication"]);
     }
     match request.master {
-        Master::Leads => {}
-        Master::Follows => {
+        MasterState::Leader => {}
+        MasterState::Standby => {
             let location = "//b.example:5050/api/v1/scheduler?a=%2F&b";
             return (307, Some(("location", location)), &[]);
         }
-        Master::KnowsNobody => return (503, Some(("retry-after", "1")), &["no leading master"]),
-        Master::Recovers => return (503, Some(("retry-after", "1")), &["recovering"]),
-        Master::HandsOver => return (503, Some(("retry-after", "1")), &["transferring leadership"]),
+        MasterState::Leaderless => return (503, Some(("retry-after", "1")), &["no leading master"]),
+        MasterState::Recovering => return (503, Some(("retry-after", "1")), &["recovering"]),
+        MasterState::Transferring => return (503, Some(("retry-after", "1")), &["transferring leadership"]),
     }
     if request.method != Method::POST {
         return (405, Some(("allow", "POST")), &["POST"]);
     }
-    match request.kind {
-        Kind::Missing => return (400, None, &["'Content-Type'"]),
-        Kind::Wrong(_) => return (415, None, TYPES),
-        Kind::Right(_) => {}
+    match request.content_type {
+        ContentType::Missing => return (400, None, &["'Content-Type'"]),
+        ContentType::Invalid(_) => return (415, None, TYPES),
+        ContentType::Valid(_) => {}
     }
     match (request.payload, media) {
-        (Payload::Whole, _) => {}
+        (Payload::Valid, _) => {}
         (Payload::TooLong, _) => return (413, None, &["4096 bytes"]),
-        (Payload::Broken, MediaType::Json) => {
+        (Payload::Truncated, MediaType::Json) => {
             return (400, None, &["mesos.v1.scheduler.Call", "JSON", "line 1"]);
         }
-        (Payload::Broken, MediaType::Protobuf) => {
+        (Payload::Truncated, MediaType::Protobuf) => {
             return (400, None, &["mesos.v1.scheduler.Call", "protobuf"]);
         }
-        (Payload::Nameless, _) => return (400, None, &["'subscribe.framework_info.name'"]),
-        (Payload::Bare, _) => return (400, None, &["'subscribe'"]),
+        (Payload::WithoutName, _) => return (400, None, &["'subscribe.framework_info.name'"]),
+        (Payload::WithoutSubscribe, _) => return (400, None, &["'subscribe'"]),
     }
     if request.accept == Some("text/html, application/json;q=0") {
         return (406, None, &["'Accept'", "application/json", "application/x-protobuf"]);
@@ -188,51 +198,70 @@ fn expected(request: &Wrongs, media: MediaType) -> Answer {
 
 #[tokio::test]
 async fn the_first_failing_check_determines_the_response() {
-    let (mut wrong, mut asked, mut taken) = (Vec::new(), 0, 0);
-    for proof in Proof::ALL {
-        for master in Master::ALL {
+    let (mut failures, mut sent, mut accepted) = (Vec::new(), 0, 0);
+    for auth in AuthCase::ALL {
+        for master in MasterState::ALL {
             let credentials = Credentials::parse("alice secret").unwrap();
             let authentication =
-                Authentication { frameworks: proof.is_asked(), credentials, ..Default::default() };
-            let world = World::new(Fixture::guarded(master.role(), authentication));
-            for request in requests(proof, master) {
+                Authentication { frameworks: auth.is_required(), credentials, ..Default::default() };
+            let world = CoreFixture::new(Fixture::with_auth(master.role(), authentication));
+            for request in requests(auth, master) {
                 for media in [MediaType::Json, MediaType::Protobuf] {
-                    asked += 1;
+                    sent += 1;
                     let (status, header, words) = expected(&request, media);
-                    let answer = ask(&world, &request, media).await;
-                    let found = answer.status().as_u16();
-                    let headers = answer.headers().clone();
-                    let reason = if found == 200 { String::new() } else { text(answer).await };
-                    taken += usize::from(found == 200);
-                    let named = words.iter().all(|word| reason.contains(word));
-                    let carried = header.is_none_or(|(name, value)| {
-                        headers.get(name).is_some_and(|found| found.as_bytes() == value.as_bytes())
+                    let response = send(&world, &request, media).await;
+                    let actual = response.status().as_u16();
+                    let headers = response.headers().clone();
+                    let reason = if actual == 200 { String::new() } else { text(response).await };
+                    accepted += usize::from(actual == 200);
+                    let reason_ok = words.iter().all(|word| reason.contains(word));
+                    let header_ok = header.is_none_or(|(name, value)| {
+                        headers.get(name).is_some_and(|actual| actual.as_bytes() == value.as_bytes())
                     });
-                    if found != status || !named || !carried || !formed(found, &headers, &reason) {
-                        wrong.push(format!(
-                            "{request:?} in {media}: {found} {headers:?} {reason:?}, not {status} with {header:?} and {words:?}"
+                    if actual != status
+                        || !reason_ok
+                        || !header_ok
+                        || !is_well_formed(actual, &headers, &reason)
+                    {
+                        failures.push(format!(
+                            "{request:?} in {media}: {actual} {headers:?} {reason:?}, not {status} with {header:?} and {words:?}"
                         ));
                     }
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{} of {asked}:\n{}", wrong.len(), wrong[..wrong.len().min(20)].join("\n"));
-    assert!(asked > 20_000 && taken > 20, "{taken} of {asked} were accepted");
+    assert!(
+        failures.is_empty(),
+        "{} of {sent}:\n{}",
+        failures.len(),
+        failures[..failures.len().min(20)].join("\n")
+    );
+    assert!(sent > 20_000 && accepted > 20, "{accepted} of {sent} were accepted");
 }
 
-fn requests(proof: Proof, master: Master) -> Vec<Wrongs> {
-    let kinds =
-        (0..RIGHT.len()).map(Kind::Right).chain([Kind::Missing]).chain((0..WRONG.len()).map(Kind::Wrong));
+fn requests(auth: AuthCase, master: MasterState) -> Vec<RequestCase> {
+    let kinds = (0..VALID_SUFFIXES.len())
+        .map(ContentType::Valid)
+        .chain([ContentType::Missing])
+        .chain((0..INVALID_TYPES.len()).map(ContentType::Invalid));
     let mut requests = Vec::new();
-    for kind in kinds {
+    for content_type in kinds {
         for method in [Method::POST, Method::GET, Method::PUT, Method::DELETE] {
             for payload in Payload::ALL {
                 for accept in [None, Some("application/x-protobuf"), Some("text/html, application/json;q=0")]
                 {
                     for stream_id in [false, true] {
                         let method = method.clone();
-                        requests.push(Wrongs { proof, master, method, kind, payload, accept, stream_id });
+                        requests.push(RequestCase {
+                            auth,
+                            master,
+                            method,
+                            content_type,
+                            payload,
+                            accept,
+                            stream_id,
+                        });
                     }
                 }
             }
@@ -241,24 +270,26 @@ fn requests(proof: Proof, master: Master) -> Vec<Wrongs> {
     requests
 }
 
-async fn ask(world: &World, request: &Wrongs, media: MediaType) -> axum::response::Response {
-    let kind = match request.kind {
-        Kind::Missing => None,
-        Kind::Wrong(one) => Some(WRONG[one].to_owned()),
-        Kind::Right(0) => Some(media.as_str().to_owned()),
-        Kind::Right(one) => Some(format!("{}{}", media.as_str().to_uppercase(), RIGHT[one])),
+async fn send(world: &CoreFixture, request: &RequestCase, media: MediaType) -> axum::response::Response {
+    let kind = match request.content_type {
+        ContentType::Missing => None,
+        ContentType::Invalid(index) => Some(INVALID_TYPES[index].to_owned()),
+        ContentType::Valid(0) => Some(media.as_str().to_owned()),
+        ContentType::Valid(index) => {
+            Some(format!("{}{}", media.as_str().to_uppercase(), VALID_SUFFIXES[index]))
+        }
     };
-    let proof = request.proof.header();
+    let auth = request.auth.header();
     let mut headers: Vec<(&str, &str)> = Vec::new();
     headers.extend(kind.as_deref().map(|kind| ("content-type", kind)));
-    headers.extend(proof.as_deref().map(|proof| ("authorization", proof)));
+    headers.extend(auth.as_deref().map(|auth| ("authorization", auth)));
     headers.extend(request.accept.map(|accept| ("accept", accept)));
     headers.extend(request.stream_id.then_some(("Mesos-Stream-Id", "x")));
     world.fixture.send(request.method.clone(), PATH, &headers, request.payload.bytes(media)).await
 }
 
 /// Checks the properties that every response with this status must have.
-fn formed(status: u16, headers: &HeaderMap, reason: &str) -> bool {
+fn is_well_formed(status: u16, headers: &HeaderMap, reason: &str) -> bool {
     let kind = headers.get("content-type").map(|kind| kind.to_str().unwrap());
     match status {
         200 => headers.contains_key("mesos-stream-id") && !headers.contains_key("content-length"),

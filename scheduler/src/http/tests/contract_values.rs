@@ -1,9 +1,9 @@
 //! Contract test cases for the scheduler API's JSON mapping: each kind of value, and the required fields of each call.
 
-use super::contract_tables::Line;
+use super::contract_tables::ContractCase;
 
 /// Calls sent with the stream ID of the live framework, as in `CALLS`.
-pub(super) const VALUES: &[Line] = &[
+pub(super) const VALUES: &[ContractCase] = &[
     // JSON mapping: one case for each kind of value.
     ("a number for a call", "7", 400, &["an object", "a number"]),
     ("a boolean for a call", "true", 400, &["an object", "a boolean"]),

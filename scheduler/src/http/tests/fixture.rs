@@ -20,18 +20,18 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::config::{Authentication, Limits};
-use crate::http::flow::Flows;
+use crate::http::flow::ChunkedBodies;
 use crate::http::metrics::Metrics;
-use crate::http::rate::Gate;
-use crate::http::{App, Info, router};
-use crate::runtime::board::{Board, ChangeFeed, Published};
-use crate::runtime::events::{self, Hub};
-use crate::runtime::handle::{Handle, Message};
-use crate::runtime::masters::Told;
+use crate::http::rate::CallLimiter;
+use crate::http::{App, ProcessInfo, router};
+use crate::runtime::board::{AppliedState, ChangeFeed, PublishedRegistry};
+use crate::runtime::events::{self, EventHub};
+use crate::runtime::handle::{EventLoopHandle, Message};
+use crate::runtime::masters::EncodedLeaderUpdate;
 use crate::runtime::operator_events::{self, OperatorEvents};
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
-use crate::runtime::streams::{Bounds, Streams};
+use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
 use crate::stats::Stats;
@@ -40,24 +40,24 @@ use crate::stats::Stats;
 pub(super) const BODY_LIMIT: usize = 4096;
 
 /// A fake replica with a fixed membership.
-struct Members {
+struct FakeReplica {
     leadership: watch::Sender<Leadership>,
     /// Whether consistent reads succeed.
-    current: watch::Receiver<bool>,
+    is_current: watch::Receiver<bool>,
 }
 
-impl Replica for Members {
+impl Replica for FakeReplica {
     fn propose(&self, _: &Lead, _: Bytes) -> BoxFuture<'static, Result<Applied, ProposeError>> {
         async { Err(ProposeError::NotLeading { leader: None }) }.boxed()
     }
 
     fn read_barrier(&self, lead: &Lead) -> BoxFuture<'static, Result<u64, ProposeError>> {
-        let refused = lead.serial == 0;
-        async move { if refused { Err(ProposeError::NotLeading { leader: None }) } else { Ok(9) } }.boxed()
+        let rejected = lead.serial == 0;
+        async move { if rejected { Err(ProposeError::NotLeading { leader: None }) } else { Ok(9) } }.boxed()
     }
 
-    fn settle(&self) -> BoxFuture<'static, Result<u64, ReadError>> {
-        let current = *self.current.borrow();
+    fn wait_caught_up(&self) -> BoxFuture<'static, Result<u64, ReadError>> {
+        let current = *self.is_current.borrow();
         async move { if current { Ok(9) } else { Err(ReadError::NoLeader) } }.boxed()
     }
 
@@ -87,21 +87,21 @@ impl Replica for Members {
 pub(super) struct Fixture {
     router: Router,
     pub(super) role: watch::Sender<Role>,
-    pub(super) masters: watch::Sender<Arc<Told>>,
+    pub(super) masters: watch::Sender<Arc<EncodedLeaderUpdate>>,
     pub(super) messages: tokio::sync::mpsc::Receiver<Message>,
-    pub(super) board: Arc<Board>,
-    pub(super) hub: Arc<Hub>,
+    pub(super) applied_state: Arc<AppliedState>,
+    pub(super) hub: Arc<EventHub>,
     pub(super) stats: Arc<Stats>,
-    pub(super) backups: Arc<Semaphore>,
+    pub(super) backup_permits: Arc<Semaphore>,
     pub(super) stop: CancellationToken,
     /// Controls whether consistent reads succeed.
-    pub(super) current: watch::Sender<bool>,
+    pub(super) is_current: watch::Sender<bool>,
     _operator_events: OperatorEvents,
 }
 
 impl Fixture {
     /// Creates a leader.
-    pub(super) fn leading() -> Fixture {
+    pub(super) fn leader() -> Fixture {
         Fixture::new(serving(), None)
     }
 
@@ -115,17 +115,17 @@ impl Fixture {
     }
 
     /// Creates a master that requires authentication.
-    pub(super) fn guarded(role: Role, authentication: Authentication) -> Fixture {
+    pub(super) fn with_auth(role: Role, authentication: Authentication) -> Fixture {
         Fixture::with(role, None, authentication)
     }
 
     /// Creates a leader that logs to `file`.
-    pub(super) fn logging(file: PathBuf) -> Fixture {
+    pub(super) fn with_log_file(file: PathBuf) -> Fixture {
         Fixture::build(serving(), None, Authentication::default(), Some(file), &RateLimits::default())
     }
 
     /// Creates a leader with rate limits.
-    pub(super) fn limited(authentication: Authentication, limits: &RateLimits) -> Fixture {
+    pub(super) fn with_rate_limits(authentication: Authentication, limits: &RateLimits) -> Fixture {
         Fixture::build(serving(), None, authentication, None, limits)
     }
 
@@ -140,85 +140,85 @@ impl Fixture {
         log_file: Option<PathBuf>,
         limits: &RateLimits,
     ) -> Fixture {
-        let (handle, messages) = Handle::new(16);
-        let (role, role_seen) = watch::channel(role);
+        let (handle, messages) = EventLoopHandle::new(16);
+        let (role, role_receiver) = watch::channel(role);
         let feed = Arc::new(ChangeFeed::default());
-        let board = Board::new(vec![feed.clone()]);
-        let (current, proof) = watch::channel(true);
-        let replica: Arc<dyn Replica> = Arc::new(Members {
+        let applied_state = AppliedState::new(vec![feed.clone()]);
+        let (is_current, current_receiver) = watch::channel(true);
+        let replica: Arc<dyn Replica> = Arc::new(FakeReplica {
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
-            current: proof,
+            is_current: current_receiver,
         });
-        let (streams, gone) = Streams::new(Bounds { records: 16, bytes: 1 << 20 });
+        let (streams, closed) = StreamTable::new(QueueLimits { records: 16, bytes: 1 << 20 });
         let (operator_handle, operator_events) = OperatorEvents::new(operator_events::Parts {
-            board: board.clone(),
+            applied_state: applied_state.clone(),
             feed: Arc::new(ChangeFeed::default()),
-            role: role_seen.clone(),
+            role: role_receiver.clone(),
             streams,
-            gone,
+            closed,
             heartbeat_interval: Duration::from_secs(15),
             subscribers: 2,
         });
-        let hub = Arc::new(Hub::new(events::Parts {
+        let hub = Arc::new(EventHub::new(events::Parts {
             node_id: 1,
             cluster_name: Some("test".into()),
-            board: board.clone(),
+            applied_state: applied_state.clone(),
             feed,
             replica: replica.clone(),
-            role: role_seen.clone(),
+            role: role_receiver.clone(),
             coalescing: Duration::from_millis(1),
             heartbeat_interval: Duration::from_secs(5),
             subscribers: 2,
             tasks: 100,
         }));
-        let (masters, masters_seen) = watch::channel(Told::nothing());
+        let (masters, masters_receiver) = watch::channel(EncodedLeaderUpdate::empty());
         let stop = CancellationToken::new();
         let stats = Arc::new(Stats::new(true));
-        let backups = Arc::new(Semaphore::new(2));
+        let backup_permits = Arc::new(Semaphore::new(2));
         let app = App {
-            info: Info { log_file, ..info() },
+            info: ProcessInfo { log_file, ..info() },
             handle,
-            role: role_seen,
-            board: board.clone(),
+            role: role_receiver,
+            applied_state: applied_state.clone(),
             replica,
             operator_events: operator_handle,
             events: hub.clone(),
-            masters: masters_seen,
-            listeners: Arc::new(Semaphore::new(2)),
+            masters: masters_receiver,
+            leader_subscribers: Arc::new(Semaphore::new(2)),
             metrics: Arc::new(Metrics::new()),
             stats: stats.clone(),
-            findings: Arc::default(),
+            consistency_checks: Arc::default(),
             verbosity: verbosity(),
             secret: secret.map(Secret::new),
             authentication,
-            rate: Gate::new(limits),
+            rate_limiter: CallLimiter::new(limits),
             limits: Limits { body_bytes: BODY_LIMIT, ..Limits::default() },
-            backups: backups.clone(),
-            relays: Arc::new(Semaphore::new(1)),
-            flows: Flows::new(1, 2, stop.clone()),
-            renderers: Arc::new(Semaphore::new(1)),
+            backup_permits: backup_permits.clone(),
+            proxy_permits: Arc::new(Semaphore::new(1)),
+            chunked_bodies: ChunkedBodies::new(1, 2, stop.clone()),
+            render_permits: Arc::new(Semaphore::new(1)),
             stop: stop.clone(),
         };
         let router = router::router(Arc::new(app));
         Fixture {
-            backups,
+            backup_permits,
             router,
             role,
             masters,
             messages,
-            board,
+            applied_state,
             hub,
             stats,
             stop,
-            current,
+            is_current,
             _operator_events: operator_events,
         }
     }
 
     /// Publishes a registry to readers.
     pub(super) fn publish(&self, registry: Registry) {
-        let published = Published { registry, applied_index: 42 };
-        self.board.publish(published, Vec::new(), &[]);
+        let published = PublishedRegistry { registry, applied_index: 42 };
+        self.applied_state.publish(published, Vec::new(), &[]);
     }
 
     /// Sends one request.
@@ -269,8 +269,8 @@ fn verbosity() -> Arc<Verbosity> {
     Verbosity::new(Some(Arc::new(|_| {})))
 }
 
-fn info() -> Info {
-    Info {
+fn info() -> ProcessInfo {
+    ProcessInfo {
         node_id: 1,
         hostname: "a".into(),
         ip: "127.0.0.1".into(),

@@ -57,7 +57,7 @@ fn task(framework: &str, number: usize, state: TaskState) -> Arc<TaskRow> {
     Arc::new(record.into())
 }
 
-fn big() -> Registry {
+fn large_registry() -> Registry {
     let mut registry = Registry { epoch: 3, ..Default::default() };
     for number in 0..AGENTS {
         let name = format!("a-{number}");
@@ -72,8 +72,8 @@ fn big() -> Registry {
         let mut charges = AgentCharges::default();
         for (framework, role) in [("f-1", "eng"), ("f-2", "*"), ("f-3", "eng")] {
             let amount = Millis(if number % 5 == 0 { 200 } else { 100 });
-            let held = Resources::from_scalars([("cpus", amount), ("mem", amount)]);
-            charges.by_client.insert((framework.into(), role.into()), held);
+            let allocated = Resources::from_scalars([("cpus", amount), ("mem", amount)]);
+            charges.by_client.insert((framework.into(), role.into()), allocated);
         }
         registry.charges.insert(name.as_str().into(), Arc::new(charges));
         registry.agents.insert(name.into(), Arc::new(record));
@@ -92,16 +92,16 @@ fn big() -> Registry {
             let key = TaskKey::new(name.as_str(), format!("t-{task_number}"));
             registry.tasks.insert(key, task(&name, task_number, TaskState::TaskRunning));
         }
-        let ended = (TASKS..2 * TASKS).map(|number| task(&name, number, TaskState::TaskFinished));
-        registry.history.insert(name.as_str().into(), ended.collect());
+        let completed = (TASKS..2 * TASKS).map(|number| task(&name, number, TaskState::TaskFinished));
+        registry.history.insert(name.as_str().into(), completed.collect());
     }
     registry
 }
 
-fn leading() -> Fixture {
-    let leading = Fixture::leading();
-    leading.publish(big());
-    leading
+fn large_leader() -> Fixture {
+    let leader = Fixture::leader();
+    leader.publish(large_registry());
+    leader
 }
 
 fn count(value: &Value) -> usize {
@@ -110,14 +110,14 @@ fn count(value: &Value) -> usize {
 
 #[tokio::test]
 async fn the_whole_state_arrives_with_and_without_gzip() {
-    let leading = leading();
-    let answer = leading.get("/state").await;
+    let leader = large_leader();
+    let response = leader.get("/state").await;
     assert!(
-        !answer.headers().contains_key("content-length")
-            && !answer.headers().contains_key("content-encoding")
+        !response.headers().contains_key("content-length")
+            && !response.headers().contains_key("content-encoding")
     );
-    assert_eq!(answer.headers()["content-type"], "application/json");
-    let plain = text(answer).await;
+    assert_eq!(response.headers()["content-type"], "application/json");
+    let plain = text(response).await;
     assert!(plain.is_ascii());
     let state: Value = serde_json::from_str(&plain).unwrap();
     assert_eq!((count(&state["slaves"]), count(&state["recovered_slaves"])), (30, 10));
@@ -131,19 +131,19 @@ async fn the_whole_state_arrives_with_and_without_gzip() {
     assert_eq!(framework["tasks"][0]["resources"]["cpus"], 0.1);
     assert_eq!(framework["tasks"][0]["resources"]["gpus"], 0.0);
 
-    let packed = leading.send(Method::GET, "/state?jsonp=f", &[("accept-encoding", "gzip")], "").await;
-    assert_eq!(packed.headers()["content-encoding"], "gzip");
-    assert_eq!(packed.headers()["x-content-type-options"], "nosniff");
-    let packed = packed.into_body().collect().await.unwrap().to_bytes();
-    let mut unpacked = String::new();
-    GzDecoder::new(&packed[..]).read_to_string(&mut unpacked).unwrap();
-    assert!(unpacked == format!("f({plain});"), "{} bytes of {}", unpacked.len(), plain.len());
+    let compressed = leader.send(Method::GET, "/state?jsonp=f", &[("accept-encoding", "gzip")], "").await;
+    assert_eq!(compressed.headers()["content-encoding"], "gzip");
+    assert_eq!(compressed.headers()["x-content-type-options"], "nosniff");
+    let compressed = compressed.into_body().collect().await.unwrap().to_bytes();
+    let mut decompressed = String::new();
+    GzDecoder::new(&compressed[..]).read_to_string(&mut decompressed).unwrap();
+    assert!(decompressed == format!("f({plain});"), "{} bytes of {}", decompressed.len(), plain.len());
 }
 
 #[tokio::test]
 async fn filters_select_frameworks_and_agents() {
-    let leading = leading();
-    let state = json(leading.get("/state?framework_id=f-1&slave_id=a-5&slave_id=a-8").await).await;
+    let leader = large_leader();
+    let state = json(leader.get("/state?framework_id=f-1&slave_id=a-5&slave_id=a-8").await).await;
     assert_eq!((count(&state["slaves"]), count(&state["recovered_slaves"])), (1, 1));
     assert_eq!(count(&state["frameworks"]), 1);
     let tasks = state["frameworks"][0]["tasks"].as_array().unwrap();
@@ -152,14 +152,14 @@ async fn filters_select_frameworks_and_agents() {
             && tasks.iter().all(|task| ["a-5", "a-8"].contains(&task["slave_id"].as_str().unwrap()))
     );
     let tasks = r#"{"type":"GET_TASKS"}"#;
-    let some = json(leading.post_json("/api/v1?framework_id=f-1&agent_id=a-5", tasks).await).await;
+    let some = json(leader.post_json("/api/v1?framework_id=f-1&agent_id=a-5", tasks).await).await;
     assert_eq!(
         count(&some["get_tasks"]["tasks"]) + count(&some["get_tasks"]["unreachable_tasks"]),
         TASKS / AGENTS
     );
-    let none = json(leading.post_json("/api/v1?framework_id=nobody", tasks).await).await;
+    let none = json(leader.post_json("/api/v1?framework_id=nobody", tasks).await).await;
     assert_eq!(none["get_tasks"], serde_json::json!({}), "empty lists are omitted");
-    let agents = json(leading.post_json("/api/v1?agent_id=a-4", r#"{"type":"GET_AGENTS"}"#).await).await;
+    let agents = json(leader.post_json("/api/v1?agent_id=a-4", r#"{"type":"GET_AGENTS"}"#).await).await;
     assert_eq!(
         (count(&agents["get_agents"]["agents"]), count(&agents["get_agents"]["recovered_agents"])),
         (0, 1)
@@ -168,8 +168,8 @@ async fn filters_select_frameworks_and_agents() {
 
 #[tokio::test]
 async fn a_streamed_read_equals_the_whole_message_in_both_encodings() {
-    let leading = leading();
-    let registry = big();
+    let leader = large_leader();
+    let registry = large_registry();
     let whole = |kind: master::response::Type| {
         use master::response::Type;
         let mut message = master::Response { r#type: Some(kind as i32), ..Default::default() };
@@ -186,27 +186,27 @@ async fn a_streamed_read_equals_the_whole_message_in_both_encodings() {
     use master::response::Type;
     for kind in [Type::GetState, Type::GetTasks, Type::GetAgents, Type::GetFrameworks] {
         let (expected, call) = (whole(kind), format!(r#"{{"type":"{}"}}"#, kind.as_str_name()));
-        let shown = text(leading.post_json("/api/v1", &call).await).await;
-        let told = tepui_proto::wire::encode(tepui_proto::MediaType::Json, &expected);
-        assert!(shown.as_bytes() == told, "{kind:?} in JSON");
+        let actual = text(leader.post_json("/api/v1", &call).await).await;
+        let encoded = tepui_proto::wire::encode(tepui_proto::MediaType::Json, &expected);
+        assert!(actual.as_bytes() == encoded, "{kind:?} in JSON");
         let headers = [("content-type", "application/json"), ("accept", "application/x-protobuf")];
-        let answer = leading.send(Method::POST, "/api/v1", &headers, call).await;
-        assert_eq!(answer.headers()["content-type"], "application/x-protobuf");
-        let bytes = answer.into_body().collect().await.unwrap().to_bytes();
+        let response = leader.send(Method::POST, "/api/v1", &headers, call).await;
+        assert_eq!(response.headers()["content-type"], "application/x-protobuf");
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
         assert!(master::Response::decode(bytes).unwrap() == expected, "{kind:?} in protobuf");
     }
 }
 
 #[tokio::test]
 async fn a_matching_etag_returns_304() {
-    let leading = leading();
-    let first = leading.get("/state").await;
+    let leader = large_leader();
+    let first = leader.get("/state").await;
     let tag = first.headers()["etag"].to_str().unwrap().to_owned();
     assert!(tag.starts_with("W/\""), "{tag}");
     assert_eq!(first.headers()["cache-control"], "no-cache");
     drop(text(first).await);
-    let known = [("if-none-match", tag.as_str())];
-    let again = leading.send(Method::GET, "/state", &known, "").await;
+    let conditional = [("if-none-match", tag.as_str())];
+    let again = leader.send(Method::GET, "/state", &conditional, "").await;
     assert_eq!(again.status(), StatusCode::NOT_MODIFIED);
     assert_eq!(again.headers()["etag"], tag);
     assert_eq!(again.headers()["tepui-applied-index"], "42");
@@ -214,17 +214,17 @@ async fn a_matching_etag_returns_304() {
     assert_eq!(text(again).await, "");
 
     let local = tepui_scheduler_core::LocalView { serving: true, ..Default::default() };
-    leading.board.publish_local(Some(local.clone()));
-    let changed = leading.send(Method::GET, "/state", &known, "").await;
+    leader.applied_state.publish_local(Some(local.clone()));
+    let changed = leader.send(Method::GET, "/state", &conditional, "").await;
     assert_eq!(changed.status(), StatusCode::OK);
     let tag = changed.headers()["etag"].to_str().unwrap().to_owned();
     drop(text(changed).await);
-    leading.board.publish_local(Some(local));
-    let same = leading.send(Method::GET, "/state", &[("if-none-match", &tag)], "").await;
+    leader.applied_state.publish_local(Some(local));
+    let same = leader.send(Method::GET, "/state", &[("if-none-match", &tag)], "").await;
     assert_eq!(same.status(), StatusCode::NOT_MODIFIED, "the event loop published an unchanged view");
-    let numbers = leading.send(Method::GET, "/metrics/snapshot", &[("if-none-match", "*")], "").await;
-    assert_eq!(numbers.status(), StatusCode::OK);
-    assert!(!numbers.headers().contains_key("etag"));
+    let metrics = leader.send(Method::GET, "/metrics/snapshot", &[("if-none-match", "*")], "").await;
+    assert_eq!(metrics.status(), StatusCode::OK);
+    assert!(!metrics.headers().contains_key("etag"));
 }
 
 #[tokio::test]
@@ -241,14 +241,14 @@ async fn any_master_serves_a_consistent_read_or_returns_503() {
         ("/weights?consistent=true", None),
         ("/api/v1?consistent=true", Some(r#"{"type":"GET_AGENTS"}"#)),
     ];
-    for (proven, status) in [(true, StatusCode::OK), (false, StatusCode::SERVICE_UNAVAILABLE)] {
-        standby.current.send_replace(proven);
+    for (confirmed, status) in [(true, StatusCode::OK), (false, StatusCode::SERVICE_UNAVAILABLE)] {
+        standby.is_current.send_replace(confirmed);
         for (path, body) in reads {
-            let answer = match body {
+            let response = match body {
                 Some(body) => standby.post_json(path, body).await,
                 None => standby.get(path).await,
             };
-            assert_eq!(answer.status(), status, "{path} {body:?}");
+            assert_eq!(response.status(), status, "{path} {body:?}");
         }
         assert_eq!(standby.get("/state?tepui_read=local").await.status(), StatusCode::OK, "no read barrier");
         assert_eq!(standby.get("/state?consistent=false").await.status(), StatusCode::TEMPORARY_REDIRECT);
@@ -257,15 +257,15 @@ async fn any_master_serves_a_consistent_read_or_returns_503() {
 
 #[tokio::test]
 async fn large_responses_over_the_limit_are_rejected() {
-    let leading = leading();
-    let (_first, second) = (leading.get("/state").await, leading.get("/state").await);
-    let third = leading.get("/state").await;
+    let leader = large_leader();
+    let (_first, second) = (leader.get("/state").await, leader.get("/state").await);
+    let third = leader.get("/state").await;
     assert_eq!(third.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(third.headers()["retry-after"], "1");
-    let numbers = leading.get("/metrics/snapshot").await;
-    assert_eq!(numbers.status(), StatusCode::OK, "metrics are still served");
+    let metrics = leader.get("/metrics/snapshot").await;
+    assert_eq!(metrics.status(), StatusCode::OK, "metrics are still served");
     drop(second);
-    while leading.get("/state").await.status() != StatusCode::OK {
+    while leader.get("/state").await.status() != StatusCode::OK {
         tokio::task::yield_now().await;
     }
 }

@@ -11,12 +11,12 @@ use tepui_proto::tepui::masters::News;
 use tepui_proto::wire;
 
 use super::fixture::Fixture;
-use crate::runtime::masters::Told;
+use crate::runtime::masters::EncodedLeaderUpdate;
 
 const PATH: &str = "/tepui/v1/masters";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn leading(epoch: u64) -> News {
+fn leader_update(epoch: u64) -> News {
     News {
         leader: Some("a:1".to_owned()),
         serving: Some(true),
@@ -26,8 +26,8 @@ fn leading(epoch: u64) -> News {
     }
 }
 
-fn tell(fixture: &Fixture, news: News) {
-    fixture.masters.send_replace(Arc::new(Told::new(news)));
+fn publish(fixture: &Fixture, update: News) {
+    fixture.masters.send_replace(Arc::new(EncodedLeaderUpdate::new(update)));
 }
 
 #[tokio::test]
@@ -38,13 +38,13 @@ async fn the_stream_sends_the_current_state_then_changes_in_either_encoding() {
         assert_eq!(response.headers()["content-type"], media.as_str());
         let mut body = response.into_body().into_data_stream();
         let mut decoder = Decoder::new(1 << 20);
-        let nothing = News { serving: Some(false), ..News::default() };
-        for expected in [nothing, leading(3), leading(4)] {
-            let chunk = tokio::time::timeout(PATIENCE, body.next()).await.unwrap().unwrap().unwrap();
+        let leaderless = News { serving: Some(false), ..News::default() };
+        for expected in [leaderless, leader_update(3), leader_update(4)] {
+            let chunk = tokio::time::timeout(TEST_TIMEOUT, body.next()).await.unwrap().unwrap().unwrap();
             decoder.push(&chunk);
             let record = decoder.next_record().unwrap().unwrap();
             assert_eq!(wire::decode::<News>(media, &record).unwrap(), expected);
-            tell(&fixture, leading(expected.epoch.map_or(3, |epoch| epoch + 1)));
+            publish(&fixture, leader_update(expected.epoch.map_or(3, |epoch| epoch + 1)));
         }
         fixture.stop.cancel();
         assert!(body.next().await.is_none(), "shutdown ends the stream");
@@ -54,11 +54,11 @@ async fn the_stream_sends_the_current_state_then_changes_in_either_encoding() {
 #[tokio::test]
 async fn subscribers_are_limited_and_must_use_get() {
     let fixture = Fixture::standby(None);
-    let one = fixture.get(PATH).await;
-    let other = fixture.get(PATH).await;
-    assert_eq!((one.status(), other.status()), (200.try_into().unwrap(), 200.try_into().unwrap()));
+    let first = fixture.get(PATH).await;
+    let second = fixture.get(PATH).await;
+    assert_eq!((first.status(), second.status()), (200.try_into().unwrap(), 200.try_into().unwrap()));
     assert_eq!(fixture.get(PATH).await.status(), 503);
-    drop(one);
+    drop(first);
     assert_eq!(fixture.get(PATH).await.status(), 200);
     assert_eq!(fixture.post_json(PATH, "{}").await.status(), 405);
 }
@@ -67,7 +67,7 @@ async fn subscribers_are_limited_and_must_use_get() {
 async fn a_leading_master_names_all_masters_in_a_header() {
     let fixture = Fixture::standby(None);
     assert!(fixture.get("/redirect").await.headers().get("tepui-masters").is_none());
-    tell(&fixture, leading(3));
+    publish(&fixture, leader_update(3));
     assert_eq!(fixture.get("/redirect").await.headers()["tepui-masters"], "a:1,b:2");
     assert!(fixture.get("/health").await.headers().get("tepui-masters").is_none());
 }

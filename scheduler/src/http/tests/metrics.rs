@@ -27,10 +27,10 @@ fn cluster() -> Harness {
     info.role = Some("web".to_owned());
     let peer = harness.framework_with(info);
     let offer = harness.offer(&peer);
-    let mut one = task("t", "cpus:1;mem:64");
-    one.agent_id = offer.agent_id.clone();
+    let mut task_info = task("t", "cpus:1;mem:64");
+    task_info.agent_id = offer.agent_id.clone();
     let operations =
-        vec![launch(vec![one]), reserve(reserved("cpus:1", &["web"])), create(resources("disk:1"))];
+        vec![launch(vec![task_info]), reserve(reserved("cpus:1", &["web"])), create(resources("disk:1"))];
     harness.accept_with(&peer, &[&offer], operations, Some(1e9));
     harness.take_resources(&mut agent);
     harness.take_launch(&mut agent);
@@ -51,22 +51,22 @@ fn cluster() -> Harness {
 #[tokio::test]
 async fn every_mesos_metric_is_present_and_correct() {
     let harness = cluster();
-    let fixture = Fixture::leading();
+    let fixture = Fixture::leader();
     let local = harness.master.local_view();
     let offered: f64 = local
         .offers
         .values()
         .flat_map(|offer| &offer.resources)
-        .filter(|one| one.name() == "cpus")
-        .filter_map(|one| one.scalar?.value)
+        .filter(|resource| resource.name() == "cpus")
+        .filter_map(|resource| resource.scalar?.value)
         .sum();
     fixture.publish(harness.registry.clone());
-    fixture.board.publish_local(Some(local));
+    fixture.applied_state.publish_local(Some(local));
     let stats = &fixture.stats;
-    stats.stored(Duration::from_millis(2));
-    stats.fetched(Duration::from_millis(7));
-    stats.allocated(Duration::from_millis(3), 20);
-    stats.transition(&TaskStatus {
+    stats.record_commit(Duration::from_millis(2));
+    stats.record_fetch(Duration::from_millis(7));
+    stats.record_allocation(Duration::from_millis(3), 20);
+    stats.count_transition(&TaskStatus {
         state: Some(TaskState::TaskFailed as i32),
         source: Some(Source::Executor as i32),
         reason: Some(Reason::CommandExecutorFailed as i32),
@@ -83,7 +83,7 @@ async fn every_mesos_metric_is_present_and_correct() {
         }),
         ..Default::default()
     };
-    stats.event(1, &event);
+    stats.count_event(1, &event);
     for (kind, call) in [
         (call::Type::Subscribe, Call { subscribe: Some(subscribed), ..Default::default() }),
         (
@@ -91,10 +91,10 @@ async fn every_mesos_metric_is_present_and_correct() {
             Call { accept: Some(accept), framework_id: Some(id.to_proto()), ..Default::default() },
         ),
     ] {
-        stats.call(&call, kind);
+        stats.count_call(&call, kind);
     }
-    let shown = json(fixture.get("/metrics/snapshot").await).await;
-    let numbers: BTreeMap<String, f64> = shown
+    let snapshot = json(fixture.get("/metrics/snapshot").await).await;
+    let metrics: BTreeMap<String, f64> = snapshot
         .as_object()
         .unwrap()
         .iter()
@@ -177,8 +177,8 @@ async fn every_mesos_metric_is_present_and_correct() {
         "gone",
         "gone_by_operator",
     ] {
-        let there = matches!(state, "running" | "failed");
-        expect(&format!("master/tasks_{state}"), if there { 1.0 } else { 0.0 });
+        let present = matches!(state, "running" | "failed");
+        expect(&format!("master/tasks_{state}"), if present { 1.0 } else { 0.0 });
     }
     // messages
     for name in [
@@ -244,7 +244,7 @@ async fn every_mesos_metric_is_present_and_correct() {
         }
     }
     // per framework
-    let of = format!("master/frameworks/f/{id}");
+    let prefix = format!("master/frameworks/f/{id}");
     for (name, number) in [
         ("subscribed", 1.0),
         ("calls", 2.0),
@@ -260,19 +260,19 @@ async fn every_mesos_metric_is_present_and_correct() {
         ("tasks/active/task_running", 1.0),
         ("roles/web/suppressed", 0.0),
     ] {
-        expect(&format!("{of}/{name}"), number);
+        expect(&format!("{prefix}/{name}"), number);
     }
     // registry and timers
-    for (name, newest) in [
+    for (name, latest) in [
         ("registrar/state_fetch_ms", 7.0),
         ("registrar/state_store_ms", 2.0),
         ("allocator/mesos/allocation_run_ms", 3.0),
         ("allocator/mesos/allocation_run_latency_ms", 20.0),
     ] {
-        expect(name, newest);
+        expect(name, latest);
         expect(&format!("{name}/count"), 1.0);
         for part in ["min", "max", "p50", "p90", "p95", "p99", "p999", "p9999"] {
-            expect(&format!("{name}/{part}"), newest);
+            expect(&format!("{name}/{part}"), latest);
         }
     }
     let mut written = Vec::new();
@@ -298,7 +298,10 @@ async fn every_mesos_metric_is_present_and_correct() {
     let dominant = ["cpus", "mem", "disk"].map(|kind| {
         let view = harness.master.local_view();
         let offers = view.offers.values().flat_map(|offer| &offer.resources);
-        let offered: f64 = offers.filter(|one| one.name() == kind).filter_map(|one| one.scalar?.value).sum();
+        let offered: f64 = offers
+            .filter(|resource| resource.name() == kind)
+            .filter_map(|resource| resource.scalar?.value)
+            .sum();
         let (held, total) = match kind {
             "cpus" => (1.0, 6.0),
             "mem" => (64.0, 2048.0),
@@ -317,35 +320,35 @@ async fn every_mesos_metric_is_present_and_correct() {
     // Reserved resources count once, whether or not they are allocated.
     expect(&format!("{quota}/cpus/consumed"), 2.0 + unreserved_on_offer(&harness));
     for (name, number) in &expected {
-        let Some(told) = numbers.get(name) else { panic!("{name} is missing") };
-        assert!(number.is_nan() || told == number, "{name} is {told}, not {number}");
+        let Some(actual) = metrics.get(name) else { panic!("{name} is missing") };
+        assert!(number.is_nan() || actual == number, "{name} is {actual}, not {number}");
     }
 }
 
 fn unreserved_on_offer(harness: &Harness) -> f64 {
     let view = harness.master.local_view();
     let offered = view.offers.values().flat_map(|offer| &offer.resources);
-    let free = offered.filter(|one| one.name() == "cpus" && one.reservations.is_empty());
-    free.filter_map(|one| one.scalar?.value).sum()
+    let free = offered.filter(|resource| resource.name() == "cpus" && resource.reservations.is_empty());
+    free.filter_map(|resource| resource.scalar?.value).sum()
 }
 
 #[tokio::test]
 async fn the_prometheus_endpoint_exports_the_same_metrics() {
     let harness = cluster();
-    let fixture = Fixture::leading();
+    let fixture = Fixture::leader();
     fixture.publish(harness.registry.clone());
-    fixture.board.publish_local(Some(harness.master.local_view()));
-    let numbers = json(fixture.get("/metrics/snapshot").await).await;
+    fixture.applied_state.publish_local(Some(harness.master.local_view()));
+    let metrics = json(fixture.get("/metrics/snapshot").await).await;
     let rendered = text(fixture.get("/metrics").await).await;
     let samples = rendered.lines().filter(|line| line.starts_with("mesos_"));
-    assert_eq!(samples.count(), numbers.as_object().unwrap().len(), "one sample for each metric");
+    assert_eq!(samples.count(), metrics.as_object().unwrap().len(), "one sample for each metric");
     for line in [
         "mesos_master_cpus_total 6",
         "mesos_master_operations_by_type_finished{type=\"reserve\"} 1",
         "mesos_allocator_mesos_quota_guarantee{role=\"web\",resource=\"cpus\"} 2",
         "mesos_allocator_mesos_offer_filters_role_active{role=\"web\"} 1",
     ] {
-        assert!(rendered.lines().any(|known| known == line), "{line}");
+        assert!(rendered.lines().any(|actual| actual == line), "{line}");
     }
     assert!(
         rendered.contains("tepui_master_leader") && rendered.ends_with("# EOF\n"),
@@ -364,10 +367,10 @@ async fn agents_that_operators_deactivated_are_connected_and_not_active() {
     let agent = harness.agent("cpus:4");
     harness.agent("cpus:4");
     harness.operator(OperatorCall::Fleet(FleetCall::Deactivate(agent.id.clone())), None);
-    let fixture = Fixture::leading();
+    let fixture = Fixture::leader();
     fixture.publish(harness.registry.clone());
-    let numbers = json(fixture.get("/metrics/snapshot").await).await;
+    let metrics = json(fixture.get("/metrics/snapshot").await).await;
     for (name, number) in [("active", 1), ("inactive", 1), ("connected", 2), ("disconnected", 0)] {
-        assert_eq!(numbers[format!("master/slaves_{name}")], f64::from(number), "{name}");
+        assert_eq!(metrics[format!("master/slaves_{name}")], f64::from(number), "{name}");
     }
 }

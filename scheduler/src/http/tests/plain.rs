@@ -60,22 +60,22 @@ pub(super) fn registry() -> Registry {
     registry
 }
 
-async fn operator(fixture: &Fixture, body: &str) -> Value {
-    let answer = fixture.post_json("/api/v1", body).await;
-    assert_eq!(answer.status(), StatusCode::OK, "{body}");
-    json(answer).await
+async fn operator_call(fixture: &Fixture, body: &str) -> Value {
+    let response = fixture.post_json("/api/v1", body).await;
+    assert_eq!(response.status(), StatusCode::OK, "{body}");
+    json(response).await
 }
 
 #[tokio::test]
 async fn a_summary_counts_tasks_instead_of_listing_them() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
     let summary = json(leader.get("/master/state-summary").await).await;
     let (agent, framework) = (&summary["slaves"][0], &summary["frameworks"][0]);
-    for one in [agent, framework] {
-        assert_eq!(one["TASK_RUNNING"], 1, "{one}");
-        assert_eq!(one["TASK_FAILED"], 0, "{one}");
-        assert!(one.get("tasks").is_none());
+    for entry in [agent, framework] {
+        assert_eq!(entry["TASK_RUNNING"], 1, "{entry}");
+        assert_eq!(entry["TASK_FAILED"], 0, "{entry}");
+        assert!(entry.get("tasks").is_none());
     }
     assert_eq!(agent["framework_ids"], serde_json::json!(["f-1"]));
     assert_eq!(framework["slave_ids"], serde_json::json!(["a-1"]));
@@ -85,7 +85,7 @@ async fn a_summary_counts_tasks_instead_of_listing_them() {
 
 #[tokio::test]
 async fn roles_are_listed_with_their_ancestors() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
     let roles = json(leader.get("/roles").await).await;
     let names: Vec<_> = roles["roles"].as_array().unwrap().iter().map(|role| role["name"].clone()).collect();
@@ -95,14 +95,14 @@ async fn roles_are_listed_with_their_ancestors() {
     assert!(
         quota["guarantee"].is_object() && quota["limit"].is_object() && quota["consumed"]["cpus"].is_number()
     );
-    let asked = operator(&leader, r#"{"type":"GET_ROLES"}"#).await;
-    assert_eq!(asked["get_roles"]["roles"][1]["frameworks"][0]["value"], "f-1");
-    assert_eq!(asked["get_roles"]["roles"][0]["weight"], 1.0);
+    let v1_response = operator_call(&leader, r#"{"type":"GET_ROLES"}"#).await;
+    assert_eq!(v1_response["get_roles"]["roles"][1]["frameworks"][0]["value"], "f-1");
+    assert_eq!(v1_response["get_roles"]["roles"][0]["weight"], 1.0);
 }
 
 #[tokio::test]
 async fn agents_are_listed_with_full_resources_and_filtered_by_id() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
     let agents = json(leader.get("/slaves?slave_id=a-1").await).await;
     let agent = &agents["slaves"][0];
@@ -113,19 +113,19 @@ async fn agents_are_listed_with_full_resources_and_filtered_by_id() {
     assert_eq!(none["slaves"], serde_json::json!([]));
     let state = json(leader.get("/state").await).await;
     let version = json(leader.get("/version").await).await;
-    let asked = operator(&leader, r#"{"type":"GET_VERSION"}"#).await;
-    for told in [&state, &version, &asked["get_version"]["version_info"]] {
-        assert_eq!((&told["git_sha"], told.get("git_tag")), (&"c0ffee".into(), None), "{told}");
+    let v1_response = operator_call(&leader, r#"{"type":"GET_VERSION"}"#).await;
+    for reported in [&state, &version, &v1_response["get_version"]["version_info"]] {
+        assert_eq!((&reported["git_sha"], reported.get("git_tag")), (&"c0ffee".into(), None), "{reported}");
     }
     assert!(state["slaves"][0].get("unreserved_resources_full").is_none(), "/state omits full resources");
 }
 
 #[tokio::test]
 async fn only_the_log_file_can_be_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("master.log");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("master.log");
     std::fs::write(&file, "0123456789").unwrap();
-    let leader = Fixture::logging(file.clone());
+    let leader = Fixture::with_log_file(file.clone());
 
     let read =
         async |query: &str| json(leader.get(&format!("/files/read?path=/master/log{query}")).await).await;
@@ -135,11 +135,11 @@ async fn only_the_log_file_can_be_read() {
     assert_eq!(read("&offset=4&length=-1").await["data"], "456789");
     let listed = json(leader.get("/files/browse?path=/master/log").await).await;
     assert_eq!((&listed[0]["path"], &listed[0]["size"]), (&"/master/log".into(), &10.into()));
-    let known = json(leader.get("/files/debug").await).await;
-    assert_eq!(known["/master/log"], file.display().to_string());
-    let whole = leader.get("/master/files/download.json?path=/master/log").await;
-    assert_eq!(whole.headers()["content-type"], "application/octet-stream");
-    assert_eq!(text(whole).await, "0123456789");
+    let paths = json(leader.get("/files/debug").await).await;
+    assert_eq!(paths["/master/log"], file.display().to_string());
+    let download = leader.get("/master/files/download.json?path=/master/log").await;
+    assert_eq!(download.headers()["content-type"], "application/octet-stream");
+    assert_eq!(text(download).await, "0123456789");
     for (path, status) in [
         ("/files/read?path=/etc/passwd", 404),
         ("/files/read?path=/master/log/../../etc/passwd", 404),
@@ -155,27 +155,27 @@ async fn only_the_log_file_can_be_read() {
     }
 
     let body = r#"{"type":"READ_FILE","read_file":{"path":"/master/log","offset":8,"length":9}}"#;
-    let part = operator(&leader, body).await;
+    let part = operator_call(&leader, body).await;
     assert_eq!(part["read_file"], serde_json::json!({ "size": 10, "data": "ODk=" }));
-    let listed = operator(&leader, r#"{"type":"LIST_FILES","list_files":{"path":"/master/log"}}"#).await;
+    let listed = operator_call(&leader, r#"{"type":"LIST_FILES","list_files":{"path":"/master/log"}}"#).await;
     assert_eq!(listed["list_files"]["file_infos"][0]["size"], 10);
     let other = r#"{"type":"LIST_FILES","list_files":{"path":"/x"}}"#;
     assert_eq!(leader.post_json("/api/v1", other).await.status().as_u16(), 404);
-    let none = Fixture::leading();
+    let none = Fixture::leader();
     assert_eq!(none.get("/files/read?path=/master/log").await.status().as_u16(), 404);
 }
 
 #[tokio::test]
 async fn the_log_level_can_be_raised() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     let level = async || {
-        operator(&leader, r#"{"type":"GET_LOGGING_LEVEL"}"#).await["get_logging_level"]["level"].clone()
+        operator_call(&leader, r#"{"type":"GET_LOGGING_LEVEL"}"#).await["get_logging_level"]["level"].clone()
     };
     assert_eq!(level().await, 0);
     let set = r#"{"type":"SET_LOGGING_LEVEL","set_logging_level":{"level":2,"duration":{"nanoseconds":60000000000}}}"#;
-    let answer = leader.post_json("/api/v1", set).await;
-    assert_eq!(answer.status(), StatusCode::ACCEPTED);
-    assert!(!answer.headers().contains_key("content-type"));
+    let response = leader.post_json("/api/v1", set).await;
+    assert_eq!(response.status(), StatusCode::ACCEPTED);
+    assert!(!response.headers().contains_key("content-type"));
     assert_eq!(level().await, 2);
     for wrong in [
         r#"{"type":"SET_LOGGING_LEVEL"}"#,
@@ -188,9 +188,9 @@ async fn the_log_level_can_be_raised() {
 
 #[tokio::test]
 async fn metrics_have_the_names_that_dashboards_ask_for() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
-    let numbers = json(leader.get("/metrics/snapshot?timeout=10secs").await).await;
+    let metrics = json(leader.get("/metrics/snapshot?timeout=10secs").await).await;
     for (name, number) in [
         ("master/elected", 1.0),
         ("master/cpus_total", 4.0),
@@ -210,32 +210,33 @@ async fn metrics_have_the_names_that_dashboards_ask_for() {
         ("master/frameworks/shown/f-1/subscribed", 1.0),
         ("master/frameworks/shown/f-1/tasks/active/task_running", 1.0),
     ] {
-        assert_eq!(numbers[name].as_f64(), Some(number), "{name}");
+        assert_eq!(metrics[name].as_f64(), Some(number), "{name}");
     }
-    assert!(numbers["system/cpus_total"].as_f64() > Some(0.0));
+    assert!(metrics["system/cpus_total"].as_f64() > Some(0.0));
     assert_eq!(leader.get("/metrics/snapshot?timeout=soon").await.status().as_u16(), 400);
-    let asked =
-        operator(&leader, r#"{"type":"GET_METRICS","get_metrics":{"timeout":{"nanoseconds":1}}}"#).await;
-    let listed = asked["get_metrics"]["metrics"].as_array().unwrap();
-    assert_eq!(listed.len(), numbers.as_object().unwrap().len());
+    let v1_response =
+        operator_call(&leader, r#"{"type":"GET_METRICS","get_metrics":{"timeout":{"nanoseconds":1}}}"#).await;
+    let listed = v1_response["get_metrics"]["metrics"].as_array().unwrap();
+    assert_eq!(listed.len(), metrics.as_object().unwrap().len());
     let bare = leader.post_json("/api/v1", r#"{"type":"GET_METRICS"}"#).await;
     assert_eq!(bare.status().as_u16(), 400, "get_metrics is required, although all its fields are optional");
 }
 
 #[tokio::test]
 async fn calls_are_counted() {
-    let mut leader = Fixture::leading();
-    let mut messages = std::mem::replace(&mut leader.messages, crate::runtime::handle::Handle::new(1).1);
+    let mut leader = Fixture::leader();
+    let mut messages =
+        std::mem::replace(&mut leader.messages, crate::runtime::handle::EventLoopHandle::new(1).1);
     let call = r#"{"type":"REVIVE","framework_id":{"value":"f"}}"#;
-    let (answer, ()) = tokio::join!(leader.post_json("/api/v1/scheduler", call), async {
+    let (response, ()) = tokio::join!(leader.post_json("/api/v1/scheduler", call), async {
         let Some(crate::runtime::handle::Message::Call { reply, .. }) = messages.recv().await else {
             panic!("no call")
         };
         reply.send(tepui_scheduler_core::Reply::Accepted).unwrap();
     });
-    assert_eq!(answer.status(), StatusCode::ACCEPTED);
-    let numbers = json(leader.get("/metrics/snapshot").await).await;
-    assert_eq!(numbers["master/messages_revive_offers"], 1.0);
+    assert_eq!(response.status(), StatusCode::ACCEPTED);
+    let metrics = json(leader.get("/metrics/snapshot").await).await;
+    assert_eq!(metrics["master/messages_revive_offers"], 1.0);
     let wrong = leader.send(
         Method::POST,
         "/api/v1",
@@ -271,7 +272,7 @@ async fn tasks_are_sorted_by_first_status_and_one_without_any_is_oldest() {
         };
         registry.tasks.insert(TaskKey::new("f", name), Arc::new(record.into()));
     }
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry);
     for (query, expected) in [
         ("", vec!["b", "a", "c"]),
@@ -285,9 +286,13 @@ async fn tasks_are_sorted_by_first_status_and_one_without_any_is_oldest() {
         ("?limit=1000000", vec!["b", "a", "c"]),
     ] {
         for path in ["/tasks", "/master/tasks.json"] {
-            let shown = json(leader.get(&format!("{path}{query}")).await).await;
-            let ids: Vec<_> =
-                shown["tasks"].as_array().unwrap().iter().map(|task| task["id"].as_str().unwrap()).collect();
+            let reported = json(leader.get(&format!("{path}{query}")).await).await;
+            let ids: Vec<_> = reported["tasks"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|task| task["id"].as_str().unwrap())
+                .collect();
             assert_eq!(ids, expected, "{path}{query}");
         }
     }
@@ -296,7 +301,7 @@ async fn tasks_are_sorted_by_first_status_and_one_without_any_is_oldest() {
 /// As in Mesos, all read endpoints but one accept any method. The others list their methods in `Allow`.
 #[tokio::test]
 async fn wrong_methods_are_rejected_with_an_allow_header() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(Registry::default());
     let reads = [
         "/state",
@@ -312,8 +317,8 @@ async fn wrong_methods_are_rejected_with_an_allow_header() {
     ];
     for path in reads {
         for method in [Method::GET, Method::POST, Method::PUT] {
-            let answer = leader.send(method.clone(), path, &[], "").await;
-            assert_eq!(answer.status(), StatusCode::OK, "{method} {path}");
+            let response = leader.send(method.clone(), path, &[], "").await;
+            assert_eq!(response.status(), StatusCode::OK, "{method} {path}");
         }
     }
     for (path, allowed) in [
@@ -333,9 +338,9 @@ async fn wrong_methods_are_rejected_with_an_allow_header() {
         ("/api/v1/scheduler", "POST"),
     ] {
         for prefix in ["", "/master"] {
-            let answer = leader.send(Method::PATCH, &format!("{prefix}{path}"), &[], "").await;
-            assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
-            assert_eq!(answer.headers()["allow"], allowed, "{path}");
+            let response = leader.send(Method::PATCH, &format!("{prefix}{path}"), &[], "").await;
+            assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
+            assert_eq!(response.headers()["allow"], allowed, "{path}");
         }
     }
     for path in ["/nothing", "/master/nothing", "/api/v2", "/statex", "/redirect/x"] {
@@ -369,36 +374,36 @@ async fn frameworks_are_shown_with_offers_inverse_offers_executors_and_constrain
     let schedule = v1::maintenance::Schedule { windows: vec![window] };
     harness.operator(OperatorCall::Fleet(FleetCall::UpdateSchedule(schedule)), None);
     harness.advance(1_000);
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(harness.registry.clone());
-    leader.board.publish_local(Some(harness.master.local_view()));
+    leader.applied_state.publish_local(Some(harness.master.local_view()));
     let call = r#"{"type":"GET_FRAMEWORKS"}"#;
-    let answer = json(leader.post_json("/api/v1", call).await).await;
-    let all = answer["get_frameworks"]["frameworks"].as_array().unwrap();
-    let shown = all.iter().find(|one| one["framework_info"]["name"] == "f").unwrap();
+    let response = json(leader.post_json("/api/v1", call).await).await;
+    let all = response["get_frameworks"]["frameworks"].as_array().unwrap();
+    let reported = all.iter().find(|entry| entry["framework_info"]["name"] == "f").unwrap();
     let of_web = |list: &serde_json::Value| {
         let list = list.as_array().unwrap();
-        !list.is_empty() && list.iter().all(|one| one["allocation_info"]["role"] == "web")
+        !list.is_empty() && list.iter().all(|entry| entry["allocation_info"]["role"] == "web")
     };
     for list in ["offers", "offered_resources", "allocated_resources"] {
-        assert!(of_web(&shown[list]), "{list}: {shown}");
+        assert!(of_web(&reported[list]), "{list}: {reported}");
     }
-    assert_eq!(shown["inverse_offers"].as_array().unwrap().len(), 1, "{shown}");
-    assert_eq!(shown["inverse_offers"][0]["agent_id"]["value"], agent.id.as_str());
+    assert_eq!(reported["inverse_offers"].as_array().unwrap().len(), 1, "{reported}");
+    assert_eq!(reported["inverse_offers"][0]["agent_id"]["value"], agent.id.as_str());
     for (field, value) in [("active", true), ("connected", true), ("recovered", false)] {
-        assert_eq!(shown[field], value, "{field}");
+        assert_eq!(reported[field], value, "{field}");
     }
     let state = json(leader.get("/state").await).await;
-    let plain = json(leader.get(&format!("/frameworks?framework_id={}", peer.id)).await).await;
-    let in_state = state["frameworks"].as_array().unwrap().iter().find(|one| one["name"] == "f").unwrap();
-    assert_eq!(in_state, &plain["frameworks"][0]);
-    assert_eq!(plain["frameworks"].as_array().unwrap().len(), 1);
+    let legacy = json(leader.get(&format!("/frameworks?framework_id={}", peer.id)).await).await;
+    let in_state = state["frameworks"].as_array().unwrap().iter().find(|entry| entry["name"] == "f").unwrap();
+    assert_eq!(in_state, &legacy["frameworks"][0]);
+    assert_eq!(legacy["frameworks"].as_array().unwrap().len(), 1);
     assert_eq!(in_state["offers"][0]["allocation_info"]["role"], "web");
     assert!(in_state["offer_constraints"].is_object());
     let executor = &in_state["executors"][0];
     assert_eq!((&executor["executor_id"], &executor["slave_id"]), (&"e".into(), &agent.id.as_str().into()));
     assert!(executor["command"]["argv"].is_array() && executor["resources"]["cpus"] == 1.0, "{executor}");
     let roles = json(leader.get("/roles").await).await;
-    let web = roles["roles"].as_array().unwrap().iter().find(|one| one["name"] == "web").unwrap().clone();
+    let web = roles["roles"].as_array().unwrap().iter().find(|entry| entry["name"] == "web").unwrap().clone();
     assert!(web["offered"]["cpus"].as_f64() > Some(0.0), "offers count toward the framework's role: {web}");
 }

@@ -10,7 +10,7 @@ use super::plain::registry;
 
 #[tokio::test]
 async fn host_statistics_use_the_legacy_names() {
-    for master in [Fixture::leading(), Fixture::standby(Some("b:1"))] {
+    for master in [Fixture::leader(), Fixture::standby(Some("b:1"))] {
         let host = json(master.get("/system/stats.json").await).await;
         for name in ["cpus_total", "avg_load_1min", "avg_load_5min", "avg_load_15min", "mem_total_bytes"] {
             assert!(host[name].is_number(), "{name}: {host}");
@@ -18,7 +18,7 @@ async fn host_statistics_use_the_legacy_names() {
         assert!(host["mem_free_bytes"].as_f64() <= host["mem_total_bytes"].as_f64());
         assert_eq!(host.as_object().unwrap().len(), 6);
     }
-    let master = Fixture::leading();
+    let master = Fixture::leader();
     let wrapped = text(master.get("/system/stats.json?jsonp=show").await).await;
     assert!(wrapped.starts_with("show("), "{wrapped}");
 }
@@ -37,16 +37,16 @@ async fn the_log_is_toggled_as_in_mesos() {
         ("level=high&duration=1secs", "level"),
         ("level=1&duration=soon", "duration"),
     ] {
-        let refused = master.get(&format!("/logging/toggle?{query}")).await;
-        assert_eq!(refused.status(), StatusCode::BAD_REQUEST, "{query}");
-        assert!(text(refused).await.contains(word), "{query}");
+        let rejected = master.get(&format!("/logging/toggle?{query}")).await;
+        assert_eq!(rejected.status(), StatusCode::BAD_REQUEST, "{query}");
+        assert!(text(rejected).await.contains(word), "{query}");
     }
     assert_eq!(level().await, "2\n", "an invalid request changes nothing");
 }
 
 #[tokio::test]
 async fn the_registry_has_the_shape_of_mesos() {
-    let master = Fixture::leading();
+    let master = Fixture::leader();
     let mut registry = registry();
     registry.wall_ms = 1_000_000;
     registry.weights.insert("eng".into(), 2.0);
@@ -55,22 +55,22 @@ async fn the_registry_has_the_shape_of_mesos() {
     registry.agents.insert("lost".into(), Arc::new(lost));
     master.publish(registry);
     for path in ["/registrar(1)/registry", "/registrar%281%29/registry"] {
-        let shown = json(master.get(path).await).await;
-        let slave = &shown["slaves"]["slaves"][0]["info"];
-        assert!(slave["hostname"].is_string() && slave["id"]["value"].is_string(), "{shown}");
+        let response = json(master.get(path).await).await;
+        let slave = &response["slaves"]["slaves"][0]["info"];
+        assert!(slave["hostname"].is_string() && slave["id"]["value"].is_string(), "{response}");
         for list in ["quotas", "quota_configs", "weights", "schedules"] {
-            assert!(shown[list].is_array(), "{list}");
+            assert!(response[list].is_array(), "{list}");
         }
-        assert_eq!(shown["slaves"]["slaves"].as_array().unwrap().len(), 1, "{shown}");
-        assert_eq!(shown["weights"][0]["info"]["weight"], 2.0);
-        assert!(shown["machines"]["machines"].is_array());
+        assert_eq!(response["slaves"]["slaves"].as_array().unwrap().len(), 1, "{response}");
+        assert_eq!(response["weights"][0]["info"]["weight"], 2.0);
+        assert!(response["machines"]["machines"].is_array());
         for list in ["unreachable", "gone"] {
-            let agents = shown[list]["slaves"].as_array().unwrap();
-            assert_eq!(agents.len(), 1, "{list}: {shown}");
-            for left in agents {
+            let agents = response[list]["slaves"].as_array().unwrap();
+            assert_eq!(agents.len(), 1, "{list}: {response}");
+            for agent in agents {
                 assert!(
-                    left["id"]["value"].is_string() && left["timestamp"]["nanoseconds"].is_i64(),
-                    "{left}"
+                    agent["id"]["value"].is_string() && agent["timestamp"]["nanoseconds"].is_i64(),
+                    "{agent}"
                 );
             }
         }
@@ -79,20 +79,20 @@ async fn the_registry_has_the_shape_of_mesos() {
 
 #[tokio::test]
 async fn offer_constraints_are_reported_for_each_framework_and_role() {
-    let master = Fixture::leading();
+    let master = Fixture::leader();
     let registry = registry();
     master.publish(registry.clone());
     for path in
         ["/hierarchical-allocator(1)/offer_constraints_debug", "/allocator%281%29/offer_constraints_debug"]
     {
-        let shown = json(master.get(path).await).await;
-        let frameworks = shown["frameworks"].as_object().unwrap();
+        let response = json(master.get(path).await).await;
+        let frameworks = response["frameworks"].as_object().unwrap();
         assert_eq!(frameworks.len(), registry.frameworks.len());
         for (id, record) in &registry.frameworks {
             let framework = &frameworks[id.as_str()];
             assert!(framework["suppressed_roles"].is_array());
             for role in record.roles() {
-                assert!(framework["excluded_by_attribute_constraints"][&role].is_array(), "{shown}");
+                assert!(framework["excluded_by_attribute_constraints"][&role].is_array(), "{response}");
             }
         }
     }
@@ -105,7 +105,7 @@ async fn help_is_served_without_a_leader() {
     for path in ["/master/state", "/files/read", "/logging/toggle", "/registrar(1)/registry"] {
         assert!(all.contains(&format!("{path}\n")), "{all}");
     }
-    let one = text(master.get("/help/master/state").await).await;
-    assert_eq!(one.lines().count(), 2, "{one}");
+    let page = text(master.get("/help/master/state").await).await;
+    assert_eq!(page.lines().count(), 2, "{page}");
     assert_eq!(master.get("/help/nothing").await.status(), StatusCode::NOT_FOUND);
 }

@@ -14,9 +14,9 @@ use tepui_scheduler_core::{Change, Registry};
 use tokio_util::task::TaskTracker;
 
 use super::fixture::{Fixture, json, serving, text};
-use crate::runtime::board::Published;
+use crate::runtime::board::PublishedRegistry;
 
-const LONG: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds a registry with one framework that has a non-ASCII name, and one register that holds JSON.
 fn registry() -> Registry {
@@ -50,7 +50,7 @@ fn registry() -> Registry {
 
 #[tokio::test]
 async fn every_master_serves_the_per_process_endpoints() {
-    for fixture in [Fixture::leading(), Fixture::standby(Some("b:2")), Fixture::standby(None)] {
+    for fixture in [Fixture::leader(), Fixture::standby(Some("b:2")), Fixture::standby(None)] {
         let health = fixture.get("/health").await;
         assert_eq!(health.status(), StatusCode::OK);
         assert!(!health.headers().contains_key("content-type"));
@@ -88,12 +88,12 @@ async fn a_standby_serves_local_reads() {
     let standby = Fixture::standby(Some("b:2"));
     standby.publish(registry());
     assert_eq!(standby.get("/state").await.status(), StatusCode::TEMPORARY_REDIRECT);
-    let answer = standby.get("/state?tepui_read=local").await;
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert_eq!(answer.headers()["content-type"], "application/json");
-    assert_eq!(answer.headers()["tepui-applied-index"], "42");
-    assert_eq!(answer.headers()["tepui-absent"], "offers, connections");
-    let state = text(answer).await;
+    let response = standby.get("/state?tepui_read=local").await;
+    assert_eq!(response.status(), StatusCode::OK);
+    assert_eq!(response.headers()["content-type"], "application/json");
+    assert_eq!(response.headers()["tepui-applied-index"], "42");
+    assert_eq!(response.headers()["tepui-absent"], "offers, connections");
+    let state = text(response).await;
     assert!(state.is_ascii());
     let state: serde_json::Value = serde_json::from_str(&state).unwrap();
     assert_eq!(state["frameworks"][0]["name"], "Blümchen");
@@ -107,24 +107,24 @@ async fn a_standby_serves_local_reads() {
     for change in
         [r#"{"type":"TEARDOWN","teardown":{"framework_id":{"value":"f"}}}"#, r#"{"type":"SUBSCRIBE"}"#]
     {
-        let answer = standby.send(Method::POST, "/api/v1", &headers, change).await;
-        assert_eq!(answer.status(), StatusCode::TEMPORARY_REDIRECT, "{change}");
+        let response = standby.send(Method::POST, "/api/v1", &headers, change).await;
+        assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT, "{change}");
     }
 }
 
 #[tokio::test]
 async fn operator_reads_come_in_both_encodings() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
-    let answer = json(leader.post_json("/api/v1", r#"{"type":"GET_STATE"}"#).await).await;
-    assert_eq!(answer["type"], "GET_STATE");
-    let framework = &answer["get_state"]["get_frameworks"]["frameworks"][0];
+    let response = json(leader.post_json("/api/v1", r#"{"type":"GET_STATE"}"#).await).await;
+    assert_eq!(response["type"], "GET_STATE");
+    let framework = &response["get_state"]["get_frameworks"]["frameworks"][0];
     assert_eq!(framework["framework_info"]["id"]["value"], "f-1");
     assert_eq!(framework["connected"], true);
     let headers = [("content-type", "application/json"), ("accept", "application/x-protobuf")];
-    let answer = leader.send(Method::POST, "/api/v1", &headers, r#"{"type":"GET_MASTER"}"#).await;
-    assert_eq!(answer.headers()["content-type"], "application/x-protobuf");
-    let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+    let response = leader.send(Method::POST, "/api/v1", &headers, r#"{"type":"GET_MASTER"}"#).await;
+    assert_eq!(response.headers()["content-type"], "application/x-protobuf");
+    let body = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
     let master = Response::decode(body).unwrap().get_master.unwrap().master_info.unwrap();
     assert_eq!((master.id.as_deref(), master.port), (Some("m"), Some(5050)));
 }
@@ -132,7 +132,7 @@ async fn operator_reads_come_in_both_encodings() {
 #[tokio::test]
 async fn registers_are_read_from_the_leader_and_drivers_from_any_master() {
     let get = r#"{"type":"STATE_GET","state_get":{"scope":"job","key":"stream"}}"#;
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
     let state = json(leader.post_json("/tepui/v1/operator", get).await).await;
     assert_eq!(state["state_get"]["version"], 5);
@@ -144,17 +144,17 @@ async fn registers_are_read_from_the_leader_and_drivers_from_any_master() {
     leader.role.send_replace(crate::runtime::role::Role::Serving {
         lead: tepui_raft_store::Lead { term: 1, node_id: 1, serial: 0 },
     });
-    let unproven = leader.post_json("/tepui/v1/operator", get).await;
-    assert_eq!(unproven.status(), StatusCode::SERVICE_UNAVAILABLE);
+    let unconfirmed = leader.post_json("/tepui/v1/operator", get).await;
+    assert_eq!(unconfirmed.status(), StatusCode::SERVICE_UNAVAILABLE);
 
     let standby = Fixture::standby(Some("b:2"));
-    let elsewhere = standby.post_json("/tepui/v1/operator", get).await;
-    assert_eq!(elsewhere.status(), StatusCode::TEMPORARY_REDIRECT);
-    assert_eq!(elsewhere.headers()["location"], "//b:2/tepui/v1/operator");
+    let redirect = standby.post_json("/tepui/v1/operator", get).await;
+    assert_eq!(redirect.status(), StatusCode::TEMPORARY_REDIRECT);
+    assert_eq!(redirect.headers()["location"], "//b:2/tepui/v1/operator");
     standby.publish(registry());
-    let copy = standby.post_json("/tepui/v1/operator?tepui_read=local", get).await;
-    assert_eq!(copy.headers()["tepui-applied-age-ms"], "7");
-    assert_eq!(json(copy).await["state_get"]["version"], 5);
+    let local = standby.post_json("/tepui/v1/operator?tepui_read=local", get).await;
+    assert_eq!(local.headers()["tepui-applied-age-ms"], "7");
+    assert_eq!(json(local).await["state_get"]["version"], 5);
     let drivers = json(standby.post_json("/tepui/v1/operator", r#"{"type":"GET_DRIVERS"}"#).await).await;
     assert_eq!(drivers["type"], "GET_DRIVERS");
     let raft = json(standby.post_json("/tepui/v1/operator", r#"{"type":"GET_RAFT"}"#).await).await;
@@ -166,32 +166,32 @@ async fn registers_are_read_from_the_leader_and_drivers_from_any_master() {
 #[tokio::test]
 async fn a_failed_state_machine_rejects_consistent_reads() {
     let get = r#"{"type":"STATE_GET","state_get":{"scope":"job","key":"stream"}}"#;
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     leader.publish(registry());
     assert_eq!(leader.get("/state?consistent=true").await.status(), StatusCode::OK);
     assert_eq!(leader.post_json("/tepui/v1/operator", get).await.status(), StatusCode::OK);
-    leader.board.fail("log entry 43 cannot be applied".to_owned());
-    let proven =
+    leader.applied_state.fail("log entry 43 cannot be applied".to_owned());
+    let responses =
         [leader.get("/state?consistent=true").await, leader.post_json("/tepui/v1/operator", get).await];
-    for refused in proven {
-        assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
-        let words = text(refused).await;
-        assert!(words.contains("failed to confirm that the read is current: log entry 43"), "{words}");
+    for rejected in responses {
+        assert_eq!(rejected.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let reason = text(rejected).await;
+        assert!(reason.contains("failed to confirm that the read is current: log entry 43"), "{reason}");
     }
     assert_eq!(leader.get("/state").await.status(), StatusCode::OK);
 }
 
 #[tokio::test]
 async fn submit_driver_requires_a_spec() {
-    let leader = Fixture::leading();
+    let leader = Fixture::leader();
     for body in [r#"{"type":"SUBMIT_DRIVER"}"#, r#"{"type":"SUBMIT_DRIVER","submit_driver":{}}"#, "{}"] {
-        let answer = leader.post_json("/tepui/v1/operator", body).await;
-        assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{body}");
+        let response = leader.post_json("/tepui/v1/operator", body).await;
+        assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{body}");
     }
     let call = operator::Call { r#type: Some(999), ..Default::default() };
     let headers = [("content-type", "application/x-protobuf")];
-    let answer = leader.send(Method::POST, "/tepui/v1/operator", &headers, call.encode_to_vec()).await;
-    assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
+    let response = leader.send(Method::POST, "/tepui/v1/operator", &headers, call.encode_to_vec()).await;
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
@@ -201,16 +201,16 @@ async fn the_event_stream_sends_a_snapshot_and_then_changes() {
     let (hub, stop, tracker) = (standby.hub.clone(), standby.stop.clone(), TaskTracker::new());
     tracker.spawn(async move { hub.run(stop).await });
 
-    let answer = standby.send(Method::GET, "/tepui/v1/events", &[("origin", "http://a:1")], "").await;
-    assert_eq!(answer.headers()["content-type"], "text/event-stream");
-    assert_eq!(answer.headers()["access-control-allow-origin"], "http://a:1");
-    let mut body = answer.into_body().into_data_stream();
-    let mut seen = String::new();
-    while !seen.contains("event: ready") {
-        let chunk = tokio::time::timeout(LONG, body.next()).await.unwrap().unwrap().unwrap();
-        seen.push_str(std::str::from_utf8(&chunk).unwrap());
+    let response = standby.send(Method::GET, "/tepui/v1/events", &[("origin", "http://a:1")], "").await;
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    assert_eq!(response.headers()["access-control-allow-origin"], "http://a:1");
+    let mut body = response.into_body().into_data_stream();
+    let mut received = String::new();
+    while !received.contains("event: ready") {
+        let chunk = tokio::time::timeout(TEST_TIMEOUT, body.next()).await.unwrap().unwrap().unwrap();
+        received.push_str(std::str::from_utf8(&chunk).unwrap());
     }
-    assert!(seen.starts_with("event: snapshot-begin\n"), "{seen}");
+    assert!(received.starts_with("event: snapshot-begin\n"), "{received}");
     for part in [
         r#""kind":"framework","id":"f-1""#,
         r#""kind":"register","id":"job/stream""#,
@@ -218,23 +218,23 @@ async fn the_event_stream_sends_a_snapshot_and_then_changes() {
         r#""standby":true"#,
         r#""kind":"master","id":"1""#,
     ] {
-        assert!(seen.contains(part), "{part} is not in {seen}");
+        assert!(received.contains(part), "{part} is not in {received}");
     }
-    for line in seen.lines().filter(|line| line.starts_with("data: ")) {
+    for line in received.lines().filter(|line| line.starts_with("data: ")) {
         serde_json::from_str::<serde_json::Value>(&line[6..]).unwrap();
     }
 
     let mut changed = registry();
     changed.frameworks.remove("f-1");
-    let published = Published { registry: changed, applied_index: 43 };
-    standby.board.publish(published, Vec::new(), &[Change::Framework("f-1".into())]);
-    let gone = r#"{"kind":"framework","id":"f-1","object":null}"#;
-    while !seen.contains(gone) {
-        let chunk = tokio::time::timeout(LONG, body.next()).await.unwrap().unwrap().unwrap();
-        seen.push_str(std::str::from_utf8(&chunk).unwrap());
+    let published = PublishedRegistry { registry: changed, applied_index: 43 };
+    standby.applied_state.publish(published, Vec::new(), &[Change::Framework("f-1".into())]);
+    let removal = r#"{"kind":"framework","id":"f-1","object":null}"#;
+    while !received.contains(removal) {
+        let chunk = tokio::time::timeout(TEST_TIMEOUT, body.next()).await.unwrap().unwrap().unwrap();
+        received.push_str(std::str::from_utf8(&chunk).unwrap());
     }
     standby.stop.cancel();
-    while let Some(chunk) = tokio::time::timeout(LONG, body.next()).await.unwrap() {
+    while let Some(chunk) = tokio::time::timeout(TEST_TIMEOUT, body.next()).await.unwrap() {
         chunk.unwrap();
     }
     tracker.close();
@@ -244,11 +244,11 @@ async fn the_event_stream_sends_a_snapshot_and_then_changes() {
 #[tokio::test]
 async fn the_event_stream_limits_subscribers_and_allows_no_foreign_origin() {
     let standby = Fixture::standby(None);
-    let stranger = standby.send(Method::GET, "/tepui/v1/events", &[("origin", "http://evil:1")], "").await;
-    assert!(!stranger.headers().contains_key("access-control-allow-origin"));
+    let foreign = standby.send(Method::GET, "/tepui/v1/events", &[("origin", "http://evil:1")], "").await;
+    assert!(!foreign.headers().contains_key("access-control-allow-origin"));
     let _second = standby.get("/tepui/v1/events").await;
     assert_eq!(standby.get("/tepui/v1/events").await.status(), StatusCode::SERVICE_UNAVAILABLE);
-    drop(stranger);
+    drop(foreign);
     assert_eq!(standby.get("/tepui/v1/events").await.status(), StatusCode::OK);
     let post = standby.send(Method::POST, "/tepui/v1/events", &[], "").await;
     assert_eq!(post.status(), StatusCode::METHOD_NOT_ALLOWED);

@@ -7,14 +7,14 @@ use super::fixture::{Fixture, text};
 
 #[tokio::test]
 async fn every_master_looks_up_the_requested_agent() {
-    for fixture in [Fixture::leading(), Fixture::standby(Some("b:1"))] {
-        let answer = fixture.send(Method::POST, "/tepui/v1/sandbox", &[], "").await;
-        assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED);
-        let answer = fixture.get("/tepui/v1/sandbox?task_id=t").await;
-        assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
-        assert!(text(answer).await.contains("'agent_id'"));
-        let answer = fixture.get("/tepui/v1/sandbox?agent_id=none&task_id=t").await;
-        assert_eq!(answer.status(), StatusCode::NOT_FOUND);
-        assert!(text(answer).await.contains("agent 'none'"));
+    for fixture in [Fixture::leader(), Fixture::standby(Some("b:1"))] {
+        let response = fixture.send(Method::POST, "/tepui/v1/sandbox", &[], "").await;
+        assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED);
+        let response = fixture.get("/tepui/v1/sandbox?task_id=t").await;
+        assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+        assert!(text(response).await.contains("'agent_id'"));
+        let response = fixture.get("/tepui/v1/sandbox?agent_id=none&task_id=t").await;
+        assert_eq!(response.status(), StatusCode::NOT_FOUND);
+        assert!(text(response).await.contains("agent 'none'"));
     }
 }

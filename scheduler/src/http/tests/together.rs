@@ -14,18 +14,18 @@ use tepui_proto::wire;
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::FrameworkRecord;
 
-use super::contract_tables::{CALLS, Line};
+use super::contract_tables::{CALLS, ContractCase};
 use super::contract_values::VALUES;
 use super::fixture::{BODY_LIMIT, Fixture, json, serving, text};
-use super::world::{World, encodings};
+use super::world::{CoreFixture, encodings};
 use crate::config::Authentication;
 use crate::rate_limits::parse_rate_limits;
-use crate::runtime::handle::CALLS_TOGETHER;
+use crate::runtime::handle::MAX_BATCH_CALLS;
 
 const PATH: &str = "/tepui/v1/scheduler";
 const REVIVE: &str = r#"{"type":"REVIVE","framework_id":{"value":"$LIVE"}}"#;
 
-async fn post(world: &World, media: MediaType, calls: &[Vec<u8>]) -> axum::response::Response {
+async fn post(world: &CoreFixture, media: MediaType, calls: &[Vec<u8>]) -> axum::response::Response {
     let body: Vec<u8> = calls.iter().flat_map(|call| frame(call)).collect();
     assert!(body.len() <= BODY_LIMIT, "too long for this master");
     let media = media.as_str();
@@ -34,45 +34,45 @@ async fn post(world: &World, media: MediaType, calls: &[Vec<u8>]) -> axum::respo
     world.fixture.send(Method::POST, PATH, &headers, body).await
 }
 
-async fn outcomes(media: MediaType, answer: axum::response::Response) -> Vec<Outcome> {
-    if answer.status() == StatusCode::ACCEPTED {
-        assert_eq!(text(answer).await, "");
+async fn read_outcomes(media: MediaType, response: axum::response::Response) -> Vec<Outcome> {
+    if response.status() == StatusCode::ACCEPTED {
+        assert_eq!(text(response).await, "");
         return Vec::new();
     }
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert_eq!(answer.headers()["content-type"], media.as_str());
-    let bytes = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+    assert_eq!(response.status(), StatusCode::OK);
+    assert_eq!(response.headers()["content-type"], media.as_str());
+    let bytes = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
     wire::decode::<Answer>(media, &bytes).unwrap().outcomes
 }
 
 #[tokio::test]
 async fn every_batched_call_gets_the_same_result_as_when_sent_alone() {
     for media in [MediaType::Json, MediaType::Protobuf] {
-        let world = World::new(Fixture::leading());
-        let in_this = |line: &'static Line| {
-            let mut bodies = encodings::<Call>(&world.named(line.1)).into_iter();
-            let (_, body) = bodies.find(|(of, body)| *of == media && !body.is_empty())?;
+        let world = CoreFixture::new(Fixture::leader());
+        let encode_case = |case: &'static ContractCase| {
+            let mut bodies = encodings::<Call>(&world.expand_ids(case.1)).into_iter();
+            let (_, body) = bodies.find(|(encoding, body)| *encoding == media && !body.is_empty())?;
             // UPDATE_FRAMEWORK needs its own response, so it cannot be batched.
-            (!line.1.contains("UPDATE_FRAMEWORK")).then_some((line, body))
+            (!case.1.contains("UPDATE_FRAMEWORK")).then_some((case, body))
         };
-        let lines: Vec<_> = CALLS.iter().chain(VALUES).filter_map(in_this).collect();
-        assert!(lines.len() > 30, "only {} calls", lines.len());
-        for some in lines.chunks(3) {
-            let bodies: Vec<_> = some.iter().map(|(_, body)| body.clone()).collect();
-            let outcomes = outcomes(media, post(&world, media, &bodies).await).await;
+        let cases: Vec<_> = CALLS.iter().chain(VALUES).filter_map(encode_case).collect();
+        assert!(cases.len() > 30, "only {} calls", cases.len());
+        for batch in cases.chunks(3) {
+            let bodies: Vec<_> = batch.iter().map(|(_, body)| body.clone()).collect();
+            let outcomes = read_outcomes(media, post(&world, media, &bodies).await).await;
             assert!(outcomes.is_sorted_by_key(|outcome| outcome.index()));
-            for (index, ((what, _, status, words), _)) in (0..).zip(some) {
+            for (index, ((description, _, status, words), _)) in (0..).zip(batch) {
                 let outcome = outcomes.iter().find(|outcome| outcome.index() == index);
                 let Some(outcome) = outcome else {
                     assert!(
                         *status == 202 && words.is_empty(),
-                        "{what} in {media} was accepted without an outcome"
+                        "{description} in {media} was accepted without an outcome"
                     );
                     continue;
                 };
-                assert_eq!(outcome.status(), u32::from(*status), "{what} in {media}: {outcome:?}");
-                let named = words.iter().all(|word| outcome.reason().contains(&world.named(word)));
-                assert!(named, "{what} in {media}: {outcome:?}, not {words:?}");
+                assert_eq!(outcome.status(), u32::from(*status), "{description} in {media}: {outcome:?}");
+                let reason_ok = words.iter().all(|word| outcome.reason().contains(&world.expand_ids(word)));
+                assert!(reason_ok, "{description} in {media}: {outcome:?}, not {words:?}");
             }
         }
     }
@@ -80,8 +80,8 @@ async fn every_batched_call_gets_the_same_result_as_when_sent_alone() {
 
 #[tokio::test]
 async fn a_malformed_batch_is_rejected_as_a_whole() {
-    let world = World::new(Fixture::leading());
-    let revive = world.named(REVIVE).into_bytes();
+    let world = CoreFixture::new(Fixture::leader());
+    let revive = world.expand_ids(REVIVE).into_bytes();
     let headers = [("content-type", "application/json")];
     let cases: [(&[u8], &str); 4] = [
         (b"", "body is empty"),
@@ -90,17 +90,20 @@ async fn a_malformed_batch_is_rejected_as_a_whole() {
         (b"0\n", "record is empty"),
     ];
     for (body, word) in cases {
-        let answer = world.fixture.send(Method::POST, PATH, &headers, body).await;
-        assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
-        let reason = text(answer).await;
+        let response = world.fixture.send(Method::POST, PATH, &headers, body).await;
+        assert_eq!(response.status(), StatusCode::BAD_REQUEST);
+        let reason = text(response).await;
         assert!(reason.contains(word), "{reason:?} does not contain {word}");
     }
-    let most = CALLS_TOGETHER as usize;
+    let max_calls = MAX_BATCH_CALLS as usize;
     // The batch fits the body limit, and each call is rejected individually.
-    let calls = vec![b"{}".to_vec(); most];
-    assert_eq!(outcomes(MediaType::Json, post(&world, MediaType::Json, &calls).await).await.len(), most);
-    let answer = post(&world, MediaType::Json, &vec![b"{}".to_vec(); most + 1]).await;
-    assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
+    let calls = vec![b"{}".to_vec(); max_calls];
+    assert_eq!(
+        read_outcomes(MediaType::Json, post(&world, MediaType::Json, &calls).await).await.len(),
+        max_calls
+    );
+    let response = post(&world, MediaType::Json, &vec![b"{}".to_vec(); max_calls + 1]).await;
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
 
     let long = vec![b' '; BODY_LIMIT + 1];
     assert_eq!(world.fixture.send(Method::POST, PATH, &headers, long).await.status().as_u16(), 413);
@@ -109,58 +112,61 @@ async fn a_malformed_batch_is_rejected_as_a_whole() {
     let body = frame(&revive);
     assert_eq!(world.fixture.send(Method::POST, PATH, &foo, body.clone()).await.status().as_u16(), 406);
     let standby = Fixture::standby(Some("b:5050"));
-    let elsewhere = standby.send(Method::POST, PATH, &headers, body).await;
-    assert_eq!(elsewhere.headers()["location"], format!("//b:5050{PATH}"));
+    let redirect = standby.send(Method::POST, PATH, &headers, body).await;
+    assert_eq!(redirect.headers()["location"], format!("//b:5050{PATH}"));
 }
 
 #[tokio::test]
 async fn only_calls_that_need_their_own_response_are_rejected_in_a_batch() {
-    let world = World::new(Fixture::leading());
+    let world = CoreFixture::new(Fixture::leader());
     let update = r#"{"type":"UPDATE_FRAMEWORK","framework_id":{"value":"$LIVE"},"update_framework":{"framework_info":{"id":{"value":"$LIVE"},"user":"nobody","name":"live"}}}"#;
     let subscribe = r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
-    let calls = [REVIVE, subscribe, REVIVE, update].map(|call| world.named(call).into_bytes());
-    let outcomes = outcomes(MediaType::Json, post(&world, MediaType::Json, &calls).await).await;
-    let found: Vec<_> = outcomes.iter().map(|outcome| (outcome.index(), outcome.status())).collect();
-    assert_eq!(found, [(1, 400), (3, 400)]);
+    let calls = [REVIVE, subscribe, REVIVE, update].map(|call| world.expand_ids(call).into_bytes());
+    let outcomes = read_outcomes(MediaType::Json, post(&world, MediaType::Json, &calls).await).await;
+    let actual: Vec<_> = outcomes.iter().map(|outcome| (outcome.index(), outcome.status())).collect();
+    assert_eq!(actual, [(1, 400), (3, 400)]);
     assert!(outcomes[0].reason().contains("SUBSCRIBE") && outcomes[1].reason().contains("alone"));
-    let numbers = json(world.fixture.get("/metrics/snapshot").await).await;
-    assert_eq!(numbers["master/messages_revive_offers"], 2.0);
-    assert_eq!(numbers["master/messages_register_framework"], 0.0);
+    let metrics = json(world.fixture.get("/metrics/snapshot").await).await;
+    assert_eq!(metrics["master/messages_revive_offers"], 2.0);
+    assert_eq!(metrics["master/messages_register_framework"], 0.0);
 }
 
 #[tokio::test]
 async fn batches_require_the_same_credentials_as_single_calls() {
     let authentication = Authentication { frameworks: true, ..Authentication::default() };
-    let guarded = Fixture::guarded(serving(), authentication);
-    let answer = guarded.post_json(PATH, "").await;
-    assert_eq!(answer.status(), StatusCode::UNAUTHORIZED);
-    assert_eq!(answer.headers()["www-authenticate"], "Basic realm=\"mesos-master-scheduler\"");
+    let leader = Fixture::with_auth(serving(), authentication);
+    let response = leader.post_json(PATH, "").await;
+    assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+    assert_eq!(response.headers()["www-authenticate"], "Basic realm=\"mesos-master-scheduler\"");
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_call_overtakes_a_rate_limited_one() {
     let limits = r#"{"limits":[{"principal":"alice","qps":0.5,"capacity":2}]}"#;
-    let world = World::new(Fixture::limited(Authentication::default(), &parse_rate_limits(limits).unwrap()));
+    let world = CoreFixture::new(Fixture::with_rate_limits(
+        Authentication::default(),
+        &parse_rate_limits(limits).unwrap(),
+    ));
     let info = FrameworkInfo { principal: Some("alice".to_owned()), ..Default::default() };
     let mut registry = Registry::default();
     let record = FrameworkRecord { info: Some(info), ..Default::default() };
     registry.frameworks.insert(world.live.id.clone(), Arc::new(record));
     world.fixture.publish(registry);
 
-    let calls = vec![world.named(REVIVE).into_bytes(); 4];
-    let answer = post(&world, MediaType::Json, &calls).await;
-    assert_eq!(answer.headers()["retry-after"], "2");
-    let told = outcomes(MediaType::Json, answer).await;
-    let found: Vec<_> = told.iter().map(|outcome| (outcome.index(), outcome.status())).collect();
-    assert_eq!(found, [(2, 429), (3, 429)]);
-    assert!(told[1].reason().contains("qps 0.5"), "{told:?}");
+    let calls = vec![world.expand_ids(REVIVE).into_bytes(); 4];
+    let response = post(&world, MediaType::Json, &calls).await;
+    assert_eq!(response.headers()["retry-after"], "2");
+    let reported = read_outcomes(MediaType::Json, response).await;
+    let actual: Vec<_> = reported.iter().map(|outcome| (outcome.index(), outcome.status())).collect();
+    assert_eq!(actual, [(2, 429), (3, 429)]);
+    assert!(reported[1].reason().contains("qps 0.5"), "{reported:?}");
     tokio::time::advance(Duration::from_secs(4)).await;
-    let answer = post(&world, MediaType::Json, &calls[2..]).await;
-    assert_eq!(answer.status(), StatusCode::ACCEPTED);
-    let numbers = json(world.fixture.get("/metrics/snapshot").await).await;
-    assert_eq!(numbers["frameworks/alice/messages_processed"], 4.0);
+    let response = post(&world, MediaType::Json, &calls[2..]).await;
+    assert_eq!(response.status(), StatusCode::ACCEPTED);
+    let metrics = json(world.fixture.get("/metrics/snapshot").await).await;
+    assert_eq!(metrics["frameworks/alice/messages_processed"], 4.0);
     assert_eq!(
-        numbers["frameworks/alice/messages_received"], 5.0,
+        metrics["frameworks/alice/messages_received"], 5.0,
         "calls after the first 429 are not counted"
     );
 }

@@ -8,53 +8,53 @@ use tepui_scheduler_testing::{FrameworkPeer, Harness, framework_info};
 use tokio::task::JoinSet;
 
 use super::fixture::Fixture;
-use crate::runtime::handle::{Handle, Message, Opened};
-use crate::runtime::streams::{Bounds, Streams};
+use crate::runtime::handle::{EventLoopHandle, Message, OpenedStream};
+use crate::runtime::streams::{QueueLimits, StreamTable};
 
-pub(super) struct World {
+pub(super) struct CoreFixture {
     pub(super) fixture: Fixture,
     /// A framework with a live stream.
     pub(super) live: FrameworkPeer,
     /// A disconnected framework, which may still re-subscribe.
-    pub(super) away: FrameworkPeer,
+    pub(super) disconnected: FrameworkPeer,
     /// A framework that has been torn down.
-    pub(super) ended: FrameworkPeer,
+    pub(super) completed: FrameworkPeer,
     _core: JoinSet<()>,
 }
 
-impl World {
-    pub(super) fn new(mut fixture: Fixture) -> World {
+impl CoreFixture {
+    pub(super) fn new(mut fixture: Fixture) -> CoreFixture {
         let mut harness = Harness::new();
         harness.agent("cpus:4;mem:1024");
         let mut info = framework_info("live");
         info.principal = Some("alice".to_owned());
         let live = harness.framework_with(info);
-        let away = harness.framework("away");
-        harness.break_stream(away.connection);
-        let ended = harness.framework("ended");
-        harness.bare_call(&ended, tepui_proto::v1::scheduler::call::Type::Teardown);
-        let messages = std::mem::replace(&mut fixture.messages, Handle::new(1).1);
+        let disconnected = harness.framework("away");
+        harness.break_stream(disconnected.connection);
+        let completed = harness.framework("ended");
+        harness.bare_call(&completed, tepui_proto::v1::scheduler::call::Type::Teardown);
+        let messages = std::mem::replace(&mut fixture.messages, EventLoopHandle::new(1).1);
         let mut core = JoinSet::new();
         core.spawn(serve(messages, harness));
-        World { fixture, live, away, ended, _core: core }
+        CoreFixture { fixture, live, disconnected, completed, _core: core }
     }
 
     /// Replaces `$LIVE`, `$AWAY` and `$ENDED` in `text` with the IDs of those frameworks.
-    pub(super) fn named(&self, text: &str) -> String {
-        let ids = [("$LIVE", &self.live), ("$AWAY", &self.away), ("$ENDED", &self.ended)];
+    pub(super) fn expand_ids(&self, text: &str) -> String {
+        let ids = [("$LIVE", &self.live), ("$AWAY", &self.disconnected), ("$ENDED", &self.completed)];
         ids.iter().fold(text.to_owned(), |text, (name, peer)| text.replace(name, peer.id.as_str()))
     }
 }
 
 async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: Harness) {
-    let (mut streams, _gone) = Streams::new(Bounds { records: 1024, bytes: 1 << 24 });
+    let (mut streams, _closed) = StreamTable::new(QueueLimits { records: 1024, bytes: 1 << 24 });
     while let Some(message) = messages.recv().await {
         match message {
             Message::Call { call, stream_id, principal, reply } => {
                 let request = harness.next_id();
                 harness.input(Input::Call { request, stream_id, call: *call, principal });
-                if let Some(answer) = harness.reply(request) {
-                    let _ = reply.send(answer);
+                if let Some(result) = harness.reply(request) {
+                    let _ = reply.send(result);
                 }
             }
             Message::Calls { calls, stream_id, principal } => {
@@ -62,13 +62,13 @@ async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: 
                     let request = harness.next_id();
                     let (stream_id, principal) = (stream_id.clone(), principal.clone());
                     harness.input(Input::Call { request, stream_id, call, principal });
-                    if let Some(answer) = harness.reply(request) {
-                        let _ = reply.send(answer);
+                    if let Some(result) = harness.reply(request) {
+                        let _ = reply.send(result);
                     }
                 }
             }
             Message::Subscribe { call, principal, driver_token, media, opened } => {
-                let (id, inlet) = streams.open(media);
+                let (id, receiver) = streams.open(media);
                 let connection = harness.next_id();
                 let stream_id = format!("stream-{connection}");
                 let info =
@@ -90,7 +90,7 @@ async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: 
                 if harness.is_closed(connection) {
                     streams.close(id);
                 }
-                let _ = opened.send(Opened { stream_id, inlet });
+                let _ = opened.send(OpenedStream { stream_id, receiver });
             }
             _ => panic!("not a message of the scheduler API"),
         }

@@ -14,32 +14,32 @@ use tokio_stream::wrappers::BroadcastStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{objects, render};
-use crate::runtime::board::{Board, ChangeFeed};
+use crate::runtime::board::{AppliedState, ChangeFeed};
 use crate::runtime::reads::ReadView;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::view;
 
 /// Maximum number of chunks queued for a subscriber before it is disconnected.
-const BACKLOG: usize = 256;
+const MAX_QUEUED_CHUNKS: usize = 256;
 /// Maximum number of keys rendered in one round; the rest follow in the next.
 const KEYS_PER_ROUND: usize = 5000;
 /// Number of objects per chunk of a snapshot.
 const OBJECTS_PER_CHUNK: usize = 200;
 /// Maximum number of terminal tasks per framework in a snapshot.
-const ENDED_PER_FRAMEWORK: usize = 20;
+const MAX_TERMINAL_PER_FRAMEWORK: usize = 20;
 /// Poll interval for masters, leadership and cluster totals.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Above this many tasks, the cluster totals are recomputed less often.
-const LARGE: usize = 20_000;
-const REST_WHEN_LARGE: Duration = Duration::from_secs(5);
+const LARGE_CLUSTER_TASKS: usize = 20_000;
+const LARGE_RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Dependencies and settings of the hub.
 pub(crate) struct Parts {
     pub(crate) node_id: NodeId,
     pub(crate) cluster_name: Option<String>,
-    pub(crate) board: Arc<Board>,
+    pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) feed: Arc<ChangeFeed>,
     pub(crate) replica: Arc<dyn Replica>,
     pub(crate) role: watch::Receiver<Role>,
@@ -50,7 +50,7 @@ pub(crate) struct Parts {
 }
 
 /// Broadcasts one master's events to its subscribers.
-pub(crate) struct Hub {
+pub(crate) struct EventHub {
     parts: Parts,
     chunks: broadcast::Sender<Chunk>,
 }
@@ -62,10 +62,10 @@ enum Chunk {
     End,
 }
 
-impl Hub {
-    pub(crate) fn new(parts: Parts) -> Hub {
-        let (chunks, _) = broadcast::channel(BACKLOG);
-        Hub { parts, chunks }
+impl EventHub {
+    pub(crate) fn new(parts: Parts) -> EventHub {
+        let (chunks, _) = broadcast::channel(MAX_QUEUED_CHUNKS);
+        EventHub { parts, chunks }
     }
 
     /// Returns the number of subscribers.
@@ -91,18 +91,18 @@ impl Hub {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut role = self.parts.role.clone();
-        let mut poll = tokio::time::interval(POLL);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(self.parts.heartbeat_interval);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut polled = Polled::default();
+        let mut polled = PollState::default();
         let mut earliest = Instant::now();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.next_round(earliest) => {
                     earliest = Instant::now() + self.parts.coalescing;
-                    polled.counts_old |= self.round();
+                    polled.counts_stale |= self.send_changes();
                 }
                 Ok(()) = role.changed() => self.poll(&mut polled),
                 _ = poll.tick() => self.poll(&mut polled),
@@ -117,7 +117,7 @@ impl Hub {
     }
 
     /// Sends the changes since the last round. Returns whether the cluster totals may have changed.
-    fn round(&self) -> bool {
+    fn send_changes(&self) -> bool {
         let changes = self.parts.feed.take(KEYS_PER_ROUND);
         if changes.reset {
             // Fails only without subscribers.
@@ -127,7 +127,7 @@ impl Hub {
         if self.subscribers() == 0 {
             return true;
         }
-        let view = ReadView::of(&self.parts.board);
+        let view = ReadView::latest(&self.parts.applied_state);
         let mut keys: BTreeSet<Change> = changes.keys.into_iter().collect();
         let mut touched = Vec::new();
         if keys.contains(&Change::Leadership) {
@@ -159,27 +159,27 @@ impl Hub {
     }
 
     /// Sends masters, leadership and cluster totals if they changed since the last poll.
-    fn poll(&self, polled: &mut Polled) {
+    fn poll(&self, polled: &mut PollState) {
         if self.subscribers() == 0 {
-            *polled = Polled::default();
+            *polled = PollState::default();
             return;
         }
-        let view = ReadView::of(&self.parts.board);
-        let mut now: BTreeMap<String, Bytes> = self.masters().collect();
-        now.insert("leadership".to_owned(), self.leadership(&view));
-        now.insert("cluster".to_owned(), polled.cluster(&view, || self.cluster(&view)));
+        let view = ReadView::latest(&self.parts.applied_state);
+        let mut current: BTreeMap<String, Bytes> = self.masters().collect();
+        current.insert("leadership".to_owned(), self.leadership(&view));
+        current.insert("cluster".to_owned(), polled.cluster(&view, || self.cluster(&view)));
         let mut events = BytesMut::new();
-        for (key, event) in &now {
+        for (key, event) in &current {
             if polled.last.get(key) != Some(event) {
                 events.extend_from_slice(event);
             }
         }
-        for key in polled.last.keys().filter(|key| !now.contains_key(*key)) {
+        for key in polled.last.keys().filter(|key| !current.contains_key(*key)) {
             if let Some(id) = key.strip_prefix("master ") {
                 events.extend_from_slice(&render::object::<objects::Master>("master", id, None));
             }
         }
-        polled.last = now;
+        polled.last = current;
         self.send(events.freeze());
     }
 
@@ -191,7 +191,7 @@ impl Hub {
     }
 
     fn heartbeat(&self) -> Bytes {
-        let view = ReadView::aged(&self.parts.board, &*self.parts.replica);
+        let view = ReadView::with_age(&self.parts.applied_state, &*self.parts.replica);
         let data = serde_json::json!({
             "applied_index": view.applied_index,
             "applied_age_ms": view.age_ms(),
@@ -202,7 +202,7 @@ impl Hub {
 
     fn masters(&self) -> impl Iterator<Item = (String, Bytes)> {
         let status = self.parts.replica.status();
-        let applied = ReadView::of(&self.parts.board).applied_index;
+        let applied = ReadView::latest(&self.parts.applied_state).applied_index;
         let (node_id, leader) = (self.parts.node_id, status.leader);
         let replication = status.replication;
         status.members.into_iter().map(move |(id, (peer, voter))| {
@@ -253,8 +253,8 @@ impl Hub {
 
     /// Renders the current state, in chunks.
     fn snapshot(&self) -> Vec<Bytes> {
-        let view = ReadView::of(&self.parts.board);
-        let mut chunks = Chunks::default();
+        let view = ReadView::latest(&self.parts.applied_state);
+        let mut chunks = ChunkBuilder::default();
         chunks.push(&render::event("snapshot-begin", &"{}").into());
         chunks.push(&self.leadership(&view));
         chunks.push(&self.cluster(&view));
@@ -279,8 +279,10 @@ impl Hub {
             scope: register.scope.to_string(),
             key: register.key.to_string(),
         }));
-        let ended =
-            registry.history.values().flat_map(|tasks| tasks.iter().rev().take(ENDED_PER_FRAMEWORK).rev());
+        let ended = registry
+            .history
+            .values()
+            .flat_map(|tasks| tasks.iter().rev().take(MAX_TERMINAL_PER_FRAMEWORK).rev());
         let ended = ended.map(|record| Change::Task(record.key()));
         keys.extend(ended.take(self.parts.tasks));
         let live = view::tasks::visible(registry).map(|record| Change::Task(record.key()));
@@ -291,21 +293,25 @@ impl Hub {
 
 /// The masters, leadership and cluster totals as of the last poll.
 #[derive(Default)]
-struct Polled {
+struct PollState {
     last: BTreeMap<String, Bytes>,
-    counts_old: bool,
+    counts_stale: bool,
     counted_at: Option<Instant>,
 }
 
-impl Polled {
+impl PollState {
     /// Returns the cluster totals, recomputing them if they may have changed. For a large cluster that is throttled.
     fn cluster(&mut self, view: &ReadView, count: impl FnOnce() -> Bytes) -> Bytes {
-        let rest = if view.registry.tasks.len() > LARGE { REST_WHEN_LARGE } else { Duration::ZERO };
-        let due = self.counted_at.is_none_or(|at| self.counts_old && at.elapsed() >= rest);
-        if let (false, Some(known)) = (due, self.last.get("cluster")) {
-            return known.clone();
+        let interval = if view.registry.tasks.len() > LARGE_CLUSTER_TASKS {
+            LARGE_RECOUNT_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        let due = self.counted_at.is_none_or(|at| self.counts_stale && at.elapsed() >= interval);
+        if let (false, Some(cached)) = (due, self.last.get("cluster")) {
+            return cached.clone();
         }
-        self.counts_old = false;
+        self.counts_stale = false;
         self.counted_at = Some(Instant::now());
         count()
     }
@@ -313,13 +319,13 @@ impl Polled {
 
 /// Joins small events into larger chunks.
 #[derive(Default)]
-struct Chunks {
+struct ChunkBuilder {
     done: Vec<Bytes>,
     open: BytesMut,
     objects: usize,
 }
 
-impl Chunks {
+impl ChunkBuilder {
     fn push(&mut self, event: &Bytes) {
         self.open.extend_from_slice(event);
         self.objects += 1;

@@ -5,12 +5,12 @@
 //! in a snapshot are bounded. A subscriber that cannot keep up is disconnected; it reconnects and gets a new snapshot.
 //!
 //! ```text
-//!   Board ─▶ ChangeFeed ─▶ Hub::run ─▶ render once ─▶ broadcast ─▶ each subscriber
-//!                               └──── every second: masters, leadership, counts
+//!   AppliedState ─▶ ChangeFeed ─▶ EventHub::run ─▶ render once ─▶ broadcast ─▶ each subscriber
+//!   Every second, EventHub::run also polls masters, leadership, counts
 //! ```
 
 mod hub;
 mod objects;
 mod render;
 
-pub(crate) use hub::{Hub, Parts};
+pub(crate) use hub::{EventHub, Parts};

@@ -16,11 +16,11 @@ use tepui_scheduler_core::{Change, Registry};
 
 use super::objects;
 use crate::view;
-use crate::view::agents::{Standing, standing};
-use crate::view::amounts::{scalars, split};
+use crate::view::agents::{ConnectionState, connection_state};
+use crate::view::amounts::{scalars, split_revocable};
 
 /// Number of a driver's most recent attempts that are included.
-const ATTEMPTS: usize = 10;
+const MAX_SHOWN_ATTEMPTS: usize = 10;
 
 /// Formats one server-sent event.
 pub(super) fn event(name: &str, data: &impl Display) -> String {
@@ -50,8 +50,9 @@ pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
             object("framework", id.as_str(), record.map(|record| framework(registry, id.as_str(), record)))
         }
         Change::Task(key) => {
-            let shown = registry.frameworks.contains_key(&key.framework) || !registry.tasks.contains_key(key);
-            let record = view::tasks::find(registry, key).filter(|_| shown);
+            let visible =
+                registry.frameworks.contains_key(&key.framework) || !registry.tasks.contains_key(key);
+            let record = view::tasks::find(registry, key).filter(|_| visible);
             object(
                 "task",
                 &key.to_string(),
@@ -79,18 +80,18 @@ fn agent<'a>(registry: &Registry, id: &'a str, record: &'a AgentRecord) -> objec
         hostname: info.and_then(|info| info.hostname.as_deref()).unwrap_or_default(),
         ip: view::agents::ip(record),
         port: info.and_then(|info| info.port).unwrap_or_default(),
-        state: match standing(registry, record) {
-            Standing::Registered => match &record.drain {
+        state: match connection_state(registry, record) {
+            ConnectionState::Registered => match &record.drain {
                 Some(drain) if drain.drained => "drained",
                 Some(_) => "draining",
                 None if record.deactivated => "deactivated",
                 None => "registered",
             },
-            Standing::Disconnected | Standing::Recovered => "disconnected",
-            Standing::Unreachable => "unreachable",
+            ConnectionState::Disconnected | ConnectionState::Recovered => "disconnected",
+            ConnectionState::Unreachable => "unreachable",
         },
-        total: split(record.total()).1,
-        allocated: split(&held).1,
+        total: split_revocable(record.total()).1,
+        allocated: split_revocable(&held).1,
         tasks: registry.tasks_by_agent.get(&key).map_or(0, |tasks| tasks.len()),
         version: &record.version,
         orphaned_volumes: record
@@ -116,13 +117,13 @@ fn framework<'a>(registry: &Registry, id: &'a str, record: &'a FrameworkRecord) 
 }
 
 fn task<'a>(registry: &Registry, key: &'a TaskKey, record: &'a TaskRecord) -> objects::Task<'a> {
-    let shown = record.task.as_ref();
-    let amounts = scalars(shown.into_iter().flat_map(|task| &task.resources));
-    let agent = shown.and_then(|task| task.agent_id.as_ref());
+    let info = record.task.as_ref();
+    let amounts = scalars(info.into_iter().flat_map(|task| &task.resources));
+    let agent = info.and_then(|task| task.agent_id.as_ref());
     objects::Task {
         framework_id: key.framework.as_str(),
         task_id: key.task.as_str(),
-        name: shown.and_then(|task| task.name.as_deref()).unwrap_or_default(),
+        name: info.and_then(|task| task.name.as_deref()).unwrap_or_default(),
         agent_id: agent.and_then(|id| id.value.as_deref()).unwrap_or_default(),
         state: record.state().as_str_name(),
         live: registry.tasks.contains_key(key),
@@ -134,7 +135,7 @@ fn task<'a>(registry: &Registry, key: &'a TaskKey, record: &'a TaskRecord) -> ob
 }
 
 fn driver<'a>(registry: &Registry, record: &'a DriverRecord) -> objects::Driver<'a> {
-    let oldest = record.attempts.len().saturating_sub(ATTEMPTS);
+    let oldest = record.attempts.len().saturating_sub(MAX_SHOWN_ATTEMPTS);
     let attempts = record.attempts[oldest..].iter().map(|attempt| objects::Attempt {
         generation: attempt.generation.unwrap_or_default(),
         agent_id: attempt.agent_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default(),

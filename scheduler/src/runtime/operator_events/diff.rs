@@ -11,7 +11,7 @@ use tepui_scheduler_core::ids::TaskKey;
 use tepui_scheduler_core::registry::{AgentRecord, FrameworkRecord, TaskRecord};
 use tepui_scheduler_core::{Change, Registry};
 
-use super::task::of;
+use super::task::event_of;
 use crate::view;
 
 /// Returns the events for `key` that lead from `before` to `after`.
@@ -32,11 +32,11 @@ fn agent(before: &Registry, after: &Registry, id: &AgentId) -> Option<Event> {
     match (present(before, id), present(after, id)) {
         (None, Some(record)) => {
             let agent = Some(view::agents::agent(after, &Default::default(), record));
-            Some(Event { agent_added: Some(AgentAdded { agent }), ..of(Type::AgentAdded) })
+            Some(Event { agent_added: Some(AgentAdded { agent }), ..event_of(Type::AgentAdded) })
         }
         (Some(_), None) => {
             let agent_id = Some(id.to_proto());
-            Some(Event { agent_removed: Some(AgentRemoved { agent_id }), ..of(Type::AgentRemoved) })
+            Some(Event { agent_removed: Some(AgentRemoved { agent_id }), ..event_of(Type::AgentRemoved) })
         }
         _ => None,
     }
@@ -46,20 +46,23 @@ fn framework(before: &Registry, after: &Registry, id: &FrameworkId) -> Option<Ev
     match (before.frameworks.get(id), after.frameworks.get(id)) {
         (None, Some(record)) => {
             let framework = Some(view::frameworks::framework(after, record));
-            Some(Event { framework_added: Some(FrameworkAdded { framework }), ..of(Type::FrameworkAdded) })
+            Some(Event {
+                framework_added: Some(FrameworkAdded { framework }),
+                ..event_of(Type::FrameworkAdded)
+            })
         }
-        (Some(old), Some(new)) if is_news(old, new) => {
+        (Some(old), Some(new)) if has_visible_change(old, new) => {
             let framework = Some(view::frameworks::framework(after, new));
             Some(Event {
                 framework_updated: Some(FrameworkUpdated { framework }),
-                ..of(Type::FrameworkUpdated)
+                ..event_of(Type::FrameworkUpdated)
             })
         }
         (Some(old), None) => {
             let framework_info = old.info.clone();
             Some(Event {
                 framework_removed: Some(FrameworkRemoved { framework_info }),
-                ..of(Type::FrameworkRemoved)
+                ..event_of(Type::FrameworkRemoved)
             })
         }
         _ => None,
@@ -68,17 +71,17 @@ fn framework(before: &Registry, after: &Registry, id: &FrameworkId) -> Option<Ev
 
 /// Returns whether a change causes FRAMEWORK_UPDATED. As in Mesos, a disconnect is not reported; a reconnect or removal
 /// is.
-fn is_news(old: &FrameworkRecord, new: &FrameworkRecord) -> bool {
-    let mut before = shown(old);
+fn has_visible_change(old: &FrameworkRecord, new: &FrameworkRecord) -> bool {
+    let mut before = visible_fields(old);
     if new.connected_epoch == 0 {
         before.connected_epoch = 0;
     }
-    before != shown(new)
+    before != visible_fields(new)
 }
 
 /// Clears the fields that subscribers do not see. Suppressed roles and the failover deadline are not in
 /// `GetFrameworks.Framework`, so changing them causes no event. Offer constraints are in it.
-fn shown(record: &FrameworkRecord) -> FrameworkRecord {
+fn visible_fields(record: &FrameworkRecord) -> FrameworkRecord {
     FrameworkRecord {
         suppressed_roles: Vec::new(),
         disconnected_ms: None,
@@ -95,39 +98,39 @@ fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
     let mut events = Vec::new();
     if old.as_ref().is_none_or(|old| old.launch_seq != new.launch_seq) {
         let task = view::tasks::task(row);
-        events.push(Event { task_added: Some(TaskAdded { task }), ..of(Type::TaskAdded) });
+        events.push(Event { task_added: Some(TaskAdded { task }), ..event_of(Type::TaskAdded) });
     }
-    let news = told_since(old.as_ref(), &new);
-    let count = news.len();
-    for (number, status) in (1..).zip(news) {
+    let added = statuses_since(old.as_ref(), &new);
+    let count = added.len();
+    for (number, status) in (1..).zip(added) {
         let state = if number == count { new.state() } else { status.state() };
         let updated = TaskUpdated {
             framework_id: Some(key.framework.to_proto()),
             status: Some(status.clone()),
             state: Some(state as i32),
         };
-        events.push(Event { task_updated: Some(updated), ..of(Type::TaskUpdated) });
+        events.push(Event { task_updated: Some(updated), ..event_of(Type::TaskUpdated) });
     }
     events
 }
 
 /// Returns the statuses added since `old`, in order, even if they were committed together.
-fn told_since<'a>(old: Option<&TaskRecord>, new: &'a TaskRecord) -> Vec<&'a TaskStatus> {
-    let (before, mut now) = (old.map(statuses).unwrap_or_default(), statuses(new));
-    let Some(told) = before.last() else { return now };
-    if let Some(place) = now.iter().rposition(|status| status == told) {
-        return now.split_off(place + 1);
+fn statuses_since<'a>(old: Option<&TaskRecord>, new: &'a TaskRecord) -> Vec<&'a TaskStatus> {
+    let (before, mut current) = (old.map(statuses).unwrap_or_default(), statuses(new));
+    let Some(reported) = before.last() else { return current };
+    if let Some(index) = current.iter().rposition(|status| status == reported) {
+        return current.split_off(index + 1);
     }
     // A status replaces an earlier one with the same state, and the oldest are dropped when there are too many.
-    let place = match now.get(before.len() - 1) {
-        Some(same) if same.state == told.state => before.len() - 1,
-        _ => now.len().saturating_sub(1),
+    let index = match current.get(before.len() - 1) {
+        Some(same) if same.state == reported.state => before.len() - 1,
+        _ => current.len().saturating_sub(1),
     };
-    let mut news = now.split_off(place);
-    if news.first().is_some_and(|first| !differs(told, first)) {
-        news.remove(0);
+    let mut added = current.split_off(index);
+    if added.first().is_some_and(|first| !differs(reported, first)) {
+        added.remove(0);
     }
-    news
+    added
 }
 
 /// Returns a task's retained statuses in order, each state once.
@@ -143,8 +146,10 @@ fn statuses(record: &TaskRecord) -> Vec<&TaskStatus> {
 }
 
 /// Returns whether a status is reported: a repeated state is not, but a change of health or check status is.
-fn differs(told: &TaskStatus, status: &TaskStatus) -> bool {
-    told.state != status.state || told.healthy != status.healthy || told.check_status != status.check_status
+fn differs(reported: &TaskStatus, status: &TaskStatus) -> bool {
+    reported.state != status.state
+        || reported.healthy != status.healthy
+        || reported.check_status != status.check_status
 }
 
 #[cfg(test)]
@@ -176,14 +181,14 @@ mod tests {
         let key = Change::Task(TaskKey::new("f", "t"));
         let (none, staging) = (Registry::default(), task(None, None));
         let (starting, running) = (task(Some(TaskStarting), None), task(Some(TaskRunning), None));
-        let sick = task(Some(TaskRunning), Some(false));
+        let unhealthy = task(Some(TaskRunning), Some(false));
         let cases: [(&Registry, &Registry, &[Type]); 7] = [
             (&none, &staging, &[Type::TaskAdded]),
             (&none, &running, &[Type::TaskAdded, Type::TaskUpdated]),
             (&staging, &starting, &[Type::TaskUpdated]),
             (&starting, &running, &[Type::TaskUpdated]),
             (&running, &running, &[]),
-            (&running, &sick, &[Type::TaskUpdated]),
+            (&running, &unhealthy, &[Type::TaskUpdated]),
             (&running, &none, &[]),
         ];
         for (before, after, expected) in cases {
@@ -216,23 +221,23 @@ mod tests {
             registry
         };
         let key = Change::Task(TaskKey::new("f", "t"));
-        let told = |before: &Registry, after: &Registry| -> Vec<(v1::TaskState, v1::TaskState)> {
+        let reported = |before: &Registry, after: &Registry| -> Vec<(v1::TaskState, v1::TaskState)> {
             let updates = events(before, after, &key).into_iter().filter_map(|event| event.task_updated);
             updates.map(|update| (update.status.as_ref().unwrap().state(), update.state())).collect()
         };
         let (starting, running, finished) = ((TaskStarting, 1.0), (TaskRunning, 2.0), (TaskFinished, 3.0));
         let all = with(&[starting, running, finished]);
         let each = |states: &[v1::TaskState]| states.iter().map(|state| (*state, *state)).collect::<Vec<_>>();
-        assert_eq!(told(&Registry::default(), &all), each(&[TaskStarting, TaskRunning, TaskFinished]));
-        assert_eq!(told(&with(&[]), &all), each(&[TaskStarting, TaskRunning, TaskFinished]));
-        assert_eq!(told(&with(&[starting]), &all), each(&[TaskRunning, TaskFinished]));
-        assert_eq!(told(&all, &all), []);
+        assert_eq!(reported(&Registry::default(), &all), each(&[TaskStarting, TaskRunning, TaskFinished]));
+        assert_eq!(reported(&with(&[]), &all), each(&[TaskStarting, TaskRunning, TaskFinished]));
+        assert_eq!(reported(&with(&[starting]), &all), each(&[TaskRunning, TaskFinished]));
+        assert_eq!(reported(&all, &all), []);
         // A later status with the same state replaced the one that was reported.
         let again = with(&[starting, (TaskRunning, 2.5), finished]);
-        assert_eq!(told(&with(&[starting, running]), &again), each(&[TaskFinished]));
+        assert_eq!(reported(&with(&[starting, running]), &again), each(&[TaskFinished]));
         // None of the reported statuses is retained, so only the latest is reported.
         let later = with(&[(TaskKilling, 8.0), finished]);
-        assert_eq!(told(&with(&[starting, running, (TaskRunning, 7.0)]), &later), each(&[TaskFinished]));
+        assert_eq!(reported(&with(&[starting, running, (TaskRunning, 7.0)]), &later), each(&[TaskFinished]));
     }
 
     #[test]
@@ -244,12 +249,12 @@ mod tests {
             registry
         };
         let key = Change::Agent("a".into());
-        let (none, there, away) = (Registry::default(), with(None), with(Some(5)));
-        assert_eq!(kinds(&none, &there, &key), [Type::AgentAdded]);
-        assert_eq!(kinds(&there, &away, &key), [Type::AgentRemoved]);
-        assert_eq!(kinds(&away, &there, &key), [Type::AgentAdded]);
-        assert_eq!(kinds(&away, &none, &key), []);
-        assert_eq!(kinds(&there, &none, &key), [Type::AgentRemoved]);
+        let (none, present, unreachable) = (Registry::default(), with(None), with(Some(5)));
+        assert_eq!(kinds(&none, &present, &key), [Type::AgentAdded]);
+        assert_eq!(kinds(&present, &unreachable, &key), [Type::AgentRemoved]);
+        assert_eq!(kinds(&unreachable, &present, &key), [Type::AgentAdded]);
+        assert_eq!(kinds(&unreachable, &none, &key), []);
+        assert_eq!(kinds(&present, &none, &key), [Type::AgentRemoved]);
     }
 
     #[test]
@@ -282,9 +287,9 @@ mod tests {
         let suppressed = with(FrameworkRecord { suppressed_roles: vec!["web".into()], ..Default::default() });
         let awaited = with(FrameworkRecord { deadline_ms: Some(9), ..Default::default() });
         let constraints = Some(v1::scheduler::OfferConstraints::default());
-        let choosy = with(FrameworkRecord { offer_constraints: constraints, ..Default::default() });
+        let constrained = with(FrameworkRecord { offer_constraints: constraints, ..Default::default() });
         assert_eq!(kinds(&plain, &suppressed, &key), []);
         assert_eq!(kinds(&plain, &awaited, &key), []);
-        assert_eq!(kinds(&plain, &choosy, &key), [Type::FrameworkUpdated]);
+        assert_eq!(kinds(&plain, &constrained, &key), [Type::FrameworkUpdated]);
     }
 }

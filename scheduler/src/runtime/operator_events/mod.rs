@@ -7,4 +7,4 @@
 mod diff;
 mod task;
 
-pub(crate) use task::{Handle, OperatorEvents, Parts};
+pub(crate) use task::{OperatorEvents, OperatorEventsHandle, Parts};

@@ -17,33 +17,33 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::diff;
-use crate::runtime::board::{Board, ChangeFeed};
+use crate::runtime::board::{AppliedState, ChangeFeed};
 use crate::runtime::handle::Unavailable;
 use crate::runtime::role::Role;
-use crate::runtime::streams::{ConnectionId, Inlet, Streams};
+use crate::runtime::streams::{ConnectionId, StreamReceiver, StreamTable};
 use crate::view;
 
 /// Capacity of the queue of subscription requests.
-const WAITING: usize = 64;
+const MAX_PENDING_SUBSCRIBES: usize = 64;
 
 /// Handle for subscribing to operator events.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub(crate) struct OperatorEventsHandle {
     requests: mpsc::Sender<Request>,
     count: Arc<AtomicUsize>,
 }
 
 struct Request {
     media: MediaType,
-    opened: oneshot::Sender<Inlet>,
+    opened: oneshot::Sender<StreamReceiver>,
 }
 
-impl Handle {
+impl OperatorEventsHandle {
     /// Opens the stream of one subscriber.
-    pub(crate) async fn subscribe(&self, media: MediaType) -> Result<Inlet, Unavailable> {
-        let (opened, inlet) = oneshot::channel();
+    pub(crate) async fn subscribe(&self, media: MediaType) -> Result<StreamReceiver, Unavailable> {
+        let (opened, receiver) = oneshot::channel();
         self.requests.send(Request { media, opened }).await.map_err(|_| Unavailable)?;
-        inlet.await.map_err(|_| Unavailable)
+        receiver.await.map_err(|_| Unavailable)
     }
 
     /// Returns the number of subscribers.
@@ -54,11 +54,11 @@ impl Handle {
 
 /// Dependencies and settings of the task.
 pub(crate) struct Parts {
-    pub(crate) board: Arc<Board>,
+    pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) feed: Arc<ChangeFeed>,
     pub(crate) role: watch::Receiver<Role>,
-    pub(crate) streams: Streams,
-    pub(crate) gone: mpsc::UnboundedReceiver<ConnectionId>,
+    pub(crate) streams: StreamTable,
+    pub(crate) closed: mpsc::UnboundedReceiver<ConnectionId>,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) subscribers: usize,
 }
@@ -69,21 +69,21 @@ pub(crate) struct OperatorEvents {
     requests: mpsc::Receiver<Request>,
     subscribers: BTreeSet<(ConnectionId, MediaType)>,
     count: Arc<AtomicUsize>,
-    told: Registry,
+    last_sent: Registry,
 }
 
 impl OperatorEvents {
-    pub(crate) fn new(parts: Parts) -> (Handle, OperatorEvents) {
-        let (requests, queue) = mpsc::channel(WAITING);
+    pub(crate) fn new(parts: Parts) -> (OperatorEventsHandle, OperatorEvents) {
+        let (requests, queue) = mpsc::channel(MAX_PENDING_SUBSCRIBES);
         let count = Arc::new(AtomicUsize::new(0));
         let task = OperatorEvents {
             parts,
             requests: queue,
             subscribers: BTreeSet::new(),
             count: count.clone(),
-            told: Registry::default(),
+            last_sent: Registry::default(),
         };
-        (Handle { requests, count }, task)
+        (OperatorEventsHandle { requests, count }, task)
     }
 
     /// Runs until `stop` is cancelled.
@@ -95,9 +95,9 @@ impl OperatorEvents {
                 () = stop.cancelled() => return,
                 Ok(()) = self.parts.role.changed() => self.on_role(),
                 () = self.parts.feed.ready() => self.on_changes(),
-                Some(id) = self.parts.gone.recv() => self.forget(id),
+                Some(id) = self.parts.closed.recv() => self.remove_subscriber(id),
                 Some(request) = self.requests.recv() => self.on_request(request).await,
-                _ = heartbeat.tick() => self.tell(&[of(Type::Heartbeat)]),
+                _ = heartbeat.tick() => self.broadcast(&[event_of(Type::Heartbeat)]),
             }
             self.count.store(self.subscribers.len(), Ordering::Relaxed);
         }
@@ -114,17 +114,17 @@ impl OperatorEvents {
 
     fn on_changes(&mut self) {
         let changes = self.parts.feed.take(usize::MAX);
-        let newest = self.parts.board.newest().registry.clone();
+        let latest = self.parts.applied_state.latest().registry.clone();
         if !self.subscribers.is_empty() {
             let events: Vec<Event> =
-                changes.keys.iter().flat_map(|key| diff::events(&self.told, &newest, key)).collect();
-            self.tell(&events);
+                changes.keys.iter().flat_map(|key| diff::events(&self.last_sent, &latest, key)).collect();
+            self.broadcast(&events);
         }
         if changes.reset {
             self.parts.streams.close_all();
             self.subscribers.clear();
         }
-        self.told = newest;
+        self.last_sent = latest;
     }
 
     async fn on_request(&mut self, request: Request) {
@@ -137,23 +137,23 @@ impl OperatorEvents {
             && let Some((oldest, _)) = self.subscribers.first().copied()
         {
             self.parts.streams.close(oldest);
-            self.forget(oldest);
+            self.remove_subscriber(oldest);
         }
-        let (id, inlet) = self.parts.streams.open(request.media);
-        if request.opened.send(inlet).is_err() {
+        let (id, receiver) = self.parts.streams.open(request.media);
+        if request.opened.send(receiver).is_err() {
             self.parts.streams.close(id);
             return;
         }
         self.subscribers.insert((id, request.media));
-        let (local, told) = (self.parts.board.local(), self.told.clone());
+        let (local, registry) = (self.parts.applied_state.local(), self.last_sent.clone());
         let interval = self.parts.heartbeat_interval.as_secs_f64();
         let write = move || {
             let snapshot = Event {
                 subscribed: Some(Subscribed {
-                    get_state: Some(view::get_state(&told, local.as_ref().map(|local| &*local.view))),
+                    get_state: Some(view::get_state(&registry, local.as_ref().map(|local| &*local.view))),
                     heartbeat_interval_seconds: Some(interval),
                 }),
-                ..of(Type::Subscribed)
+                ..event_of(Type::Subscribed)
             };
             encode_record(request.media, &snapshot)
         };
@@ -161,10 +161,10 @@ impl OperatorEvents {
         // afterwards, to the existing subscribers too.
         let Ok(snapshot) = tokio::task::spawn_blocking(write).await else { return };
         self.push(id, snapshot);
-        self.send(id, request.media, &of(Type::Heartbeat));
+        self.send(id, request.media, &event_of(Type::Heartbeat));
     }
 
-    fn tell(&mut self, events: &[Event]) {
+    fn broadcast(&mut self, events: &[Event]) {
         if self.subscribers.is_empty() {
             return;
         }
@@ -172,7 +172,7 @@ impl OperatorEvents {
             // Encode once per media type, so that many slow subscribers use no more memory than one.
             let records = [MediaType::Json, MediaType::Protobuf].map(|media| (media, OnceCell::new()));
             for (id, media) in self.subscribers.clone() {
-                let Some((_, record)) = records.iter().find(|(known, _)| *known == media) else { continue };
+                let Some((_, record)) = records.iter().find(|(kind, _)| *kind == media) else { continue };
                 let record: &Bytes = record.get_or_init(|| encode_record(media, event));
                 self.push(id, record.clone());
             }
@@ -186,17 +186,17 @@ impl OperatorEvents {
     fn push(&mut self, id: ConnectionId, record: Bytes) {
         if self.parts.streams.push(id, record).is_err() {
             tracing::warn!(subscriber = id, "disconnected a slow subscriber: its stream queue is full");
-            self.forget(id);
+            self.remove_subscriber(id);
         }
     }
 
-    fn forget(&mut self, id: ConnectionId) {
+    fn remove_subscriber(&mut self, id: ConnectionId) {
         self.parts.streams.close(id);
         self.subscribers.retain(|(subscriber, _)| *subscriber != id);
     }
 }
 
 /// Returns an event with only its type set.
-pub(super) fn of(kind: Type) -> Event {
+pub(super) fn event_of(kind: Type) -> Event {
     Event { r#type: Some(kind as i32), ..Default::default() }
 }
