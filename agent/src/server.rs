@@ -168,7 +168,7 @@ impl Server {
         containers.adopt(adopted);
         let core = core_config(&config, host, v1::AgentInfo { port: Some(address.port().into()), ..info });
         let (masters, told) = watch::channel(state.masters.clone());
-        let link = MasterLink::new(&config, core.tasks_max, handle.clone(), observed.clone(), told)?;
+        let link = MasterLink::new(&config, core.max_tasks, handle.clone(), observed.clone(), told)?;
         let (journal, durable, write) = Journal::new(file);
         let journal_task = tokio::task::spawn_blocking(write);
 
@@ -358,7 +358,7 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     let timers = &config.timers;
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
     core.version = PRODUCT_VERSION.to_owned();
-    core.has_views = view::is_possible();
+    core.has_namespaces = view::is_possible();
     core.boot_id = uuid::Uuid::new_v4().to_string();
     core.default_grace_ms = milliseconds(timers.kill_grace);
     core.update_retry_min_ms = milliseconds(timers.update_retry_min);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use rand::Rng;
 use tepui_agent_core::checkpoint::State;
-use tepui_agent_core::{Agent, Config, Effect, Exit, Input, Note, Now};
+use tepui_agent_core::{Agent, Config, Effect, Exit, Input, LogEvent, Now};
 use tepui_proto::tepui::agent_link::{Call, call::Type};
 use tepui_proto::tepui::masters::News;
 use tepui_scheduler_testing::agent_info;
@@ -172,13 +172,15 @@ impl Simulated {
                     Effect::Reconnect { .. } => self.leave(),
                     Effect::Launch(launch) => inputs.push(Input::Launched { task: launch.task, pid: 1 }),
                     Effect::Kill { task, .. } => {
-                        inputs
-                            .push(Input::Exited { task, exit: Exit::Status { status: 9, kill_asked: true } });
+                        inputs.push(Input::Exited {
+                            task,
+                            exit: Exit::Status { status: 9, kill_requested: true },
+                        });
                     }
                     Effect::WakeAt { mono_ms } => {
                         self.wake_at = Some(self.begun + Duration::from_millis(mono_ms));
                     }
-                    Effect::Note(Note::Registered { epoch, .. }) => self.fleet.one_registered(epoch),
+                    Effect::Log(LogEvent::Registered { epoch, .. }) => self.fleet.one_registered(epoch),
                     _nothing_to_do => {}
                 }
             }

@@ -122,7 +122,7 @@ impl Talk {
         if let Some((_, awaited)) = &mut self.posted
             && answer(awaited)?.is_some()
         {
-            return Ok(self.posted.take().map(|(call, _)| Input::Taken(call)));
+            return Ok(self.posted.take().map(|(call, _)| Input::CallAccepted(call)));
         }
         Ok(self.events.next()?.map(|event| Input::MasterEvent(Box::new(event))))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tepui_agent_core as agent_core;
 use tepui_agent_core::checkpoint::{Record, State};
-use tepui_agent_core::{Agent, Effect, ExecutorKey, Exit, Found, Input, TaskKey, VolumeName};
+use tepui_agent_core::{Agent, Effect, ExecutorKey, Exit, Input, RecoveredProcess, TaskKey, VolumeName};
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_scheduler_testing as make;
@@ -134,7 +134,7 @@ impl World {
         let executors: Vec<(ExecutorKey, String)> =
             state.executors.iter().map(|(key, one)| (key.clone(), one.container_id.clone())).collect();
         let commands = state.tasks.iter().filter(|(_, task)| task.info.executor.is_none());
-        let processes: Vec<(TaskKey, Found)> =
+        let processes: Vec<(TaskKey, RecoveredProcess)> =
             commands.map(|(key, _)| (key.clone(), found_process(found.processes.get(key)))).collect();
         // A task whose process never started must stay that way: no event from before the restart may start it now.
         found.core = Some(Agent::new(config, state));
@@ -311,7 +311,7 @@ impl World {
                 self.after(delay, Event::Start { agent, life, launch });
             }
             // Not modeled: a start takes no time that could be saved, and resource use is not measured.
-            Effect::GiveUp { .. } | Effect::Resize { .. } => {}
+            Effect::CancelLaunch { .. } | Effect::Resize { .. } => {}
             Effect::Probe(probe) => return Err(format!("probe although no task has checks: {probe:?}")),
             Effect::Kill { task, grace_ms } => self.kill_process(agent, &task, grace_ms),
             Effect::Forgotten { task, .. } => {
@@ -347,11 +347,11 @@ impl World {
                 self.after(delay, Event::ExecutorStart { agent, life, launch });
             }
             Effect::KillExecutor { executor, grace_ms } => self.kill_executor(agent, &executor, grace_ms),
-            Effect::ShowVolumes(show) => self.after(MS, Event::ShowVolumes { agent, life, show }),
+            Effect::ExposeVolumes(show) => self.after(MS, Event::ShowVolumes { agent, life, show }),
             Effect::ToExecutor { connection, event } => self.tell_executor(connection, Some(event)),
             Effect::CloseExecutor { connection } => self.tell_executor(connection, None),
-            Effect::ExecutorForgotten { .. } | Effect::FollowMasters(_) => {}
-            Effect::Note(note) => self.note(|| format!("agent {agent}: {note}")),
+            Effect::ExecutorForgotten { .. } | Effect::UpdateMasters(_) => {}
+            Effect::Log(note) => self.note(|| format!("agent {agent}: {note}")),
         }
         Ok(())
     }
@@ -396,7 +396,7 @@ impl World {
                 }
                 Ok(())
             }
-            ToClient::Taken(call) => self.agent_handle(agent, Input::Taken(call)),
+            ToClient::Taken(call) => self.agent_handle(agent, Input::CallAccepted(call)),
             ToClient::Refused | ToClient::End | ToClient::Framework(_) => {
                 self.break_stream(stream, true, true);
                 self.agent_lost_stream(agent, life, stream)
@@ -492,7 +492,7 @@ impl World {
             return Ok(());
         }
         process.ended = Some((now, status));
-        let exit = Exit::Status { status, kill_asked: process.kill_asked };
+        let exit = Exit::Status { status, kill_requested: process.kill_asked };
         let key = key.clone();
         if !process.kill_asked {
             self.ledger.ends.insert((key.framework_id.clone(), key.task_id.clone()), status);
@@ -521,13 +521,15 @@ pub(crate) fn thousandths(resources: &[v1::Resource]) -> u64 {
     (cpus * 1000.0).round() as u64
 }
 
-fn found_process(process: Option<&Process>) -> Found {
+fn found_process(process: Option<&Process>) -> RecoveredProcess {
     match process {
-        None => Found::NeverStarted,
-        Some(Process { ended: Some((_, -1)), .. }) => Found::Lost { message: "the host was lost".to_owned() },
-        Some(Process { ended: Some((_, status)), kill_asked, .. }) => {
-            Found::Exited(Exit::Status { status: *status, kill_asked: *kill_asked })
+        None => RecoveredProcess::NeverStarted,
+        Some(Process { ended: Some((_, -1)), .. }) => {
+            RecoveredProcess::Lost { message: "the host was lost".to_owned() }
         }
-        Some(Process { pid, .. }) => Found::Running { pid: *pid, ran_ms: 0 },
+        Some(Process { ended: Some((_, status)), kill_asked, .. }) => {
+            RecoveredProcess::Exited(Exit::Status { status: *status, kill_requested: *kill_asked })
+        }
+        Some(Process { pid, .. }) => RecoveredProcess::Running { pid: *pid, ran_ms: 0 },
     }
 }

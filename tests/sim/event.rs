@@ -136,7 +136,7 @@ pub(crate) enum Event {
     ShowVolumes {
         agent: usize,
         life: u64,
-        show: Box<agent_core::ShowVolumes>,
+        show: Box<agent_core::ExposeVolumes>,
     },
     RestartAgent {
         agent: usize,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tepui_agent_core::{ExecutorKey, Exit, Found, Input, LaunchExecutor, ShowVolumes};
+use tepui_agent_core::{ExecutorKey, Exit, ExposeVolumes, Input, LaunchExecutor, RecoveredProcess};
 use tepui_proto::v1;
 use tepui_proto::v1::executor::{Event as Told, call, event};
 
@@ -317,7 +317,7 @@ impl World {
         found.connection = None;
         found.tasks.clear();
         let (agent, executor) = (found.agent, found.key.clone());
-        let exit = Exit::Status { status, kill_asked: found.kill_asked };
+        let exit = Exit::Status { status, kill_requested: found.kill_asked };
         let life = self.agents[agent].life;
         self.agent_input(agent, life, Input::ExecutorExited { executor, exit })
     }
@@ -334,17 +334,20 @@ impl World {
     }
 
     /// Returns the state in which a recovering agent finds an executor.
-    pub(crate) fn found_executor(&self, container_id: &str) -> Found {
+    pub(crate) fn found_executor(&self, container_id: &str) -> RecoveredProcess {
         let found = self.executors.iter().enumerate().find(|(_, one)| one.container_id == container_id);
         match found {
-            None => Found::NeverStarted,
-            Some((number, one)) if one.alive => {
-                Found::Running { pid: 1_000_000 + u32::try_from(number).unwrap_or_default(), ran_ms: 0 }
-            }
+            None => RecoveredProcess::NeverStarted,
+            Some((number, one)) if one.alive => RecoveredProcess::Running {
+                pid: 1_000_000 + u32::try_from(number).unwrap_or_default(),
+                ran_ms: 0,
+            },
             Some((_, one)) if one.status == NO_STATUS => {
-                Found::Lost { message: "the host was lost".to_owned() }
+                RecoveredProcess::Lost { message: "the host was lost".to_owned() }
             }
-            Some((_, one)) => Found::Exited(Exit::Status { status: one.status, kill_asked: one.kill_asked }),
+            Some((_, one)) => {
+                RecoveredProcess::Exited(Exit::Status { status: one.status, kill_requested: one.kill_asked })
+            }
         }
     }
 
@@ -355,9 +358,14 @@ impl World {
     }
 
     /// Reports to the agent that volumes are mounted in an executor's sandbox.
-    pub(crate) fn volumes_shown(&mut self, agent: usize, life: u64, show: ShowVolumes) -> Result<(), String> {
-        let ShowVolumes { executor, container_id, tasks, .. } = show;
-        self.agent_input(agent, life, Input::VolumesShown { executor, container_id, tasks, failure: None })
+    pub(crate) fn volumes_shown(
+        &mut self,
+        agent: usize,
+        life: u64,
+        show: ExposeVolumes,
+    ) -> Result<(), String> {
+        let ExposeVolumes { executor, container_id, tasks, .. } = show;
+        self.agent_input(agent, life, Input::VolumesExposed { executor, container_id, tasks, failure: None })
     }
 }
 

@@ -101,7 +101,7 @@ impl World {
             return Err(format!("agent {agent} is {id}, which is not in the registry"));
         };
         let made = conversion::converted_part(&unallocated(record.total()));
-        let held = Resources::from_proto(&state.resources.made).map_err(|error| error.to_string())?;
+        let held = Resources::from_proto(&state.resources.dynamic).map_err(|error| error.to_string())?;
         if state.resources.version != record.resources_version || held != made {
             return Err(format!(
                 "agent {agent} has {held} in version {}, the registry {made} in version {}",
@@ -115,7 +115,7 @@ impl World {
         if !self.truth.fleet.dropped.contains(&state.agent_id) && !orphaned.is_empty() {
             return Err(format!("agent {agent} has orphans {orphaned:?}, but was never removed"));
         }
-        let mut wanted: BTreeSet<VolumeName> = state.resources.made.iter().filter_map(volume_of).collect();
+        let mut wanted: BTreeSet<VolumeName> = state.resources.dynamic.iter().filter_map(volume_of).collect();
         wanted.extend(orphaned);
         let found: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
         if wanted != found {

@@ -11,15 +11,15 @@ use tepui_proto::v1;
 use crate::checkpoint::{Drain, Kind, Record, Resources, State};
 use crate::executors::{Executor, UnsentMessages};
 use crate::history::History;
-use crate::ids::Ids;
-use crate::kills::Leaving;
+use crate::ids::IdGenerator;
+use crate::kills::ShutdownState;
 use crate::link::Link;
 use crate::news::Operations;
 use crate::outbox::Outbox;
-use crate::probes::Watch;
+use crate::probes::CheckState;
 use crate::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
-use crate::{Config, Effect, ExecutorKey, Input, Note, Now, TaskKey, VolumeName};
+use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey, VolumeName};
 
 /// The agent's state and decision logic.
 pub struct Agent {
@@ -28,47 +28,47 @@ pub struct Agent {
     pub(crate) agent_id: String,
     pub(crate) cluster_id: String,
     /// The `AgentInfo` that the masters know, as recorded in the checkpoint.
-    pub(crate) offered: Option<v1::AgentInfo>,
+    pub(crate) registered_info: Option<v1::AgentInfo>,
     pub(crate) epoch: u64,
     /// Highest accepted launch sequence, durable or not. A launch at or below it is never started again.
-    pub(crate) taken_launch_seq: u64,
+    pub(crate) highest_launch_seq: u64,
     /// Highest durable launch sequence. This is the value reported to the master.
     pub(crate) accepted_launch_seq: u64,
     pub(crate) last_record: u64,
     pub(crate) durable_record: u64,
     /// Actions that wait for a record to become durable, in record order.
-    awaiting: VecDeque<(u64, Awaiting)>,
+    deferred: VecDeque<(u64, DeferredAction)>,
     pub(crate) link: Link,
-    /// Whether the runtime delivers `Input::Taken`. If so, retry delays start at that input instead of at the send.
-    pub(crate) hears_of_taken: bool,
+    /// Whether the runtime delivers `Input::CallAccepted`. If so, retry delays start at that input instead of at the send.
+    pub(crate) reports_accepted_calls: bool,
     pub(crate) frameworks: BTreeMap<String, v1::FrameworkInfo>,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,
     pub(crate) executors: BTreeMap<ExecutorKey, Executor>,
     /// Reconciliation updates for tasks that this agent does not have. Dropped when the registration ends.
-    pub(crate) answers: BTreeMap<TaskKey, Outbox>,
+    pub(crate) reconciliations: BTreeMap<TaskKey, Outbox>,
     /// Completed tasks, executors and frameworks, for state queries.
     pub(crate) history: History,
     /// Reservations and volumes, as set by the cluster.
     pub(crate) resources: Resources,
     /// Volumes recovered from the checkpoint whose directories have not yet been ensured to exist.
-    pub(crate) unseen_volumes: Vec<VolumeName>,
+    pub(crate) unverified_volumes: Vec<VolumeName>,
     /// Drain state as reported by the master. For display only.
     pub(crate) drain: Drain,
     /// Master addresses, as last reported by a master.
     pub(crate) masters: Vec<String>,
     pub(crate) operations: Operations,
     /// Executor exits that could not be reported to a master yet.
-    pub(crate) unsent_ends: VecDeque<call::ExecutorExited>,
+    pub(crate) unsent_exits: VecDeque<call::ExecutorExited>,
     pub(crate) unsent_messages: UnsentMessages,
     pub(crate) timers: Timers,
-    pub(crate) ids: Ids,
+    pub(crate) ids: IdGenerator,
     /// Whether the processes of the checkpointed tasks have been recovered.
     pub(crate) ready: bool,
-    pub(crate) leaving: Option<Leaving>,
+    pub(crate) shutdown: Option<ShutdownState>,
 }
 
 /// An action that is deferred until a record is durable.
-pub(crate) enum Awaiting {
+pub(crate) enum DeferredAction {
     Accepted {
         task: TaskKey,
         launch_seq: u64,
@@ -84,13 +84,13 @@ pub(crate) enum Awaiting {
         task_id: v1::TaskId,
         uuid: Bytes,
     },
-    ExecutorEnded {
+    ExecutorExited {
         executor: ExecutorKey,
         container_id: String,
         status: i32,
     },
     /// A launch that would have started this executor was rejected.
-    ExecutorRefused {
+    ExecutorRejected {
         executor: ExecutorKey,
     },
 }
@@ -106,25 +106,25 @@ impl Turn<'_> {
         self.effects.push(effect);
     }
 
-    pub(crate) fn note(&mut self, note: Note) {
-        self.effects.push(Effect::Note(note));
+    pub(crate) fn log(&mut self, event: LogEvent) {
+        self.effects.push(Effect::Log(event));
     }
 
-    pub(crate) fn odd(&mut self, message: impl Into<String>) {
-        self.note(Note::Odd { message: message.into() });
+    pub(crate) fn warn(&mut self, message: impl Into<String>) {
+        self.log(LogEvent::Unexpected { message: message.into() });
     }
 }
 
 impl Agent {
     /// Creates an agent from a recovered checkpoint. Pass `State::default()` for a new agent.
     pub fn new(config: Config, recovered: State) -> Self {
-        let ids = Ids::new(config.seed);
+        let ids = IdGenerator::new(config.seed);
         let history = History::new(&config);
         let tasks: BTreeMap<TaskKey, Task> = recovered
             .tasks
             .into_iter()
             .map(|(key, record)| {
-                let watch = Watch::new(&record.info, record.latest.as_ref());
+                let checks = CheckState::new(&record.info, record.latest.as_ref());
                 let outbox = Outbox::recovered(record.unacknowledged, record.latest);
                 let done = outbox.latest_state().is_terminal();
                 let task = Task {
@@ -134,7 +134,7 @@ impl Agent {
                     outbox,
                     abandoned: record.abandoned,
                     seen: record.seen,
-                    watch,
+                    checks,
                     ..Task::new(key.clone(), record.info, record.container_id)
                 };
                 (key, task)
@@ -147,8 +147,9 @@ impl Agent {
             .collect();
         // A framework is recorded just before its first task, so the task's record may be missing.
         let mut frameworks = recovered.frameworks;
-        let of_executors = executors.keys().map(|key| &key.framework_id);
-        let used: BTreeSet<&String> = tasks.keys().map(|key| &key.framework_id).chain(of_executors).collect();
+        let executor_frameworks = executors.keys().map(|key| &key.framework_id);
+        let used: BTreeSet<&String> =
+            tasks.keys().map(|key| &key.framework_id).chain(executor_frameworks).collect();
         frameworks.retain(|id, _| used.contains(id));
         for id in used {
             frameworks.entry(id.clone()).or_insert_with(|| v1::FrameworkInfo {
@@ -160,47 +161,47 @@ impl Agent {
             config,
             agent_id: recovered.agent_id,
             cluster_id: recovered.cluster_id,
-            offered: recovered.offered,
+            registered_info: recovered.registered_info,
             epoch: recovered.epoch,
-            taken_launch_seq: recovered.accepted_launch_seq,
+            highest_launch_seq: recovered.accepted_launch_seq,
             accepted_launch_seq: recovered.accepted_launch_seq,
             last_record: 0,
             durable_record: 0,
-            awaiting: VecDeque::new(),
+            deferred: VecDeque::new(),
             link: Link::default(),
-            hears_of_taken: false,
+            reports_accepted_calls: false,
             frameworks,
             ready: tasks.is_empty() && executors.is_empty(),
             tasks,
             executors,
-            answers: BTreeMap::new(),
+            reconciliations: BTreeMap::new(),
             history,
-            unseen_volumes: recovered.resources.volumes(),
+            unverified_volumes: recovered.resources.volumes(),
             resources: recovered.resources,
             drain: recovered.drain,
             masters: recovered.masters,
             operations: Operations::default(),
-            unsent_ends: VecDeque::new(),
+            unsent_exits: VecDeque::new(),
             unsent_messages: UnsentMessages::default(),
             timers: Timers::default(),
             ids,
-            leaving: None,
+            shutdown: None,
         }
     }
 
     /// Processes one input and appends the resulting effects to `effects`. No input causes a panic.
     pub fn handle(&mut self, now: Now, input: Input, effects: &mut Vec<Effect>) {
-        if self.leaving.as_ref().is_some_and(|leaving| leaving.done) {
+        if self.shutdown.as_ref().is_some_and(|shutdown| shutdown.done) {
             return;
         }
         let turn = &mut Turn { now, effects };
         match input {
             Input::Recovered { processes, executors } => self.on_recovered(turn, processes, executors),
             Input::LinkUp => self.on_link_up(turn),
-            Input::AttachRefused => self.link.tells_all = true,
+            Input::ReregisterRejected => self.link.needs_full_state = true,
             Input::LinkDown => self.on_link_down(),
             Input::MasterEvent(event) => self.on_event(turn, *event),
-            Input::Taken(call) => self.on_taken(turn, &call),
+            Input::CallAccepted(call) => self.on_call_accepted(turn, &call),
             Input::Checkpointed { id } => self.on_checkpointed(turn, id),
             Input::Launched { task, pid } => self.on_launched(turn, &task, pid),
             Input::LaunchFailed { task, message } => self.on_launch_failed(turn, &task, message),
@@ -210,8 +211,8 @@ impl Agent {
                 self.on_executor_launch_failed(turn, &executor, message);
             }
             Input::ExecutorExited { executor, exit } => self.on_executor_exited(turn, &executor, exit),
-            Input::VolumesShown { executor, container_id, tasks, failure } => {
-                self.on_volumes_shown(turn, &executor, &container_id, &tasks, failure);
+            Input::VolumesExposed { executor, container_id, tasks, failure } => {
+                self.on_volumes_exposed(turn, &executor, &container_id, &tasks, failure);
             }
             Input::ExecutorSubscribed { executor, connection, subscribe } => {
                 self.on_executor_subscribed(turn, &executor, connection, *subscribe);
@@ -221,13 +222,13 @@ impl Agent {
             }
             Input::ExecutorUpdate { executor, status } => self.on_executor_update(turn, &executor, *status),
             Input::ExecutorMessage { executor, data } => self.on_executor_message(turn, &executor, data),
-            Input::Probed { task, container_id, kind, seen } => {
-                self.on_probed(turn, &task, &container_id, kind, &seen);
+            Input::Probed { task, container_id, kind, result } => {
+                self.on_probed(turn, &task, &container_id, kind, &result);
             }
             Input::Tick => {}
         }
-        self.on_time(turn);
-        self.leave_if_nothing_runs(turn);
+        self.fire_timers(turn);
+        self.finish_shutdown_if_idle(turn);
         if let Some(mono_ms) = self.timers.announce(now.mono_ms) {
             turn.push(Effect::WakeAt { mono_ms });
         }
@@ -240,36 +241,38 @@ impl Agent {
         self.last_record
     }
 
-    /// Defers `then` until `record` is durable. Must be called in record order.
-    pub(crate) fn await_record(&mut self, record: u64, then: Awaiting) {
-        self.awaiting.push_back((record, then));
+    /// Defers `action` until `record` is durable. Must be called in record order.
+    pub(crate) fn defer_until_durable(&mut self, record: u64, action: DeferredAction) {
+        self.deferred.push_back((record, action));
     }
 
     fn on_checkpointed(&mut self, turn: &mut Turn<'_>, id: u64) {
         if id > self.last_record {
-            turn.odd(format!("record {id} is durable, but only {} were written", self.last_record));
+            turn.warn(format!("record {id} is durable, but only {} were written", self.last_record));
             return;
         }
         self.durable_record = self.durable_record.max(id);
         let mut accepted = false;
-        while self.awaiting.front().is_some_and(|(record, _)| *record <= id) {
-            match self.awaiting.pop_front() {
-                Some((_, Awaiting::Accepted { task, launch_seq })) => {
+        while self.deferred.front().is_some_and(|(record, _)| *record <= id) {
+            match self.deferred.pop_front() {
+                Some((_, DeferredAction::Accepted { task, launch_seq })) => {
                     accepted = true;
                     self.accepted_launch_seq = self.accepted_launch_seq.max(launch_seq);
                     self.start_task(turn, &task);
                 }
-                Some((_, Awaiting::Updated { task })) => self.send_next_update(turn, &task),
-                Some((_, Awaiting::Resources { version })) => self.send_resources_accepted(turn, version),
-                Some((_, Awaiting::ExecutorUpdate { executor, task_id, uuid })) => {
+                Some((_, DeferredAction::Updated { task })) => self.send_next_update(turn, &task),
+                Some((_, DeferredAction::Resources { version })) => {
+                    self.send_resources_accepted(turn, version)
+                }
+                Some((_, DeferredAction::ExecutorUpdate { executor, task_id, uuid })) => {
                     self.send_acknowledged(turn, &executor, task_id, uuid);
                 }
-                Some((_, Awaiting::ExecutorEnded { executor, container_id, status })) => {
-                    self.tell_of_end(turn, &executor, status);
+                Some((_, DeferredAction::ExecutorExited { executor, container_id, status })) => {
+                    self.report_executor_exit(turn, &executor, status);
                     turn.push(Effect::ExecutorForgotten { executor, container_id });
                 }
-                Some((_, Awaiting::ExecutorRefused { executor })) => {
-                    self.tell_of_no_executor(turn, &executor);
+                Some((_, DeferredAction::ExecutorRejected { executor })) => {
+                    self.report_missing_executor(turn, &executor);
                 }
                 None => break,
             }
@@ -279,19 +282,19 @@ impl Agent {
         }
     }
 
-    fn on_time(&mut self, turn: &mut Turn<'_>) {
+    fn fire_timers(&mut self, turn: &mut Turn<'_>) {
         while let Some(timer) = self.timers.pop_due(turn.now.mono_ms) {
             match timer {
-                Timer::Link => self.on_silence(turn),
-                Timer::Retry(task) => self.repeat_update(turn, &task),
-                Timer::AnswerRetry(task) => self.repeat_answer(turn, &task),
+                Timer::Link => self.on_link_timeout(turn),
+                Timer::Retry(task) => self.resend_update(turn, &task),
+                Timer::ReconcileRetry(task) => self.resend_reconciliation(turn, &task),
                 Timer::MaxCompletion(task) => self.on_max_completion(turn, &task),
-                Timer::Start(task) => self.start_late(turn, &task),
+                Timer::Start(task) => self.start_recovered_task(turn, &task),
                 Timer::Probe(kind, task) => self.on_probe_due(turn, kind, &task),
                 Timer::ExecutorRegistration(executor) => self.on_registration_timeout(turn, &executor),
                 Timer::ExecutorHeartbeat(executor) => self.on_heartbeat(turn, &executor),
-                Timer::ExecutorShutdown(executor) => self.on_executor_grace_over(turn, &executor),
-                Timer::Shutdown => self.leave(turn),
+                Timer::ExecutorShutdown(executor) => self.on_executor_grace_expired(turn, &executor),
+                Timer::Shutdown => self.finish_shutdown(turn),
             }
         }
     }

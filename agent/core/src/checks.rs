@@ -7,17 +7,17 @@ use v1::task_status::Reason;
 
 use crate::TaskKey;
 
-const ID_BYTES_MAX: usize = 255;
+const MAX_ID_BYTES: usize = 255;
 
 /// Why a task launch is rejected.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct Rejection {
     pub(crate) state: v1::TaskState,
     pub(crate) reason: Reason,
     pub(crate) message: String,
 }
 
-impl Refusal {
+impl Rejection {
     /// The task is invalid (TASK_ERROR).
     pub(crate) fn error(message: impl Into<String>) -> Self {
         Self { state: v1::TaskState::TaskError, reason: Reason::TaskInvalid, message: message.into() }
@@ -34,66 +34,66 @@ impl Refusal {
 }
 
 /// Rejects a task whose command, or whose executor's command, cannot run on this agent.
-pub(crate) fn check_task(
+pub(crate) fn validate_task(
     agent_id: &str,
-    has_views: bool,
+    has_namespaces: bool,
     key: &TaskKey,
     info: &v1::TaskInfo,
     grouped: bool,
-) -> Result<(), Refusal> {
-    for (what, id) in [("task id", &key.task_id), ("framework id", &key.framework_id)] {
-        if !is_usable_id(id) {
-            return Err(Refusal::error(format!("{what} is not a valid directory name: {id:?}")));
+) -> Result<(), Rejection> {
+    for (label, id) in [("task id", &key.task_id), ("framework id", &key.framework_id)] {
+        if !is_valid_id(id) {
+            return Err(Rejection::error(format!("{label} is not a valid directory name: {id:?}")));
         }
     }
-    let meant_for = info.agent_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default();
-    if !meant_for.is_empty() && meant_for != agent_id {
-        return Err(Refusal::error(format!("task is meant for another agent: {meant_for}")));
+    let target_agent = info.agent_id.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default();
+    if !target_agent.is_empty() && target_agent != agent_id {
+        return Err(Rejection::error(format!("task is meant for another agent: {target_agent}")));
     }
     match &info.executor {
         Some(_) if info.command.is_some() && !grouped => {
-            Err(Refusal::error("task has both a command and an executor"))
+            Err(Rejection::error("task has both a command and an executor"))
         }
         // The executor interprets the contents of the task.
-        Some(executor) => check_executor(executor, has_views),
-        None => check_program(info.command.as_ref(), info.container.as_ref(), has_views),
+        Some(executor) => validate_executor(executor, has_namespaces),
+        None => validate_command(info.command.as_ref(), info.container.as_ref(), has_namespaces),
     }
 }
 
-fn check_executor(executor: &v1::ExecutorInfo, has_views: bool) -> Result<(), Refusal> {
+fn validate_executor(executor: &v1::ExecutorInfo, has_namespaces: bool) -> Result<(), Rejection> {
     let executor_id = executor.executor_id.as_ref().map_or("", v1::ExecutorId::value);
-    if !is_usable_id(executor_id) {
-        return Err(Refusal::error(format!("executor id is not a valid directory name: {executor_id:?}")));
+    if !is_valid_id(executor_id) {
+        return Err(Rejection::error(format!("executor id is not a valid directory name: {executor_id:?}")));
     }
     if executor.r#type() == v1::executor_info::Type::Default {
         // The agent provides the default executor.
-        let own = v1::CommandInfo { value: Some("executor".to_owned()), ..Default::default() };
-        return check_program(Some(&own), executor.container.as_ref(), has_views);
+        let builtin = v1::CommandInfo { value: Some("executor".to_owned()), ..Default::default() };
+        return validate_command(Some(&builtin), executor.container.as_ref(), has_namespaces);
     }
-    check_program(executor.command.as_ref(), executor.container.as_ref(), has_views)
+    validate_command(executor.command.as_ref(), executor.container.as_ref(), has_namespaces)
 }
 
-fn check_program(
+fn validate_command(
     command: Option<&v1::CommandInfo>,
     container: Option<&v1::ContainerInfo>,
-    has_views: bool,
-) -> Result<(), Refusal> {
+    has_namespaces: bool,
+) -> Result<(), Rejection> {
     let Some(command) = command else {
-        return Err(Refusal::error("no command specified"));
+        return Err(Rejection::error("no command specified"));
     };
     let image = container.and_then(|container| container.mesos.as_ref()?.image.as_ref());
     // An image has a default command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
-        return Err(Refusal::error("command is empty"));
+        return Err(Rejection::error("command is empty"));
     }
-    check_parts(command, container).map_err(Refusal::failed)?;
+    validate_features(command, container).map_err(Rejection::failed)?;
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
-        return Err(Refusal::failed("sharing the agent's PID namespace is not supported yet"));
+        return Err(Rejection::failed("sharing the agent's PID namespace is not supported yet"));
     }
-    if !has_views && (image.is_some() || !container.volumes.is_empty() || container.hostname.is_some()) {
+    if !has_namespaces && (image.is_some() || !container.volumes.is_empty() || container.hostname.is_some()) {
         let reason = "container images, volumes and hostnames need an agent that runs as root and can mount";
-        return Err(Refusal::failed(reason));
+        return Err(Rejection::failed(reason));
     }
     Ok(())
 }
@@ -102,19 +102,22 @@ fn check_program(
 ///
 /// # Errors
 /// Returns a message that names the first unsupported feature.
-pub fn check_parts(command: &v1::CommandInfo, container: Option<&v1::ContainerInfo>) -> Result<(), String> {
+pub fn validate_features(
+    command: &v1::CommandInfo,
+    container: Option<&v1::ContainerInfo>,
+) -> Result<(), String> {
     let secret = v1::environment::variable::Type::Secret;
     let mut variables = command.environment.iter().flat_map(|environment| &environment.variables);
     if let Some(variable) = variables.find(|variable| variable.r#type() == secret) {
         return Err(format!("variable {}: secrets are not supported by this agent yet", variable.name()));
     }
-    match container.and_then(unsupported) {
-        Some(what) => Err(format!("{what} are not supported by this agent yet")),
+    match container.and_then(unsupported_feature) {
+        Some(feature) => Err(format!("{feature} are not supported by this agent yet")),
         None => Ok(()),
     }
 }
 
-fn unsupported(container: &v1::ContainerInfo) -> Option<&'static str> {
+fn unsupported_feature(container: &v1::ContainerInfo) -> Option<&'static str> {
     let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref());
     if container.docker.is_some() || container.r#type() == v1::container_info::Type::Docker {
         Some("docker containers")
@@ -123,7 +126,11 @@ fn unsupported(container: &v1::ContainerInfo) -> Option<&'static str> {
     } else if container.network_infos.iter().any(|network| network.name.is_some()) {
         // As in Mesos, an unnamed network is the host network.
         Some("container networks")
-    } else if container.linux_info.as_ref().is_some_and(|info| has_settings(info, image.is_some())) {
+    } else if container
+        .linux_info
+        .as_ref()
+        .is_some_and(|info| has_unsupported_settings(info, image.is_some()))
+    {
         Some("linux settings of containers")
     } else {
         None
@@ -132,7 +139,7 @@ fn unsupported(container: &v1::ContainerInfo) -> Option<&'static str> {
 
 /// Returns whether `info` requests an unsupported setting. Supported are `share_cgroups`, `share_pid_namespace`, and
 /// settings that restate the default: unconfined seccomp and, without an image, the parent's IPC namespace.
-fn has_settings(info: &v1::LinuxInfo, has_image: bool) -> bool {
+fn has_unsupported_settings(info: &v1::LinuxInfo, has_image: bool) -> bool {
     let mut rest = v1::LinuxInfo { share_cgroups: None, share_pid_namespace: None, ..info.clone() };
     rest.seccomp = rest.seccomp.filter(|filter| *filter != unconfined());
     let shared = v1::linux_info::IpcMode::ShareParent as i32;
@@ -145,9 +152,9 @@ fn unconfined() -> v1::SeccompInfo {
 }
 
 /// Returns whether an ID is safe to use as a path component.
-fn is_usable_id(id: &str) -> bool {
+fn is_valid_id(id: &str) -> bool {
     !id.is_empty()
-        && id.len() <= ID_BYTES_MAX
+        && id.len() <= MAX_ID_BYTES
         && id != "."
         && id != ".."
         && !id.chars().any(|character| matches!(character, '/' | '\\') || character.is_control())
@@ -186,16 +193,16 @@ mod tests {
         let network =
             |name: Option<&str>| v1::NetworkInfo { name: name.map(str::to_owned), ..Default::default() };
         let on = |name| v1::ContainerInfo { network_infos: vec![network(name)], ..linux(shared.clone()) };
-        let refused = |container| check_parts(&v1::CommandInfo::default(), Some(&container)).err();
-        assert_eq!(refused(on(None)), None);
-        assert!(refused(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
+        let rejection_of = |container| validate_features(&v1::CommandInfo::default(), Some(&container)).err();
+        assert_eq!(rejection_of(on(None)), None);
+        assert!(rejection_of(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };
         let mesos = Some(v1::container_info::MesosInfo { image: Some(image) });
         // A container with an image has its own /dev/shm.
-        let reason = refused(v1::ContainerInfo { mesos, ..on(None) });
+        let reason = rejection_of(v1::ContainerInfo { mesos, ..on(None) });
         assert!(reason.is_some_and(|reason| reason.contains("linux settings")));
         let filtered = v1::SeccompInfo { profile_name: Some("strict".to_owned()), ..Default::default() };
-        let reason = refused(linux(v1::LinuxInfo { seccomp: Some(filtered), ..Default::default() }));
+        let reason = rejection_of(linux(v1::LinuxInfo { seccomp: Some(filtered), ..Default::default() }));
         assert!(reason.is_some_and(|reason| reason.contains("linux settings")));
     }
 
@@ -204,7 +211,7 @@ mod tests {
         let key = TaskKey::new("f", "t");
         let image = v1::ContainerInfo { docker: Some(Default::default()), ..Default::default() };
         let private = linux(v1::LinuxInfo { shm_size: Some(1), ..Default::default() });
-        let apart = linux(v1::LinuxInfo { share_cgroups: Some(false), ..Default::default() });
+        let own_cgroups = linux(v1::LinuxInfo { share_cgroups: Some(false), ..Default::default() });
         let cases: Vec<(TaskKey, v1::TaskInfo, &str)> = vec![
             (key.clone(), command("true"), ""),
             (key.clone(), v1::TaskInfo::default(), "no command"),
@@ -230,7 +237,7 @@ mod tests {
             ),
             (key.clone(), v1::TaskInfo { container: Some(image), ..command("true") }, "docker"),
             (key.clone(), v1::TaskInfo { container: Some(private), ..command("true") }, "linux settings"),
-            (key.clone(), v1::TaskInfo { container: Some(apart), ..command("true") }, ""),
+            (key.clone(), v1::TaskInfo { container: Some(own_cgroups), ..command("true") }, ""),
             (
                 key.clone(),
                 v1::TaskInfo {
@@ -241,10 +248,10 @@ mod tests {
             ),
         ];
         for (key, info, expected) in cases {
-            match check_task("agent", false, &key, &info, false) {
+            match validate_task("agent", false, &key, &info, false) {
                 Ok(()) => assert_eq!(expected, "", "{info:?}"),
-                Err(refusal) => {
-                    assert!(!expected.is_empty() && refusal.message.contains(expected), "{refusal:?}");
+                Err(rejection) => {
+                    assert!(!expected.is_empty() && rejection.message.contains(expected), "{rejection:?}");
                 }
             }
         }

@@ -33,18 +33,18 @@ pub struct Config {
     /// Interval between HEARTBEAT events on an executor's stream.
     pub executor_heartbeat_ms: u64,
     /// Maximum number of completed tasks kept per executor.
-    pub completed_tasks_max: usize,
+    pub max_completed_tasks: usize,
     /// Maximum number of completed executors kept per framework, with their tasks. A command task counts as an
     /// executor.
-    pub completed_executors_max: usize,
+    pub max_completed_executors: usize,
     /// Maximum number of completed frameworks (those without tasks or executors) kept with their history.
-    pub completed_frameworks_max: usize,
+    pub max_completed_frameworks: usize,
     /// Maximum total size of the history in bytes. The oldest entries are evicted first.
-    pub completed_bytes_max: usize,
+    pub max_history_bytes: usize,
     /// Whether containers can have their own root file system, mounts and hostname.
-    pub has_views: bool,
+    pub has_namespaces: bool,
     /// Maximum number of tasks (running or awaiting an acknowledgement). Further launches are rejected.
-    pub tasks_max: usize,
+    pub max_tasks: usize,
 }
 
 impl Config {
@@ -65,12 +65,12 @@ impl Config {
             executor_reregistration_timeout_ms: 2_000,
             executor_shutdown_grace_ms: 5_000,
             executor_heartbeat_ms: 1_800_000,
-            completed_tasks_max: 200,
-            completed_executors_max: 150,
-            completed_frameworks_max: 50,
-            completed_bytes_max: 64 << 20,
-            has_views: false,
-            tasks_max: 10_000,
+            max_completed_tasks: 200,
+            max_completed_executors: 150,
+            max_completed_frameworks: 50,
+            max_history_bytes: 64 << 20,
+            has_namespaces: false,
+            max_tasks: 10_000,
         }
     }
 }

@@ -6,7 +6,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 
 use crate::checkpoint::Record;
-use crate::{Allowance, ExecutorKey, Probe, TaskKey};
+use crate::{ExecutorKey, Probe, ResourceLimits, TaskKey};
 
 /// An action for the runtime to perform.
 #[derive(Clone, Debug)]
@@ -19,16 +19,16 @@ pub enum Effect {
     /// Drop the link and rediscover the leading master, then respond with `LinkUp`. No `LinkDown` is needed.
     Reconnect { reason: String },
     /// Use these master addresses (`host:port`) from now on. The matching checkpoint record precedes this effect.
-    FollowMasters(Vec<String>),
+    UpdateMasters(Vec<String>),
     /// Start a command. Respond with `Launched` or `LaunchFailed`, and later with `Exited`.
     Launch(Box<Launch>),
     /// Cancel the slow steps of this container's launch, which is no longer needed. The launch still gets its usual
     /// response.
-    GiveUp { container_id: String },
+    CancelLaunch { container_id: String },
     /// Run a check or health check. Respond with `Probed`.
     Probe(Box<Probe>),
     /// Apply new resource limits to the container of this executor.
-    Resize { executor: ExecutorKey, allowance: Allowance },
+    Resize { executor: ExecutorKey, limits: ResourceLimits },
     /// Ask the task to terminate now, and kill it after `grace_ms`. A later effect with an earlier deadline takes
     /// precedence.
     Kill { task: TaskKey, grace_ms: u64 },
@@ -42,8 +42,8 @@ pub enum Effect {
     /// Ask an executor's process to terminate now, and kill it after `grace_ms`. A later effect with an earlier
     /// deadline takes precedence.
     KillExecutor { executor: ExecutorKey, grace_ms: u64 },
-    /// Expose the volumes of tasks in their executor's sandbox. Respond with `VolumesShown`.
-    ShowVolumes(Box<ShowVolumes>),
+    /// Expose the volumes of tasks in their executor's sandbox. Respond with `VolumesExposed`.
+    ExposeVolumes(Box<ExposeVolumes>),
     /// The executor is forgotten, so its sandbox may be scheduled for garbage collection.
     ExecutorForgotten { executor: ExecutorKey, container_id: String },
     /// Write an event to an executor's stream. On failure, close the stream and respond with `ExecutorDisconnected`.
@@ -55,7 +55,7 @@ pub enum Effect {
     /// Exit the agent. All containers have terminated, or the shutdown timeout has expired.
     Shutdown { message: String },
     /// Log an event for operators.
-    Note(Note),
+    Log(LogEvent),
 }
 
 /// Name of a persistent volume on its agent. Both parts are validated as safe directory names.
@@ -77,7 +77,7 @@ pub struct Launch {
     pub info: v1::TaskInfo,
     /// Grace period for a kill that does not specify one.
     pub grace_ms: u64,
-    pub allowance: Allowance,
+    pub limits: ResourceLimits,
 }
 
 /// Parameters for starting an executor.
@@ -90,32 +90,32 @@ pub struct LaunchExecutor {
     pub info: v1::ExecutorInfo,
     /// Shutdown grace period.
     pub grace_ms: u64,
-    pub allowance: Allowance,
+    pub limits: ResourceLimits,
 }
 
 /// Volumes that must be in the sandbox before tasks are delivered to their executor.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ShowVolumes {
+pub struct ExposeVolumes {
     pub executor: ExecutorKey,
     pub container_id: String,
     pub agent_id: String,
     /// A whole task group, or a single task.
     pub tasks: Vec<TaskKey>,
     /// The volumes of these tasks.
-    pub wanted: Vec<v1::Resource>,
+    pub requested: Vec<v1::Resource>,
     /// The volumes of the executor and of its other tasks, which must stay in place.
-    pub held: Vec<v1::Resource>,
+    pub in_use: Vec<v1::Resource>,
 }
 
 /// A log event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
+pub enum LogEvent {
     Registered {
         agent_id: String,
         epoch: u64,
     },
     /// The cluster was bootstrapped again under a new ID, and the agent joins it with its tasks.
-    ClusterContinued {
+    ClusterRebootstrapped {
         from: String,
         to: String,
     },
@@ -127,7 +127,7 @@ pub enum Note {
         event: u64,
         seen: u64,
     },
-    LaunchRepeated {
+    DuplicateLaunch {
         launch_seq: u64,
         accepted: u64,
     },
@@ -135,7 +135,7 @@ pub enum Note {
         task: TaskKey,
         launch_seq: u64,
     },
-    TaskRefused {
+    TaskRejected {
         task: TaskKey,
         message: String,
     },
@@ -146,13 +146,13 @@ pub enum Note {
     ExecutorState {
         executor: ExecutorKey,
         /// The state change, phrased to follow the executor's name.
-        what: &'static str,
+        change: &'static str,
     },
     KillUnknown {
         task: TaskKey,
     },
     /// An executor sent an update for a task that it does not have or that has terminated.
-    UpdateRefused {
+    UpdateRejected {
         executor: ExecutorKey,
         task_id: String,
         state: v1::TaskState,
@@ -175,27 +175,27 @@ pub enum Note {
         names: String,
     },
     /// The master or the runtime did something unexpected.
-    Odd {
+    Unexpected {
         message: String,
     },
 }
 
-impl Note {
+impl LogEvent {
     /// Returns whether this event indicates a problem rather than normal operation.
     pub fn is_warning(&self) -> bool {
         match self {
             Self::StaleEpoch { .. }
             | Self::VolumesOrphaned { .. }
-            | Self::TaskRefused { .. }
-            | Self::UpdateRefused { .. }
+            | Self::TaskRejected { .. }
+            | Self::UpdateRejected { .. }
             | Self::MessageDropped { .. }
-            | Self::Odd { .. } => true,
+            | Self::Unexpected { .. } => true,
             Self::Registered { .. }
-            | Self::ClusterContinued { .. }
+            | Self::ClusterRebootstrapped { .. }
             | Self::Masters { .. }
             | Self::Resources { .. }
             | Self::Drain { .. }
-            | Self::LaunchRepeated { .. }
+            | Self::DuplicateLaunch { .. }
             | Self::TaskAccepted { .. }
             | Self::TaskState { .. }
             | Self::ExecutorState { .. }
@@ -204,30 +204,30 @@ impl Note {
     }
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for LogEvent {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Registered { agent_id, epoch } => {
                 write!(formatter, "registered as {agent_id} in epoch {epoch}")
             }
-            Self::ClusterContinued { from, to } => {
+            Self::ClusterRebootstrapped { from, to } => {
                 write!(formatter, "cluster {from} was bootstrapped again as {to}; joining it")
             }
             Self::Masters { addresses } => write!(formatter, "master addresses updated: {addresses}"),
             Self::StaleEpoch { event, seen } => {
                 write!(formatter, "rejected an event of stale epoch {event}; highest seen is {seen}")
             }
-            Self::LaunchRepeated { launch_seq, accepted } => {
+            Self::DuplicateLaunch { launch_seq, accepted } => {
                 write!(formatter, "ignored duplicate launch {launch_seq}; highest accepted is {accepted}")
             }
             Self::TaskAccepted { task, launch_seq } => {
                 write!(formatter, "task {task} accepted as launch {launch_seq}")
             }
-            Self::TaskRefused { task, message } => write!(formatter, "task {task} rejected: {message}"),
+            Self::TaskRejected { task, message } => write!(formatter, "task {task} rejected: {message}"),
             Self::TaskState { task, state } => write!(formatter, "task {task} is {}", state.as_str_name()),
-            Self::ExecutorState { executor, what } => write!(formatter, "executor {executor} {what}"),
+            Self::ExecutorState { executor, change } => write!(formatter, "executor {executor} {change}"),
             Self::KillUnknown { task } => write!(formatter, "ignored kill of unknown task {task}"),
-            Self::UpdateRefused { executor, task_id, state } => {
+            Self::UpdateRejected { executor, task_id, state } => {
                 let state = state.as_str_name();
                 write!(
                     formatter,
@@ -248,7 +248,7 @@ impl fmt::Display for Note {
             Self::VolumesOrphaned { names } => {
                 write!(formatter, "keeping volumes unknown to the cluster: {names}")
             }
-            Self::Odd { message } => formatter.write_str(message),
+            Self::Unexpected { message } => formatter.write_str(message),
         }
     }
 }

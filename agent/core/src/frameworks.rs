@@ -22,7 +22,7 @@ impl Agent {
         }
     }
 
-    pub(crate) fn forget_framework_without_use(&mut self, id: &str) {
+    pub(crate) fn forget_framework_if_unused(&mut self, id: &str) {
         let has_tasks = self.tasks.keys().any(|key| key.framework_id == id);
         if !has_tasks && !self.executors.keys().any(|key| key.framework_id == id) {
             self.forget_framework(id);
@@ -30,7 +30,7 @@ impl Agent {
     }
 
     /// Returns whether a framework enabled checkpointing, so that its tasks survive an agent restart.
-    pub(crate) fn checkpoints(&self, framework_id: &str) -> bool {
+    pub(crate) fn is_checkpointing(&self, framework_id: &str) -> bool {
         self.frameworks.get(framework_id).is_some_and(v1::FrameworkInfo::checkpoint)
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct History {
     executors: BTreeMap<u64, CompletedExecutor>,
     runs: BTreeMap<RunKey, Run>,
     /// Container IDs of finished runs by framework, oldest first.
-    over: BTreeMap<String, VecDeque<String>>,
+    finished_runs: BTreeMap<String, VecDeque<String>>,
     frameworks: VecDeque<v1::FrameworkInfo>,
     /// Total size of the task and executor entries.
     bytes: usize,
@@ -46,16 +46,16 @@ struct Run {
     /// Oldest first.
     tasks: VecDeque<u64>,
     executor: Option<u64>,
-    over: bool,
+    finished: bool,
 }
 
 impl History {
     pub(crate) fn new(config: &Config) -> Self {
         let limits = Limits {
-            tasks: config.completed_tasks_max.max(1),
-            executors: config.completed_executors_max.max(1),
-            frameworks: config.completed_frameworks_max.max(1),
-            bytes: config.completed_bytes_max,
+            tasks: config.max_completed_tasks.max(1),
+            executors: config.max_completed_executors.max(1),
+            frameworks: config.max_completed_frameworks.max(1),
+            bytes: config.max_history_bytes,
         };
         Self {
             limits,
@@ -63,7 +63,7 @@ impl History {
             tasks: BTreeMap::new(),
             executors: BTreeMap::new(),
             runs: BTreeMap::new(),
-            over: BTreeMap::new(),
+            finished_runs: BTreeMap::new(),
             frameworks: VecDeque::new(),
             bytes: 0,
         }
@@ -85,60 +85,60 @@ impl History {
     }
 
     /// Adds a task. Also finishes its executor's run, unless the executor is still running.
-    pub(crate) fn add_task(&mut self, task: CompletedTask, executor_goes_on: bool) {
+    pub(crate) fn add_task(&mut self, task: CompletedTask, executor_running: bool) {
         let key = (task.key.framework_id.clone(), task.container_id.clone());
-        let number = self.number();
-        self.bytes += bytes_of_task(&task);
+        let number = self.next_number();
+        self.bytes += task_bytes(&task);
         self.tasks.insert(number, task);
         let run = self.runs.entry(key.clone()).or_default();
         run.tasks.push_back(number);
-        let surplus = if run.tasks.len() > self.limits.tasks { run.tasks.pop_front() } else { None };
-        if let Some(number) = surplus {
+        let evicted = if run.tasks.len() > self.limits.tasks { run.tasks.pop_front() } else { None };
+        if let Some(number) = evicted {
             self.drop_task(number);
         }
-        if !executor_goes_on {
-            self.end(&key);
+        if !executor_running {
+            self.finish_run(&key);
         }
         self.shrink();
     }
 
     pub(crate) fn add_executor(&mut self, executor: CompletedExecutor) {
         let key = (executor.key.framework_id.clone(), executor.container_id.clone());
-        let number = self.number();
-        self.bytes += bytes_of_executor(&executor);
+        let number = self.next_number();
+        self.bytes += executor_bytes(&executor);
         self.executors.insert(number, executor);
         self.runs.entry(key.clone()).or_default().executor = Some(number);
-        self.end(&key);
+        self.finish_run(&key);
         self.shrink();
     }
 
     /// Adds a framework. Evicted frameworks lose their tasks and executors too, unless they are active again.
-    pub(crate) fn add_framework(&mut self, info: v1::FrameworkInfo, is_back: impl Fn(&str) -> bool) {
+    pub(crate) fn add_framework(&mut self, info: v1::FrameworkInfo, is_active: impl Fn(&str) -> bool) {
         self.frameworks.retain(|known| known.id != info.id);
         self.frameworks.push_back(info);
         while self.frameworks.len() > self.limits.frameworks {
             let oldest = self.frameworks.pop_front().and_then(|info| info.id?.value);
-            if let Some(id) = oldest.filter(|id| !is_back(id)) {
-                let of_it: Vec<RunKey> =
+            if let Some(id) = oldest.filter(|id| !is_active(id)) {
+                let run_keys: Vec<RunKey> =
                     self.runs.keys().filter(|(framework, _)| *framework == id).cloned().collect();
-                of_it.iter().for_each(|key| self.drop_run(key));
-                self.over.remove(&id);
+                run_keys.iter().for_each(|key| self.drop_run(key));
+                self.finished_runs.remove(&id);
             }
         }
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_number(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
-    fn end(&mut self, key: &RunKey) {
-        let Some(run) = self.runs.get_mut(key).filter(|run| !run.over) else { return };
-        run.over = true;
-        let over = self.over.entry(key.0.clone()).or_default();
-        over.push_back(key.1.clone());
-        let surplus = if over.len() > self.limits.executors { over.pop_front() } else { None };
-        if let Some(container) = surplus {
+    fn finish_run(&mut self, key: &RunKey) {
+        let Some(run) = self.runs.get_mut(key).filter(|run| !run.finished) else { return };
+        run.finished = true;
+        let finished = self.finished_runs.entry(key.0.clone()).or_default();
+        finished.push_back(key.1.clone());
+        let evicted = if finished.len() > self.limits.executors { finished.pop_front() } else { None };
+        if let Some(container) = evicted {
             self.drop_run(&(key.0.clone(), container));
         }
     }
@@ -155,13 +155,13 @@ impl History {
 
     fn drop_task(&mut self, number: u64) -> Option<RunKey> {
         let task = self.tasks.remove(&number)?;
-        self.bytes -= bytes_of_task(&task);
+        self.bytes -= task_bytes(&task);
         Some((task.key.framework_id, task.container_id))
     }
 
     fn drop_executor(&mut self, number: u64) -> Option<RunKey> {
         let executor = self.executors.remove(&number)?;
-        self.bytes -= bytes_of_executor(&executor);
+        self.bytes -= executor_bytes(&executor);
         Some((executor.key.framework_id, executor.container_id))
     }
 
@@ -178,10 +178,10 @@ impl History {
             run.executor = run.executor.filter(|number| *number != oldest);
             if run.tasks.is_empty() && run.executor.is_none() {
                 self.runs.remove(&key);
-                if let Some(over) = self.over.get_mut(&key.0) {
-                    over.retain(|container| *container != key.1);
-                    if over.is_empty() {
-                        self.over.remove(&key.0);
+                if let Some(finished) = self.finished_runs.get_mut(&key.0) {
+                    finished.retain(|container| *container != key.1);
+                    if finished.is_empty() {
+                        self.finished_runs.remove(&key.0);
                     }
                 }
             }
@@ -189,9 +189,13 @@ impl History {
     }
 
     /// Panics if a limit is exceeded or an entry is orphaned.
-    pub(crate) fn check(&self, goes_on: impl Fn(&str, &str) -> bool, is_here: impl Fn(&str) -> bool) {
-        let bytes = self.tasks().map(bytes_of_task).sum::<usize>()
-            + self.executors().map(bytes_of_executor).sum::<usize>();
+    pub(crate) fn check_invariants(
+        &self,
+        is_running: impl Fn(&str, &str) -> bool,
+        is_active: impl Fn(&str) -> bool,
+    ) {
+        let bytes =
+            self.tasks().map(task_bytes).sum::<usize>() + self.executors().map(executor_bytes).sum::<usize>();
         assert_eq!(self.bytes, bytes, "history byte count is wrong");
         assert!(self.bytes <= self.limits.bytes, "history exceeds its size limit");
         assert!(self.frameworks.len() <= self.limits.frameworks, "too many completed frameworks");
@@ -200,25 +204,31 @@ impl History {
         assert_eq!(entries, self.tasks.len() + self.executors.len(), "orphaned history entries");
         for ((framework, container), run) in &self.runs {
             assert!(run.tasks.len() <= self.limits.tasks, "too many completed tasks for {container}");
-            assert!(run.over || goes_on(framework, container), "run {container} is not marked finished");
-            let past = || {
+            assert!(
+                run.finished || is_running(framework, container),
+                "run {container} is not marked finished"
+            );
+            let is_completed = || {
                 self.frameworks.iter().any(|info| info.id.as_ref().is_some_and(|id| id.value() == framework))
             };
-            assert!(is_here(framework) || past(), "framework {framework} of {container} is unknown");
+            assert!(
+                is_active(framework) || is_completed(),
+                "framework {framework} of {container} is unknown"
+            );
         }
-        for (framework, over) in &self.over {
-            assert!(over.len() <= self.limits.executors, "too many completed executors for {framework}");
+        for (framework, finished) in &self.finished_runs {
+            assert!(finished.len() <= self.limits.executors, "too many completed executors for {framework}");
             let known = |container: &String| self.runs.contains_key(&(framework.clone(), container.clone()));
-            assert!(over.iter().all(known), "a finished run of {framework} is missing");
+            assert!(finished.iter().all(known), "a finished run of {framework} is missing");
         }
     }
 }
 
-fn bytes_of_task(task: &CompletedTask) -> usize {
+fn task_bytes(task: &CompletedTask) -> usize {
     ENTRY_BYTES + task.info.encoded_len() + task.latest.as_ref().map_or(0, Message::encoded_len)
 }
 
-fn bytes_of_executor(executor: &CompletedExecutor) -> usize {
+fn executor_bytes(executor: &CompletedExecutor) -> usize {
     ENTRY_BYTES + executor.info.encoded_len()
 }
 
@@ -229,7 +239,7 @@ mod tests {
 
     fn history(bytes: usize) -> History {
         let mut config = Config::new(v1::AgentInfo::default(), "", [0; 32]);
-        config.completed_bytes_max = bytes;
+        config.max_history_bytes = bytes;
         History::new(&config)
     }
 
@@ -257,13 +267,13 @@ mod tests {
         v1::FrameworkInfo { id: Some(v1::FrameworkId { value: Some(id.to_owned()) }), ..Default::default() }
     }
 
-    fn check(history: &History) {
-        history.check(|_, _| true, |_| true);
+    fn check_invariants(history: &History) {
+        history.check_invariants(|_, _| true, |_| true);
     }
 
     fn tasks_of(history: &History, container: &str) -> Vec<String> {
-        let of = history.tasks().filter(|task| task.container_id == container);
-        of.map(|task| task.key.task_id.clone()).collect()
+        let matching = history.tasks().filter(|task| task.container_id == container);
+        matching.map(|task| task.key.task_id.clone()).collect()
     }
 
     #[test]
@@ -272,7 +282,7 @@ mod tests {
         for number in 0..250 {
             history.add_task(task("f", &format!("a{number}"), "a", Some("e")), true);
             history.add_task(task("f", &format!("b{number}"), "b", Some("e")), number < 249);
-            check(&history);
+            check_invariants(&history);
         }
         for container in ["a", "b"] {
             let kept = tasks_of(&history, container);
@@ -280,7 +290,7 @@ mod tests {
         }
         history.add_executor(executor("f", "a"));
         assert_eq!(history.tasks().count(), 400, "tasks are kept when their executor terminates");
-        check(&history);
+        check_invariants(&history);
     }
 
     #[test]
@@ -294,13 +304,13 @@ mod tests {
         }
         assert_eq!(tasks_of(&history, "c0"), ["first"]);
         history.add_task(task("f", "t", "c150", None), false);
-        check(&history);
+        check_invariants(&history);
         assert!(tasks_of(&history, "c0").is_empty());
         assert_eq!(history.tasks().count(), 150);
-        assert_eq!(history.executors().map(|one| one.key.framework_id.as_str()).collect::<Vec<_>>(), ["g"]);
+        assert_eq!(history.executors().map(|kept| kept.key.framework_id.as_str()).collect::<Vec<_>>(), ["g"]);
         // An executor that was already evicted may still have a task awaiting acknowledgement.
         history.add_task(task("f", "late", "c0", Some("e")), false);
-        check(&history);
+        check_invariants(&history);
         assert_eq!(tasks_of(&history, "c0"), ["late"]);
         assert!(tasks_of(&history, "c1").is_empty());
     }
@@ -312,7 +322,7 @@ mod tests {
             let id = format!("f{number}");
             history.add_task(task(&id, "t", &id, None), false);
             history.add_framework(framework(&id), |id| id == "f0");
-            check(&history);
+            check_invariants(&history);
         }
         assert_eq!(history.frameworks().count(), 50);
         assert_eq!(tasks_of(&history, "f0"), ["t"], "the framework is active again");
@@ -321,20 +331,20 @@ mod tests {
         assert_eq!(tasks_of(&history, "f0"), ["t"]);
         history.add_framework(framework("f2"), |_| false);
         assert_eq!(history.frameworks().count(), 50, "re-adding a framework only reorders it");
-        check(&history);
+        check_invariants(&history);
     }
 
     #[test]
     fn the_history_stays_within_its_size_limit() {
         let mut history = history(1 << 20);
         for number in 0..200 {
-            let mut one = task("f", &format!("t{number}"), &format!("c{}", number / 4), Some("e"));
-            one.info.name = Some("n".repeat(40_000));
-            history.add_task(one, true);
+            let mut large = task("f", &format!("t{number}"), &format!("c{}", number / 4), Some("e"));
+            large.info.name = Some("n".repeat(40_000));
+            history.add_task(large, true);
             if number % 4 == 3 {
                 history.add_executor(executor("f", &format!("c{}", number / 4)));
             }
-            check(&history);
+            check_invariants(&history);
         }
         let kept = history.tasks().count();
         assert!((20..30).contains(&kept), "{kept}");
@@ -342,12 +352,12 @@ mod tests {
         let mut huge = task("f", "huge", "c", None);
         huge.info.name = Some("n".repeat(2 << 20));
         history.add_task(huge, false);
-        check(&history);
+        check_invariants(&history);
         assert_eq!(
             history.tasks().count() + history.executors().count(),
             0,
             "an oversized entry is evicted too"
         );
-        assert!(history.runs.is_empty() && history.over.is_empty());
+        assert!(history.runs.is_empty() && history.finished_runs.is_empty());
     }
 }

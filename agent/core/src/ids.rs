@@ -5,11 +5,11 @@ use std::fmt::Write;
 use bytes::Bytes;
 
 /// A xoshiro256** generator.
-pub(crate) struct Ids {
+pub(crate) struct IdGenerator {
     state: [u64; 4],
 }
 
-impl Ids {
+impl IdGenerator {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
         let mut state = [0u64; 4];
         for (word, chunk) in state.iter_mut().zip(seed.chunks_exact(8)) {
@@ -72,17 +72,17 @@ mod tests {
     #[test]
     fn ids_are_deterministic_and_unique() {
         for seed in [[0; 32], [1; 32]] {
-            let (mut first, mut second) = (Ids::new(seed), Ids::new(seed));
+            let (mut first, mut second) = (IdGenerator::new(seed), IdGenerator::new(seed));
             let drawn: BTreeSet<String> = (0..1000).map(|_| first.uuid_text()).collect();
             assert_eq!(drawn.len(), 1000);
             assert!((0..1000).all(|_| drawn.contains(&second.uuid_text())));
         }
-        assert_ne!(Ids::new([0; 32]).uuid(), Ids::new([1; 32]).uuid());
+        assert_ne!(IdGenerator::new([0; 32]).uuid(), IdGenerator::new([1; 32]).uuid());
     }
 
     #[test]
     fn uuid_text_has_the_standard_format() {
-        let text = Ids::new([7; 32]).uuid_text();
+        let text = IdGenerator::new([7; 32]).uuid_text();
         assert_eq!(text.len(), 36);
         assert_eq!(text.as_bytes()[14], b'4');
         assert_eq!(text.matches('-').count(), 4);

@@ -5,7 +5,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_proto::v1::executor::call;
 
-use crate::{ExecutorKey, ProbeKind, Seen, TaskKey};
+use crate::{CheckResult, ExecutorKey, ProbeKind, TaskKey};
 
 /// The time of an input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,20 +21,20 @@ pub struct Now {
 pub enum Input {
     /// The recovered process state of the checkpointed commands and executors. Must be the first input if the
     /// checkpoint has any; the agent does not register before it. An entry that is not listed counts as
-    /// [`Found::Lost`].
-    Recovered { processes: Vec<(TaskKey, Found)>, executors: Vec<(ExecutorKey, Found)> },
+    /// [`RecoveredProcess::Lost`].
+    Recovered { processes: Vec<(TaskKey, RecoveredProcess)>, executors: Vec<(ExecutorKey, RecoveredProcess)> },
     /// A leading master is reachable. The agent responds with `Send(REGISTER)` or `Send(ATTACH)`, which opens the event
     /// stream.
     LinkUp,
     /// The master does not accept ATTACH, so the next registration sends the full state.
-    AttachRefused,
+    ReregisterRejected,
     /// The stream ended, or the master rejected a call because it does not know the stream.
     LinkDown,
     /// The next event of the stream.
     MasterEvent(Box<agent_link::Event>),
     /// The master accepted this call and all calls batched with it. A runtime sends this either for every call on a
     /// live link or never. After the first one, an update is resent only once its previous attempt was accepted.
-    Taken(Box<agent_link::Call>),
+    CallAccepted(Box<agent_link::Call>),
     /// All records up to and including this one are durable.
     Checkpointed { id: u64 },
     /// The task's shim has started the command.
@@ -50,18 +50,23 @@ pub enum Input {
     /// The executor exited, and none of its processes remain.
     ExecutorExited { executor: ExecutorKey, exit: Exit },
     /// A `ShowVolumes` effect completed or failed.
-    VolumesShown { executor: ExecutorKey, container_id: String, tasks: Vec<TaskKey>, failure: Option<String> },
-    /// An executor opened a stream with a call that passed [`check_call`](crate::check_call). Connection numbers are
+    VolumesExposed {
+        executor: ExecutorKey,
+        container_id: String,
+        tasks: Vec<TaskKey>,
+        failure: Option<String>,
+    },
+    /// An executor opened a stream with a call that passed [`validate_call`](crate::validate_call). Connection numbers are
     /// never reused.
     ExecutorSubscribed { executor: ExecutorKey, connection: u64, subscribe: Box<call::Subscribe> },
     /// An executor's stream ended.
     ExecutorDisconnected { executor: ExecutorKey, connection: u64 },
-    /// An executor's UPDATE that passed [`check_call`](crate::check_call).
+    /// An executor's UPDATE that passed [`validate_call`](crate::validate_call).
     ExecutorUpdate { executor: ExecutorKey, status: Box<v1::TaskStatus> },
     /// An executor's MESSAGE.
     ExecutorMessage { executor: ExecutorKey, data: Bytes },
     /// The result of a `Probe` effect. Each probe gets one result, unless its container has terminated.
-    Probed { task: TaskKey, container_id: String, kind: ProbeKind, seen: Seen },
+    Probed { task: TaskKey, container_id: String, kind: ProbeKind, result: CheckResult },
     /// Time has passed. Must arrive no later than the most recent `WakeAt`.
     Tick,
 }
@@ -69,25 +74,25 @@ pub enum Input {
 /// How a command exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// It exited with a raw wait status, as in waitpid(2). `kill_asked` is set if its shim had been asked to kill it.
-    Status { status: i32, kill_asked: bool },
+    /// It exited with a raw wait status, as in waitpid(2). `kill_requested` is set if its shim had been asked to kill it.
+    Status { status: i32, kill_requested: bool },
     /// It was killed for exceeding a limit. `status` is the raw wait status.
-    Limited { status: i32, excess: Excess },
+    Limited { status: i32, exceeded: ExceededLimit },
     /// The exit status is unknown. The message gives the reason.
     Unknown { message: String },
 }
 
 /// A limit that a container exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Excess {
-    pub of: Bounded,
+pub struct ExceededLimit {
+    pub resource: LimitedResource,
     pub used_bytes: u64,
     pub allowed_bytes: u64,
 }
 
 /// A resource whose limit the agent enforces by killing the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bounded {
+pub enum LimitedResource {
     Memory,
     Disk,
     /// It listened on this port, which is not allocated to its task. The byte counts are then meaningless.
@@ -96,7 +101,7 @@ pub enum Bounded {
 
 /// The process state that a starting agent finds for a checkpointed task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum RecoveredProcess {
     /// It was never started and never will be.
     NeverStarted,
     /// It has been running for `ran_ms` under its shim, which the agent now monitors again.

@@ -7,18 +7,19 @@ impl Agent {
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         assert!(
-            self.accepted_launch_seq <= self.taken_launch_seq,
+            self.accepted_launch_seq <= self.highest_launch_seq,
             "reported a launch to the master that is not durable"
         );
-        let goes_on = |framework: &str, container: &str| {
+        let is_running = |framework: &str, container: &str| {
             let mut executors = self.executors.values();
-            executors.any(|one| one.key.framework_id == framework && one.container_id == container)
+            executors
+                .any(|executor| executor.key.framework_id == framework && executor.container_id == container)
         };
-        self.history.check(goes_on, |framework| self.frameworks.contains_key(framework));
-        self.operations.check();
+        self.history.check_invariants(is_running, |framework| self.frameworks.contains_key(framework));
+        self.operations.check_invariants();
         for (key, task) in &self.tasks {
             assert_eq!(*key, task.key);
-            assert!(task.launch_seq <= self.taken_launch_seq, "task {key} was never accepted");
+            assert!(task.launch_seq <= self.highest_launch_seq, "task {key} was never accepted");
             assert!(self.frameworks.contains_key(&key.framework_id), "framework of task {key} is unknown");
             let states: Vec<_> = task.outbox.statuses().map(|status| status.state()).collect();
             let early = states.iter().rev().skip(1).find(|state| state.is_terminal());
@@ -37,7 +38,11 @@ impl Agent {
             {
                 let live = self.executors.get(executor);
                 assert!(live.is_some(), "task {key} waits for executor {executor}, which is gone");
-                assert_eq!(live.map(|one| &one.container_id), Some(&task.container_id), "container of {key}");
+                assert_eq!(
+                    live.map(|executor| &executor.container_id),
+                    Some(&task.container_id),
+                    "container of {key}"
+                );
             }
             if task.abandoned && !task.outbox.is_empty() {
                 assert_eq!(task.phase, Phase::Done, "abandoned task {key} waits for acknowledgements");

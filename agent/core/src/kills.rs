@@ -7,16 +7,16 @@ use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
-use crate::agent::{Agent, Awaiting, Turn};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::Kind;
-use crate::executors::Cause;
-use crate::status::News;
+use crate::executors::ShutdownCause;
+use crate::status::StatusDetails;
 use crate::task::{Kill, KillReason, Phase, grace_ms};
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, Note, TaskKey};
+use crate::{Effect, ExecutorKey, LogEvent, TaskKey};
 
 /// State of an agent that has been ordered to kill everything and shut down.
-pub(crate) struct Leaving {
+pub(crate) struct ShutdownState {
     message: String,
     pub(crate) done: bool,
 }
@@ -24,21 +24,21 @@ pub(crate) struct Leaving {
 impl Agent {
     pub(crate) fn on_kill_task(&mut self, turn: &mut Turn<'_>, kill: event::KillTask) {
         let Some(key) = TaskKey::from_ids(kill.framework_id.as_ref(), kill.task_id.as_ref()) else {
-            turn.odd("ignored kill without a framework id or a task id");
+            turn.warn("ignored kill without a framework id or a task id");
             return;
         };
-        let asked_ms = grace_ms(kill.kill_policy.as_ref());
-        let own_ms = || self.tasks.get(&key).map(|task| task.grace_ms(&self.config));
+        let requested_ms = grace_ms(kill.kill_policy.as_ref());
+        let default_ms = || self.tasks.get(&key).map(|task| task.grace_ms(&self.config));
         let grace_ms = match kill.max_grace_ms {
-            Some(max_ms) => asked_ms.or_else(own_ms).map(|grace_ms| grace_ms.min(max_ms)),
-            None => asked_ms,
+            Some(max_ms) => requested_ms.or_else(default_ms).map(|grace_ms| grace_ms.min(max_ms)),
+            None => requested_ms,
         };
         match self.tasks.get(&key).and_then(|task| task.executor.clone()) {
             Some(executor) => {
                 let limited = kill.max_grace_ms.and(grace_ms).map(kill_policy);
-                self.kill_of_executor(turn, &key, &executor, limited.or(kill.kill_policy));
+                self.kill_executor_task(turn, &key, &executor, limited.or(kill.kill_policy));
             }
-            None => self.kill(turn, &key, grace_ms, KillReason::Asked),
+            None => self.kill(turn, &key, grace_ms, KillReason::Requested),
         }
     }
 
@@ -46,15 +46,15 @@ impl Agent {
     pub(crate) fn on_shutdown_executor(&mut self, turn: &mut Turn<'_>, shutdown: event::ShutdownExecutor) {
         let custom = ExecutorKey::from_ids(shutdown.framework_id.as_ref(), shutdown.executor_id.as_ref());
         if let Some(key) = custom.filter(|key| self.executors.contains_key(key)) {
-            self.shut_executor_down(turn, &key, Cause::Asked);
+            self.shut_down_executor(turn, &key, ShutdownCause::Requested);
             return;
         }
         let task_id = shutdown.executor_id.map(|id| v1::TaskId { value: id.value });
         let Some(key) = TaskKey::from_ids(shutdown.framework_id.as_ref(), task_id.as_ref()) else {
-            turn.odd("ignored executor shutdown without a framework id or an executor id");
+            turn.warn("ignored executor shutdown without a framework id or an executor id");
             return;
         };
-        self.kill(turn, &key, None, KillReason::Asked);
+        self.kill(turn, &key, None, KillReason::Requested);
     }
 
     /// Kills the tasks of a removed framework. Their updates will never be acknowledged, so each terminal update is
@@ -65,13 +65,13 @@ impl Agent {
         framework_id: Option<&v1::FrameworkId>,
     ) {
         let framework_id = framework_id.and_then(|id| id.value.clone()).unwrap_or_default();
-        let own = self.tasks.iter().filter(|(key, _)| key.framework_id == framework_id);
+        let tasks = self.tasks.iter().filter(|(key, _)| key.framework_id == framework_id);
         let mut keys: Vec<(bool, TaskKey)> =
-            own.map(|(key, task)| (task.phase != Phase::Done, key.clone())).collect();
+            tasks.map(|(key, task)| (task.phase != Phase::Done, key.clone())).collect();
         let executors: Vec<ExecutorKey> =
             self.executors.keys().filter(|key| key.framework_id == framework_id).cloned().collect();
         if keys.is_empty() {
-            self.shut_executors_down(turn, executors, Cause::FrameworkRemoved);
+            self.shut_down_executors(turn, executors, ShutdownCause::FrameworkRemoved);
             return;
         }
         // Handle terminated tasks first, because killing the others writes more records.
@@ -88,27 +88,32 @@ impl Agent {
                 // After a crash now, the agent would resend the dropped updates, which must not follow the terminal
                 // one.
                 task.outbox.hold(record);
-                self.await_record(record, Awaiting::Updated { task: key });
+                self.defer_until_durable(record, DeferredAction::Updated { task: key });
             } else {
                 task.outbox.clear();
                 self.kill(turn, &key, None, KillReason::FrameworkRemoved);
             }
         }
-        self.shut_executors_down(turn, executors, Cause::FrameworkRemoved);
+        self.shut_down_executors(turn, executors, ShutdownCause::FrameworkRemoved);
     }
 
-    fn shut_executors_down(&mut self, turn: &mut Turn<'_>, executors: Vec<ExecutorKey>, cause: Cause) {
+    fn shut_down_executors(
+        &mut self,
+        turn: &mut Turn<'_>,
+        executors: Vec<ExecutorKey>,
+        cause: ShutdownCause,
+    ) {
         for key in executors {
-            self.shut_executor_down(turn, &key, cause);
+            self.shut_down_executor(turn, &key, cause);
         }
     }
 
     pub(crate) fn on_shutdown(&mut self, turn: &mut Turn<'_>, message: Option<String>) {
-        if self.leaving.is_some() {
+        if self.shutdown.is_some() {
             return;
         }
         let message = message.unwrap_or_else(|| "the master requested a shutdown".to_owned());
-        self.leaving = Some(Leaving { message, done: false });
+        self.shutdown = Some(ShutdownState { message, done: false });
         let mut longest_ms = 0;
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
         for key in keys {
@@ -117,9 +122,13 @@ impl Agent {
             }
             self.kill(turn, &key, None, KillReason::AgentShutdown);
         }
-        longest_ms = self.executors.values().map(|one| one.grace_ms(&self.config)).fold(longest_ms, u64::max);
+        longest_ms = self
+            .executors
+            .values()
+            .map(|executor| executor.grace_ms(&self.config))
+            .fold(longest_ms, u64::max);
         let executors: Vec<ExecutorKey> = self.executors.keys().cloned().collect();
-        self.shut_executors_down(turn, executors, Cause::AgentShutdown);
+        self.shut_down_executors(turn, executors, ShutdownCause::AgentShutdown);
         let wait_ms = longest_ms.saturating_add(self.config.shutdown_margin_ms);
         self.timers.set(Timer::Shutdown, turn.now.mono_ms.saturating_add(wait_ms));
     }
@@ -128,17 +137,17 @@ impl Agent {
         self.kill(turn, key, None, KillReason::MaxCompletionTime);
     }
 
-    pub(crate) fn leave_if_nothing_runs(&mut self, turn: &mut Turn<'_>) {
-        let runs = self.tasks.values().any(crate::task::Task::is_live) || !self.executors.is_empty();
-        if self.leaving.is_some() && !runs {
-            self.leave(turn);
+    pub(crate) fn finish_shutdown_if_idle(&mut self, turn: &mut Turn<'_>) {
+        let is_busy = self.tasks.values().any(crate::task::Task::is_live) || !self.executors.is_empty();
+        if self.shutdown.is_some() && !is_busy {
+            self.finish_shutdown(turn);
         }
     }
 
-    pub(crate) fn leave(&mut self, turn: &mut Turn<'_>) {
-        if let Some(leaving) = self.leaving.as_mut().filter(|leaving| !leaving.done) {
-            leaving.done = true;
-            turn.push(Effect::Shutdown { message: leaving.message.clone() });
+    pub(crate) fn finish_shutdown(&mut self, turn: &mut Turn<'_>) {
+        if let Some(shutdown) = self.shutdown.as_mut().filter(|shutdown| !shutdown.done) {
+            shutdown.done = true;
+            turn.push(Effect::Shutdown { message: shutdown.message.clone() });
         }
     }
 
@@ -147,10 +156,10 @@ impl Agent {
         turn: &mut Turn<'_>,
         key: &TaskKey,
         grace_ms: Option<u64>,
-        why: KillReason,
+        kill_reason: KillReason,
     ) {
         let Some(task) = self.tasks.get_mut(key) else {
-            turn.note(Note::KillUnknown { task: key.clone() });
+            turn.log(LogEvent::KillUnknown { task: key.clone() });
             return;
         };
         let grace_ms = grace_ms.unwrap_or_else(|| task.grace_ms(&self.config));
@@ -158,9 +167,9 @@ impl Agent {
         match task.phase {
             Phase::Done => {}
             Phase::Accepting | Phase::Queued => {
-                let reason = match why {
+                let reason = match kill_reason {
                     KillReason::FrameworkRemoved => Reason::FrameworkRemoved,
-                    KillReason::Asked
+                    KillReason::Requested
                     | KillReason::MaxCompletionTime
                     | KillReason::AgentShutdown
                     | KillReason::Unhealthy => Reason::TaskKilledDuringLaunch,
@@ -168,7 +177,7 @@ impl Agent {
                 self.report(
                     turn,
                     key,
-                    News::agent(v1::TaskState::TaskKilled, reason, "killed before it was started"),
+                    StatusDetails::agent(v1::TaskState::TaskKilled, reason, "killed before it was started"),
                 );
             }
             // The task terminates with its executor at the latest.
@@ -178,16 +187,16 @@ impl Agent {
                 if task.kill.is_some_and(|kill| kill.force_at_ms <= force_at_ms) {
                     return;
                 }
-                let why = task.kill.map_or(why, |kill| kill.why);
-                task.kill = Some(Kill { force_at_ms, why });
+                let kill_reason = task.kill.map_or(kill_reason, |kill| kill.reason);
+                task.kill = Some(Kill { force_at_ms, reason: kill_reason });
                 let (phase, container_id) = (task.phase, task.container_id.clone());
-                self.end_probes(key);
-                if first && self.knows_killing(key) {
-                    self.report(turn, key, News::executor(v1::TaskState::TaskKilling));
+                self.stop_probes(key);
+                if first && self.supports_task_killing(key) {
+                    self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskKilling));
                 }
                 match phase {
                     Phase::Running => turn.push(Effect::Kill { task: key.clone(), grace_ms }),
-                    Phase::Launching if first => turn.push(Effect::GiveUp { container_id }),
+                    Phase::Launching if first => turn.push(Effect::CancelLaunch { container_id }),
                     _ => {}
                 }
             }
@@ -195,7 +204,7 @@ impl Agent {
     }
 
     /// Returns whether a task's framework supports TASK_KILLING.
-    fn knows_killing(&self, key: &TaskKey) -> bool {
+    fn supports_task_killing(&self, key: &TaskKey) -> bool {
         self.has_capability(key, v1::framework_info::capability::Type::TaskKillingState)
     }
 }

@@ -8,10 +8,10 @@ use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
 use crate::executors::NewTask;
-use crate::status::News;
+use crate::status::StatusDetails;
 use crate::task::Phase;
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, Launch, Note, TaskKey};
+use crate::{Effect, ExecutorKey, Launch, LogEvent, TaskKey};
 
 impl Agent {
     pub(crate) fn on_run_task(&mut self, turn: &mut Turn<'_>, run: event::RunTask) {
@@ -22,32 +22,36 @@ impl Agent {
         let (framework, info) = (run.framework.unwrap_or_default(), run.task.unwrap_or_default());
         let launch_seq = run.launch_seq.unwrap_or(0);
         let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
-            turn.odd("ignored launch without a framework id or a task id");
+            turn.warn("ignored launch without a framework id or a task id");
             return;
         };
-        if launch_seq <= self.taken_launch_seq && !mutant!("launch-taken-twice") {
-            turn.note(Note::LaunchRepeated { launch_seq, accepted: self.taken_launch_seq });
+        if launch_seq <= self.highest_launch_seq && !mutant!("launch-taken-twice") {
+            turn.log(LogEvent::DuplicateLaunch { launch_seq, accepted: self.highest_launch_seq });
             if launch_seq <= self.accepted_launch_seq {
                 self.send_accepted(turn);
             }
             return;
         }
-        if self.leaving.is_some() {
-            turn.note(Note::TaskRefused { task: key, message: "the agent is shutting down".to_owned() });
+        if self.shutdown.is_some() {
+            turn.log(LogEvent::TaskRejected { task: key, message: "the agent is shutting down".to_owned() });
             return;
         }
         if self.tasks.get(&key).is_some_and(|task| task.phase != Phase::Done) {
-            turn.odd(format!("ignored launch {launch_seq}: task {key} is still active"));
+            turn.warn(format!("ignored launch {launch_seq}: task {key} is still active"));
             return;
         }
-        let refusal = self.refuse(&key, &info, false);
+        let rejection = self.task_rejection(&key, &info, false);
         let executor = ExecutorKey::of_task(&key.framework_id, &info);
         let new = NewTask { key: key.clone(), info, launch_seq, group: None };
-        self.accept(turn, framework, vec![new], refusal.is_none());
-        if let Some(refusal) = refusal {
-            turn.note(Note::TaskRefused { task: key.clone(), message: refusal.message.clone() });
-            self.report(turn, &key, News::agent(refusal.state, refusal.reason, refusal.message));
-            self.executor_refused(executor);
+        self.accept(turn, framework, vec![new], rejection.is_none());
+        if let Some(rejection) = rejection {
+            turn.log(LogEvent::TaskRejected { task: key.clone(), message: rejection.message.clone() });
+            self.report(
+                turn,
+                &key,
+                StatusDetails::agent(rejection.state, rejection.reason, rejection.message),
+            );
+            self.on_executor_rejected(executor);
         }
     }
 
@@ -72,18 +76,18 @@ impl Agent {
             framework: self.frameworks.get(&key.framework_id).cloned().unwrap_or_default(),
             info: task.info.clone(),
             grace_ms: task.grace_ms(&self.config),
-            allowance: task.allowance,
+            limits: task.limits,
         };
         // A previous agent run that stopped during the launch may already have reported TASK_STARTING.
         if !was_starting {
-            self.report(turn, key, News::executor(v1::TaskState::TaskStarting));
+            self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskStarting));
         }
         turn.push(Effect::Launch(Box::new(launch)));
     }
 
     pub(crate) fn on_launched(&mut self, turn: &mut Turn<'_>, key: &TaskKey, pid: u32) {
         let Some(task) = self.tasks.get_mut(key).filter(|task| task.phase == Phase::Launching) else {
-            turn.odd(format!("unexpected start of task {key}, which is not launching"));
+            turn.warn(format!("unexpected start of task {key}, which is not launching"));
             return;
         };
         task.phase = Phase::Running;
@@ -96,21 +100,21 @@ impl Agent {
         if let Some(limit_ms) = max_completion_ms(&task.info) {
             self.timers.set(Timer::MaxCompletion(key.clone()), turn.now.mono_ms.saturating_add(limit_ms));
         }
-        self.begin_probes(turn, key);
-        self.report(turn, key, News::executor(v1::TaskState::TaskRunning));
+        self.start_probes(turn, key);
+        self.report(turn, key, StatusDetails::executor(v1::TaskState::TaskRunning));
     }
 
     pub(crate) fn on_launch_failed(&mut self, turn: &mut Turn<'_>, key: &TaskKey, message: String) {
         let Some(task) = self.tasks.get(key).filter(|task| task.phase == Phase::Launching) else {
-            turn.odd(format!("unexpected launch failure of task {key}, which is not launching: {message}"));
+            turn.warn(format!("unexpected launch failure of task {key}, which is not launching: {message}"));
             return;
         };
-        let news = if task.kill.is_some() {
-            News::agent(v1::TaskState::TaskKilled, Reason::TaskKilledDuringLaunch, message)
+        let details = if task.kill.is_some() {
+            StatusDetails::agent(v1::TaskState::TaskKilled, Reason::TaskKilledDuringLaunch, message)
         } else {
-            News::agent(v1::TaskState::TaskFailed, Reason::ContainerLaunchFailed, message)
+            StatusDetails::agent(v1::TaskState::TaskFailed, Reason::ContainerLaunchFailed, message)
         };
-        self.report(turn, key, news);
+        self.report(turn, key, details);
     }
 }
 

@@ -13,12 +13,12 @@ use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 use crate::agent::{Agent, Turn};
 use crate::checkpoint::Kind;
 use crate::checkpoint::Registered;
-use crate::reconfiguration::lasting;
+use crate::reconfiguration::stable_info;
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, LINK_FORMAT, Note, told};
+use crate::{Effect, ExecutorKey, LINK_FORMAT, LogEvent, told};
 
 /// Delay between REGISTERED and the start of tasks that a previous agent run accepted but did not start.
-const LATE_START_MS: u64 = 500;
+const RECOVERED_START_DELAY_MS: u64 = 500;
 /// Defaults that apply until the master sends its own values.
 const DEFAULT_PING_INTERVAL_MS: u64 = 5_000;
 const DEFAULT_PING_TIMEOUTS: u32 = 5;
@@ -26,17 +26,17 @@ const DEFAULT_PING_TIMEOUTS: u32 = 5;
 pub(crate) struct Link {
     pub(crate) state: LinkState,
     /// Whether this agent process has registered before, in which case a state digest may be sufficient.
-    known: bool,
+    registered_before: bool,
     /// Whether the next registration must send the full state.
-    pub(crate) tells_all: bool,
+    pub(crate) needs_full_state: bool,
     /// Time without an event from the master after which the link is dropped.
-    silence_ms: u64,
+    timeout_ms: u64,
 }
 
 impl Link {
     /// Returns whether this agent process has registered before.
-    pub(crate) fn was_known(&self) -> bool {
-        self.known
+    pub(crate) fn has_registered(&self) -> bool {
+        self.registered_before
     }
 }
 
@@ -51,9 +51,9 @@ impl Default for Link {
     fn default() -> Self {
         Self {
             state: LinkState::Down,
-            known: false,
-            tells_all: false,
-            silence_ms: DEFAULT_PING_INTERVAL_MS * u64::from(DEFAULT_PING_TIMEOUTS),
+            registered_before: false,
+            needs_full_state: false,
+            timeout_ms: DEFAULT_PING_INTERVAL_MS * u64::from(DEFAULT_PING_TIMEOUTS),
         }
     }
 }
@@ -61,21 +61,21 @@ impl Default for Link {
 impl Agent {
     pub(crate) fn on_link_up(&mut self, turn: &mut Turn<'_>) {
         if !self.ready {
-            turn.odd("ignored master link: task recovery has not finished");
+            turn.warn("ignored master link: task recovery has not finished");
             return;
         }
         self.on_link_down();
-        if self.leaving.is_some() {
+        if self.shutdown.is_some() {
             // The master would offer this agent, only to lose it once its tasks have terminated.
             return;
         }
-        self.see_to_volumes(turn);
+        self.ensure_volumes_exist(turn);
         self.link.state = LinkState::Registering;
         self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.config.register_timeout_ms));
-        let call = if self.may_attach() {
-            Call { attach: Some(self.attach()), ..self.call(call::Type::Attach) }
+        let call = if self.can_reregister() {
+            Call { attach: Some(self.build_reregistration()), ..self.call(call::Type::Attach) }
         } else {
-            Call { register: Some(self.register()), ..self.call(call::Type::Register) }
+            Call { register: Some(self.build_registration()), ..self.call(call::Type::Register) }
         };
         turn.push(Effect::Send(Box::new(call)));
     }
@@ -83,16 +83,16 @@ impl Agent {
     pub(crate) fn on_link_down(&mut self) {
         self.link.state = LinkState::Down;
         self.tasks.values_mut().for_each(|task| task.outbox.interrupt());
-        self.answers.clear();
+        self.reconciliations.clear();
         self.timers
-            .cancel_all(|timer| matches!(timer, Timer::Link | Timer::Retry(_) | Timer::AnswerRetry(_)));
+            .cancel_all(|timer| matches!(timer, Timer::Link | Timer::Retry(_) | Timer::ReconcileRetry(_)));
     }
 
-    pub(crate) fn on_silence(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn on_link_timeout(&mut self, turn: &mut Turn<'_>) {
         match self.link.state {
             LinkState::Down => {}
-            LinkState::Registering => self.give_up_link(turn, "registration timed out"),
-            LinkState::Up => self.give_up_link(turn, "master ping timed out"),
+            LinkState::Registering => self.drop_link(turn, "registration timed out"),
+            LinkState::Up => self.drop_link(turn, "master ping timed out"),
         }
     }
 
@@ -103,33 +103,33 @@ impl Agent {
         if event.format() != LINK_FORMAT {
             let reason =
                 format!("event has format {}, but this build supports format {LINK_FORMAT}", event.format());
-            self.give_up_link(turn, reason);
+            self.drop_link(turn, reason);
             return;
         }
         if event.epoch() < self.epoch && !mutant!("agent-obeys-old-masters") {
-            turn.note(Note::StaleEpoch { event: event.epoch(), seen: self.epoch });
-            self.give_up_link(turn, "master has a stale epoch");
+            turn.log(LogEvent::StaleEpoch { event: event.epoch(), seen: self.epoch });
+            self.drop_link(turn, "master has a stale epoch");
             return;
         }
         match event.r#type() {
             event::Type::Registered => self.on_registered(turn, &event),
-            event::Type::TellAll => self.on_tell_all(turn),
+            event::Type::TellAll => self.on_full_state_request(turn),
             event::Type::Shutdown => {
                 self.raise_epoch(turn, event.epoch());
                 self.on_shutdown(turn, event.shutdown.and_then(|shutdown| shutdown.message));
             }
             kind if self.link.state != LinkState::Up => {
-                turn.odd(format!("ignored {} received before REGISTERED", kind.as_str_name()));
+                turn.warn(format!("ignored {} received before REGISTERED", kind.as_str_name()));
             }
             kind => {
                 self.raise_epoch(turn, event.epoch());
-                self.expect_next_event(turn);
-                self.on_order(turn, kind, event);
+                self.reset_link_timeout(turn);
+                self.dispatch_event(turn, kind, event);
             }
         }
     }
 
-    fn on_order(&mut self, turn: &mut Turn<'_>, kind: event::Type, event: Event) {
+    fn dispatch_event(&mut self, turn: &mut Turn<'_>, kind: event::Type, event: Event) {
         use event::Type;
         match kind {
             Type::Ping => self.send(turn, self.call(call::Type::Pong)),
@@ -141,7 +141,7 @@ impl Agent {
                 for executor in event.charged_executors {
                     let named = ExecutorKey::from_ids(event.shutdown_framework.as_ref(), Some(&executor));
                     if let Some(key) = named {
-                        self.tell_of_no_executor(turn, &key);
+                        self.report_missing_executor(turn, &key);
                     }
                 }
             }
@@ -161,11 +161,11 @@ impl Agent {
             }
             Type::Message => self.on_framework_message(turn, event.message.unwrap_or_default()),
             Type::UpdateMasters => {
-                self.follow_masters(turn, event.update_masters.unwrap_or_default().masters);
+                self.update_masters(turn, event.update_masters.unwrap_or_default().masters);
             }
             // The known types here are handled earlier. An unknown type comes from a newer master and is ignored.
             Type::Registered | Type::TellAll | Type::Shutdown | Type::Unknown => {
-                turn.odd("ignored event of unknown type")
+                turn.warn("ignored event of unknown type")
             }
         }
     }
@@ -175,34 +175,37 @@ impl Agent {
         let agent_id = registered.agent_id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
         let cluster_id = registered.cluster_id().to_owned();
         if agent_id.is_empty() {
-            self.give_up_link(turn, "REGISTERED has no agent id");
+            self.drop_link(turn, "REGISTERED has no agent id");
             return;
         }
         // A re-bootstrapped cluster has a far higher epoch than its predecessor, so the agent can never move back.
-        let continued = registered.former_cluster_ids.contains(&self.cluster_id);
-        if !self.cluster_id.is_empty() && cluster_id != self.cluster_id && !continued {
+        let rebootstrapped = registered.former_cluster_ids.contains(&self.cluster_id);
+        if !self.cluster_id.is_empty() && cluster_id != self.cluster_id && !rebootstrapped {
             let reason = format!(
                 "master belongs to cluster {cluster_id}, but this agent belongs to {}",
                 self.cluster_id
             );
-            self.give_up_link(turn, reason);
+            self.drop_link(turn, reason);
             return;
         }
         if !self.agent_id.is_empty() && agent_id != self.agent_id {
             let reason = format!("master assigned agent id {agent_id}, but this agent is {}", self.agent_id);
-            self.give_up_link(turn, reason);
+            self.drop_link(turn, reason);
             return;
         }
         self.raise_epoch(turn, event.epoch());
-        let offered = Some(lasting(&self.config.agent_info));
-        if self.agent_id != agent_id || self.cluster_id != cluster_id || self.offered != offered {
-            if continued {
-                turn.note(Note::ClusterContinued { from: self.cluster_id.clone(), to: cluster_id.clone() });
+        let agent_info = Some(stable_info(&self.config.agent_info));
+        if self.agent_id != agent_id || self.cluster_id != cluster_id || self.registered_info != agent_info {
+            if rebootstrapped {
+                turn.log(LogEvent::ClusterRebootstrapped {
+                    from: self.cluster_id.clone(),
+                    to: cluster_id.clone(),
+                });
             }
             self.agent_id.clone_from(&agent_id);
             self.cluster_id.clone_from(&cluster_id);
-            self.offered.clone_from(&offered);
-            let record = Registered { agent_id: agent_id.clone(), cluster_id, offered };
+            self.registered_info.clone_from(&agent_info);
+            let record = Registered { agent_id: agent_id.clone(), cluster_id, agent_info };
             self.checkpoint(turn, Kind::Registered(Box::new(record)));
         }
         let interval_ms =
@@ -210,13 +213,13 @@ impl Agent {
         let timeouts = registered.ping_timeouts.filter(|count| *count > 0).unwrap_or(DEFAULT_PING_TIMEOUTS);
         self.link = Link {
             state: LinkState::Up,
-            known: true,
-            tells_all: false,
-            silence_ms: interval_ms.saturating_mul(u64::from(timeouts)),
+            registered_before: true,
+            needs_full_state: false,
+            timeout_ms: interval_ms.saturating_mul(u64::from(timeouts)),
         };
-        self.expect_next_event(turn);
-        turn.note(Note::Registered { agent_id, epoch: self.epoch });
-        self.follow_masters(turn, registered.masters);
+        self.reset_link_timeout(turn);
+        turn.log(LogEvent::Registered { agent_id, epoch: self.epoch });
+        self.update_masters(turn, registered.masters);
         // Send messages before updates and exits, after which a scheduler may ignore the executor.
         self.send_unsent_messages(turn);
         let waiting = self.tasks.iter().filter(|(_, task)| !task.outbox.is_empty() || task.waits_for_master);
@@ -224,10 +227,10 @@ impl Agent {
         for key in keys {
             self.send_next_update(turn, &key);
             if self.tasks.get(&key).is_some_and(|task| task.waits_for_master) {
-                self.timers.set(Timer::Start(key), turn.now.mono_ms.saturating_add(LATE_START_MS));
+                self.timers.set(Timer::Start(key), turn.now.mono_ms.saturating_add(RECOVERED_START_DELAY_MS));
             }
         }
-        self.send_unsent_ends(turn);
+        self.send_unsent_exits(turn);
     }
 
     fn raise_epoch(&mut self, turn: &mut Turn<'_>, epoch: u64) {
@@ -237,11 +240,11 @@ impl Agent {
         }
     }
 
-    fn expect_next_event(&mut self, turn: &Turn<'_>) {
-        self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.link.silence_ms));
+    fn reset_link_timeout(&mut self, turn: &Turn<'_>) {
+        self.timers.set(Timer::Link, turn.now.mono_ms.saturating_add(self.link.timeout_ms));
     }
 
-    fn give_up_link(&mut self, turn: &mut Turn<'_>, reason: impl Into<String>) {
+    fn drop_link(&mut self, turn: &mut Turn<'_>, reason: impl Into<String>) {
         self.on_link_down();
         turn.push(Effect::Reconnect { reason: reason.into() });
     }
@@ -268,20 +271,20 @@ impl Agent {
         self.send(turn, self.call(call::Type::Accepted));
     }
 
-    pub(crate) fn register(&self) -> call::Register {
+    pub(crate) fn build_registration(&self) -> call::Register {
         let mut agent_info = self.config.agent_info.clone();
         agent_info.id = self.wire_agent_id();
         call::Register {
             boot_id: Some(self.config.boot_id.clone()),
             agent_info: Some(agent_info),
-            tasks: told::tasks(self.tasks.values(), self.durable_record),
+            tasks: told::task_entries(self.tasks.values(), self.durable_record),
             version: Some(self.config.version.clone()),
             frameworks: self.frameworks.values().cloned().collect(),
-            executors: self.executors.values().map(told::executor).collect(),
+            executors: self.executors.values().map(told::executor_entry).collect(),
             cluster_id: Some(self.cluster_id.clone()),
             epoch: Some(self.epoch),
             ip: Some(self.config.ip.clone()),
-            resources: self.resources.made.clone(),
+            resources: self.resources.dynamic.clone(),
             resources_version: Some(self.resources.version),
             orphaned_volumes: self.resources.orphaned.clone(),
         }

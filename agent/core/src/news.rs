@@ -9,12 +9,12 @@ use prost::Message;
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
 
-use crate::Note;
+use crate::LogEvent;
 use crate::agent::{Agent, Turn};
 use crate::checkpoint::{Drain, Kind};
 
 /// Maximum total encoded size of the stored operations.
-const OPERATIONS_BYTES_MAX: usize = 32 << 20;
+const MAX_OPERATIONS_BYTES: usize = 32 << 20;
 
 /// Framework ID and operation ID.
 type Key = (String, String);
@@ -22,18 +22,18 @@ type Key = (String, String);
 /// Unacknowledged operations, keyed by framework ID and operation ID.
 #[derive(Default)]
 pub(crate) struct Operations {
-    known: BTreeMap<Key, Arc<v1::Operation>>,
-    /// Total encoded size of `known`.
+    entries: BTreeMap<Key, Arc<v1::Operation>>,
+    /// Total encoded size of `entries`.
     bytes: usize,
 }
 
 impl Operations {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<v1::Operation>> {
-        self.known.values()
+        self.entries.values()
     }
 
     fn remove(&mut self, key: &Key) {
-        if let Some(old) = self.known.remove(key) {
+        if let Some(old) = self.entries.remove(key) {
             self.bytes -= old.encoded_len();
         }
     }
@@ -42,19 +42,19 @@ impl Operations {
     fn insert(&mut self, key: Key, operation: v1::Operation) -> bool {
         self.remove(&key);
         let bytes = operation.encoded_len();
-        let fits = self.bytes + bytes <= OPERATIONS_BYTES_MAX;
+        let fits = self.bytes + bytes <= MAX_OPERATIONS_BYTES;
         if fits {
             self.bytes += bytes;
-            self.known.insert(key, Arc::new(operation));
+            self.entries.insert(key, Arc::new(operation));
         }
         fits
     }
 
     /// Panics if the byte count is wrong or exceeds the limit.
-    pub(crate) fn check(&self) {
-        let bytes: usize = self.known.values().map(|one| one.encoded_len()).sum();
+    pub(crate) fn check_invariants(&self) {
+        let bytes: usize = self.entries.values().map(|operation| operation.encoded_len()).sum();
         assert_eq!(self.bytes, bytes, "operation byte count is wrong");
-        assert!(bytes <= OPERATIONS_BYTES_MAX, "operations exceed their size limit");
+        assert!(bytes <= MAX_OPERATIONS_BYTES, "operations exceed their size limit");
     }
 }
 
@@ -68,7 +68,7 @@ impl Agent {
             return;
         }
         if drain.config.is_some() != self.drain.config.is_some() {
-            turn.note(Note::Drain { draining: drain.config.is_some() });
+            turn.log(LogEvent::Drain { draining: drain.config.is_some() });
         }
         self.drain = drain;
         self.checkpoint(turn, Kind::Drain(drain));
@@ -83,15 +83,15 @@ impl Agent {
             let id = name.operation_id.and_then(|id| id.value).unwrap_or_default();
             self.operations.remove(&(framework_id, id));
         }
-        let mut left_out = 0_usize;
+        let mut omitted = 0_usize;
         for operation in update.operations {
             let framework_id = operation.framework_id.as_ref().map_or("", |id| id.value()).to_owned();
             let id = operation.info.as_ref().and_then(|info| info.id.as_ref()).map_or("", |id| id.value());
             let key = (framework_id, id.to_owned());
-            left_out += usize::from(!self.operations.insert(key, operation));
+            omitted += usize::from(!self.operations.insert(key, operation));
         }
-        if left_out > 0 {
-            turn.odd(format!("{left_out} operations are not shown: size limit reached"));
+        if omitted > 0 {
+            turn.warn(format!("{omitted} operations are not shown: size limit reached"));
         }
     }
 }
@@ -113,13 +113,13 @@ mod tests {
         let mut operations = Operations::default();
         let kept = (0..100).filter(|number| operations.insert(key(*number), long.clone())).count();
         assert_eq!(kept, 31, "each is slightly larger than 1 MiB");
-        operations.check();
+        operations.check_invariants();
         assert!(operations.insert(key(0), long.clone()), "replacing an operation reuses its space");
         operations.remove(&key(1));
         operations.remove(&key(77));
         assert!(operations.insert(key(99), long.clone()));
         assert!(!operations.insert(key(98), long));
-        operations.check();
+        operations.check_invariants();
         assert_eq!(operations.iter().count(), 31);
     }
 }

@@ -10,28 +10,28 @@ use tepui_proto::v1;
 
 /// Maximum number of pending updates per task. Bounds the agent's memory if an executor keeps sending updates that the
 /// scheduler does not acknowledge.
-const WAITING_MAX: usize = 1_000;
-const WAITING_BYTES_MAX: usize = 16 << 20;
+const MAX_PENDING: usize = 1_000;
+const MAX_PENDING_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    queue: VecDeque<Queued>,
+    queue: VecDeque<PendingUpdate>,
     /// Retry delay after the attempt in flight. `None` if no update is in flight.
-    pause_ms: Option<u64>,
+    retry_delay_ms: Option<u64>,
     latest: Option<v1::TaskStatus>,
     /// The latest update that has left the queue.
-    settled: Option<v1::TaskStatus>,
+    last_removed: Option<v1::TaskStatus>,
 }
 
 #[derive(Debug)]
-struct Queued {
+struct PendingUpdate {
     status: v1::TaskStatus,
     /// Number of the checkpoint record that makes it durable, or 0 if it needs none.
     record: u64,
     bytes: usize,
 }
 
-impl Queued {
+impl PendingUpdate {
     fn new(status: v1::TaskStatus, record: u64) -> Self {
         Self { bytes: status.encoded_len(), status, record }
     }
@@ -43,40 +43,40 @@ impl Outbox {
         unacknowledged: VecDeque<v1::TaskStatus>,
         latest: Option<v1::TaskStatus>,
     ) -> Self {
-        let queue = unacknowledged.into_iter().map(|status| Queued::new(status, 0)).collect();
-        Self { queue, pause_ms: None, settled: latest.clone(), latest }
+        let queue = unacknowledged.into_iter().map(|status| PendingUpdate::new(status, 0)).collect();
+        Self { queue, retry_delay_ms: None, last_removed: latest.clone(), latest }
     }
 
     pub(crate) fn push(&mut self, status: v1::TaskStatus, record: u64) {
         self.latest = Some(status.clone());
-        self.queue.push_back(Queued::new(status, record));
+        self.queue.push_back(PendingUpdate::new(status, record));
     }
 
     /// Marks the oldest update as in flight and returns it with its retry delay. Returns `None` if an update is already
     /// in flight or its record is newer than `durable`.
-    pub(crate) fn start(&mut self, durable: u64, first_pause_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
+    pub(crate) fn start(&mut self, durable: u64, first_delay_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
         let head = if mutant!("newest-update-first") { self.queue.back() } else { self.queue.front() };
         let head = head.filter(|head| head.record <= durable || mutant!("told-before-it-is-durable"))?;
-        if self.pause_ms.is_some() {
+        if self.retry_delay_ms.is_some() {
             return None;
         }
-        self.pause_ms = Some(first_pause_ms);
-        Some((&head.status, first_pause_ms))
+        self.retry_delay_ms = Some(first_delay_ms);
+        Some((&head.status, first_delay_ms))
     }
 
     /// Returns the in-flight update for resending, with the next retry delay.
-    pub(crate) fn repeat(&mut self, longest_pause_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
+    pub(crate) fn retry(&mut self, max_delay_ms: u64) -> Option<(&v1::TaskStatus, u64)> {
         if mutant!("update-not-repeated") {
             return None;
         }
-        let pause_ms = self.pause_ms?.saturating_mul(2).min(longest_pause_ms);
-        self.pause_ms = Some(pause_ms);
-        self.queue.front().map(|head| (&head.status, pause_ms))
+        let delay_ms = self.retry_delay_ms?.saturating_mul(2).min(max_delay_ms);
+        self.retry_delay_ms = Some(delay_ms);
+        self.queue.front().map(|head| (&head.status, delay_ms))
     }
 
     /// Returns the current retry delay if the update with this UUID is in flight.
-    pub(crate) fn pause_after(&self, uuid: &[u8]) -> Option<u64> {
-        self.pause_ms.filter(|_| self.queue.front().is_some_and(|head| head.status.uuid() == uuid))
+    pub(crate) fn retry_delay_for(&self, uuid: &[u8]) -> Option<u64> {
+        self.retry_delay_ms.filter(|_| self.queue.front().is_some_and(|head| head.status.uuid() == uuid))
     }
 
     /// Holds back the oldest update until this record is durable.
@@ -88,7 +88,7 @@ impl Outbox {
 
     /// Resets the in-flight state after the link is lost.
     pub(crate) fn interrupt(&mut self) {
-        self.pause_ms = None;
+        self.retry_delay_ms = None;
     }
 
     /// Removes and returns the acknowledged update. Returns `None` if `uuid` is not that of the oldest.
@@ -96,22 +96,22 @@ impl Outbox {
         if self.queue.front().is_none_or(|head| head.status.uuid() != uuid) {
             return None;
         }
-        self.pause_ms = None;
-        self.settled = self.queue.pop_front().map(|head| head.status);
-        self.settled.clone()
+        self.retry_delay_ms = None;
+        self.last_removed = self.queue.pop_front().map(|head| head.status);
+        self.last_removed.clone()
     }
 
     /// Replaces the newest update without sending it.
     pub(crate) fn replace_latest(&mut self, status: v1::TaskStatus) {
-        self.settled = Some(status.clone());
+        self.last_removed = Some(status.clone());
         self.latest = Some(status);
     }
 
     /// Drops all pending updates.
     pub(crate) fn clear(&mut self) {
-        self.settled = self.latest.clone();
+        self.last_removed = self.latest.clone();
         self.queue.clear();
-        self.pause_ms = None;
+        self.retry_delay_ms = None;
     }
 
     /// Drops all pending updates except the newest.
@@ -122,7 +122,7 @@ impl Outbox {
     }
 
     /// Returns whether the update with this UUID is pending or is the latest one.
-    pub(crate) fn has(&self, uuid: &[u8]) -> bool {
+    pub(crate) fn contains(&self, uuid: &[u8]) -> bool {
         let newest = self.latest.as_ref().is_some_and(|status| status.uuid() == uuid);
         newest || self.queue.iter().any(|queued| queued.status.uuid() == uuid)
     }
@@ -135,7 +135,7 @@ impl Outbox {
     /// Returns whether the queue is full, in which case only a terminal update may be added.
     pub(crate) fn is_full(&self) -> bool {
         let bytes: usize = self.queue.iter().map(|queued| queued.bytes).sum();
-        self.queue.len() >= WAITING_MAX || bytes >= WAITING_BYTES_MAX
+        self.queue.len() >= MAX_PENDING || bytes >= MAX_PENDING_BYTES
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -150,7 +150,7 @@ impl Outbox {
     /// Returns the latest durable update, which is the latest one that may be reported.
     pub(crate) fn latest_durable(&self, durable: u64) -> Option<&v1::TaskStatus> {
         let queued = self.queue.iter().rev().find(|queued| queued.record <= durable);
-        queued.map(|queued| &queued.status).or(self.settled.as_ref())
+        queued.map(|queued| &queued.status).or(self.last_removed.as_ref())
     }
 
     /// Returns the state of the latest durable update, or TASK_STAGING if there is none.
@@ -200,11 +200,11 @@ mod tests {
     #[test]
     fn backoff_doubles_up_to_the_maximum_and_resets_after_an_interruption() {
         let mut outbox = Outbox::default();
-        assert!(outbox.repeat(100).is_none());
+        assert!(outbox.retry(100).is_none());
         outbox.push(status(1), 0);
         outbox.start(0, 10);
-        let pauses: Vec<u64> = (0..5).map(|_| outbox.repeat(100).unwrap().1).collect();
-        assert_eq!(pauses, [20, 40, 80, 100, 100]);
+        let delays: Vec<u64> = (0..5).map(|_| outbox.retry(100).unwrap().1).collect();
+        assert_eq!(delays, [20, 40, 80, 100, 100]);
         outbox.interrupt();
         assert_eq!(outbox.start(0, 10).unwrap().1, 10);
     }
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn the_queue_is_bounded_in_count_and_bytes() {
         let mut outbox = Outbox::default();
-        for _ in 0..WAITING_MAX {
+        for _ in 0..MAX_PENDING {
             assert!(!outbox.is_full());
             outbox.push(status(1), 0);
         }
@@ -220,7 +220,7 @@ mod tests {
         outbox.acknowledge(&[1]);
         assert!(!outbox.is_full());
         let mut large = status(1);
-        large.data = Some(vec![0; WAITING_BYTES_MAX].into());
+        large.data = Some(vec![0; MAX_PENDING_BYTES].into());
         outbox.push(large, 0);
         assert!(outbox.is_full());
     }

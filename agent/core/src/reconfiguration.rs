@@ -34,27 +34,28 @@ impl ReconfigurationPolicy {
     ///
     /// # Errors
     /// Returns a description of the change that is not allowed.
-    pub fn check(self, known: &State, now: &v1::AgentInfo, rebooted: bool) -> Result<(), String> {
+    pub fn check(self, state: &State, current: &v1::AgentInfo, rebooted: bool) -> Result<(), String> {
         // The agent has never registered, or last registered with an older build.
-        let Some(before) = &known.offered else { return Ok(()) };
-        let now = lasting(now);
-        if *before == now {
+        let Some(before) = &state.registered_info else { return Ok(()) };
+        let current = stable_info(current);
+        if *before == current {
             return Ok(());
         }
         match self {
-            Self::Equal => differ("hostname", before.hostname(), now.hostname())
-                .and_then(|()| resources(before, &now, |before, now| before == now))
+            Self::Equal => check_unchanged("hostname", before.hostname(), current.hostname())
+                .and_then(|()| check_resources(before, &current, |before, current| before == current))
                 .and_then(|()| Err("attributes or domain changed".to_owned())),
-            Self::Additive if rebooted || !runs_something(known) => reservations(known, &now),
+            Self::Additive if rebooted || !has_workload(state) => check_reservations(state, &current),
             Self::Additive => {
-                differ("hostname", before.hostname(), now.hostname())?;
-                resources(before, &now, |before, now| now.covers(before))?;
-                let gone = before.attributes.iter().find(|attribute| !now.attributes.contains(attribute));
-                if let Some(gone) = gone {
-                    return Err(format!("attribute '{}' was changed or removed", gone.name()));
+                check_unchanged("hostname", before.hostname(), current.hostname())?;
+                check_resources(before, &current, |before, current| current.covers(before))?;
+                let removed =
+                    before.attributes.iter().find(|attribute| !current.attributes.contains(attribute));
+                if let Some(removed) = removed {
+                    return Err(format!("attribute '{}' was changed or removed", removed.name()));
                 }
                 match &before.domain {
-                    Some(_) if before.domain != now.domain => Err("domain changed".to_owned()),
+                    Some(_) if before.domain != current.domain => Err("domain changed".to_owned()),
                     _ => Ok(()),
                 }
             }
@@ -62,43 +63,48 @@ impl ReconfigurationPolicy {
     }
 }
 
-fn runs_something(known: &State) -> bool {
-    let ended = |task: &TaskRecord| task.latest.as_ref().is_some_and(|status| status.state().is_terminal());
-    let tasks = known.tasks.iter().filter(|(_, task)| !ended(task)).map(|(key, _)| &key.framework_id);
+fn has_workload(state: &State) -> bool {
+    let is_terminal =
+        |task: &TaskRecord| task.latest.as_ref().is_some_and(|status| status.state().is_terminal());
+    let tasks = state.tasks.iter().filter(|(_, task)| !is_terminal(task)).map(|(key, _)| &key.framework_id);
     // Tasks and executors of frameworks without checkpointing terminated with the agent.
-    known.executors.keys().map(|key| &key.framework_id).chain(tasks).any(|id| known.outlives_agent(id))
+    state.executors.keys().map(|key| &key.framework_id).chain(tasks).any(|id| state.outlives_agent(id))
 }
 
 /// Checks that the reservations and volumes still fit, since they hold data or are promised to a role.
-fn reservations(known: &State, now: &v1::AgentInfo) -> Result<(), String> {
-    let own = Resources::from_proto(&now.resources).map_err(|error| error.to_string())?;
-    let (_, left) = apply_dynamic(&own, &known.resources.made);
-    let names: BTreeSet<&str> = left.iter().map(v1::Resource::name).collect();
+fn check_reservations(state: &State, current: &v1::AgentInfo) -> Result<(), String> {
+    let base = Resources::from_proto(&current.resources).map_err(|error| error.to_string())?;
+    let (_, unfit) = apply_dynamic(&base, &state.resources.dynamic);
+    let names: BTreeSet<&str> = unfit.iter().map(v1::Resource::name).collect();
     if names.is_empty() {
         return Ok(());
     }
     let names: Vec<&str> = names.into_iter().collect();
-    Err(format!("less {} than frameworks have reserved: the agent now has '{own}'", names.join(", ")))
+    Err(format!("less {} than frameworks have reserved: the agent now has '{base}'", names.join(", ")))
 }
 
 /// Returns the part of the `AgentInfo` that masters and frameworks may rely on. The port may change at each start.
-pub(crate) fn lasting(info: &v1::AgentInfo) -> v1::AgentInfo {
+pub(crate) fn stable_info(info: &v1::AgentInfo) -> v1::AgentInfo {
     v1::AgentInfo { id: None, port: None, ..info.clone() }
 }
 
-fn differ(what: &str, before: &str, now: &str) -> Result<(), String> {
-    if before == now { Ok(()) } else { Err(format!("{what} was '{before}' and is now '{now}'")) }
+fn check_unchanged(field: &str, before: &str, current: &str) -> Result<(), String> {
+    if before == current { Ok(()) } else { Err(format!("{field} was '{before}' and is now '{current}'")) }
 }
 
-fn resources(
+fn check_resources(
     before: &v1::AgentInfo,
-    now: &v1::AgentInfo,
-    fit: impl Fn(&Resources, &Resources) -> bool,
+    current: &v1::AgentInfo,
+    is_allowed: impl Fn(&Resources, &Resources) -> bool,
 ) -> Result<(), String> {
     let read =
         |info: &v1::AgentInfo| Resources::from_proto(&info.resources).map_err(|error| error.to_string());
-    let (before, now) = (read(before)?, read(now)?);
-    if fit(&before, &now) { Ok(()) } else { Err(format!("resources were '{before}' and are now '{now}'")) }
+    let (before, current) = (read(before)?, read(current)?);
+    if is_allowed(&before, &current) {
+        Ok(())
+    } else {
+        Err(format!("resources were '{before}' and are now '{current}'"))
+    }
 }
 
 #[cfg(test)]
@@ -119,16 +125,18 @@ mod tests {
         }
     }
 
-    fn known(busy: bool) -> State {
-        let mut known =
-            State { offered: Some(lasting(&info("cpus:4;mem:100", "rack:a"))), ..State::default() };
+    fn recovered_state(busy: bool) -> State {
+        let mut state = State {
+            registered_info: Some(stable_info(&info("cpus:4;mem:100", "rack:a"))),
+            ..State::default()
+        };
         if busy {
-            known
+            state
                 .frameworks
                 .insert("f".to_owned(), v1::FrameworkInfo { checkpoint: Some(true), ..Default::default() });
-            known.tasks.insert(TaskKey::new("f", "t"), crate::checkpoint::TaskRecord::default());
+            state.tasks.insert(TaskKey::new("f", "t"), crate::checkpoint::TaskRecord::default());
         }
-        known
+        state
     }
 
     #[test]
@@ -137,7 +145,7 @@ mod tests {
         let less = info("cpus:2;mem:200", "rack:a");
         let moved = info("cpus:4;mem:100", "rack:b");
         let renamed = v1::AgentInfo { hostname: Some("i".to_owned()), ..more.clone() };
-        for (policy, busy, now, refused) in [
+        for (policy, busy, current, expected_error) in [
             (Additive, true, &more, None),
             (Additive, true, &renamed, Some("hostname")),
             (Additive, false, &renamed, None),
@@ -148,16 +156,19 @@ mod tests {
             (Equal, false, &more, Some("gpus")),
             (Equal, false, &moved, Some("attributes")),
         ] {
-            let result = policy.check(&known(busy), now, false);
-            assert_eq!(result.is_err(), refused.is_some(), "{policy:?} {busy} {result:?}");
-            assert!(refused.is_none_or(|word| result.unwrap_err().contains(word)), "{refused:?}");
+            let result = policy.check(&recovered_state(busy), current, false);
+            assert_eq!(result.is_err(), expected_error.is_some(), "{policy:?} {busy} {result:?}");
+            assert!(
+                expected_error.is_none_or(|text| result.unwrap_err().contains(text)),
+                "{expected_error:?}"
+            );
         }
     }
 
     #[test]
     fn a_reboot_terminates_tasks_but_keeps_reservations() {
         let less = info("cpus:2;mem:100", "rack:a");
-        let mut state = known(true);
+        let mut state = recovered_state(true);
         assert!(Additive.check(&state, &less, false).is_err());
         assert_eq!(Additive.check(&state, &less, true), Ok(()));
         let reserved = |text: &str| {
@@ -166,16 +177,16 @@ mod tests {
                 Reservation { kind: ReservationKind::Dynamic, role, principal: None, labels: Vec::new() };
             Resources::parse(text).unwrap().reserve(&by).to_proto()
         };
-        state.resources.made = reserved("cpus:2");
+        state.resources.dynamic = reserved("cpus:2");
         assert_eq!(Additive.check(&state, &less, true), Ok(()));
-        state.resources.made = reserved("cpus:3");
+        state.resources.dynamic = reserved("cpus:3");
         assert!(Additive.check(&state, &less, true).unwrap_err().contains("cpus"));
     }
 
     #[test]
     fn a_port_change_and_a_first_start_are_always_allowed() {
         let elsewhere = v1::AgentInfo { port: Some(1), ..info("cpus:4;mem:100", "rack:a") };
-        assert_eq!(Equal.check(&known(true), &elsewhere, false), Ok(()));
+        assert_eq!(Equal.check(&recovered_state(true), &elsewhere, false), Ok(()));
         assert_eq!(Equal.check(&State::default(), &elsewhere, false), Ok(()));
     }
 }

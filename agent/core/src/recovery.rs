@@ -8,40 +8,40 @@ use std::collections::BTreeMap;
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
-use crate::agent::{Agent, Awaiting, Turn};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Kind, Moved};
 use crate::launches::max_completion_ms;
 use crate::link::LinkState;
 use crate::probes::milliseconds;
-use crate::status::News;
+use crate::status::StatusDetails;
 use crate::task::{Kill, KillReason, Phase};
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, Exit, Found, TaskKey};
+use crate::{Effect, ExecutorKey, Exit, RecoveredProcess, TaskKey};
 
 /// Allowed delay between the runtime inspecting a task's process and the core receiving the result.
-const LOOKED_MS: u64 = 5_000;
+const RECOVERY_SLACK_MS: u64 = 5_000;
 
 impl Agent {
     pub(crate) fn on_recovered(
         &mut self,
         turn: &mut Turn<'_>,
-        processes: Vec<(TaskKey, Found)>,
-        executors: Vec<(ExecutorKey, Found)>,
+        processes: Vec<(TaskKey, RecoveredProcess)>,
+        executors: Vec<(ExecutorKey, RecoveredProcess)>,
     ) {
         if self.ready {
             return;
         }
         self.ready = true;
-        let mut found: BTreeMap<TaskKey, Found> = processes.into_iter().collect();
-        let mut found_executors: BTreeMap<ExecutorKey, Found> = executors.into_iter().collect();
+        let mut found: BTreeMap<TaskKey, RecoveredProcess> = processes.into_iter().collect();
+        let mut executor_processes: BTreeMap<ExecutorKey, RecoveredProcess> = executors.into_iter().collect();
         let executors: Vec<ExecutorKey> = self.executors.keys().cloned().collect();
         for key in executors {
-            let found = found_executors.remove(&key);
+            let found = executor_processes.remove(&key);
             self.recover_executor(turn, &key, found);
         }
         let keys: Vec<TaskKey> = self.tasks.keys().cloned().collect();
         for key in keys {
-            if !self.checkpoints(&key.framework_id) {
+            if !self.is_checkpointing(&key.framework_id) {
                 // The task terminated with the agent, and the master has already notified its framework.
                 self.forget(turn, &key);
                 continue;
@@ -50,13 +50,16 @@ impl Agent {
             match task.phase {
                 // The executor terminated, and the agent stopped before it could report the task as terminal.
                 Phase::Recovering if task.executor.is_some() => {
-                    let refusal =
-                        self.never_delivered(&key, "the agent restarted, and the executor has terminated");
-                    let news = News::agent(refusal.state, Reason::AgentRestarted, refusal.message);
-                    self.report(turn, &key, news);
+                    let rejection = self
+                        .undelivered_rejection(&key, "the agent restarted, and the executor has terminated");
+                    let details =
+                        StatusDetails::agent(rejection.state, Reason::AgentRestarted, rejection.message);
+                    self.report(turn, &key, details);
                 }
                 Phase::Recovering => {
-                    let lost = || Found::Lost { message: "no process or exit status was found".to_owned() };
+                    let lost = || RecoveredProcess::Lost {
+                        message: "no process or exit status was found".to_owned(),
+                    };
                     let found = found.remove(&key).unwrap_or_else(lost);
                     self.recover(turn, &key, found);
                 }
@@ -67,32 +70,32 @@ impl Agent {
         }
     }
 
-    fn recover(&mut self, turn: &mut Turn<'_>, key: &TaskKey, found: Found) {
-        match found {
-            Found::Running { pid, ran_ms } => self.adopt(turn, key, pid, ran_ms),
-            Found::Exited(exit) => {
+    fn recover(&mut self, turn: &mut Turn<'_>, key: &TaskKey, process: RecoveredProcess) {
+        match process {
+            RecoveredProcess::Running { pid, ran_ms } => self.adopt(turn, key, pid, ran_ms),
+            RecoveredProcess::Exited(exit) => {
                 if matches!(exit, Exit::Status { .. } | Exit::Limited { .. }) {
-                    self.report_run(turn, key);
+                    self.report_started(turn, key);
                 }
                 self.on_recovered_exit(turn, key, exit);
             }
-            Found::Lost { message } => {
+            RecoveredProcess::Lost { message } => {
                 let message = format!("lost while the agent was down: {message}");
                 self.on_recovered_exit(turn, key, Exit::Unknown { message });
             }
-            Found::NeverStarted if self.is_yet_to_run(key) => self.start_elsewhere(turn, key),
-            Found::NeverStarted => {
+            RecoveredProcess::NeverStarted if self.has_not_run(key) => self.move_to_new_container(turn, key),
+            RecoveredProcess::NeverStarted => {
                 let partition_aware =
                     self.has_capability(key, v1::framework_info::capability::Type::PartitionAware);
                 let state =
                     if partition_aware { v1::TaskState::TaskDropped } else { v1::TaskState::TaskLost };
                 let message = "the agent restarted before the task was started";
-                self.report(turn, key, News::agent(state, Reason::AgentRestarted, message));
+                self.report(turn, key, StatusDetails::agent(state, Reason::AgentRestarted, message));
             }
         }
     }
 
-    fn is_yet_to_run(&self, key: &TaskKey) -> bool {
+    fn has_not_run(&self, key: &TaskKey) -> bool {
         use v1::TaskState::{TaskStaging, TaskStarting};
         let latest = self.tasks.get(key).map(|task| task.outbox.latest_state());
         matches!(latest, Some(TaskStaging | TaskStarting))
@@ -100,20 +103,20 @@ impl Agent {
 
     /// Sends the missing TASK_STARTING and TASK_RUNNING updates of a command that started while the agent was down,
     /// even if it has since exited.
-    fn report_run(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
+    fn report_started(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         use v1::TaskState::{TaskRunning, TaskStaging, TaskStarting};
         let latest = self.tasks.get(key).map(|task| task.outbox.latest_state());
         if latest == Some(TaskStaging) {
-            self.report(turn, key, News::executor(TaskStarting));
+            self.report(turn, key, StatusDetails::executor(TaskStarting));
         }
         if matches!(latest, Some(TaskStaging | TaskStarting)) {
-            self.report(turn, key, News::executor(TaskRunning));
+            self.report(turn, key, StatusDetails::executor(TaskRunning));
         }
     }
 
     /// Starts a recovered task that never ran. Does nothing if the link is down again, because the next master must
     /// first be able to kill the task.
-    pub(crate) fn start_late(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
+    pub(crate) fn start_recovered_task(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         if self.link.state != LinkState::Up {
             return;
         }
@@ -125,7 +128,7 @@ impl Agent {
 
     /// Prepares the launch of a task that was accepted but never started. It gets a new container, because a delayed
     /// shim may still appear for the old one, where it finds that it must not start the task.
-    fn start_elsewhere(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
+    fn move_to_new_container(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let container_id = self.ids.uuid_text();
         let (framework_id, task_id) = (key.framework_id.clone(), key.task_id.clone());
         let record = self.checkpoint(
@@ -136,17 +139,17 @@ impl Agent {
         (task.phase, task.record, task.waits_for_master) = (Phase::Accepting, record, true);
         let former = std::mem::replace(&mut task.container_id, container_id);
         let launch_seq = task.launch_seq;
-        self.await_record(record, Awaiting::Accepted { task: key.clone(), launch_seq });
+        self.defer_until_durable(record, DeferredAction::Accepted { task: key.clone(), launch_seq });
         turn.push(Effect::Forgotten { task: key.clone(), container_id: former });
     }
 
     fn on_recovered_exit(&mut self, turn: &mut Turn<'_>, key: &TaskKey, exit: Exit) {
-        self.remember_kill(turn, key);
+        self.restore_kill(turn, key);
         self.on_exited(turn, key, exit);
     }
 
     fn adopt(&mut self, turn: &mut Turn<'_>, key: &TaskKey, pid: u32, ran_ms: u64) {
-        self.remember_kill(turn, key);
+        self.restore_kill(turn, key);
         let Some(task) = self.tasks.get_mut(key) else { return };
         task.phase = Phase::Running;
         task.pid = Some(pid);
@@ -155,8 +158,10 @@ impl Agent {
         let killed_s = task.outbox.latest().and_then(|status| status.timestamp).unwrap_or_default();
         let dying_ms = turn.now.wall_ms.saturating_sub(milliseconds(killed_s));
         if let Some(kill) = &mut task.kill {
-            if limit_ms.is_some_and(|limit_ms| limit_ms <= (ran_ms + LOOKED_MS).saturating_sub(dying_ms)) {
-                kill.why = KillReason::MaxCompletionTime;
+            if limit_ms
+                .is_some_and(|limit_ms| limit_ms <= (ran_ms + RECOVERY_SLACK_MS).saturating_sub(dying_ms))
+            {
+                kill.reason = KillReason::MaxCompletionTime;
             }
             let grace_ms = kill.force_at_ms.saturating_sub(turn.now.mono_ms);
             turn.push(Effect::Kill { task: key.clone(), grace_ms });
@@ -166,16 +171,16 @@ impl Agent {
             let at_ms = turn.now.mono_ms.saturating_add(limit_ms.saturating_sub(ran_ms));
             self.timers.set(Timer::MaxCompletion(key.clone()), at_ms);
         }
-        self.begin_probes(turn, key);
-        self.report_run(turn, key);
+        self.start_probes(turn, key);
+        self.report_started(turn, key);
     }
 
     /// Restores the pending kill of a task whose latest state is TASK_KILLING.
-    fn remember_kill(&mut self, turn: &Turn<'_>, key: &TaskKey) {
+    fn restore_kill(&mut self, turn: &Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         if task.outbox.latest_state() == v1::TaskState::TaskKilling {
             let force_at_ms = turn.now.mono_ms.saturating_add(task.grace_ms(&self.config));
-            task.kill = Some(Kill { force_at_ms, why: KillReason::Asked });
+            task.kill = Some(Kill { force_at_ms, reason: KillReason::Requested });
         }
     }
 }

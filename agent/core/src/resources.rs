@@ -11,14 +11,14 @@ use tepui_proto::role;
 use tepui_proto::tepui::agent_link::{Call, call, event};
 use tepui_proto::v1;
 
-use crate::agent::{Agent, Awaiting, Turn};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Kind, Resources, State};
-use crate::{Effect, Note, VolumeName};
+use crate::{Effect, LogEvent, VolumeName};
 
 impl Resources {
     /// Returns the names of all volumes, including orphaned ones.
     pub(crate) fn volumes(&self) -> Vec<VolumeName> {
-        let names = self.made.iter().chain(&self.orphaned).filter_map(volume_of);
+        let names = self.dynamic.iter().chain(&self.orphaned).filter_map(volume_of);
         names.collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
@@ -26,9 +26,13 @@ impl Resources {
 impl State {
     /// Returns the names of all known volumes, including those used by tasks and executors.
     pub fn volumes(&self) -> BTreeSet<VolumeName> {
-        let of_tasks = self.tasks.values().flat_map(|task| &task.info.resources);
-        let of_executors = self.executors.values().flat_map(|executor| &executor.info.resources);
-        of_tasks.chain(of_executors).filter_map(volume_of).chain(self.resources.volumes()).collect()
+        let task_resources = self.tasks.values().flat_map(|task| &task.info.resources);
+        let executor_resources = self.executors.values().flat_map(|executor| &executor.info.resources);
+        task_resources
+            .chain(executor_resources)
+            .filter_map(volume_of)
+            .chain(self.resources.volumes())
+            .collect()
     }
 }
 
@@ -36,24 +40,25 @@ impl Agent {
     /// Recreates the missing directories of recovered volumes. After a power loss, a volume may have been destroyed
     /// while the record of that was lost. A cluster that knows this repeats the order. A cluster that has forgotten the
     /// agent trusts its report, so the volume must exist, even if empty.
-    pub(crate) fn see_to_volumes(&mut self, turn: &mut Turn<'_>) {
-        let create = std::mem::take(&mut self.unseen_volumes);
+    pub(crate) fn ensure_volumes_exist(&mut self, turn: &mut Turn<'_>) {
+        let create = std::mem::take(&mut self.unverified_volumes);
         if !create.is_empty() {
             turn.push(Effect::Volumes { destroy: Vec::new(), create });
         }
     }
 
     pub(crate) fn on_update_resources(&mut self, turn: &mut Turn<'_>, update: event::UpdateResources) {
-        let (version, known) = (update.version(), self.resources.version);
-        if version <= known {
+        let (version, current) = (update.version(), self.resources.version);
+        if version <= current {
             // A duplicate. Its volumes are already destroyed, whether or not its record is durable.
-            self.send_resources_accepted(turn, known);
+            self.send_resources_accepted(turn, current);
             return;
         }
-        let destroyed = update.destroyed.iter().filter(|one| one.version() > known);
-        let destroyed: BTreeSet<VolumeName> =
-            destroyed.filter_map(|one| checked(one.role(), one.persistence_id())).collect();
-        let before = volumes(&self.resources.made);
+        let destroyed = update.destroyed.iter().filter(|volume| volume.version() > current);
+        let destroyed: BTreeSet<VolumeName> = destroyed
+            .filter_map(|volume| valid_volume_name(volume.role(), volume.persistence_id()))
+            .collect();
+        let before = volumes(&self.resources.dynamic);
         let after = volumes(&update.resources);
         let mut orphaned = volumes(&self.resources.orphaned);
         orphaned.extend(before.iter().map(|(name, volume)| (name.clone(), volume.clone())));
@@ -63,7 +68,7 @@ impl Agent {
         if !orphaned.is_empty() {
             let names: Vec<String> =
                 orphaned.keys().map(|name| format!("{}/{}", name.role, name.id)).collect();
-            turn.note(Note::VolumesOrphaned { names: names.join(", ") });
+            turn.log(LogEvent::VolumesOrphaned { names: names.join(", ") });
         }
         if !destroyed.is_empty() || !create.is_empty() {
             // This precedes the record: if the agent stops in between, the master resends the update and the agent
@@ -72,11 +77,11 @@ impl Agent {
             // which the agent removes at startup.
             turn.push(Effect::Volumes { destroy: destroyed.into_iter().collect(), create });
         }
-        turn.note(Note::Resources { version });
+        turn.log(LogEvent::Resources { version });
         self.resources =
-            Resources { version, made: update.resources, orphaned: orphaned.into_values().collect() };
+            Resources { version, dynamic: update.resources, orphaned: orphaned.into_values().collect() };
         let record = self.checkpoint(turn, Kind::Resources(self.resources.clone()));
-        self.await_record(record, Awaiting::Resources { version });
+        self.defer_until_durable(record, DeferredAction::Resources { version });
     }
 
     pub(crate) fn send_resources_accepted(&self, turn: &mut Turn<'_>, version: u64) {
@@ -95,14 +100,14 @@ pub fn is_volume(resource: &v1::Resource) -> bool {
 pub fn volume_of(resource: &v1::Resource) -> Option<VolumeName> {
     let id = resource.disk.as_ref()?.persistence.as_ref()?.id();
     let refined = resource.reservations.last().and_then(|last| last.role.as_deref());
-    checked(refined.or(resource.role.as_deref()).unwrap_or(role::ANY), id)
+    valid_volume_name(refined.or(resource.role.as_deref()).unwrap_or(role::ANY), id)
 }
 
-fn checked(role: &str, id: &str) -> Option<VolumeName> {
+fn valid_volume_name(role: &str, id: &str) -> Option<VolumeName> {
     let safe = validate_id(id).is_ok() && role::validate(role).is_ok();
     safe.then(|| VolumeName { role: role.to_owned(), id: id.to_owned() })
 }
 
 fn volumes(resources: &[v1::Resource]) -> BTreeMap<VolumeName, v1::Resource> {
-    resources.iter().filter_map(|one| Some((volume_of(one)?, one.clone()))).collect()
+    resources.iter().filter_map(|resource| Some((volume_of(resource)?, resource.clone()))).collect()
 }

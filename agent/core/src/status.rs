@@ -4,10 +4,10 @@ use tepui_proto::v1;
 use v1::task_status::{Reason, Source};
 
 use crate::task::Task;
-use crate::{Bounded, Config, Excess, Now, TaskKey};
+use crate::{Config, ExceededLimit, LimitedResource, Now, TaskKey};
 
 /// The fields that vary between status updates.
-pub(crate) struct News {
+pub(crate) struct StatusDetails {
     pub(crate) state: v1::TaskState,
     pub(crate) source: Source,
     pub(crate) reason: Option<Reason>,
@@ -15,7 +15,7 @@ pub(crate) struct News {
     pub(crate) limitation: Option<v1::TaskResourceLimitation>,
 }
 
-impl News {
+impl StatusDetails {
     /// A state change of the command itself (SOURCE_EXECUTOR).
     pub(crate) fn executor(state: v1::TaskState) -> Self {
         Self { state, source: Source::Executor, reason: None, message: None, limitation: None }
@@ -28,31 +28,31 @@ impl News {
     }
 
     /// A failure caused by a container exceeding a limit.
-    pub(crate) fn limited(excess: Excess) -> Self {
+    pub(crate) fn limit_exceeded(exceeded: ExceededLimit) -> Self {
         const MIB: f64 = 1_048_576.0;
-        let (name, words, reason) = match excess.of {
-            Bounded::Memory => ("mem", "memory", Reason::ContainerLimitationMemory),
-            Bounded::Disk => ("disk", "disk", Reason::ContainerLimitationDisk),
-            Bounded::Port(port) => return Self::on_port(port),
+        let (name, label, reason) = match exceeded.resource {
+            LimitedResource::Memory => ("mem", "memory", Reason::ContainerLimitationMemory),
+            LimitedResource::Disk => ("disk", "disk", Reason::ContainerLimitationDisk),
+            LimitedResource::Port(port) => return Self::port_violation(port),
         };
         #[expect(
             clippy::cast_precision_loss,
             reason = "used in messages and in resources with three decimals"
         )]
-        let (used, allowed) = (excess.used_bytes as f64 / MIB, excess.allowed_bytes as f64 / MIB);
+        let (used, allowed) = (exceeded.used_bytes as f64 / MIB, exceeded.allowed_bytes as f64 / MIB);
         let resource = v1::Resource {
             name: Some(name.to_owned()),
             r#type: Some(v1::value::Type::Scalar.into()),
             scalar: Some(v1::value::Scalar { value: Some((used * 1000.0).round() / 1000.0) }),
             ..Default::default()
         };
-        let message = format!("{words} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
+        let message = format!("{label} limit exceeded: used {used:.1} MB, limit {allowed:.1} MB");
         let limitation = Some(v1::TaskResourceLimitation { resources: vec![resource] });
         Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, reason, message) }
     }
 
     /// A failure caused by a container listening on a port that was not allocated to it.
-    fn on_port(port: u16) -> Self {
+    fn port_violation(port: u16) -> Self {
         let range = v1::value::Range { begin: Some(port.into()), end: Some(port.into()) };
         let resource = v1::Resource {
             name: Some("ports".to_owned()),
@@ -65,43 +65,54 @@ impl News {
         Self { limitation, ..Self::agent(v1::TaskState::TaskFailed, Reason::ContainerLimitation, message) }
     }
 
-    pub(crate) fn because(self, reason: Option<Reason>) -> Self {
+    pub(crate) fn with_reason(self, reason: Option<Reason>) -> Self {
         Self { reason, ..self }
     }
 
-    pub(crate) fn saying(self, message: impl Into<String>) -> Self {
+    pub(crate) fn with_message(self, message: impl Into<String>) -> Self {
         Self { message: Some(message.into()), ..self }
     }
 }
 
 /// Builds an update without a UUID or container status.
-pub(crate) fn bare(agent_id: &str, key: &TaskKey, news: News, now: Now) -> v1::TaskStatus {
+pub(crate) fn build_status(
+    agent_id: &str,
+    key: &TaskKey,
+    details: StatusDetails,
+    now: Now,
+) -> v1::TaskStatus {
     v1::TaskStatus {
         task_id: Some(key.wire_task_id()),
-        state: Some(news.state.into()),
-        message: news.message,
+        state: Some(details.state.into()),
+        message: details.message,
         agent_id: Some(v1::AgentId { value: Some(agent_id.to_owned()) }),
         #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits")]
         timestamp: Some(now.wall_ms as f64 / 1000.0),
         executor_id: Some(v1::ExecutorId { value: Some(key.task_id.clone()) }),
-        source: Some(news.source.into()),
-        reason: news.reason.map(Into::into),
-        limitation: news.limitation,
+        source: Some(details.source.into()),
+        reason: details.reason.map(Into::into),
+        limitation: details.limitation,
         ..Default::default()
     }
 }
 
 /// Builds an update with the task's container status, but without a UUID.
-pub(crate) fn of_task(agent_id: &str, config: &Config, task: &Task, news: News, now: Now) -> v1::TaskStatus {
-    let mut status = bare(agent_id, &task.key, news, now);
+pub(crate) fn build_task_status(
+    agent_id: &str,
+    config: &Config,
+    task: &Task,
+    details: StatusDetails,
+    now: Now,
+) -> v1::TaskStatus {
+    let mut status = build_status(agent_id, &task.key, details, now);
     if let Some(executor) = &task.executor {
         status.executor_id = Some(executor.wire_executor_id());
     }
-    task.watch.add_to(&mut status);
-    v1::TaskStatus { container_status: Some(Box::new(container(config, task))), ..status }
+    task.checks.add_to(&mut status);
+    v1::TaskStatus { container_status: Some(Box::new(build_container_status(config, task))), ..status }
 }
 
-pub(crate) fn container(config: &Config, task: &Task) -> v1::ContainerStatus {
+pub(crate) fn build_container_status(config: &Config, task: &Task) -> v1::ContainerStatus {
     let address = v1::network_info::IpAddress {
         protocol: Some(v1::network_info::Protocol::IPv4.into()),
         ip_address: Some(config.ip.clone()),

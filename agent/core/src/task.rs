@@ -19,11 +19,11 @@ use bytes::Bytes;
 use tepui_proto::v1;
 
 use crate::outbox::Outbox;
-use crate::probes::Watch;
-use crate::{Allowance, Config, ExecutorKey, TaskKey};
+use crate::probes::CheckState;
+use crate::{Config, ExecutorKey, ResourceLimits, TaskKey};
 
 /// Number of executor update UUIDs kept per task for duplicate detection.
-pub(crate) const SEEN_MAX: usize = 100;
+pub(crate) const MAX_SEEN_UPDATES: usize = 100;
 
 pub(crate) struct Task {
     pub(crate) key: TaskKey,
@@ -45,22 +45,22 @@ pub(crate) struct Task {
     /// The first launch sequence of its task group.
     pub(crate) group: Option<u64>,
     /// A pending kill for its executor to perform, with the optional kill policy.
-    pub(crate) kill_wish: Option<Option<v1::KillPolicy>>,
+    pub(crate) pending_kill: Option<Option<v1::KillPolicy>>,
     /// UUIDs of its executor's updates, newest last.
     pub(crate) seen: VecDeque<Bytes>,
-    pub(crate) volumes: Shown,
-    pub(crate) watch: Watch,
-    pub(crate) allowance: Allowance,
+    pub(crate) volumes: VolumeState,
+    pub(crate) checks: CheckState,
+    pub(crate) limits: ResourceLimits,
     /// Raw wait status of a command that exited during this agent run.
     pub(crate) wait_status: Option<i32>,
 }
 
 /// Whether a task's volumes are exposed in its executor's sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shown {
-    No,
-    Asked,
-    Yes,
+pub(crate) enum VolumeState {
+    Unexposed,
+    Requested,
+    Exposed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,13 +84,13 @@ pub(crate) enum Phase {
 pub(crate) struct Kill {
     /// Monotonic time at which the grace period expires.
     pub(crate) force_at_ms: u64,
-    pub(crate) why: KillReason,
+    pub(crate) reason: KillReason,
 }
 
 /// Why a task is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KillReason {
-    Asked,
+    Requested,
     FrameworkRemoved,
     /// It reached its `max_completion_time`.
     MaxCompletionTime,
@@ -101,8 +101,8 @@ pub enum KillReason {
 
 impl Task {
     pub(crate) fn new(key: TaskKey, info: v1::TaskInfo, container_id: String) -> Self {
-        let allowance = Allowance::of_task(&info);
-        let watch = Watch::new(&info, None);
+        let limits = ResourceLimits::for_task(&info);
+        let checks = CheckState::new(&info, None);
         Self {
             key,
             launch_seq: 0,
@@ -117,22 +117,22 @@ impl Task {
             abandoned: false,
             executor: None,
             group: None,
-            kill_wish: None,
+            pending_kill: None,
             seen: VecDeque::new(),
-            volumes: Shown::No,
-            watch,
-            allowance,
+            volumes: VolumeState::Unexposed,
+            checks,
+            limits,
             wait_status: None,
         }
     }
 
     /// Returns whether its executor has already sent an update with this UUID.
     pub(crate) fn has_seen(&self, uuid: &[u8]) -> bool {
-        self.seen.iter().any(|seen| seen == uuid) || self.outbox.has(uuid)
+        self.seen.iter().any(|seen| seen == uuid) || self.outbox.contains(uuid)
     }
 
-    pub(crate) fn see(&mut self, uuid: Bytes) {
-        if self.seen.len() >= SEEN_MAX {
+    pub(crate) fn mark_seen(&mut self, uuid: Bytes) {
+        if self.seen.len() >= MAX_SEEN_UPDATES {
             self.seen.pop_front();
         }
         self.seen.push_back(uuid);

@@ -12,7 +12,7 @@ pub(crate) enum Timer {
     /// Resends a task's oldest pending update.
     Retry(TaskKey),
     /// Resends the reconciliation update for an unknown task.
-    AnswerRetry(TaskKey),
+    ReconcileRetry(TaskKey),
     /// A task has reached its `max_completion_time`.
     MaxCompletion(TaskKey),
     /// Starts a task that a previous agent run accepted.
@@ -31,7 +31,7 @@ pub(crate) enum Timer {
 
 #[derive(Default)]
 pub(crate) struct Timers {
-    at: BTreeMap<Timer, u64>,
+    deadlines: BTreeMap<Timer, u64>,
     order: BTreeSet<(u64, Timer)>,
     announced: Option<u64>,
 }
@@ -40,18 +40,18 @@ impl Timers {
     pub(crate) fn set(&mut self, timer: Timer, at_ms: u64) {
         self.cancel(&timer);
         self.order.insert((at_ms, timer.clone()));
-        self.at.insert(timer, at_ms);
+        self.deadlines.insert(timer, at_ms);
     }
 
     pub(crate) fn cancel(&mut self, timer: &Timer) {
-        if let Some(at_ms) = self.at.remove(timer) {
+        if let Some(at_ms) = self.deadlines.remove(timer) {
             self.order.remove(&(at_ms, timer.clone()));
         }
     }
 
     /// Cancels all timers that match the predicate. Linear in the number of timers.
     pub(crate) fn cancel_all(&mut self, is_of_kind: impl Fn(&Timer) -> bool) {
-        self.at.retain(|timer, _| !is_of_kind(timer));
+        self.deadlines.retain(|timer, _| !is_of_kind(timer));
         self.order.retain(|(_, timer)| !is_of_kind(timer));
     }
 
@@ -61,7 +61,7 @@ impl Timers {
             return None;
         }
         let (_, timer) = self.order.pop_first()?;
-        self.at.remove(&timer);
+        self.deadlines.remove(&timer);
         Some(timer)
     }
 

@@ -13,17 +13,17 @@ use crate::executors::Executor;
 use crate::task::Task;
 
 /// Beyond this total size, tasks are reported with their essential fields only. Masters accept up to 80 MiB.
-const DETAILS_BYTES_MAX: usize = 32 << 20;
+const MAX_DETAILS_BYTES: usize = 32 << 20;
 
 /// Returns the registration entries of all tasks whose launch is durable.
-pub(crate) fn tasks<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u64) -> Vec<AgentTask> {
-    let mut room = DETAILS_BYTES_MAX;
+pub(crate) fn task_entries<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u64) -> Vec<AgentTask> {
+    let mut budget = MAX_DETAILS_BYTES;
     tasks
         .filter(|task| task.record <= durable)
         .map(|task| {
             let mut info = task.info.clone();
             payload::strip(&mut info);
-            let told = AgentTask {
+            let entry = AgentTask {
                 framework_id: Some(task.key.wire_framework_id()),
                 task: Some(info),
                 launch_seq: Some(task.launch_seq),
@@ -31,12 +31,12 @@ pub(crate) fn tasks<'a>(tasks: impl Iterator<Item = &'a Task>, durable: u64) -> 
                 unacknowledged: task.outbox.head(durable).map(without_data),
                 latest_status: task.outbox.latest_durable(durable).map(without_data),
             };
-            match room.checked_sub(told.encoded_len()) {
+            match budget.checked_sub(entry.encoded_len()) {
                 Some(left) => {
-                    room = left;
-                    told
+                    budget = left;
+                    entry
                 }
-                None => essential(told),
+                None => strip_details(entry),
             }
         })
         .collect()
@@ -46,7 +46,7 @@ fn without_data(status: &v1::TaskStatus) -> v1::TaskStatus {
     v1::TaskStatus { data: None, ..status.clone() }
 }
 
-fn essential(told: AgentTask) -> AgentTask {
+fn strip_details(entry: AgentTask) -> AgentTask {
     let short = |status: v1::TaskStatus| v1::TaskStatus {
         task_id: status.task_id,
         state: status.state,
@@ -76,15 +76,15 @@ fn essential(told: AgentTask) -> AgentTask {
         ..Default::default()
     };
     AgentTask {
-        task: told.task.map(task),
-        unacknowledged: told.unacknowledged.map(short),
-        latest_status: told.latest_status.map(short),
-        ..told
+        task: entry.task.map(task),
+        unacknowledged: entry.unacknowledged.map(short),
+        latest_status: entry.latest_status.map(short),
+        ..entry
     }
 }
 
 /// Returns an executor's registration entry. Omits its `data`, which may be large.
-pub(crate) fn executor(executor: &Executor) -> AgentExecutor {
+pub(crate) fn executor_entry(executor: &Executor) -> AgentExecutor {
     let info = v1::ExecutorInfo { data: None, ..executor.info.clone() };
     AgentExecutor {
         framework_id: Some(executor.key.wire_framework_id()),
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_registration_stays_within_the_size_limit() {
-        let of = |number: usize| {
+        let new_task = |number: usize| {
             let label = v1::Label { key: Some("l".repeat(1 << 20)), value: None };
             let info = v1::TaskInfo {
                 name: Some("n".to_owned()),
@@ -116,11 +116,11 @@ mod tests {
             task.phase = Phase::Running;
             task
         };
-        let all: Vec<Task> = (0..60).map(of).collect();
-        let told = tasks(all.iter(), 0);
-        assert_eq!(told.len(), 60);
-        assert!(told.iter().map(Message::encoded_len).sum::<usize>() < DETAILS_BYTES_MAX + (1 << 20));
-        let (first, last) = (told[0].task.as_ref().unwrap(), told[59].task.as_ref().unwrap());
+        let all: Vec<Task> = (0..60).map(new_task).collect();
+        let entries = task_entries(all.iter(), 0);
+        assert_eq!(entries.len(), 60);
+        assert!(entries.iter().map(Message::encoded_len).sum::<usize>() < MAX_DETAILS_BYTES + (1 << 20));
+        let (first, last) = (entries[0].task.as_ref().unwrap(), entries[59].task.as_ref().unwrap());
         assert!(first.labels.is_some() && first.data.is_none());
         assert!(last.labels.is_none() && last.task_id.as_ref().unwrap().value() == "t59");
     }

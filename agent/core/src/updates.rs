@@ -8,33 +8,33 @@ use std::iter;
 use tepui_proto::tepui::agent_link::{Call, call, event};
 use tepui_proto::v1;
 
-use crate::agent::{Agent, Awaiting, Turn};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Acknowledged, Forgotten, Kind, Updated};
 use crate::link::LinkState;
-use crate::status::{News, of_task};
+use crate::status::{StatusDetails, build_task_status};
 use crate::task::Phase;
 use crate::timers::Timer;
 use crate::view::CompletedTask;
-use crate::{Effect, Note, TaskKey};
+use crate::{Effect, LogEvent, TaskKey};
 
 impl Agent {
     /// Checkpoints and queues an update for a task. A terminal update finishes the task, and later updates are
     /// rejected.
-    pub(crate) fn report(&mut self, turn: &mut Turn<'_>, key: &TaskKey, news: News) {
+    pub(crate) fn report(&mut self, turn: &mut Turn<'_>, key: &TaskKey, details: StatusDetails) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         if task.phase == Phase::Done {
-            turn.odd(format!("task {key} is already terminal; ignored {}", news.state.as_str_name()));
+            turn.warn(format!("task {key} is already terminal; ignored {}", details.state.as_str_name()));
             return;
         }
-        let state = news.state;
-        let mut status = of_task(&self.agent_id, &self.config, task, news, turn.now);
+        let state = details.state;
+        let mut status = build_task_status(&self.agent_id, &self.config, task, details, turn.now);
         status.uuid = Some(self.ids.uuid());
-        turn.note(Note::TaskState { task: key.clone(), state });
+        turn.log(LogEvent::TaskState { task: key.clone(), state });
         if state.is_terminal() {
             task.phase = Phase::Done;
             let executor = task.executor.clone();
             self.timers.cancel(&Timer::MaxCompletion(key.clone()));
-            self.end_probes(key);
+            self.stop_probes(key);
             if let Some(executor) = executor {
                 self.resize_executor(turn, &executor);
             }
@@ -46,7 +46,7 @@ impl Agent {
         }
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
-        self.await_record(record, Awaiting::Updated { task: key.clone() });
+        self.defer_until_durable(record, DeferredAction::Updated { task: key.clone() });
         if let Some(task) = self.tasks.get_mut(key) {
             task.outbox.push(status, record);
         }
@@ -71,45 +71,46 @@ impl Agent {
         if self.link.state != LinkState::Up {
             return;
         }
-        let Some((status, pause_ms)) =
+        let Some((status, delay_ms)) =
             task.outbox.start(self.durable_record, self.config.update_retry_min_ms)
         else {
             return;
         };
         let status = status.clone();
-        self.repeat_after(turn, Timer::Retry(key.clone()), pause_ms);
+        self.schedule_retry(turn, Timer::Retry(key.clone()), delay_ms);
         self.send_update(turn, key, status, latest);
     }
 
-    pub(crate) fn repeat_update(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
+    pub(crate) fn resend_update(&mut self, turn: &mut Turn<'_>, key: &TaskKey) {
         let Some(task) = self.tasks.get_mut(key) else { return };
         let latest = task.outbox.durable_state(self.durable_record);
-        let Some((status, pause_ms)) = task.outbox.repeat(self.config.update_retry_max_ms) else { return };
+        let Some((status, delay_ms)) = task.outbox.retry(self.config.update_retry_max_ms) else { return };
         let status = status.clone();
-        self.repeat_after(turn, Timer::Retry(key.clone()), pause_ms);
+        self.schedule_retry(turn, Timer::Retry(key.clone()), delay_ms);
         self.send_update(turn, key, status, latest);
     }
 
-    /// Schedules a retry of an update that is being sent, unless retry delays start at `Input::Taken`.
-    pub(crate) fn repeat_after(&mut self, turn: &Turn<'_>, timer: Timer, pause_ms: u64) {
-        if !self.hears_of_taken {
-            self.timers.set(timer, turn.now.mono_ms.saturating_add(pause_ms));
+    /// Schedules a retry of an update that is being sent, unless retry delays start at `Input::CallAccepted`.
+    pub(crate) fn schedule_retry(&mut self, turn: &Turn<'_>, timer: Timer, delay_ms: u64) {
+        if !self.reports_accepted_calls {
+            self.timers.set(timer, turn.now.mono_ms.saturating_add(delay_ms));
         }
     }
 
     /// Starts the retry delay of each update in a call that the master has accepted. Time spent in a busy master's
     /// queue does not indicate a slow framework, and retrying because of it would only lengthen the queue.
-    pub(crate) fn on_taken(&mut self, turn: &Turn<'_>, call: &Call) {
-        self.hears_of_taken = true;
+    pub(crate) fn on_call_accepted(&mut self, turn: &Turn<'_>, call: &Call) {
+        self.reports_accepted_calls = true;
         for update in iter::once(call).chain(&call.more).filter_map(|call| call.update.as_ref()) {
             let Some(status) = &update.status else { continue };
             let key = TaskKey::from_ids(update.framework_id.as_ref(), status.task_id.as_ref());
             let Some(key) = key else { continue };
-            let of_task = self.tasks.get(&key).and_then(|task| task.outbox.pause_after(status.uuid()));
-            let of_answer = self.answers.get(&key).and_then(|outbox| outbox.pause_after(status.uuid()));
-            let timer = if of_task.is_some() { Timer::Retry(key) } else { Timer::AnswerRetry(key) };
-            if let Some(pause_ms) = of_task.or(of_answer) {
-                self.timers.set(timer, turn.now.mono_ms.saturating_add(pause_ms));
+            let task_delay = self.tasks.get(&key).and_then(|task| task.outbox.retry_delay_for(status.uuid()));
+            let reconcile_delay =
+                self.reconciliations.get(&key).and_then(|outbox| outbox.retry_delay_for(status.uuid()));
+            let timer = if task_delay.is_some() { Timer::Retry(key) } else { Timer::ReconcileRetry(key) };
+            if let Some(delay_ms) = task_delay.or(reconcile_delay) {
+                self.timers.set(timer, turn.now.mono_ms.saturating_add(delay_ms));
             }
         }
     }
@@ -132,12 +133,12 @@ impl Agent {
     pub(crate) fn on_acknowledge(&mut self, turn: &mut Turn<'_>, acknowledge: event::Acknowledge) {
         let Some(key) = TaskKey::from_ids(acknowledge.framework_id.as_ref(), acknowledge.task_id.as_ref())
         else {
-            turn.odd("ignored acknowledgement without a framework id or a task id");
+            turn.warn("ignored acknowledgement without a framework id or a task id");
             return;
         };
         let uuid = acknowledge.uuid.unwrap_or_default();
         let Some(task) = self.tasks.get_mut(&key) else {
-            self.acknowledge_answer(&key, &uuid);
+            self.acknowledge_reconciliation(&key, &uuid);
             return;
         };
         // Resent updates cause duplicate acknowledgements. Only the one for the oldest update counts.
@@ -151,7 +152,7 @@ impl Agent {
         } else if let Some(task) = self.tasks.get_mut(&key) {
             // After a crash now, the agent would resend the acknowledged update, which must not follow the next one.
             task.outbox.hold(record);
-            self.await_record(record, Awaiting::Updated { task: key });
+            self.defer_until_durable(record, DeferredAction::Updated { task: key });
         }
     }
 
@@ -166,14 +167,14 @@ impl Agent {
             turn.push(Effect::Forgotten { task: key.clone(), container_id: task.container_id.clone() });
         }
         let executor = task.executor.as_ref().and_then(|key| self.executors.get(key));
-        let goes_on = executor.is_some_and(|executor| executor.container_id == task.container_id);
+        let executor_running = executor.is_some_and(|executor| executor.container_id == task.container_id);
         let mut info = task.info;
         // The data is never displayed and may be large.
         info.data = None;
         if let Some(executor) = &mut info.executor {
             executor.data = None;
         }
-        let done = CompletedTask {
+        let completed = CompletedTask {
             key: task.key,
             info,
             executor: task.executor,
@@ -181,7 +182,7 @@ impl Agent {
             latest: task.outbox.latest().cloned(),
             wait_status: task.wait_status,
         };
-        self.history.add_task(done, goes_on);
-        self.forget_framework_without_use(&key.framework_id);
+        self.history.add_task(completed, executor_running);
+        self.forget_framework_if_unused(&key.framework_id);
     }
 }

@@ -47,7 +47,7 @@ pub struct ExecutorView<'a> {
     /// Whether it has yet to subscribe to this agent process.
     pub registering: bool,
     /// Whether it is being shut down.
-    pub ending: bool,
+    pub terminating: bool,
 }
 
 /// A custom executor that has terminated.
@@ -100,8 +100,8 @@ impl Agent {
     }
 
     /// Returns all dynamic reservations and volumes of this agent, as set by the cluster.
-    pub fn made_resources(&self) -> &[v1::Resource] {
-        &self.resources.made
+    pub fn dynamic_resources(&self) -> &[v1::Resource] {
+        &self.resources.dynamic
     }
 
     /// Returns the version of the reservations and volumes, or 0 before the first change.
@@ -169,7 +169,7 @@ impl Agent {
             pid: executor.pid,
             connected: executor.connection.is_some(),
             registering: executor.phase != executors::Phase::Running,
-            ending: executor.ending.is_some(),
+            terminating: executor.shutdown_cause.is_some(),
         })
     }
 

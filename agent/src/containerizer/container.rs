@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Allowance, ExecutorKey, Exit, Input, Probe, Seen, ShowVolumes, VolumeName};
+use tepui_agent_core::{
+    CheckResult, ExecutorKey, Exit, ExposeVolumes, Input, Probe, ResourceLimits, VolumeName,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -166,7 +168,7 @@ impl Containerizer {
     }
 
     /// Changes the resource limits of an executor's container.
-    pub(crate) fn resize(&self, executor: &ExecutorKey, allowance: &Allowance) {
+    pub(crate) fn resize(&self, executor: &ExecutorKey, allowance: &ResourceLimits) {
         let owner = Owner::Executor(executor.clone());
         let Some(live) = self.shared.live().get_mut(&owner).map(|live| {
             live.disk_bytes = allowance.disk_bytes;
@@ -190,14 +192,14 @@ impl Containerizer {
         self.shared.tracker.spawn(async move {
             let enter = || launcher::program(&shared.settings, &probe.container_id);
             let seen = tokio::select! {
-                seen = shared.looks.look(&probe.how, probe.timeout_ms, &live.folder, enter) => seen,
+                seen = shared.looks.look(&probe.method, probe.timeout_ms, &live.folder, enter) => seen,
                 () = live.ended.cancelled() => return,
             };
-            if let Seen::Nothing { message } = &seen {
+            if let CheckResult::Failed { message } = &seen {
                 tracing::debug!(task = %probe.task, message, "task check produced no result");
             }
             let Probe { task, container_id, kind, .. } = probe;
-            shared.handle.input(Input::Probed { task, container_id, kind, seen }).await;
+            shared.handle.input(Input::Probed { task, container_id, kind, result: seen }).await;
         });
     }
 
@@ -230,17 +232,18 @@ impl Containerizer {
     }
 
     /// Links volumes into the sandbox of a running executor and reports the outcome to the event loop.
-    pub(crate) fn show_volumes(&self, show: ShowVolumes) {
+    pub(crate) fn show_volumes(&self, show: ExposeVolumes) {
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
-            let ShowVolumes { executor, container_id, agent_id, tasks, wanted, held } = show;
+            let ExposeVolumes { executor, container_id, agent_id, tasks, requested: wanted, in_use: held } =
+                show;
             let layout = shared.settings.layout.clone();
             let runs = layout.runs(&agent_id, &executor.framework_id, &executor.executor_id);
             let sandbox = runs.join(&container_id);
             let work = move || volumes::show(&layout, &wanted, &held, &sandbox);
             let Some(shown) = shared.blocking(work).await else { return };
             let failure = shown.err().map(|error| format!("failed to link the task's volumes: {error}"));
-            shared.handle.input(Input::VolumesShown { executor, container_id, tasks, failure }).await;
+            shared.handle.input(Input::VolumesExposed { executor, container_id, tasks, failure }).await;
         });
     }
 
@@ -377,7 +380,7 @@ impl Shared {
                 if self.live().get(&owner).is_some_and(Live::spare) {
                     self.spares().ended(Spare { container_id, kind, supervisor, ended_at: Instant::now() });
                 }
-                self.report_end(owner, Exit::Status { status, kill_asked: false }).await;
+                self.report_end(owner, Exit::Status { status, kill_requested: false }).await;
             }
             // The zygote that forked the shim is gone.
             Err(_) => self.watch_adopted(Adopted { owner, container_id, started }).await,

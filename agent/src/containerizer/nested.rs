@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Allowance, Exit, Seen};
+use tepui_agent_core::{CheckResult, Exit, ResourceLimits};
 use tepui_proto::v1;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
@@ -48,7 +48,7 @@ pub(crate) struct Wanted {
     pub(crate) command: v1::CommandInfo,
     pub(crate) container: Option<v1::ContainerInfo>,
     /// Its own limits within the parent's; `None` shares the parent's limits.
-    pub(crate) allowance: Option<Allowance>,
+    pub(crate) allowance: Option<ResourceLimits>,
 }
 
 /// Launches, monitors and removes nested containers.
@@ -361,7 +361,7 @@ impl NestedContainers {
         let timeout = self.settings.timers.launch_timeout;
         let line = line.join(" ");
         match tokio::time::timeout(timeout, probes::run(&command, &folder, enter)).await {
-            Ok(Ok(Seen::Exited(0))) => Ok(()),
+            Ok(Ok(CheckResult::Exited(0))) => Ok(()),
             Ok(seen) => Err(format!("{line}: {seen:?}")),
             Err(_) => Err(format!("{line}: timed out after {timeout:?}")),
         }

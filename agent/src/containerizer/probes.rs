@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::os::unix::process::ExitStatusExt;
-use tepui_agent_core::{How, Seen};
+use tepui_agent_core::{CheckKind, CheckResult};
 use tepui_proto::v1;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -48,18 +48,18 @@ impl Looks {
     /// Runs one probe within its timeout. `enter` builds the helper command that joins the container.
     pub(crate) async fn look(
         &self,
-        how: &How,
+        how: &CheckKind,
         timeout_ms: Option<u64>,
         folder: &Path,
         enter: impl Fn() -> Command,
-    ) -> Seen {
+    ) -> CheckResult {
         let look = async {
             match how {
-                How::Command(command) => run(command, folder, enter()).await,
-                How::Http { scheme, port, path, ipv6 } => self.ask(scheme, *port, path, *ipv6).await,
-                How::Tcp { port, ipv6 } => {
+                CheckKind::Command(command) => run(command, folder, enter()).await,
+                CheckKind::Http { scheme, port, path, ipv6 } => self.ask(scheme, *port, path, *ipv6).await,
+                CheckKind::Tcp { port, ipv6 } => {
                     let port = u16::try_from(*port).unwrap_or_default();
-                    Ok(Seen::Connected(TcpStream::connect((host(*ipv6), port)).await.is_ok()))
+                    Ok(CheckResult::Connected(TcpStream::connect((host(*ipv6), port)).await.is_ok()))
                 }
             }
         };
@@ -70,14 +70,16 @@ impl Looks {
                 Err(_) => Err(format!("no result within {timeout_ms} ms")),
             },
         };
-        seen.unwrap_or_else(|message| Seen::Nothing { message })
+        seen.unwrap_or_else(|message| CheckResult::Failed { message })
     }
 
-    async fn ask(&self, scheme: &str, port: u32, path: &str, ipv6: bool) -> Result<Seen, String> {
+    async fn ask(&self, scheme: &str, port: u32, path: &str, ipv6: bool) -> Result<CheckResult, String> {
         let host = if ipv6 { "[::1]" } else { "127.0.0.1" };
         let slash = if path.starts_with('/') { "" } else { "/" };
         let answer = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await;
-        answer.map(|answer| Seen::Answered(answer.status().as_u16())).map_err(|error| error.to_string())
+        answer
+            .map(|answer| CheckResult::HttpStatus(answer.status().as_u16()))
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -90,7 +92,7 @@ pub(super) async fn run(
     command: &v1::CommandInfo,
     folder: &Path,
     mut enter: Command,
-) -> Result<Seen, String> {
+) -> Result<CheckResult, String> {
     let (program, name, arguments) = command_line(command);
     let variables = command.environment.iter().flat_map(|environment| &environment.variables);
     let environment =
@@ -113,5 +115,5 @@ pub(super) async fn run(
     }
     let status = child.wait().await.map_err(|error| error.to_string())?;
     group.0 = None;
-    Ok(Seen::Exited(status.into_raw()))
+    Ok(CheckResult::Exited(status.into_raw()))
 }

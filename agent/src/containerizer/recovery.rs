@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
-use tepui_agent_core::{ExecutorKey, Found, TaskKey};
+use tepui_agent_core::{ExecutorKey, RecoveredProcess, TaskKey};
 
 use super::start::Owner;
 use super::watch::{self, exit_of};
@@ -32,8 +32,8 @@ pub(crate) struct Adopted {
 
 /// The state of all recovered containers, and those that are still running.
 pub(crate) struct Recovered {
-    pub(crate) processes: Vec<(TaskKey, Found)>,
-    pub(crate) executors: Vec<(ExecutorKey, Found)>,
+    pub(crate) processes: Vec<(TaskKey, RecoveredProcess)>,
+    pub(crate) executors: Vec<(ExecutorKey, RecoveredProcess)>,
     pub(crate) adopted: Vec<Adopted>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Recovered {
 pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error> {
     let rebooted = rebooted(layout);
     let (mut processes, mut executors, mut adopted) = (Vec::new(), Vec::new(), Vec::new());
-    let mut look = |owner: Owner, container_id: &str| -> Result<Found, Error> {
+    let mut look = |owner: Owner, container_id: &str| -> Result<RecoveredProcess, Error> {
         let folder = layout.container(container_id);
         let (found, running) =
             find(&folder, container_id, rebooted).map_err(Error::file("examine", &folder))?;
@@ -111,10 +111,14 @@ fn write_end(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
     })
 }
 
-fn find(folder: &Path, container_id: &str, rebooted: bool) -> io::Result<(Found, Option<Started>)> {
+fn find(
+    folder: &Path,
+    container_id: &str,
+    rebooted: bool,
+) -> io::Result<(RecoveredProcess, Option<Started>)> {
     match fs::create_dir_all(folder) {
         // The previous agent run never created the directory.
-        Err(error) if is_full(&error) => return Ok((Found::NeverStarted, None)),
+        Err(error) if is_full(&error) => return Ok((RecoveredProcess::NeverStarted, None)),
         made => made?,
     }
     let lock = records::try_lock(folder)?;
@@ -125,22 +129,22 @@ fn find(folder: &Path, container_id: &str, rebooted: bool) -> io::Result<(Found,
     // be torn after a power loss.
     match records::read_exit(folder).or_else(|error| if rebooted { Ok(None) } else { Err(error) })? {
         // The previous agent run wrote this during its recovery and then stopped.
-        Some(ExitRecord::NotStarted { left: true, .. }) => return Ok((Found::NeverStarted, None)),
-        Some(record) => return Ok((Found::Exited(exit_of(record)), None)),
+        Some(ExitRecord::NotStarted { left: true, .. }) => return Ok((RecoveredProcess::NeverStarted, None)),
+        Some(record) => return Ok((RecoveredProcess::Exited(exit_of(record)), None)),
         None => {}
     }
     // Holding the lock prevents a shim from starting now, and an exit record prevents it later.
     let Some(_lock) = lock else {
         let started = await_started(folder)?;
         let (pid, ran_ms) = (started.pid.cast_unsigned(), processes::age_ms(started));
-        return Ok((Found::Running { pid, ran_ms }, Some(started)));
+        return Ok((RecoveredProcess::Running { pid, ran_ms }, Some(started)));
     };
     // The record is not fsynced and may be torn after a power loss, but then the process is gone anyway.
     let started = if rebooted { None } else { records::read_started(folder)? };
     if started.is_none() && !rebooted {
         let message = "the agent stopped before the launch".to_owned();
         write_end(folder, &ExitRecord::NotStarted { message, left: true })?;
-        return Ok((Found::NeverStarted, None));
+        return Ok((RecoveredProcess::NeverStarted, None));
     }
     let message = if rebooted { "the host was restarted" } else { "its shim is gone" };
     if !rebooted {
@@ -148,7 +152,7 @@ fn find(folder: &Path, container_id: &str, rebooted: bool) -> io::Result<(Found,
     }
     watch::restart_age(folder);
     write_end(folder, &ExitRecord::Unseen { message: message.to_owned() })?;
-    Ok((Found::Lost { message: message.to_owned() }, None))
+    Ok((RecoveredProcess::Lost { message: message.to_owned() }, None))
 }
 
 fn await_started(folder: &Path) -> io::Result<Started> {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use tepui_agent_core::Allowance;
+use tepui_agent_core::ResourceLimits;
 
 use super::nursery::Waiting;
 use crate::supervise::next;
@@ -31,7 +31,7 @@ pub(super) struct Kind {
     pub(super) framework_id: String,
     /// The command's user, or else the framework's.
     pub(super) user: String,
-    pub(super) allowance: Allowance,
+    pub(super) allowance: ResourceLimits,
 }
 
 /// A container in the warm pool.
@@ -96,7 +96,7 @@ mod tests {
         Kind {
             framework_id: framework_id.to_owned(),
             user: String::new(),
-            allowance: Allowance { mem_bytes, ..Default::default() },
+            allowance: ResourceLimits { mem_bytes, ..Default::default() },
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tepui_agent_core::{Allowance, ExecutorKey, Exit, Input, Launch, LaunchExecutor, TaskKey};
+use tepui_agent_core::{ExecutorKey, Exit, Input, Launch, LaunchExecutor, ResourceLimits, TaskKey};
 use tepui_proto::v1;
 
 use crate::images::Image;
@@ -67,7 +67,7 @@ pub(crate) struct Start {
     pub(crate) container: Option<v1::ContainerInfo>,
     /// The requested image, set once it is unpacked.
     pub(crate) image: Option<Image>,
-    pub(crate) allowance: Allowance,
+    pub(crate) allowance: ResourceLimits,
     pub(crate) grace_ms: u64,
     /// Whether this is a command task or the default executor.
     pub(crate) is_built_in: bool,
@@ -104,7 +104,7 @@ impl From<Launch> for Start {
             image: None,
             inherits: false,
             is_wanted_again: false,
-            allowance: launch.allowance,
+            allowance: launch.limits,
             grace_ms: launch.grace_ms,
             is_built_in: true,
         }
@@ -127,7 +127,7 @@ impl From<LaunchExecutor> for Start {
             image: None,
             inherits: false,
             is_wanted_again: false,
-            allowance: launch.allowance,
+            allowance: launch.limits,
             grace_ms: launch.grace_ms,
         }
     }

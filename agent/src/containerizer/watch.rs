@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Bounded, Excess, Exit};
+use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 
 use super::lineage::inner_folders;
 use crate::gc;
@@ -114,14 +114,16 @@ pub(super) fn exit_of(record: ExitRecord) -> Exit {
     match record {
         ExitRecord::Ended { status, excess: Some(excess), .. } => {
             let of = match excess.port {
-                Some(port) => Bounded::Port(port),
-                None if excess.disk => Bounded::Disk,
-                None => Bounded::Memory,
+                Some(port) => LimitedResource::Port(port),
+                None if excess.disk => LimitedResource::Disk,
+                None => LimitedResource::Memory,
             };
             let records::Excess { used_bytes, allowed_bytes, .. } = excess;
-            Exit::Limited { status, excess: Excess { of, used_bytes, allowed_bytes } }
+            Exit::Limited { status, exceeded: ExceededLimit { resource: of, used_bytes, allowed_bytes } }
         }
-        ExitRecord::Ended { status, kill_asked, excess: None } => Exit::Status { status, kill_asked },
+        ExitRecord::Ended { status, kill_asked, excess: None } => {
+            Exit::Status { status, kill_requested: kill_asked }
+        }
         ExitRecord::NotStarted { message, .. } => {
             Exit::Unknown { message: format!("command was not started: {message}") }
         }

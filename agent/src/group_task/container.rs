@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{self, BoxFuture, FutureExt};
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Exit, Seen};
+use tepui_agent_core::{CheckResult, Exit};
 use tepui_proto::{MediaType, v1, wire};
 use tokio::time::Instant;
 use v1::agent::{Call, Response, call};
@@ -112,22 +112,24 @@ impl Container {
 
     /// Runs a check command in the container and returns its result. Retries while the agent is unreachable, since that
     /// says nothing about the task.
-    pub(super) async fn look(&self, command: &v1::CommandInfo, timeout_ms: Option<u64>) -> Seen {
+    pub(super) async fn look(&self, command: &v1::CommandInfo, timeout_ms: Option<u64>) -> CheckResult {
         let timeout = timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         loop {
             let seen = match tokio::time::timeout(timeout, self.run(command)).await {
-                Ok(Ok(Exit::Status { status, .. } | Exit::Limited { status, .. })) => Seen::Exited(status),
+                Ok(Ok(Exit::Status { status, .. } | Exit::Limited { status, .. })) => {
+                    CheckResult::Exited(status)
+                }
                 Ok(Ok(Exit::Unknown { message }) | Err(Failure::Refused(message))) => {
-                    Seen::Nothing { message }
+                    CheckResult::Failed { message }
                 }
                 Ok(Err(Failure::Away)) => {
                     tokio::time::sleep(AGAIN).await;
                     continue;
                 }
-                Err(_) => Seen::Nothing { message: format!("no result within {timeout:?}") },
+                Err(_) => CheckResult::Failed { message: format!("no result within {timeout:?}") },
             };
             // A check dies with its container and is reported first. That is not a check result, so never return it.
-            let has_result = matches!(&seen, Seen::Exited(status) if status & 0x7f == 0);
+            let has_result = matches!(&seen, CheckResult::Exited(status) if status & 0x7f == 0);
             if !has_result && tokio::time::timeout(PARTING, self.wait()).await.is_ok() {
                 future::pending::<()>().await;
             }
@@ -195,7 +197,7 @@ fn end_of(answer: &[u8]) -> Result<End, String> {
     let answer: Response = wire::decode(MEDIA, answer).map_err(|error| error.to_string())?;
     let ended = answer.wait_container.ok_or("unexpected response from the agent")?;
     let exit = match ended.exit_status {
-        Some(status) => Exit::Status { status, kill_asked: false },
+        Some(status) => Exit::Status { status, kill_requested: false },
         None => Exit::Unknown { message: ended.message.clone().unwrap_or_default() },
     };
     let limited = ended.limitation.map(|limitation| {

@@ -20,7 +20,8 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use tepui_agent_core::{
-    Exit, How, KillReason, ProbeKind, Seen, Told, Watch, check_parts, has_own_limits, status_of_end,
+    CheckKind, CheckResult, CheckState, CheckVerdict, Exit, KillReason, ProbeKind, has_own_limits,
+    terminal_status, validate_features,
 };
 use tepui_proto::v1;
 use tokio::process::Command;
@@ -91,8 +92,8 @@ impl GroupTask {
         mut kills: mpsc::Receiver<Option<Duration>>,
         updates: mpsc::Sender<v1::TaskStatus>,
     ) {
-        let mut watch = Watch::new(&self.info, None);
-        let tell = async |watch: &Watch, mut status: v1::TaskStatus| {
+        let mut watch = CheckState::new(&self.info, None);
+        let tell = async |watch: &CheckState, mut status: v1::TaskStatus| {
             status.task_id.clone_from(&self.info.task_id);
             watch.add_to(&mut status);
             // The update is dropped if the receiver is gone.
@@ -138,8 +139,8 @@ impl GroupTask {
         let began = Instant::now();
         let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let looks = Looks::new().ok();
-        let mut due: FuturesUnordered<BoxFuture<'_, (ProbeKind, Seen)>> = FuturesUnordered::new();
-        for (kind, delay_ms) in watch.begin(0) {
+        let mut due: FuturesUnordered<BoxFuture<'_, (ProbeKind, CheckResult)>> = FuturesUnordered::new();
+        for (kind, delay_ms) in watch.start(0) {
             due.extend(self.look(&watch, looks.as_ref(), container.as_ref(), kind, delay_ms));
         }
         tell(&watch, of(State::TaskRunning)).await;
@@ -149,14 +150,14 @@ impl GroupTask {
             tokio::select! {
                 exit = running.body.ended(running.force_at) => break exit,
                 Some(grace) = kills.recv() => {
-                    running.kill(KillReason::Asked, grace.unwrap_or_else(|| self.own_grace()));
+                    running.kill(KillReason::Requested, grace.unwrap_or_else(|| self.own_grace()));
                 }
                 () = tokio::time::sleep_until(began + longest), if running.kill.is_none() => {
                     running.kill(KillReason::MaxCompletionTime, self.own_grace());
                 }
                 Some((kind, seen)) = due.next(), if running.kill.is_none() => {
-                    let (pause_ms, told) = watch.see(kind, &seen, now_ms());
-                    if let Some(Told { reason, message, kill }) = told {
+                    let (pause_ms, told) = watch.record_result(kind, &seen, now_ms());
+                    if let Some(CheckVerdict { reason, message, kill }) = told {
                         let status = v1::TaskStatus { reason: Some(reason.into()), message, ..of(State::TaskRunning) };
                         tell(&watch, status).await;
                         if kill {
@@ -168,7 +169,7 @@ impl GroupTask {
             }
         };
         drop(due);
-        let last = running.body.excess().unwrap_or_else(|| status_of_end(&exit, running.kill));
+        let last = running.body.excess().unwrap_or_else(|| terminal_status(&exit, running.kill));
         running.body.forget().await;
         tell(&watch, last).await;
     }
@@ -176,17 +177,17 @@ impl GroupTask {
     /// Returns a future that runs one check after a delay.
     fn look<'a>(
         &'a self,
-        watch: &Watch,
+        watch: &CheckState,
         looks: Option<&'a Looks>,
         container: Option<&'a Container>,
         kind: ProbeKind,
         pause_ms: u64,
-    ) -> Option<BoxFuture<'a, (ProbeKind, Seen)>> {
-        let ((how, timeout_ms), looks) = (watch.look(kind)?, looks?);
+    ) -> Option<BoxFuture<'a, (ProbeKind, CheckResult)>> {
+        let ((how, timeout_ms), looks) = (watch.probe_method(kind)?, looks?);
         let look = async move {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             let seen = match (&how, container) {
-                (How::Command(command), Some(container)) => container.look(command, timeout_ms).await,
+                (CheckKind::Command(command), Some(container)) => container.look(command, timeout_ms).await,
                 _ => looks.look(&how, timeout_ms, &self.records, || self.program()).await,
             };
             (kind, seen)
@@ -221,7 +222,7 @@ impl GroupTask {
     /// The task requests an unsupported feature.
     fn container(&self) -> Result<Option<Container>, String> {
         let container = self.info.container.as_ref();
-        check_parts(&self.info.command.clone().unwrap_or_default(), container)?;
+        validate_features(&self.info.command.clone().unwrap_or_default(), container)?;
         let by_agent =
             self.has_image() || has_own_limits(container) || self.volumes().iter().any(is_read_only);
         by_agent.then(|| Container::new(&self.agent, self.container_id.clone())).transpose()

@@ -14,7 +14,7 @@ use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use axum::response::Response;
 use futures::stream;
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Allowance, Exit, check_parts, has_own_limits, status_of_end};
+use tepui_agent_core::{Exit, ResourceLimits, has_own_limits, terminal_status, validate_features};
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::{MediaType, v1, wire};
 use tokio::sync::mpsc;
@@ -60,7 +60,7 @@ async fn wanted(
     container_id: Option<&v1::ContainerId>,
     command: Option<v1::CommandInfo>,
     container: Option<v1::ContainerInfo>,
-    allowance: Option<Allowance>,
+    allowance: Option<ResourceLimits>,
 ) -> Result<Wanted, Refusal> {
     let id = lineage(app, container_id)?;
     if !id.is_nested() {
@@ -73,7 +73,7 @@ async fn wanted(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Refusal::bad_request("expecting 'command.value' to be present"));
     }
-    check_parts(&command, container.as_ref()).map_err(Refusal::bad_request)?;
+    validate_features(&command, container.as_ref()).map_err(Refusal::bad_request)?;
     if has_own_limits(container.as_ref()) && allowance.is_none() {
         let reason = "'container.linux_info.share_cgroups' can be false for LAUNCH_CONTAINER only";
         return Err(Refusal::bad_request(reason));
@@ -92,7 +92,7 @@ async fn wanted(
 }
 
 /// Returns a container's own limits, or `None` if it shares its parent's.
-fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<Allowance>, Refusal> {
+fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<ResourceLimits>, Refusal> {
     // An executor of an older version, which can outlive its agent, sends `share_cgroups: false` without resources for
     // a task with an image. That task shares the limits.
     if launch.resources.is_empty()
@@ -123,7 +123,7 @@ fn own_allowance(launch: &mut call::LaunchContainer) -> Result<Option<Allowance>
             return Err(Refusal::bad_request(reason));
         }
     }
-    Ok(Some(Allowance::of(&launch.resources, &launch.limits)))
+    Ok(Some(ResourceLimits::from_resources(&launch.resources, &launch.limits)))
 }
 
 /// Rejects host volumes that no task of the top-level container declares. The framework decides which host paths are
@@ -159,7 +159,7 @@ pub(super) async fn launch(
     container_id: Option<&v1::ContainerId>,
     command: Option<v1::CommandInfo>,
     container: Option<v1::ContainerInfo>,
-    allowance: Option<Allowance>,
+    allowance: Option<ResourceLimits>,
 ) -> Result<Response, Refusal> {
     let wanted = wanted(app, container_id, command, container, allowance).await?;
     let (id, containers) = (wanted.id.clone(), app.nested()?);
@@ -214,7 +214,7 @@ pub(super) async fn wait(
         Exit::Status { status, .. } | Exit::Limited { status, .. } => Some(*status),
         Exit::Unknown { .. } => None,
     };
-    let latest = status_of_end(&exit, None);
+    let latest = terminal_status(&exit, None);
     Ok(WaitContainer {
         exit_status,
         state: latest.state,

@@ -44,7 +44,7 @@ impl<'a> Copy<'a> {
     fn live_executor(&mut self, view: &ExecutorView<'a>) {
         let mut one = self.custom(view.key, view.info, view.container_id);
         one.phase = match () {
-            () if view.ending => Phase::Terminating,
+            () if view.terminating => Phase::Terminating,
             () if view.registering => Phase::Registering,
             () => Phase::Running,
         };
@@ -208,7 +208,7 @@ impl<'a> Copy<'a> {
         Known {
             agent_id: agent.agent_id().to_owned(),
             registered: agent.is_registered(),
-            resources: total(&info.resources, agent.made_resources()),
+            resources: total(&info.resources, agent.dynamic_resources()),
             info,
             drain: agent.drain().copied(),
             frameworks,

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use tepui_agent_core::{ExecutorKey, Input, Standing, check_call};
+use tepui_agent_core::{ExecutorKey, Input, SubscriptionState, validate_call};
 use tepui_proto::v1::executor::{Call, call::Type};
 use tepui_proto::{MediaType, wire};
 
@@ -51,7 +51,7 @@ pub(super) async fn handle(
         return Err(Refusal::bad_request(reason));
     }
     let kind = call.r#type();
-    let checked = check_call(&call).map_err(Refusal::bad_request);
+    let checked = validate_call(&call).map_err(Refusal::bad_request);
     checked.inspect_err(|_| count_refused(app, kind))?;
     let mut out = MediaType::Json;
     if kind == Type::Subscribe {
@@ -95,7 +95,7 @@ async fn admit(
         let proven = agent.executor_container(&wanted).zip(claims).is_none_or(|(container_id, claims)| {
             claims == Claims::new(&wanted.framework_id, &wanted.executor_id, container_id)
         });
-        (agent.executor_standing(&wanted), agent.awaits_executors(), proven, room)
+        (agent.subscription_state(&wanted), agent.awaits_executors(), proven, room)
     });
     let (standing, recovering, proven, room) = looked.await.ok_or_else(Refusal::unavailable)?;
     refuse(key, standing, recovering, proven, kind)?;
@@ -106,20 +106,20 @@ async fn admit(
 /// may still resubscribe, and only those that have done so may send other calls.
 fn refuse(
     key: &ExecutorKey,
-    standing: Standing,
+    standing: SubscriptionState,
     recovering: bool,
     proven: bool,
     kind: Type,
 ) -> Result<(), Refusal> {
     match standing {
-        Standing::Subscribed if proven => Ok(()),
-        other if other != Standing::Subscribed && recovering && kind != Type::Subscribe => {
+        SubscriptionState::Subscribed if proven => Ok(()),
+        other if other != SubscriptionState::Subscribed && recovering && kind != Type::Subscribe => {
             Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "the agent has not finished recovery"))
         }
-        Standing::UnknownFramework => {
+        SubscriptionState::UnknownFramework => {
             Err(Refusal::bad_request(format!("framework {} cannot be found", key.framework_id)))
         }
-        Standing::UnknownExecutor => {
+        SubscriptionState::UnknownExecutor => {
             Err(Refusal::bad_request(format!("executor {} cannot be found", key.executor_id)))
         }
         _ if !proven => {
@@ -127,7 +127,7 @@ fn refuse(
             Err(Refusal::new(StatusCode::FORBIDDEN, reason))
         }
         _ if kind == Type::Subscribe => Ok(()),
-        Standing::Subscribed | Standing::Recovering | Standing::NotSubscribed => {
+        SubscriptionState::Subscribed | SubscriptionState::Recovering | SubscriptionState::NotSubscribed => {
             Err(Refusal::new(StatusCode::FORBIDDEN, "executor is not subscribed"))
         }
     }

@@ -322,7 +322,7 @@ mod tests {
         let mut state = State::default();
         let framework = v1::FrameworkInfo { checkpoint: Some(true), ..Default::default() };
         state.frameworks.insert("f".to_owned(), framework);
-        for number in 0..config.tasks_max {
+        for number in 0..config.max_tasks {
             let record = TaskRecord {
                 unacknowledged: VecDeque::from([status.clone()]),
                 latest: Some(status.clone()),
@@ -337,7 +337,7 @@ mod tests {
     fn the_call_queue_fits_all_updates_of_a_registration_and_one_retry() {
         let config = Config::new(v1::AgentInfo::default(), "10.0.0.1", [0; 32]);
         let mut agent = full_agent(&config);
-        let (sender, _calls) = mpsc::channel(calls_max(config.tasks_max));
+        let (sender, _calls) = mpsc::channel(calls_max(config.max_tasks));
         let registered = event::Registered {
             agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
             ping_interval_ms: Some(3_600_000),
@@ -367,6 +367,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!(updates, 2 * config.tasks_max);
+        assert_eq!(updates, 2 * config.max_tasks);
     }
 }

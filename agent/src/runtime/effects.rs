@@ -30,16 +30,16 @@ impl EventLoop {
                 // Closing the call queue ends the session.
                 self.calls = None;
             }
-            Effect::FollowMasters(masters) => {
+            Effect::UpdateMasters(masters) => {
                 self.masters.send_replace(masters);
             }
             Effect::Launch(launch) => {
                 fail_point::pass("launch-begins");
                 self.containers.launch(*launch);
             }
-            Effect::GiveUp { container_id } => self.containers.give_up(&container_id),
+            Effect::CancelLaunch { container_id } => self.containers.give_up(&container_id),
             Effect::Probe(probe) => self.containers.probe(*probe),
-            Effect::Resize { executor, allowance } => self.containers.resize(&executor, &allowance),
+            Effect::Resize { executor, limits: allowance } => self.containers.resize(&executor, &allowance),
             Effect::Kill { task, grace_ms } => {
                 fail_point::pass("kill-begins");
                 self.containers.kill(&Owner::Task(task), grace_ms);
@@ -52,7 +52,7 @@ impl EventLoop {
             Effect::KillExecutor { executor, grace_ms } => {
                 self.containers.kill(&Owner::Executor(executor), grace_ms);
             }
-            Effect::ShowVolumes(show) => self.containers.show_volumes(*show),
+            Effect::ExposeVolumes(show) => self.containers.show_volumes(*show),
             Effect::ExecutorForgotten { executor, container_id } => {
                 tracing::debug!(%executor, container_id, "executor forgotten");
                 self.containers.forget(container_id);
@@ -70,7 +70,7 @@ impl EventLoop {
             }
             Effect::WakeAt { mono_ms } => self.set_wake(mono_ms),
             Effect::Shutdown { message } => self.leaving = Some(message),
-            Effect::Note(note) => {
+            Effect::Log(note) => {
                 self.observed.see_note(&note);
                 self.notes.write(&note, self.clock.now().mono_ms);
             }

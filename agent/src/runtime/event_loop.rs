@@ -144,8 +144,10 @@ impl EventLoop {
                 fail_point::pass_event(&event);
                 self.handle(Input::MasterEvent(event)).await
             }
-            Message::Link { news: LinkNews::Taken(call), .. } => self.handle(Input::Taken(call)).await,
-            Message::Link { news: LinkNews::AttachRefused, .. } => self.handle(Input::AttachRefused).await,
+            Message::Link { news: LinkNews::Taken(call), .. } => self.handle(Input::CallAccepted(call)).await,
+            Message::Link { news: LinkNews::AttachRefused, .. } => {
+                self.handle(Input::ReregisterRejected).await
+            }
             Message::Link { news: LinkNews::Closed, .. } => {
                 self.calls = None;
                 self.handle(Input::LinkDown).await

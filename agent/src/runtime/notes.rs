@@ -1,7 +1,7 @@
 //! Logs the core's notes. Notes that executors and frameworks can trigger at any rate are limited to a few lines per
 //! second, plus a count of those suppressed, so that they cannot flood the log.
 
-use tepui_agent_core::Note;
+use tepui_agent_core::LogEvent;
 use tepui_proto::lines::Lines;
 
 /// Enough to identify the source of a flood.
@@ -18,7 +18,7 @@ impl Notes {
     }
 
     /// Logs a note, unless its kind is over the rate limit.
-    pub(super) fn write(&mut self, note: &Note, now_ms: u64) {
+    pub(super) fn write(&mut self, note: &LogEvent, now_ms: u64) {
         self.catch_up(now_ms);
         if self.lines(note).is_none_or(|lines| lines.pass(now_ms)) {
             log(note);
@@ -39,19 +39,21 @@ impl Notes {
     }
 
     /// Returns the rate limiter for a note. Only notes that peers can trigger at any rate have one.
-    fn lines(&mut self, note: &Note) -> Option<&mut Lines> {
+    fn lines(&mut self, note: &LogEvent) -> Option<&mut Lines> {
         match note {
-            Note::UpdateRefused { .. } => Some(&mut self.updates),
-            Note::MessageDropped { .. } => Some(&mut self.messages),
+            LogEvent::UpdateRejected { .. } => Some(&mut self.updates),
+            LogEvent::MessageDropped { .. } => Some(&mut self.messages),
             _ => None,
         }
     }
 }
 
-fn log(note: &Note) {
+fn log(note: &LogEvent) {
     match note {
-        Note::TaskState { task, state } => tracing::info!(%task, state = state.as_str_name(), "task state"),
-        Note::TaskAccepted { task, launch_seq } => tracing::debug!(%task, launch_seq, "task accepted"),
+        LogEvent::TaskState { task, state } => {
+            tracing::info!(%task, state = state.as_str_name(), "task state")
+        }
+        LogEvent::TaskAccepted { task, launch_seq } => tracing::debug!(%task, launch_seq, "task accepted"),
         note if note.is_warning() => tracing::warn!("{note}"),
         note => tracing::info!("{note}"),
     }
@@ -87,14 +89,14 @@ mod tests {
         let writer = log.clone();
         let subscriber =
             tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
-        let refused = Note::UpdateRefused {
+        let refused = LogEvent::UpdateRejected {
             executor: ExecutorKey::new("f", "e"),
             task_id: "stranger".to_owned(),
             state: TaskState::TaskRunning,
         };
         let dropped =
-            Note::MessageDropped { framework_id: "f".to_owned(), executor_id: "chatterbox".to_owned() };
-        let state = Note::TaskState { task: TaskKey::new("f", "quiet"), state: TaskState::TaskFinished };
+            LogEvent::MessageDropped { framework_id: "f".to_owned(), executor_id: "chatterbox".to_owned() };
+        let state = LogEvent::TaskState { task: TaskKey::new("f", "quiet"), state: TaskState::TaskFinished };
         tracing::subscriber::with_default(subscriber, || {
             let mut notes = Notes::new();
             for _ in 0..10_000 {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use tepui_agent_core::{Effect, Input, Note};
+use tepui_agent_core::{Effect, Input, LogEvent};
 use tepui_proto::v1::TaskState;
 use tokio::sync::watch;
 
@@ -154,18 +154,18 @@ impl Observed {
         self.changes.send_modify(|number| *number = number.wrapping_add(1));
     }
 
-    pub(super) fn see_note(&self, note: &Note) {
+    pub(super) fn see_note(&self, note: &LogEvent) {
         match note {
-            Note::TaskState { state, .. } => {
+            LogEvent::TaskState { state, .. } => {
                 self.add(Count::StatusUpdates, 1);
                 if let Some(count) = Count::of_end(*state) {
                     self.add(count, 1);
                 }
                 self.announce();
             }
-            Note::ExecutorState { .. } => self.announce(),
-            Note::UpdateRefused { .. } => self.add(Count::InvalidUpdates, 1),
-            Note::MessageDropped { .. } => self.add(Count::DroppedMessages, 1),
+            LogEvent::ExecutorState { .. } => self.announce(),
+            LogEvent::UpdateRejected { .. } => self.add(Count::InvalidUpdates, 1),
+            LogEvent::MessageDropped { .. } => self.add(Count::DroppedMessages, 1),
             _ => {}
         }
     }
@@ -188,7 +188,7 @@ mod tests {
     fn terminal_task_states_are_counted_and_notify_watchers() {
         let observed = Observed::new();
         let mut changes = observed.changes();
-        let note = |state| Note::TaskState { task: TaskKey::new("f", "t"), state };
+        let note = |state| LogEvent::TaskState { task: TaskKey::new("f", "t"), state };
         observed.see_note(&note(TaskState::TaskRunning));
         observed.see_note(&note(TaskState::TaskFailed));
         assert!(changes.has_changed().unwrap());

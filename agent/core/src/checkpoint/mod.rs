@@ -7,7 +7,7 @@ mod record;
 mod state;
 
 pub use record::{
-    Accepted, AcceptedGroup, Acknowledged, DecodeError, Drain, ExecutorEnded, ExecutorLaunched, FORMAT,
+    Accepted, AcceptedGroup, Acknowledged, DecodeError, Drain, ExecutorExited, ExecutorLaunched, FORMAT,
     Forgotten, Kind, Masters, Moved, Record, Registered, Resources, Updated,
 };
 pub use state::{ExecutorRecord, State, TaskRecord};

@@ -62,13 +62,13 @@ pub enum Kind {
     #[prost(message, tag = "32")]
     AcceptedGroup(AcceptedGroup),
     #[prost(message, tag = "33")]
-    ExecutorEnded(ExecutorEnded),
+    ExecutorExited(ExecutorExited),
     /// Moves a task to a new container. It never started in the old one, and never will.
     #[prost(message, tag = "34")]
     Moved(Moved),
     /// Replaces the stored UUIDs of the updates that an executor has sent.
     #[prost(message, tag = "50")]
-    Seen(Seen),
+    SeenUpdates(SeenUpdates),
     /// Replaces the stored drain state.
     #[prost(message, tag = "51")]
     Drain(Drain),
@@ -103,7 +103,7 @@ pub struct Resources {
     pub version: u64,
     /// All dynamic reservations and volumes.
     #[prost(message, repeated, tag = "2")]
-    pub made: Vec<v1::Resource>,
+    pub dynamic: Vec<v1::Resource>,
     /// Volumes that exist on this agent but are unknown to the cluster.
     #[prost(message, repeated, tag = "3")]
     pub orphaned: Vec<v1::Resource>,
@@ -118,7 +118,7 @@ pub struct Registered {
     pub cluster_id: String,
     /// The `AgentInfo` that the cluster knows and may rely on. `None` in records written by older builds.
     #[prost(message, optional, tag = "3")]
-    pub offered: Option<v1::AgentInfo>,
+    pub agent_info: Option<v1::AgentInfo>,
 }
 
 /// An accepted launch. It is executed at most once.
@@ -154,7 +154,7 @@ pub struct ExecutorLaunched {
 
 /// An executor has terminated completely.
 #[derive(Clone, PartialEq, Message)]
-pub struct ExecutorEnded {
+pub struct ExecutorExited {
     #[prost(string, tag = "1")]
     pub framework_id: String,
     #[prost(string, tag = "2")]
@@ -185,7 +185,7 @@ pub struct Updated {
 
 /// UUIDs of the updates that an executor has sent for a task.
 #[derive(Clone, PartialEq, Message)]
-pub struct Seen {
+pub struct SeenUpdates {
     #[prost(string, tag = "1")]
     pub framework_id: String,
     #[prost(string, tag = "2")]

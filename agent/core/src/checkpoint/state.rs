@@ -8,10 +8,10 @@ use bytes::Bytes;
 use tepui_proto::v1;
 
 use super::record::{
-    Accepted, Acknowledged, Drain, ExecutorEnded, ExecutorLaunched, Kind, Masters, Record, Registered,
-    Resources, Seen, Updated,
+    Accepted, Acknowledged, Drain, ExecutorExited, ExecutorLaunched, Kind, Masters, Record, Registered,
+    Resources, SeenUpdates, Updated,
 };
-use crate::task::SEEN_MAX;
+use crate::task::MAX_SEEN_UPDATES;
 use crate::{ExecutorKey, TaskKey};
 
 /// The state that an agent recovers at startup.
@@ -22,7 +22,7 @@ pub struct State {
     /// Empty before the first registration.
     pub cluster_id: String,
     /// The `AgentInfo` that the masters know. Also `None` if an older build made the last registration.
-    pub offered: Option<v1::AgentInfo>,
+    pub registered_info: Option<v1::AgentInfo>,
     /// Highest epoch seen.
     pub epoch: u64,
     /// Highest launch sequence accepted.
@@ -70,7 +70,7 @@ impl State {
             Kind::Registered(registered) => {
                 self.agent_id.clone_from(&registered.agent_id);
                 self.cluster_id.clone_from(&registered.cluster_id);
-                self.offered.clone_from(&registered.offered);
+                self.registered_info.clone_from(&registered.agent_info);
             }
             Kind::Epoch(epoch) => self.epoch = self.epoch.max(*epoch),
             Kind::LaunchSeq(seq) => self.accepted_launch_seq = self.accepted_launch_seq.max(*seq),
@@ -82,7 +82,7 @@ impl State {
             Kind::Accepted(accepted) => self.accept(accepted),
             Kind::AcceptedGroup(group) => group.accepted.iter().for_each(|accepted| self.accept(accepted)),
             Kind::Executor(launched) => self.launch_executor(launched),
-            Kind::ExecutorEnded(ended) => self.end_executor(ended),
+            Kind::ExecutorExited(exited) => self.remove_executor(exited),
             Kind::Moved(moved) => {
                 let key = TaskKey::new(&moved.framework_id, &moved.task_id);
                 if let Some(task) = self.tasks.get_mut(&key) {
@@ -92,12 +92,12 @@ impl State {
             Kind::Updated(updated) => {
                 let Some(status) = &updated.status else { return };
                 if let Some(task) = self.task(&updated.framework_id, status.task_id.as_ref()) {
-                    task.see(status.uuid());
+                    task.mark_seen(status.uuid());
                     task.latest = Some(status.clone());
                     task.unacknowledged.push_back(status.clone());
                 }
             }
-            Kind::Seen(seen) => {
+            Kind::SeenUpdates(seen) => {
                 if let Some(task) = self.tasks.get_mut(&TaskKey::new(&seen.framework_id, &seen.task_id)) {
                     task.seen = seen.uuids.iter().cloned().collect();
                 }
@@ -121,7 +121,7 @@ impl State {
             Kind::Masters(masters) => self.masters.clone_from(&masters.addresses),
             Kind::Forgotten(forgotten) => {
                 self.tasks.remove(&TaskKey::new(&forgotten.framework_id, &forgotten.task_id));
-                self.forget_framework_without_use(&forgotten.framework_id);
+                self.forget_framework_if_unused(&forgotten.framework_id);
             }
         }
     }
@@ -133,7 +133,7 @@ impl State {
             kinds.push(Kind::Registered(Box::new(Registered {
                 agent_id: self.agent_id.clone(),
                 cluster_id: self.cluster_id.clone(),
-                offered: self.offered.clone(),
+                agent_info: self.registered_info.clone(),
             })));
         }
         kinds.push(Kind::Epoch(self.epoch));
@@ -148,15 +148,18 @@ impl State {
             kinds.push(Kind::Masters(Masters { addresses: self.masters.clone() }));
         }
         kinds.extend(self.frameworks.values().map(|info| Kind::Framework(Box::new(info.clone()))));
-        kinds.extend(self.executors.iter().map(|(key, executor)| executor.launched(key)));
+        kinds.extend(self.executors.iter().map(|(key, executor)| executor.launch_record(key)));
         let abandoned = || self.tasks.iter().filter(|(_, task)| task.abandoned);
-        kinds.extend(abandoned().map(|(key, task)| task.accepted(key)));
+        kinds.extend(abandoned().map(|(key, task)| task.accepted_record(key)));
         let frameworks: BTreeSet<&String> = abandoned().map(|(key, _)| &key.framework_id).collect();
         kinds.extend(frameworks.into_iter().cloned().map(Kind::Abandoned));
         kinds.extend(
-            self.tasks.iter().filter(|(_, task)| !task.abandoned).map(|(key, task)| task.accepted(key)),
+            self.tasks
+                .iter()
+                .filter(|(_, task)| !task.abandoned)
+                .map(|(key, task)| task.accepted_record(key)),
         );
-        kinds.extend(self.tasks.iter().flat_map(|(key, task)| task.updates(key)));
+        kinds.extend(self.tasks.iter().flat_map(|(key, task)| task.update_records(key)));
         kinds.extend(self.tasks.iter().filter_map(|(key, task)| task.seen(key)));
         kinds.into_iter().map(Record::new).collect()
     }
@@ -182,15 +185,15 @@ impl State {
     }
 
     /// Removes the executor only if the container matches, since a later executor may have the same ID.
-    fn end_executor(&mut self, ended: &ExecutorEnded) {
-        let key = ExecutorKey::new(&ended.framework_id, &ended.executor_id);
-        if self.executors.get(&key).is_some_and(|executor| executor.container_id == ended.container_id) {
+    fn remove_executor(&mut self, exited: &ExecutorExited) {
+        let key = ExecutorKey::new(&exited.framework_id, &exited.executor_id);
+        if self.executors.get(&key).is_some_and(|executor| executor.container_id == exited.container_id) {
             self.executors.remove(&key);
-            self.forget_framework_without_use(&ended.framework_id);
+            self.forget_framework_if_unused(&exited.framework_id);
         }
     }
 
-    fn forget_framework_without_use(&mut self, id: &str) {
+    fn forget_framework_if_unused(&mut self, id: &str) {
         let has_tasks = self.tasks.keys().any(|key| key.framework_id == id);
         if !has_tasks && !self.executors.keys().any(|key| key.framework_id == id) {
             self.frameworks.remove(id);
@@ -204,7 +207,7 @@ impl State {
 }
 
 impl ExecutorRecord {
-    fn launched(&self, key: &ExecutorKey) -> Kind {
+    fn launch_record(&self, key: &ExecutorKey) -> Kind {
         Kind::Executor(Box::new(ExecutorLaunched {
             framework_id: key.framework_id.clone(),
             info: Some(self.info.clone()),
@@ -214,7 +217,7 @@ impl ExecutorRecord {
 }
 
 impl TaskRecord {
-    fn accepted(&self, key: &TaskKey) -> Kind {
+    fn accepted_record(&self, key: &TaskKey) -> Kind {
         Kind::Accepted(Box::new(Accepted {
             framework_id: key.framework_id.clone(),
             launch_seq: self.launch_seq,
@@ -223,11 +226,11 @@ impl TaskRecord {
         }))
     }
 
-    fn see(&mut self, uuid: &[u8]) {
+    fn mark_seen(&mut self, uuid: &[u8]) {
         if self.info.executor.is_none() || self.seen.iter().any(|seen| seen == uuid) {
             return;
         }
-        if self.seen.len() >= SEEN_MAX {
+        if self.seen.len() >= MAX_SEEN_UPDATES {
             self.seen.pop_front();
         }
         self.seen.push_back(Bytes::copy_from_slice(uuid));
@@ -236,10 +239,10 @@ impl TaskRecord {
     fn seen(&self, key: &TaskKey) -> Option<Kind> {
         let (framework_id, task_id) = (key.framework_id.clone(), key.task_id.clone());
         let uuids: Vec<Bytes> = self.seen.iter().cloned().collect();
-        (!uuids.is_empty()).then_some(Kind::Seen(Seen { framework_id, task_id, uuids }))
+        (!uuids.is_empty()).then_some(Kind::SeenUpdates(SeenUpdates { framework_id, task_id, uuids }))
     }
 
-    fn updates(&self, key: &TaskKey) -> Vec<Kind> {
+    fn update_records(&self, key: &TaskKey) -> Vec<Kind> {
         let updated = |status: &v1::TaskStatus| {
             Kind::Updated(Box::new(Updated {
                 framework_id: key.framework_id.clone(),

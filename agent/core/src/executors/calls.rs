@@ -9,11 +9,11 @@ use v1::executor::{Event, event};
 use v1::task_status::{Reason, Source};
 
 use super::subscribe::new_event;
-use crate::agent::{Agent, Awaiting, Turn};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Kind, Updated};
-use crate::status::{News, container};
+use crate::status::{StatusDetails, build_container_status};
 use crate::task::Phase;
-use crate::{ExecutorKey, Note, TaskKey};
+use crate::{ExecutorKey, LogEvent, TaskKey};
 
 impl Agent {
     /// Handles a validated update. A duplicate, or an update for an unknown or terminated task, is only acknowledged.
@@ -28,7 +28,7 @@ impl Agent {
         let task_key = TaskKey::new(key.framework_id.clone(), task_id.value());
         let task = self.tasks.get_mut(&task_key).filter(|task| task.executor.as_ref() == Some(key));
         let Some(task) = task.filter(|task| matches!(task.phase, Phase::Running | Phase::Done)) else {
-            turn.note(refused(key, &status));
+            turn.log(update_rejected(key, &status));
             self.send_acknowledged(turn, key, task_id, uuid);
             return;
         };
@@ -39,35 +39,35 @@ impl Agent {
             return;
         }
         if task.phase == Phase::Done {
-            turn.note(refused(key, &status));
+            turn.log(update_rejected(key, &status));
             self.send_acknowledged(turn, key, task_id, uuid);
             return;
         }
         if task.outbox.is_full() && !status.state().is_terminal() {
             // Do not acknowledge it, so that the executor can resend it when the queue has room.
-            turn.note(refused(key, &status));
+            turn.log(update_rejected(key, &status));
             return;
         }
         task.pid = executor.pid;
-        let own = container(&self.config, task);
-        let given = status.container_status.get_or_insert_default();
+        let defaults = build_container_status(&self.config, task);
+        let reported = status.container_status.get_or_insert_default();
         // An executor may run each task in a container nested in its own, and report that container.
-        let names_inner = |id: &v1::ContainerId| id.parent.as_deref() == own.container_id.as_ref();
-        if !given.container_id.as_ref().is_some_and(names_inner) {
-            given.container_id = own.container_id;
+        let is_nested = |id: &v1::ContainerId| id.parent.as_deref() == defaults.container_id.as_ref();
+        if !reported.container_id.as_ref().is_some_and(is_nested) {
+            reported.container_id = defaults.container_id;
         }
-        given.executor_pid = given.executor_pid.or(own.executor_pid);
-        if given.network_infos.is_empty() {
-            given.network_infos = own.network_infos;
+        reported.executor_pid = reported.executor_pid.or(defaults.executor_pid);
+        if reported.network_infos.is_empty() {
+            reported.network_infos = defaults.network_infos;
         }
         status.source = Some(Source::Executor.into());
         status.agent_id = Some(v1::AgentId { value: Some(self.agent_id.clone()) });
         status.executor_id = Some(key.wire_executor_id());
         #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 fit in 53 bits")]
         status.timestamp.get_or_insert(turn.now.wall_ms as f64 / 1000.0);
-        task.see(uuid.clone());
+        task.mark_seen(uuid.clone());
         let state = status.state();
-        turn.note(Note::TaskState { task: task_key.clone(), state });
+        turn.log(LogEvent::TaskState { task: task_key.clone(), state });
         if state.is_terminal() {
             task.phase = Phase::Done;
         }
@@ -78,8 +78,11 @@ impl Agent {
         }
         let updated = Updated { framework_id: key.framework_id.clone(), status: Some(status.clone()) };
         let record = self.checkpoint(turn, Kind::Updated(Box::new(updated)));
-        self.await_record(record, Awaiting::Updated { task: task_key.clone() });
-        self.await_record(record, Awaiting::ExecutorUpdate { executor: key.clone(), task_id, uuid });
+        self.defer_until_durable(record, DeferredAction::Updated { task: task_key.clone() });
+        self.defer_until_durable(
+            record,
+            DeferredAction::ExecutorUpdate { executor: key.clone(), task_id, uuid },
+        );
         if let Some(task) = self.tasks.get_mut(&task_key) {
             task.outbox.push(status, record);
         }
@@ -110,7 +113,7 @@ impl Agent {
     }
 
     /// Kills a task of a custom executor: through the executor if the task was delivered, otherwise immediately.
-    pub(crate) fn kill_of_executor(
+    pub(crate) fn kill_executor_task(
         &mut self,
         turn: &mut Turn<'_>,
         task_key: &TaskKey,
@@ -122,11 +125,11 @@ impl Agent {
             Phase::Done => {}
             Phase::Accepting | Phase::Queued => {
                 let group = task.group;
-                self.kill_waiting(turn, task_key, group);
-                self.end_if_nothing_to_do(turn, key);
+                self.kill_undelivered(turn, task_key, group);
+                self.shut_down_if_unused(turn, key);
             }
             Phase::Launching | Phase::Running | Phase::Recovering => {
-                task.kill_wish = Some(policy);
+                task.pending_kill = Some(policy);
                 if task.phase == Phase::Running {
                     self.send_kill(turn, key, task_key, policy);
                 }
@@ -135,21 +138,22 @@ impl Agent {
     }
 
     /// Kills an undelivered task together with the rest of its task group.
-    fn kill_waiting(&mut self, turn: &mut Turn<'_>, task_key: &TaskKey, group: Option<u64>) {
-        let same = |task: &crate::task::Task| {
-            let waits = matches!(task.phase, Phase::Accepting | Phase::Queued);
-            waits && (task.key == *task_key || (group.is_some() && task.group == group))
+    fn kill_undelivered(&mut self, turn: &mut Turn<'_>, task_key: &TaskKey, group: Option<u64>) {
+        let is_affected = |task: &crate::task::Task| {
+            let undelivered = matches!(task.phase, Phase::Accepting | Phase::Queued);
+            undelivered && (task.key == *task_key || (group.is_some() && task.group == group))
         };
         let keys: Vec<TaskKey> =
-            self.tasks.values().filter(|task| same(task)).map(|task| task.key.clone()).collect();
+            self.tasks.values().filter(|task| is_affected(task)).map(|task| task.key.clone()).collect();
         for key in keys {
             let message = if key == *task_key {
                 "killed before it was delivered to its executor"
             } else {
                 "a task of its group was killed before it was delivered to its executor"
             };
-            let news = News::agent(v1::TaskState::TaskKilled, Reason::TaskKilledDuringLaunch, message);
-            self.report(turn, &key, news);
+            let details =
+                StatusDetails::agent(v1::TaskState::TaskKilled, Reason::TaskKilledDuringLaunch, message);
+            self.report(turn, &key, details);
         }
     }
 
@@ -165,7 +169,7 @@ impl Agent {
     }
 }
 
-fn refused(key: &ExecutorKey, status: &v1::TaskStatus) -> Note {
+fn update_rejected(key: &ExecutorKey, status: &v1::TaskStatus) -> LogEvent {
     let task_id = status.task_id.as_ref().map_or("", v1::TaskId::value).to_owned();
-    Note::UpdateRefused { executor: key.clone(), task_id, state: status.state() }
+    LogEvent::UpdateRejected { executor: key.clone(), task_id, state: status.state() }
 }

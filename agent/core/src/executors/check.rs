@@ -7,9 +7,9 @@ use v1::task_status::Source;
 
 const UUID_BYTES: usize = 16;
 /// A status reaches the scheduler as one event, and some clients reject events larger than 4 MiB.
-const STATUS_BYTES_MAX: usize = 4 << 20;
+const MAX_STATUS_BYTES: usize = 4 << 20;
 /// A message must fit within the master's request size limit, with some margin.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// Validates a call without consulting agent state.
 ///
@@ -17,7 +17,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 ///
 /// # Errors
 /// Returns a message that describes the problem.
-pub fn check_call(call: &Call) -> Result<(), String> {
+pub fn validate_call(call: &Call) -> Result<(), String> {
     if call.framework_id.as_ref().is_none_or(|id| id.value().is_empty()) {
         return Err("expecting 'framework_id' to be present".to_owned());
     }
@@ -30,29 +30,29 @@ pub fn check_call(call: &Call) -> Result<(), String> {
         Type::Subscribe => {
             let updates = call.subscribe.iter().flat_map(|subscribe| &subscribe.unacknowledged_updates);
             updates.into_iter().try_for_each(|update| {
-                let checked = check_status(call, update.status.as_ref());
+                let checked = validate_status(call, update.status.as_ref());
                 checked.map_err(|reason| format!("unacknowledged update: {reason}"))
             })
         }
         Type::Update => {
             let update = call.update.as_ref().ok_or("expecting 'update' to be present")?;
-            check_status(call, update.status.as_ref())
+            validate_status(call, update.status.as_ref())
         }
         Type::Message => {
             let message = call.message.as_ref().ok_or("expecting 'message' to be present")?;
             match message.data().len() {
-                0..=MESSAGE_BYTES_MAX => Ok(()),
-                length => Err(format!("'message.data' has {length} bytes, more than {MESSAGE_BYTES_MAX}")),
+                0..=MAX_MESSAGE_BYTES => Ok(()),
+                length => Err(format!("'message.data' has {length} bytes, more than {MAX_MESSAGE_BYTES}")),
             }
         }
     }
 }
 
-fn check_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), String> {
+fn validate_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), String> {
     let status = status.ok_or("expecting 'update.status' to be present")?;
     let length = status.encoded_len();
-    if length > STATUS_BYTES_MAX {
-        return Err(format!("'update.status' has {length} bytes, more than {STATUS_BYTES_MAX}"));
+    if length > MAX_STATUS_BYTES {
+        return Err(format!("'update.status' has {length} bytes, more than {MAX_STATUS_BYTES}"));
     }
     let uuid = status.uuid.as_ref().ok_or("expecting 'uuid' to be present")?;
     if uuid.len() != UUID_BYTES {
@@ -121,10 +121,10 @@ mod tests {
             (update(|status| status.source = Some(Source::Agent.into())), "source"),
             (update(|status| status.state = Some(v1::TaskState::TaskStaging.into())), "STAGING"),
             (update(|status| status.task_id = None), "task_id"),
-            (update(|status| status.data = Some(vec![0; STATUS_BYTES_MAX - 200].into())), ""),
-            (update(|status| status.data = Some(vec![0; STATUS_BYTES_MAX].into())), "'update.status' has"),
-            (message(MESSAGE_BYTES_MAX), ""),
-            (message(MESSAGE_BYTES_MAX + 1), "'message.data' has"),
+            (update(|status| status.data = Some(vec![0; MAX_STATUS_BYTES - 200].into())), ""),
+            (update(|status| status.data = Some(vec![0; MAX_STATUS_BYTES].into())), "'update.status' has"),
+            (message(MAX_MESSAGE_BYTES), ""),
+            (message(MAX_MESSAGE_BYTES + 1), "'message.data' has"),
             (Call { update: None, ..update(|_| {}) }, "'update'"),
             (Call { executor_id: None, ..update(|_| {}) }, "executor_id"),
             (Call { framework_id: None, ..update(|_| {}) }, "framework_id"),
@@ -134,7 +134,7 @@ mod tests {
             (Call { r#type: Some(Type::Heartbeat.into()), ..update(|_| {}) }, ""),
         ];
         for (call, expected) in cases {
-            match check_call(&call) {
+            match validate_call(&call) {
                 Ok(()) => assert_eq!(expected, ""),
                 Err(reason) => assert!(!expected.is_empty() && reason.contains(expected), "{reason}"),
             }

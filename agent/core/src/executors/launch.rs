@@ -6,14 +6,14 @@ use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1;
 use v1::task_status::Reason;
 
-use super::{Cause, Executor, Phase};
-use crate::agent::{Agent, Awaiting, Turn};
+use super::{Executor, Phase, ShutdownCause};
+use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Accepted, AcceptedGroup, ExecutorLaunched, Kind};
-use crate::checks::{Refusal, check_task};
-use crate::status::News;
+use crate::checks::{Rejection, validate_task};
+use crate::status::StatusDetails;
 use crate::task;
 use crate::timers::Timer;
-use crate::{Allowance, Effect, ExecutorKey, LaunchExecutor, Note, TaskKey};
+use crate::{Effect, ExecutorKey, LaunchExecutor, LogEvent, ResourceLimits, TaskKey};
 
 /// A task about to be accepted.
 pub(crate) struct NewTask {
@@ -32,79 +32,89 @@ impl Agent {
         let mut new = Vec::new();
         for (launch_seq, info) in (first..).zip(group.tasks) {
             let Some(key) = TaskKey::from_ids(framework.id.as_ref(), info.task_id.as_ref()) else {
-                turn.odd("ignored task group launch without a framework id or a task id");
+                turn.warn("ignored task group launch without a framework id or a task id");
                 return;
             };
             new.push(NewTask { key, info, launch_seq, group: Some(first) });
         }
         let Some(last) = new.last().map(|task| task.launch_seq) else { return };
-        if first <= self.taken_launch_seq {
-            turn.note(Note::LaunchRepeated { launch_seq: first, accepted: self.taken_launch_seq });
+        if first <= self.highest_launch_seq {
+            turn.log(LogEvent::DuplicateLaunch { launch_seq: first, accepted: self.highest_launch_seq });
             if last <= self.accepted_launch_seq {
                 self.send_accepted(turn);
             }
             return;
         }
-        if self.leaving.is_some() {
+        if self.shutdown.is_some() {
             for task in new {
-                turn.note(Note::TaskRefused {
+                turn.log(LogEvent::TaskRejected {
                     task: task.key,
                     message: "the agent is shutting down".to_owned(),
                 });
             }
             return;
         }
-        let runs =
+        let is_active =
             |task: &NewTask| self.tasks.get(&task.key).is_some_and(|old| old.phase != task::Phase::Done);
-        if let Some(task) = new.iter().find(|task| runs(task)) {
-            turn.odd(format!("ignored task group launch {first}: task {} is still active", task.key));
+        if let Some(task) = new.iter().find(|task| is_active(task)) {
+            turn.warn(format!("ignored task group launch {first}: task {} is still active", task.key));
             return;
         }
-        let refusal = self.refuse_group(&new);
+        let rejection = self.group_rejection(&new);
         let keys: Vec<TaskKey> = new.iter().map(|task| task.key.clone()).collect();
         let executor = new.iter().find_map(|task| ExecutorKey::of_task(&task.key.framework_id, &task.info));
-        self.accept(turn, framework, new, refusal.is_none());
-        if let Some(refusal) = refusal {
+        self.accept(turn, framework, new, rejection.is_none());
+        if let Some(rejection) = rejection {
             for key in keys {
-                turn.note(Note::TaskRefused { task: key.clone(), message: refusal.message.clone() });
-                let news = News::agent(refusal.state, refusal.reason, refusal.message.clone());
-                self.report(turn, &key, news);
+                turn.log(LogEvent::TaskRejected { task: key.clone(), message: rejection.message.clone() });
+                let details =
+                    StatusDetails::agent(rejection.state, rejection.reason, rejection.message.clone());
+                self.report(turn, &key, details);
             }
-            self.executor_refused(executor);
+            self.on_executor_rejected(executor);
         }
     }
 
     /// Returns why a task group is rejected, if it is. One invalid task rejects the whole group.
-    fn refuse_group(&self, new: &[NewTask]) -> Option<Refusal> {
+    fn group_rejection(&self, new: &[NewTask]) -> Option<Rejection> {
         let executors: Vec<_> = new.iter().map(|task| &task.info.executor).collect();
-        if executors.windows(2).any(|pair| pair[0] != pair[1]) || executors.iter().any(|one| one.is_none()) {
-            return Some(Refusal::error("the tasks of a group must have the same executor"));
+        if executors.windows(2).any(|pair| pair[0] != pair[1])
+            || executors.iter().any(|executor| executor.is_none())
+        {
+            return Some(Rejection::error("the tasks of a group must have the same executor"));
         }
-        new.iter().find_map(|task| self.refuse(&task.key, &task.info, true))
+        new.iter().find_map(|task| self.task_rejection(&task.key, &task.info, true))
     }
 
     /// Returns why a task is rejected, if it is. The commands of a task group are left to its executor to interpret.
-    pub(crate) fn refuse(&self, key: &TaskKey, info: &v1::TaskInfo, grouped: bool) -> Option<Refusal> {
-        if let Err(refusal) = check_task(&self.agent_id, self.config.has_views, key, info, grouped) {
-            return Some(refusal);
+    pub(crate) fn task_rejection(
+        &self,
+        key: &TaskKey,
+        info: &v1::TaskInfo,
+        grouped: bool,
+    ) -> Option<Rejection> {
+        if let Err(rejection) = validate_task(&self.agent_id, self.config.has_namespaces, key, info, grouped)
+        {
+            return Some(rejection);
         }
-        if self.tasks.len() >= self.config.tasks_max {
-            return Some(Refusal::failed("the agent has too many tasks"));
+        if self.tasks.len() >= self.config.max_tasks {
+            return Some(Rejection::failed("the agent has too many tasks"));
         }
         let executor = ExecutorKey::of_task(&key.framework_id, info)?;
-        let ending = self.executors.get(&executor).is_some_and(|executor| executor.ending.is_some());
-        ending.then(|| self.never_delivered(key, "its executor is being shut down"))
+        let terminating =
+            self.executors.get(&executor).is_some_and(|executor| executor.shutdown_cause.is_some());
+        terminating.then(|| self.undelivered_rejection(key, "its executor is being shut down"))
     }
 
     /// Returns a rejection with TASK_DROPPED, or with TASK_LOST if the framework is not partition-aware.
-    pub(crate) fn never_delivered(&self, key: &TaskKey, message: &str) -> Refusal {
+    pub(crate) fn undelivered_rejection(&self, key: &TaskKey, message: &str) -> Rejection {
         let aware = self.has_capability(key, v1::framework_info::capability::Type::PartitionAware);
         let state = if aware { v1::TaskState::TaskDropped } else { v1::TaskState::TaskLost };
-        Refusal { state, reason: Reason::ExecutorTerminated, message: message.to_owned() }
+        Rejection { state, reason: Reason::ExecutorTerminated, message: message.to_owned() }
     }
 
     /// Returns the container ID of the task's executor, and creates the executor if it does not exist.
-    pub(crate) fn container_of(
+    pub(crate) fn ensure_executor(
         &mut self,
         turn: &mut Turn<'_>,
         key: &ExecutorKey,
@@ -121,7 +131,7 @@ impl Agent {
             container_id: container_id.clone(),
         };
         self.checkpoint(turn, Kind::Executor(Box::new(launched)));
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "accepted" });
+        turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "accepted" });
         let executor = Executor {
             key: key.clone(),
             info: executor_info,
@@ -129,9 +139,9 @@ impl Agent {
             phase: Phase::Accepting,
             pid: None,
             connection: None,
-            ever_sent: false,
-            allowance: Allowance::default(),
-            ending: None,
+            has_received_task: false,
+            limits: ResourceLimits::default(),
+            shutdown_cause: None,
         };
         self.executors.insert(key.clone(), executor);
         container_id
@@ -143,16 +153,21 @@ impl Agent {
         task.phase = task::Phase::Queued;
         let Some(executor) = self.executors.get(executor_key) else {
             // The executor terminated before the launch became durable.
-            let refusal = self.never_delivered(key, "executor terminated before it received the task");
-            self.report(turn, key, News::agent(refusal.state, refusal.reason, refusal.message));
+            let rejection =
+                self.undelivered_rejection(key, "executor terminated before it received the task");
+            self.report(
+                turn,
+                key,
+                StatusDetails::agent(rejection.state, rejection.reason, rejection.message),
+            );
             return;
         };
         match executor.phase {
             Phase::Accepting => {
-                let allowance = self.allowance_of(executor);
+                let limits = self.executor_limits(executor);
                 let Some(executor) = self.executors.get_mut(executor_key) else { return };
                 executor.phase = Phase::Launching;
-                executor.allowance = allowance;
+                executor.limits = limits;
                 let launch = LaunchExecutor {
                     executor: executor_key.clone(),
                     container_id: executor.container_id.clone(),
@@ -160,7 +175,7 @@ impl Agent {
                     framework: self.frameworks.get(&key.framework_id).cloned().unwrap_or_default(),
                     info: executor.info.clone(),
                     grace_ms: executor.grace_ms(&self.config),
-                    allowance,
+                    limits,
                 };
                 turn.push(Effect::LaunchExecutor(Box::new(launch)));
             }
@@ -171,21 +186,21 @@ impl Agent {
 
     pub(crate) fn on_executor_launched(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, pid: u32) {
         let Some(executor) = self.executors.get_mut(key).filter(|executor| executor.pid.is_none()) else {
-            turn.odd(format!("unexpected start of executor {key}, which is not launching"));
+            turn.warn(format!("unexpected start of executor {key}, which is not launching"));
             return;
         };
         executor.pid = Some(pid);
         if executor.phase != Phase::Launching {
             // The executor subscribed before its launch was reported. An earlier kill may have found no process.
-            if executor.ending.is_some() && executor.connection.is_none() {
+            if executor.shutdown_cause.is_some() && executor.connection.is_none() {
                 let grace_ms = executor.grace_ms(&self.config);
                 turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms });
             }
             return;
         }
         executor.phase = Phase::Registering;
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "started" });
-        if executor.ending.is_some() {
+        turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "started" });
+        if executor.shutdown_cause.is_some() {
             let grace_ms = executor.grace_ms(&self.config);
             turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms });
             return;
@@ -197,25 +212,25 @@ impl Agent {
     /// Destroys an executor that did not subscribe in time.
     pub(crate) fn on_registration_timeout(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let Some(executor) = self.executors.get_mut(key) else { return };
-        executor.ending = Some(match executor.phase {
-            Phase::Registering => Cause::RegistrationTimeout,
-            Phase::Recovering => Cause::ReregistrationTimeout,
+        executor.shutdown_cause = Some(match executor.phase {
+            Phase::Registering => ShutdownCause::RegistrationTimeout,
+            Phase::Recovering => ShutdownCause::ReregistrationTimeout,
             Phase::Accepting | Phase::Launching | Phase::Running => return,
         });
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "did not subscribe in time" });
+        turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "did not subscribe in time" });
         turn.push(Effect::KillExecutor { executor: key.clone(), grace_ms: 0 });
     }
 }
 
 impl Agent {
-    /// Accepts launches in a single record, so that a crash keeps either the whole task group or none of it. `fit` is
+    /// Accepts launches in a single record, so that a crash keeps either the whole task group or none of it. `valid` is
     /// whether they passed validation and may be started.
     pub(crate) fn accept(
         &mut self,
         turn: &mut Turn<'_>,
         framework: v1::FrameworkInfo,
         new: Vec<NewTask>,
-        fit: bool,
+        valid: bool,
     ) {
         // A master that reuses a task ID no longer expects updates from the previous task with that ID.
         for task in &new {
@@ -231,8 +246,8 @@ impl Agent {
         let mut tasks = Vec::new();
         for mut new in new {
             let executor = ExecutorKey::of_task(&new.key.framework_id, &new.info);
-            let container_id = match executor.as_ref().filter(|_| fit) {
-                Some(executor) => self.container_of(turn, executor, &new.info),
+            let container_id = match executor.as_ref().filter(|_| valid) {
+                Some(executor) => self.ensure_executor(turn, executor, &new.info),
                 None => self.ids.uuid_text(),
             };
             if let Some(executor) = &mut new.info.executor {
@@ -257,9 +272,9 @@ impl Agent {
         let record = self.checkpoint(turn, kind);
         for (new, executor, container_id) in tasks {
             let NewTask { key, info, launch_seq, group } = new;
-            self.taken_launch_seq = launch_seq;
-            self.await_record(record, Awaiting::Accepted { task: key.clone(), launch_seq });
-            turn.note(Note::TaskAccepted { task: key.clone(), launch_seq });
+            self.highest_launch_seq = launch_seq;
+            self.defer_until_durable(record, DeferredAction::Accepted { task: key.clone(), launch_seq });
+            turn.log(LogEvent::TaskAccepted { task: key.clone(), launch_seq });
             let task = task::Task {
                 launch_seq,
                 record,

@@ -20,11 +20,11 @@ mod volumes;
 
 use tepui_proto::v1;
 
-pub use check::check_call;
+pub use check::validate_call;
 pub(crate) use launch::NewTask;
 pub(crate) use messages::UnsentMessages;
 
-use crate::{Allowance, Config, ExecutorKey};
+use crate::{Config, ExecutorKey, ResourceLimits};
 
 pub(crate) struct Executor {
     pub(crate) key: ExecutorKey,
@@ -36,11 +36,11 @@ pub(crate) struct Executor {
     /// Its current event stream.
     pub(crate) connection: Option<u64>,
     /// Whether any task has been delivered to it.
-    pub(crate) ever_sent: bool,
+    pub(crate) has_received_task: bool,
     /// The limits last applied to its container.
-    pub(crate) allowance: Allowance,
+    pub(crate) limits: ResourceLimits,
     /// Why it is being shut down, if it is.
-    pub(crate) ending: Option<Cause>,
+    pub(crate) shutdown_cause: Option<ShutdownCause>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,12 +59,12 @@ pub(crate) enum Phase {
 
 /// Why an executor is being shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
-    Asked,
+pub(crate) enum ShutdownCause {
+    Requested,
     FrameworkRemoved,
     AgentShutdown,
     /// All of its tasks were killed before any was delivered.
-    NothingToDo,
+    NoTasks,
     RegistrationTimeout,
     ReregistrationTimeout,
 }
@@ -72,14 +72,14 @@ pub(crate) enum Cause {
 impl Executor {
     /// Returns the grace period between SHUTDOWN and the forced kill.
     pub(crate) fn grace_ms(&self, config: &Config) -> u64 {
-        let own = self.info.shutdown_grace_period.as_ref().and_then(|period| period.nanoseconds);
-        own.map_or(config.executor_shutdown_grace_ms, |ns| u64::try_from(ns).unwrap_or(0) / 1_000_000)
+        let period_ns = self.info.shutdown_grace_period.as_ref().and_then(|period| period.nanoseconds);
+        period_ns.map_or(config.executor_shutdown_grace_ms, |ns| u64::try_from(ns).unwrap_or(0) / 1_000_000)
     }
 }
 
 /// Subscription state of a calling executor. Every state except `Subscribed` is rejected with its own status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum SubscriptionState {
     UnknownFramework,
     UnknownExecutor,
     /// The agent has restarted and is waiting for the executor to resubscribe.
@@ -90,16 +90,16 @@ pub enum Standing {
 
 impl crate::Agent {
     /// Returns the subscription state of an executor.
-    pub fn executor_standing(&self, key: &ExecutorKey) -> Standing {
+    pub fn subscription_state(&self, key: &ExecutorKey) -> SubscriptionState {
         if !self.frameworks.contains_key(&key.framework_id) {
-            return Standing::UnknownFramework;
+            return SubscriptionState::UnknownFramework;
         }
         match self.executors.get(key) {
-            None => Standing::UnknownExecutor,
-            Some(executor) if executor.phase == Phase::Accepting => Standing::UnknownExecutor,
-            Some(executor) if executor.phase == Phase::Recovering => Standing::Recovering,
-            Some(executor) if executor.connection.is_none() => Standing::NotSubscribed,
-            Some(_) => Standing::Subscribed,
+            None => SubscriptionState::UnknownExecutor,
+            Some(executor) if executor.phase == Phase::Accepting => SubscriptionState::UnknownExecutor,
+            Some(executor) if executor.phase == Phase::Recovering => SubscriptionState::Recovering,
+            Some(executor) if executor.connection.is_none() => SubscriptionState::NotSubscribed,
+            Some(_) => SubscriptionState::Subscribed,
         }
     }
 
@@ -110,7 +110,8 @@ impl crate::Agent {
 
     /// Returns whether any recovered executor can still resubscribe and has not yet done so.
     pub fn awaits_executors(&self) -> bool {
-        let waits = |executor: &Executor| executor.phase == Phase::Recovering && executor.ending.is_none();
-        self.executors.values().any(waits)
+        let is_recovering =
+            |executor: &Executor| executor.phase == Phase::Recovering && executor.shutdown_cause.is_none();
+        self.executors.values().any(is_recovering)
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! Executors of frameworks without checkpointing do not survive the restart.
 
-use super::{Cause, Executor, Phase};
+use super::{Executor, Phase, ShutdownCause};
 use crate::agent::{Agent, Turn};
 use crate::checkpoint::{ExecutorRecord, State};
-use crate::executors::ends::End;
+use crate::executors::ends::Termination;
 use crate::task;
 use crate::timers::Timer;
-use crate::{Allowance, ExecutorKey, Exit, Found, TaskKey};
+use crate::{ExecutorKey, Exit, RecoveredProcess, ResourceLimits, TaskKey};
 
 impl State {
     /// Returns whether this framework enabled checkpointing, so that its tasks and executors survive an agent restart.
@@ -27,35 +27,42 @@ impl Executor {
             pid: None,
             connection: None,
             // Unknown, so assume that a task was delivered.
-            ever_sent: true,
-            allowance: Allowance::default(),
-            ending: None,
+            has_received_task: true,
+            limits: ResourceLimits::default(),
+            shutdown_cause: None,
         }
     }
 }
 
 impl Agent {
-    pub(crate) fn recover_executor(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey, found: Option<Found>) {
-        if !self.checkpoints(&key.framework_id) {
+    pub(crate) fn recover_executor(
+        &mut self,
+        turn: &mut Turn<'_>,
+        key: &ExecutorKey,
+        process: Option<RecoveredProcess>,
+    ) {
+        if !self.is_checkpointing(&key.framework_id) {
             self.forget_executor(turn, key);
             return;
         }
-        match found {
-            Some(Found::Running { pid, .. }) => self.await_executor(turn, key, pid),
-            Some(Found::Exited(exit)) => self.executor_ended(turn, key, End::Exited(exit)),
-            Some(Found::NeverStarted) => {
+        match process {
+            Some(RecoveredProcess::Running { pid, .. }) => self.await_executor(turn, key, pid),
+            Some(RecoveredProcess::Exited(exit)) => {
+                self.remove_executor(turn, key, Termination::Exited(exit))
+            }
+            Some(RecoveredProcess::NeverStarted) => {
                 // Its tasks were never delivered.
                 self.requeue(key);
                 let message = "the agent restarted before the executor was started".to_owned();
-                self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
+                self.remove_executor(turn, key, Termination::Exited(Exit::Unknown { message }));
             }
-            Some(Found::Lost { message }) => {
+            Some(RecoveredProcess::Lost { message }) => {
                 let message = format!("lost while the agent was down: {message}");
-                self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
+                self.remove_executor(turn, key, Termination::Exited(Exit::Unknown { message }));
             }
             None => {
                 let message = "no process or exit status was found".to_owned();
-                self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
+                self.remove_executor(turn, key, Termination::Exited(Exit::Unknown { message }));
             }
         }
     }
@@ -71,7 +78,7 @@ impl Agent {
             }
         }
         if self.tasks_of_executor(key).any(|task| task.abandoned && task.phase != task::Phase::Done) {
-            self.shut_executor_down(turn, key, Cause::FrameworkRemoved);
+            self.shut_down_executor(turn, key, ShutdownCause::FrameworkRemoved);
             return;
         }
         let at_ms = turn.now.mono_ms.saturating_add(self.config.executor_reregistration_timeout_ms);
@@ -94,6 +101,6 @@ impl Agent {
         for task in tasks {
             self.forget(turn, &task);
         }
-        self.executor_ended(turn, key, End::Exited(Exit::Unknown { message }));
+        self.remove_executor(turn, key, Termination::Exited(Exit::Unknown { message }));
     }
 }

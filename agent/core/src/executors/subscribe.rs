@@ -6,12 +6,12 @@ use tepui_proto::v1;
 use v1::executor::{Event, call, event};
 use v1::task_status::Reason;
 
-use super::{Cause, Phase};
+use super::{Phase, ShutdownCause};
 use crate::agent::{Agent, Turn};
-use crate::status::News;
+use crate::status::StatusDetails;
 use crate::task;
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, Note, TaskKey};
+use crate::{Effect, ExecutorKey, LogEvent, TaskKey};
 
 impl Agent {
     pub(crate) fn on_executor_subscribed(
@@ -34,11 +34,11 @@ impl Agent {
         if let Some(old) = executor.connection.replace(connection) {
             turn.push(Effect::CloseExecutor { connection: old });
         }
-        if executor.ending.is_some() {
+        if executor.shutdown_cause.is_some() {
             self.send_to_executor(turn, key, new_event(event::Type::Shutdown));
             return;
         }
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "subscribed" });
+        turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "subscribed" });
         executor.phase = Phase::Running;
         self.timers.cancel(&Timer::ExecutorRegistration(key.clone()));
         let at_ms = turn.now.mono_ms.saturating_add(self.config.executor_heartbeat_ms);
@@ -52,8 +52,8 @@ impl Agent {
         let known = subscribe.unacknowledged_tasks.into_iter().filter_map(|task| task.task_id?.value);
         self.drop_undelivered(turn, key, &known.collect());
         self.deliver(turn, key);
-        self.kill_again(turn, key);
-        self.end_if_nothing_to_do(turn, key);
+        self.resend_kills(turn, key);
+        self.shut_down_if_unused(turn, key);
     }
 
     fn send_subscribed(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
@@ -81,8 +81,12 @@ impl Agent {
             .map(|task| task.key.clone())
             .collect();
         for task in lost {
-            let refusal = self.never_delivered(&task, "the task did not reach its executor");
-            self.report(turn, &task, News::agent(refusal.state, Reason::AgentRestarted, refusal.message));
+            let rejection = self.undelivered_rejection(&task, "the task did not reach its executor");
+            self.report(
+                turn,
+                &task,
+                StatusDetails::agent(rejection.state, Reason::AgentRestarted, rejection.message),
+            );
         }
     }
 
@@ -90,7 +94,9 @@ impl Agent {
     /// volumes is delivered once they are in the sandbox.
     pub(crate) fn deliver(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
         let Some(executor) = self.executors.get(key).filter(|executor| {
-            executor.phase == Phase::Running && executor.connection.is_some() && executor.ending.is_none()
+            executor.phase == Phase::Running
+                && executor.connection.is_some()
+                && executor.shutdown_cause.is_none()
         }) else {
             return;
         };
@@ -100,10 +106,12 @@ impl Agent {
         let mut waiting: BTreeMap<u64, Vec<TaskKey>> = BTreeMap::new();
         let mut groups = BTreeSet::new();
         // A task group is queued one task at a time within one turn. Deliver it only when it is complete.
-        let own = || self.tasks.values().filter(|task| task.executor.as_ref() == Some(key));
-        let accepting: BTreeSet<u64> =
-            own().filter(|task| task.phase == task::Phase::Accepting).filter_map(|task| task.group).collect();
-        for task in own().filter(|task| task.phase == task::Phase::Queued) {
+        let executor_tasks = || self.tasks.values().filter(|task| task.executor.as_ref() == Some(key));
+        let accepting: BTreeSet<u64> = executor_tasks()
+            .filter(|task| task.phase == task::Phase::Accepting)
+            .filter_map(|task| task.group)
+            .collect();
+        for task in executor_tasks().filter(|task| task.phase == task::Phase::Queued) {
             if task.group.is_some_and(|group| accepting.contains(&group)) {
                 continue;
             }
@@ -111,11 +119,11 @@ impl Agent {
             waiting.entry(task.group.unwrap_or(task.launch_seq)).or_default().push(task.key.clone());
         }
         for (first, keys) in waiting {
-            if !self.volumes_are_shown(turn, key, &keys) {
+            if !self.ensure_volumes_exposed(turn, key, &keys) {
                 continue;
             }
             let tasks: Vec<v1::TaskInfo> =
-                keys.iter().filter_map(|task| self.hand_over(task, &info)).collect();
+                keys.iter().filter_map(|task| self.mark_delivered(task, &info)).collect();
             if groups.contains(&first) {
                 let group = event::LaunchGroup { task_group: Some(v1::TaskGroupInfo { tasks }) };
                 let event = Event { launch_group: Some(group), ..new_event(event::Type::LaunchGroup) };
@@ -131,31 +139,31 @@ impl Agent {
     }
 
     /// Marks a task as delivered and returns its `TaskInfo` with the complete `ExecutorInfo`.
-    fn hand_over(&mut self, task: &TaskKey, executor: &v1::ExecutorInfo) -> Option<v1::TaskInfo> {
+    fn mark_delivered(&mut self, task: &TaskKey, executor: &v1::ExecutorInfo) -> Option<v1::TaskInfo> {
         let task = self.tasks.get_mut(task)?;
         task.phase = task::Phase::Running;
-        let whole = v1::TaskInfo { executor: Some(executor.clone()), ..task.info.clone() };
+        let info = v1::TaskInfo { executor: Some(executor.clone()), ..task.info.clone() };
         let executor = self.executors.get_mut(task.executor.as_ref()?)?;
-        executor.ever_sent = true;
-        Some(whole)
+        executor.has_received_task = true;
+        Some(info)
     }
 
     /// Resends pending kills to an executor that has resubscribed.
-    fn kill_again(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
-        let wishes: Vec<_> = self
+    fn resend_kills(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
+        let kills: Vec<_> = self
             .tasks_of_executor(key)
             .filter(|task| task.phase == task::Phase::Running)
-            .filter_map(|task| Some((task.key.clone(), task.kill_wish?)))
+            .filter_map(|task| Some((task.key.clone(), task.pending_kill?)))
             .collect();
-        for (task, policy) in wishes {
+        for (task, policy) in kills {
             self.send_kill(turn, key, &task, policy);
         }
     }
 
-    pub(crate) fn end_if_nothing_to_do(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
-        let ever_sent = self.executors.get(key).is_none_or(|executor| executor.ever_sent);
+    pub(crate) fn shut_down_if_unused(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
+        let ever_sent = self.executors.get(key).is_none_or(|executor| executor.has_received_task);
         if !ever_sent && self.tasks_of_executor(key).all(|task| task.phase == task::Phase::Done) {
-            self.shut_executor_down(turn, key, Cause::NothingToDo);
+            self.shut_down_executor(turn, key, ShutdownCause::NoTasks);
         }
     }
 
@@ -172,7 +180,7 @@ impl Agent {
         };
         executor.connection = None;
         self.timers.cancel(&Timer::ExecutorHeartbeat(key.clone()));
-        turn.note(Note::ExecutorState { executor: key.clone(), what: "disconnected" });
+        turn.log(LogEvent::ExecutorState { executor: key.clone(), change: "disconnected" });
     }
 
     pub(crate) fn on_heartbeat(&mut self, turn: &mut Turn<'_>, key: &ExecutorKey) {
@@ -192,8 +200,9 @@ impl Agent {
 
     pub(crate) fn tasks_of_executor(&self, key: &ExecutorKey) -> impl Iterator<Item = &task::Task> {
         let first = TaskKey::new(key.framework_id.clone(), "");
-        let own = self.tasks.range(first..).map(|(_, task)| task);
-        own.take_while(|task| task.key.framework_id == key.framework_id)
+        let tasks = self.tasks.range(first..).map(|(_, task)| task);
+        tasks
+            .take_while(|task| task.key.framework_id == key.framework_id)
             .filter(|task| task.executor.as_ref() == Some(key))
     }
 }

@@ -8,27 +8,27 @@ use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
 use crate::resources::is_volume;
-use crate::status::News;
-use crate::task::{Phase, Shown};
-use crate::{Effect, ExecutorKey, ShowVolumes, TaskKey};
+use crate::status::StatusDetails;
+use crate::task::{Phase, VolumeState};
+use crate::{Effect, ExecutorKey, ExposeVolumes, TaskKey};
 
 impl Agent {
     /// Returns whether the tasks of one launch can be delivered. If not, requests their volumes.
-    pub(super) fn volumes_are_shown(
+    pub(super) fn ensure_volumes_exposed(
         &mut self,
         turn: &mut Turn<'_>,
         key: &ExecutorKey,
         tasks: &[TaskKey],
     ) -> bool {
-        let own = || tasks.iter().filter_map(|task| self.tasks.get(task));
-        let wanted: Vec<v1::Resource> = own()
-            .filter(|task| task.volumes != Shown::Yes)
-            .flat_map(|task| task.info.resources.iter().filter(|one| is_volume(one)).cloned())
+        let launch_tasks = || tasks.iter().filter_map(|task| self.tasks.get(task));
+        let requested: Vec<v1::Resource> = launch_tasks()
+            .filter(|task| task.volumes != VolumeState::Exposed)
+            .flat_map(|task| task.info.resources.iter().filter(|resource| is_volume(resource)).cloned())
             .collect();
-        if wanted.is_empty() {
+        if requested.is_empty() {
             return true;
         }
-        if own().any(|task| task.volumes == Shown::Asked) {
+        if launch_tasks().any(|task| task.volumes == VolumeState::Requested) {
             return false;
         }
         let Some(executor) = self.executors.get(key) else { return false };
@@ -36,32 +36,32 @@ impl Agent {
             .tasks_of_executor(key)
             .filter(|task| task.phase != Phase::Done && !tasks.contains(&task.key))
             .flat_map(|task| &task.info.resources);
-        let show = ShowVolumes {
+        let request = ExposeVolumes {
             executor: key.clone(),
             container_id: executor.container_id.clone(),
             agent_id: self.agent_id.clone(),
             tasks: tasks.to_vec(),
-            wanted,
-            held: executor
+            requested,
+            in_use: executor
                 .info
                 .resources
                 .iter()
                 .chain(others)
-                .filter(|one| is_volume(one))
+                .filter(|resource| is_volume(resource))
                 .cloned()
                 .collect(),
         };
         for task in tasks {
             if let Some(task) = self.tasks.get_mut(task) {
-                task.volumes = Shown::Asked;
+                task.volumes = VolumeState::Requested;
             }
         }
-        turn.push(Effect::ShowVolumes(Box::new(show)));
+        turn.push(Effect::ExposeVolumes(Box::new(request)));
         false
     }
 
-    /// Handles the result of `ShowVolumes`: delivers the tasks on success and fails them otherwise.
-    pub(crate) fn on_volumes_shown(
+    /// Handles the result of `ExposeVolumes`: delivers the tasks on success and fails them otherwise.
+    pub(crate) fn on_volumes_exposed(
         &mut self,
         turn: &mut Turn<'_>,
         key: &ExecutorKey,
@@ -71,22 +71,26 @@ impl Agent {
     ) {
         for task in tasks {
             // The task may have been killed in the meantime, and a new task may have reused its ID.
-            let asked = self.tasks.get_mut(task).filter(|task| {
+            let pending = self.tasks.get_mut(task).filter(|task| {
                 (task.executor.as_ref(), task.container_id.as_str()) == (Some(key), container_id)
-                    && (task.phase, task.volumes) == (Phase::Queued, Shown::Asked)
+                    && (task.phase, task.volumes) == (Phase::Queued, VolumeState::Requested)
             });
-            match (asked, &failure) {
+            match (pending, &failure) {
                 (None, _) => {}
-                (Some(asked), None) => asked.volumes = Shown::Yes,
+                (Some(pending), None) => pending.volumes = VolumeState::Exposed,
                 (Some(_), Some(message)) => {
                     let reason = Reason::ContainerUpdateFailed;
-                    self.report(turn, task, News::agent(v1::TaskState::TaskFailed, reason, message.clone()));
+                    self.report(
+                        turn,
+                        task,
+                        StatusDetails::agent(v1::TaskState::TaskFailed, reason, message.clone()),
+                    );
                 }
             }
         }
         self.deliver(turn, key);
         if failure.is_some() {
-            self.end_if_nothing_to_do(turn, key);
+            self.shut_down_if_unused(turn, key);
         }
     }
 }

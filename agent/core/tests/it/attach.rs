@@ -7,45 +7,45 @@ use tepui_proto::v1;
 use crate::rig::Rig;
 
 /// Drops and restores the link. Returns the type of the agent's registration call.
-fn comes_back(rig: &mut Rig) -> call::Type {
+fn reconnect(rig: &mut Rig) -> call::Type {
     rig.input(Input::LinkDown);
     rig.input(Input::LinkUp);
     rig.sent.last().unwrap().r#type()
 }
 
-fn standing(rig: &Rig) -> Vec<u8> {
+fn sent_digest(rig: &Rig) -> Vec<u8> {
     rig.sent.last().unwrap().attach.as_ref().unwrap().standing().to_vec()
 }
 
 #[test]
 fn a_known_agent_sends_a_digest_and_its_full_state_on_request() {
     let mut rig = Rig::registered();
-    assert_eq!(comes_back(&mut rig), call::Type::Attach);
+    assert_eq!(reconnect(&mut rig), call::Type::Attach);
     rig.epoch = 2;
     let attach = rig.sent.last().unwrap().attach.clone().unwrap();
     assert_eq!((attach.cluster_id(), attach.epoch()), ("c", 1));
     rig.event(event::Type::TellAll, |_| {});
-    let told = rig.sent.last().unwrap();
-    assert_eq!(told.r#type(), call::Type::Tell);
-    assert!(told.register.is_some() && !rig.agent.is_registered());
+    let call = rig.sent.last().unwrap();
+    assert_eq!(call.r#type(), call::Type::Tell);
+    assert!(call.register.is_some() && !rig.agent.is_registered());
     assert_eq!(rig.disk.epoch, 1, "the master's cluster is not known yet");
-    rig.confirm();
+    rig.confirm_registration();
     assert!(rig.agent.is_registered());
     rig.event(event::Type::TellAll, |_| {});
     assert_eq!(rig.sent.last().unwrap().r#type(), call::Type::Tell, "no further call is sent");
-    assert_eq!(comes_back(&mut rig), call::Type::Attach);
-    rig.confirm();
+    assert_eq!(reconnect(&mut rig), call::Type::Attach);
+    rig.confirm_registration();
     assert!(rig.agent.is_registered(), "the digest is sufficient");
 }
 
 #[test]
 fn a_rejected_attach_falls_back_to_a_full_registration() {
     let mut rig = Rig::registered();
-    assert_eq!(comes_back(&mut rig), call::Type::Attach);
-    rig.input(Input::AttachRefused);
-    assert_eq!(comes_back(&mut rig), call::Type::Register);
-    rig.confirm();
-    assert_eq!(comes_back(&mut rig), call::Type::Attach, "the next master may accept ATTACH");
+    assert_eq!(reconnect(&mut rig), call::Type::Attach);
+    rig.input(Input::ReregisterRejected);
+    assert_eq!(reconnect(&mut rig), call::Type::Register);
+    rig.confirm_registration();
+    assert_eq!(reconnect(&mut rig), call::Type::Attach, "the next master may accept ATTACH");
     rig.restart(vec![]);
     rig.input(Input::LinkUp);
     assert_eq!(
@@ -59,9 +59,9 @@ fn a_rejected_attach_falls_back_to_a_full_registration() {
 fn a_full_state_request_of_a_stale_epoch_is_rejected() {
     let mut rig = Rig::registered();
     rig.epoch = 7;
-    comes_back(&mut rig);
-    rig.confirm();
-    comes_back(&mut rig);
+    reconnect(&mut rig);
+    rig.confirm_registration();
+    reconnect(&mut rig);
     rig.epoch = 6;
     rig.event(event::Type::TellAll, |_| {});
     assert_eq!(rig.sent.last().unwrap().r#type(), call::Type::Attach);
@@ -71,25 +71,25 @@ fn a_full_state_request_of_a_stale_epoch_is_rejected() {
 #[test]
 fn the_digest_follows_launches_and_states_that_are_durable() {
     let mut rig = Rig::registered();
-    comes_back(&mut rig);
-    let empty = standing(&rig);
-    rig.confirm();
+    reconnect(&mut rig);
+    let empty = sent_digest(&rig);
+    rig.confirm_registration();
     rig.run("t", 1);
-    comes_back(&mut rig);
-    let launched = standing(&rig);
+    reconnect(&mut rig);
+    let launched = sent_digest(&rig);
     assert_ne!(launched, empty);
-    rig.confirm();
+    rig.confirm_registration();
     rig.slow_disk = true;
     rig.input(Input::Launched { task: crate::rig::key("t"), pid: 7 });
-    comes_back(&mut rig);
-    assert_eq!(standing(&rig), launched, "the digest excludes state that is not durable");
+    reconnect(&mut rig);
+    assert_eq!(sent_digest(&rig), launched, "the digest excludes state that is not durable");
     rig.sync(usize::MAX);
-    comes_back(&mut rig);
-    assert_ne!(standing(&rig), launched);
-    comes_back(&mut rig);
-    let again = standing(&rig);
-    comes_back(&mut rig);
-    assert_eq!(standing(&rig), again);
+    reconnect(&mut rig);
+    assert_ne!(sent_digest(&rig), launched);
+    reconnect(&mut rig);
+    let again = sent_digest(&rig);
+    reconnect(&mut rig);
+    assert_eq!(sent_digest(&rig), again);
 }
 
 #[test]
@@ -97,22 +97,22 @@ fn master_addresses_survive_restarts() {
     let mut rig = Rig::new();
     rig.masters = vec!["a:1".to_owned(), "b:2".to_owned()];
     rig.register();
-    let follows = |rig: &Rig| {
+    let master_lists = |rig: &Rig| {
         let lists = rig.effects.iter().filter_map(|effect| match effect {
-            Effect::FollowMasters(list) => Some(list.clone()),
+            Effect::UpdateMasters(list) => Some(list.clone()),
             _ => None,
         });
         lists.collect::<Vec<_>>()
     };
-    assert_eq!(follows(&rig), [["a:1", "b:2"]]);
+    assert_eq!(master_lists(&rig), [["a:1", "b:2"]]);
     assert_eq!(rig.disk.masters, ["a:1", "b:2"]);
     rig.event(event::Type::UpdateMasters, |event| {
         let masters = vec!["b:2".to_owned(), String::new(), "c:3".to_owned()];
         event.update_masters = Some(event::UpdateMasters { masters });
     });
-    assert_eq!(follows(&rig).last().unwrap(), &["b:2", "c:3"]);
+    assert_eq!(master_lists(&rig).last().unwrap(), &["b:2", "c:3"]);
     rig.event(event::Type::UpdateMasters, |event| event.update_masters = Some(Default::default()));
-    assert_eq!(follows(&rig).len(), 2, "an empty list is ignored");
+    assert_eq!(master_lists(&rig).len(), 2, "an empty list is ignored");
     rig.restart(vec![]);
     assert_eq!(rig.disk.masters, ["b:2", "c:3"]);
     // The addresses also survive compaction.
@@ -130,5 +130,5 @@ fn an_agent_with_orphaned_volumes_sends_a_full_registration() {
     rig.disk = disk;
     rig.restart(vec![]);
     rig.register();
-    assert_eq!(comes_back(&mut rig), call::Type::Register);
+    assert_eq!(reconnect(&mut rig), call::Type::Register);
 }

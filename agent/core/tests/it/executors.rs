@@ -1,7 +1,7 @@
 //! Tests of custom executors: their lifecycle, task delivery, and what is reported to the master and the framework.
 
 use bytes::Bytes;
-use tepui_agent_core::{Effect, ExecutorKey, Exit, Found, Input, Standing};
+use tepui_agent_core::{Effect, ExecutorKey, Exit, Input, RecoveredProcess, SubscriptionState};
 use tepui_proto::tepui::agent_link::{call as link_call, event as link_event};
 use tepui_proto::v1::{self, TaskState as State};
 use v1::executor::{Event, call, event::Type};
@@ -66,25 +66,25 @@ impl Rig {
     }
 
     pub(crate) fn executor_exit(&mut self, executor: &str, status: i32) {
-        let exit = Exit::Status { status, kill_asked: false };
+        let exit = Exit::Status { status, kill_requested: false };
         self.input(Input::ExecutorExited { executor: key(executor), exit });
     }
 
     /// Removes and returns the events sent to executors, each with its connection.
-    fn heard(&mut self) -> Vec<(u64, Event)> {
-        let mut heard = Vec::new();
+    fn take_events(&mut self) -> Vec<(u64, Event)> {
+        let mut events = Vec::new();
         self.effects.retain(|effect| match effect {
             Effect::ToExecutor { connection, event } => {
-                heard.push((*connection, (**event).clone()));
+                events.push((*connection, (**event).clone()));
                 false
             }
             _ => true,
         });
-        heard
+        events
     }
 
-    fn heard_types(&mut self) -> Vec<Type> {
-        self.heard().iter().map(|(_, event)| event.r#type()).collect()
+    fn take_event_types(&mut self) -> Vec<Type> {
+        self.take_events().iter().map(|(_, event)| event.r#type()).collect()
     }
 
     /// Sets up an executor with one running task.
@@ -95,7 +95,7 @@ impl Rig {
         self.status(executor, task, State::TaskRunning, 1);
         self.acknowledge_all();
         self.sent.clear();
-        self.heard();
+        self.take_events();
     }
 
     fn exits(&self) -> Vec<i32> {
@@ -134,20 +134,23 @@ fn tasks_wait_for_their_executor_and_share_it() {
     rig.run_executor("t2", "e", 2);
     rig.started("e");
     assert_eq!(rig.launched_executors(), 1);
-    assert_eq!(rig.agent.executor_standing(&key("e")), Standing::NotSubscribed);
-    assert_eq!(rig.agent.executor_standing(&key("x")), Standing::UnknownExecutor);
-    assert_eq!(rig.agent.executor_standing(&ExecutorKey::new("g", "e")), Standing::UnknownFramework);
+    assert_eq!(rig.agent.subscription_state(&key("e")), SubscriptionState::NotSubscribed);
+    assert_eq!(rig.agent.subscription_state(&key("x")), SubscriptionState::UnknownExecutor);
+    assert_eq!(
+        rig.agent.subscription_state(&ExecutorKey::new("g", "e")),
+        SubscriptionState::UnknownFramework
+    );
     rig.subscribe("e", 1, &[]);
-    assert_eq!(rig.agent.executor_standing(&key("e")), Standing::Subscribed);
-    let heard = rig.heard();
-    let types: Vec<Type> = heard.iter().map(|(_, event)| event.r#type()).collect();
+    assert_eq!(rig.agent.subscription_state(&key("e")), SubscriptionState::Subscribed);
+    let events = rig.take_events();
+    let types: Vec<Type> = events.iter().map(|(_, event)| event.r#type()).collect();
     assert_eq!(types, [Type::Subscribed, Type::Launch, Type::Launch]);
-    let subscribed = heard[0].1.subscribed.clone().unwrap();
+    let subscribed = events[0].1.subscribed.clone().unwrap();
     assert_eq!(subscribed.executor_info, executor_task("t1", "e").executor, "data included");
-    assert_eq!(heard[1].1.launch.clone().unwrap().task, Some(executor_task("t1", "e")));
+    assert_eq!(events[1].1.launch.clone().unwrap().task, Some(executor_task("t1", "e")));
     assert!(rig.updates().is_empty(), "nothing is reported on behalf of an executor");
     rig.run_executor("t3", "e", 3);
-    assert_eq!(rig.heard_types(), [Type::Launch]);
+    assert_eq!(rig.take_event_types(), [Type::Launch]);
 }
 
 #[test]
@@ -157,10 +160,10 @@ fn an_update_is_acknowledged_when_it_is_durable_and_counts_once() {
     rig.slow_disk = true;
     rig.status("e", "t", State::TaskFinished, 2);
     rig.status("e", "t", State::TaskFinished, 2);
-    assert!(rig.heard().is_empty() && rig.updates().is_empty());
+    assert!(rig.take_events().is_empty() && rig.updates().is_empty());
     rig.sync(usize::MAX);
     rig.slow_disk = false;
-    assert_eq!(rig.heard_types(), [Type::Acknowledged]);
+    assert_eq!(rig.take_event_types(), [Type::Acknowledged]);
     assert_eq!(rig.states(), [State::TaskFinished]);
     let status = rig.statuses().remove(0);
     assert_eq!((status.source(), status.uuid()), (Source::Executor, &[2; 16][..]));
@@ -171,7 +174,7 @@ fn an_update_is_acknowledged_when_it_is_durable_and_counts_once() {
     rig.status("e", "t", State::TaskFinished, 2);
     rig.status("e", "t", State::TaskRunning, 3);
     rig.status("e", "none", State::TaskRunning, 4);
-    assert_eq!(rig.heard_types(), [Type::Acknowledged; 3]);
+    assert_eq!(rig.take_event_types(), [Type::Acknowledged; 3]);
     assert_eq!(rig.states(), [State::TaskFinished]);
     rig.acknowledge_all();
     assert_eq!(rig.agent.tasks().count(), 0);
@@ -190,11 +193,11 @@ fn an_executor_may_report_only_containers_nested_in_its_own() {
     let inner = |name: &str| v1::ContainerId { parent: Some(Box::new(outer(name))), ..outer("inner") };
     let cases =
         [(inner(&own), inner(&own)), (inner("strange"), outer(&own)), (outer("strange"), outer(&own))];
-    for (uuid, (named, shown)) in (2..).zip(cases) {
-        let container = v1::ContainerStatus { container_id: Some(named), ..Default::default() };
+    for (uuid, (reported, expected)) in (2..).zip(cases) {
+        let container = v1::ContainerStatus { container_id: Some(reported), ..Default::default() };
         rig.status_with("e", "t", State::TaskRunning, uuid, Some(container));
         let status = rig.statuses().pop().unwrap().container_status.unwrap();
-        assert_eq!(status.container_id, Some(shown));
+        assert_eq!(status.container_id, Some(expected));
         assert_eq!(status.network_infos.len(), 1);
         rig.acknowledge_all();
         rig.sent.clear();
@@ -211,7 +214,7 @@ fn a_task_that_is_killed_before_its_delivery_never_runs() {
     // The executor has no tasks left, so it is killed.
     assert_eq!(rig.executor_kills(), [5_000]);
     rig.subscribe("e", 1, &[]);
-    assert_eq!(rig.heard_types(), [Type::Shutdown]);
+    assert_eq!(rig.take_event_types(), [Type::Shutdown]);
     rig.run_executor("t2", "e", 2);
     assert_eq!(rig.reasons()[1], (State::TaskLost, Reason::ExecutorTerminated));
     rig.executor_exit("e", 15);
@@ -231,13 +234,13 @@ fn a_group_is_delivered_as_one_and_killed_as_one() {
     rig.run_group(&["a", "b"], "e", 1);
     rig.started("e");
     rig.subscribe("e", 1, &[]);
-    let heard = rig.heard();
-    assert_eq!(heard[1].1.r#type(), Type::LaunchGroup);
-    let tasks = heard[1].1.launch_group.clone().unwrap().task_group.unwrap().tasks;
+    let events = rig.take_events();
+    assert_eq!(events[1].1.r#type(), Type::LaunchGroup);
+    let tasks = events[1].1.launch_group.clone().unwrap().task_group.unwrap().tasks;
     assert_eq!(tasks, [executor_task("a", "e"), executor_task("b", "e")]);
     assert_eq!(rig.agent.accepted_launch_seq(), 2);
     rig.run_group(&["a", "b"], "e", 1);
-    assert!(rig.heard().is_empty(), "a duplicate launch is ignored");
+    assert!(rig.take_events().is_empty(), "a duplicate launch is ignored");
 
     rig.run_group(&["c", "d"], "late", 3);
     rig.kill("c", None);
@@ -276,7 +279,7 @@ fn an_executor_exit_terminates_its_tasks() {
 
 #[test]
 fn the_exit_of_a_rejected_executor_is_reported_after_its_launch_is_durable() {
-    let refused = |task: &str| {
+    let rejected = |task: &str| {
         let mut info = executor_task(task, "e");
         let docker = v1::ContainerInfo { docker: Some(Default::default()), ..Default::default() };
         info.executor.as_mut().unwrap().container = Some(docker);
@@ -286,8 +289,8 @@ fn the_exit_of_a_rejected_executor_is_reported_after_its_launch_is_durable() {
         let mut rig = Rig::registered();
         rig.slow_disk = true;
         rig.run_with("t", 1, |run| {
-            run.task = (!group).then(|| refused("t"));
-            run.task_group = group.then(|| v1::TaskGroupInfo { tasks: vec![refused("t"), refused("u")] });
+            run.task = (!group).then(|| rejected("t"));
+            run.task_group = group.then(|| v1::TaskGroupInfo { tasks: vec![rejected("t"), rejected("u")] });
         });
         assert!(rig.exits().is_empty(), "the launch does not count as accepted yet");
         rig.sync(usize::MAX);
@@ -298,7 +301,7 @@ fn the_exit_of_a_rejected_executor_is_reported_after_its_launch_is_durable() {
         assert!(rig.sent[end..].iter().all(|call| call.update.is_none()), "task updates come first");
         assert_eq!(rig.exits(), [-1]);
         // A valid launch that arrives in the meantime starts the executor, so no exit is reported.
-        rig.run_with("v", 3, |run| run.task = Some(refused("v")));
+        rig.run_with("v", 3, |run| run.task = Some(rejected("v")));
         rig.run_executor("w", "e", 4);
         rig.sync(usize::MAX);
         assert_eq!((rig.exits(), rig.agent.executors().count()), (vec![-1], 1));
@@ -309,14 +312,14 @@ fn the_exit_of_a_rejected_executor_is_reported_after_its_launch_is_durable() {
 fn framework_shutdown_reports_an_exit_for_executors_only_the_master_knows() {
     let mut rig = Rig::registered();
     rig.with_executor("t", "e");
-    let named = ["e", "phantom"].map(|name| v1::ExecutorId { value: Some(name.to_owned()) });
+    let executor_ids = ["e", "phantom"].map(|name| v1::ExecutorId { value: Some(name.to_owned()) });
     rig.event(link_event::Type::ShutdownFramework, |event| {
         event.shutdown_framework = framework_id();
-        event.charged_executors = named.to_vec();
+        event.charged_executors = executor_ids.to_vec();
     });
-    let ends = rig.sent.iter().filter_map(|call| call.executor_exited.clone());
-    let ends: Vec<String> = ends.filter_map(|end| end.executor_id.and_then(|id| id.value)).collect();
-    assert_eq!(ends, ["phantom"], "the other one still runs");
+    let exits = rig.sent.iter().filter_map(|call| call.executor_exited.clone());
+    let exits: Vec<String> = exits.filter_map(|end| end.executor_id.and_then(|id| id.value)).collect();
+    assert_eq!(exits, ["phantom"], "the other one still runs");
 }
 
 #[test]
@@ -355,7 +358,7 @@ fn a_shutdown_is_forced_after_the_grace_period() {
         executor_id: Some(v1::ExecutorId { value: Some("e".to_owned()) }),
     };
     rig.event(link_event::Type::ShutdownExecutor, |event| event.shutdown_executor = Some(shutdown));
-    assert_eq!(rig.heard_types(), [Type::Shutdown]);
+    assert_eq!(rig.take_event_types(), [Type::Shutdown]);
     rig.status("e", "t", State::TaskKilled, 2);
     assert_eq!(rig.states(), [State::TaskKilled], "updates during shutdown are forwarded");
     rig.wait(4_999);
@@ -374,9 +377,9 @@ fn removing_a_framework_shuts_down_its_executors() {
     rig.status("idle", "t2", State::TaskFinished, 7);
     rig.acknowledge_all();
     rig.sent.clear();
-    rig.heard();
+    rig.take_events();
     rig.event(link_event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
-    assert_eq!(rig.heard_types(), [Type::Shutdown, Type::Shutdown]);
+    assert_eq!(rig.take_event_types(), [Type::Shutdown, Type::Shutdown]);
     rig.executor_exit("e", 0);
     rig.executor_exit("idle", 0);
     assert_eq!(rig.reasons(), [(State::TaskKilled, Reason::FrameworkRemoved)]);
@@ -391,9 +394,9 @@ fn a_kill_sent_before_the_launch_is_reported_is_repeated() {
     rig.subscribe("e", 1, &[]);
     rig.input(Input::ExecutorDisconnected { executor: key("e"), connection: 1 });
     rig.event(link_event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
-    let asked = rig.executor_kills().len();
+    let kills_before = rig.executor_kills().len();
     rig.started("e");
-    assert_eq!(rig.executor_kills().len(), asked + 1, "the first may have found no process");
+    assert_eq!(rig.executor_kills().len(), kills_before + 1, "the first may have found no process");
 }
 
 #[test]
@@ -402,10 +405,10 @@ fn an_executor_without_tasks_is_shut_down_with_its_framework() {
     rig.with_executor("t", "e");
     rig.status("e", "t", State::TaskFinished, 7);
     rig.acknowledge_all();
-    rig.heard();
+    rig.take_events();
     assert_eq!(rig.agent.tasks().count(), 0);
     rig.event(link_event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
-    assert_eq!(rig.heard_types(), [Type::Shutdown]);
+    assert_eq!(rig.take_event_types(), [Type::Shutdown]);
     rig.wait(4_999);
     rig.ping();
     assert!(rig.executor_kills().is_empty());
@@ -421,18 +424,18 @@ fn resubscribing_closes_the_old_stream_and_resends_kills() {
     rig.with_executor("t", "e");
     rig.input(Input::ExecutorDisconnected { executor: key("e"), connection: 1 });
     rig.kill("t", Some(1_000));
-    assert!(rig.heard().is_empty());
+    assert!(rig.take_events().is_empty());
     rig.subscribe("e", 2, &["t"]);
-    let heard = rig.heard();
-    assert!(heard.iter().all(|(connection, _)| *connection == 2));
-    let kill = heard[1].1.kill.clone().unwrap();
+    let events = rig.take_events();
+    assert!(events.iter().all(|(connection, _)| *connection == 2));
+    let kill = events[1].1.kill.clone().unwrap();
     assert_eq!(kill.kill_policy.unwrap().grace_period.unwrap().nanoseconds(), 1_000_000_000);
     rig.subscribe("e", 3, &["t"]);
     assert!(rig.effects.iter().any(|effect| matches!(effect, Effect::CloseExecutor { connection: 2 })));
     rig.input(Input::ExecutorDisconnected { executor: key("e"), connection: 2 });
-    assert_eq!(rig.agent.executor_standing(&key("e")), Standing::Subscribed);
+    assert_eq!(rig.agent.subscription_state(&key("e")), SubscriptionState::Subscribed);
     rig.wait(1_800_000);
-    assert!(rig.heard_types().contains(&Type::Heartbeat));
+    assert!(rig.take_event_types().contains(&Type::Heartbeat));
 }
 
 #[test]
@@ -440,20 +443,20 @@ fn a_restarted_agent_recovers_its_executors() {
     let mut rig = Rig::registered();
     rig.with_executor("known", "e");
     rig.run_executor("lost", "e", 2);
-    rig.restart_with(Vec::new(), vec![(key("e"), Found::Running { pid: 9, ran_ms: 0 })]);
-    assert_eq!(rig.agent.executor_standing(&key("e")), Standing::Recovering);
+    rig.restart_with(Vec::new(), vec![(key("e"), RecoveredProcess::Running { pid: 9, ran_ms: 0 })]);
+    assert_eq!(rig.agent.subscription_state(&key("e")), SubscriptionState::Recovering);
     rig.register();
-    let told = rig.last_register();
-    assert_eq!((told.tasks.len(), told.executors.len()), (2, 1));
-    assert_eq!(told.executors[0].executor.as_ref().unwrap().data, None);
+    let register = rig.last_register();
+    assert_eq!((register.tasks.len(), register.executors.len()), (2, 1));
+    assert_eq!(register.executors[0].executor.as_ref().unwrap().data, None);
     rig.kill("known", None);
     rig.subscribe("e", 5, &["known"]);
-    assert_eq!(rig.heard_types(), [Type::Subscribed, Type::Kill]);
+    assert_eq!(rig.take_event_types(), [Type::Subscribed, Type::Kill]);
     assert_eq!(rig.reasons(), [(State::TaskLost, Reason::AgentRestarted)], "that task was never delivered");
     rig.wait(10_000);
     assert!(rig.executor_kills().is_empty());
 
-    rig.restart_with(Vec::new(), vec![(key("e"), Found::Running { pid: 9, ran_ms: 0 })]);
+    rig.restart_with(Vec::new(), vec![(key("e"), RecoveredProcess::Running { pid: 9, ran_ms: 0 })]);
     rig.wait(2_000);
     assert_eq!(rig.executor_kills(), [0]);
     rig.executor_exit("e", 9);
@@ -468,7 +471,7 @@ fn an_exit_while_the_agent_was_down_is_reported() {
     rig.with_executor("t", "e");
     rig.restart_with(
         Vec::new(),
-        vec![(key("e"), Found::Exited(Exit::Status { status: 9, kill_asked: false }))],
+        vec![(key("e"), RecoveredProcess::Exited(Exit::Status { status: 9, kill_requested: false }))],
     );
     rig.register();
     assert!(rig.last_register().executors.is_empty());
@@ -479,23 +482,25 @@ fn an_exit_while_the_agent_was_down_is_reported() {
 #[test]
 fn without_checkpointing_nothing_is_left_after_a_restart() {
     let mut rig = Rig::registered();
-    let unchecked = |run: &mut link_event::RunTask| run.framework.as_mut().unwrap().checkpoint = None;
+    let disable_checkpointing =
+        |run: &mut link_event::RunTask| run.framework.as_mut().unwrap().checkpoint = None;
     rig.run_with("t", 1, |run| {
-        unchecked(run);
+        disable_checkpointing(run);
         run.task = Some(executor_task("t", "e"));
     });
     rig.started("e");
     rig.subscribe("e", 1, &[]);
     // Likewise for commands: one running, one with an unacknowledged terminal update, one still launching.
     for (seq, task) in (2..).zip(["runs", "ended"]) {
-        rig.run_with(task, seq, unchecked);
+        rig.run_with(task, seq, disable_checkpointing);
         rig.input(Input::Launched { task: crate::rig::key(task), pid: 7 });
     }
     rig.exit("ended", 0);
-    rig.run_with("late", 4, unchecked);
+    rig.run_with("late", 4, disable_checkpointing);
     rig.sent.clear();
     // They are dropped even if the runtime reports them as running.
-    let found = ["runs", "late"].map(|task| (crate::rig::key(task), Found::Running { pid: 7, ran_ms: 0 }));
+    let found =
+        ["runs", "late"].map(|task| (crate::rig::key(task), RecoveredProcess::Running { pid: 7, ran_ms: 0 }));
     rig.restart(found.to_vec());
     assert_eq!((rig.agent.tasks().count(), rig.agent.executors().count()), (0, 0));
     rig.register();
@@ -515,9 +520,9 @@ fn messages_are_forwarded_both_ways_while_connected() {
     rig.event(link_event::Type::Message, |event| event.message = Some(message(b"early")));
     rig.started("e");
     rig.subscribe("e", 1, &[]);
-    rig.heard();
+    rig.take_events();
     rig.event(link_event::Type::Message, |event| event.message = Some(message(b"\xff\0")));
-    assert_eq!(rig.heard()[0].1.message.clone().unwrap().data(), &b"\xff\0"[..]);
+    assert_eq!(rig.take_events()[0].1.message.clone().unwrap().data(), &b"\xff\0"[..]);
     rig.input(Input::ExecutorMessage { executor: key("e"), data: Bytes::from_static(b"up") });
     let sent = rig.sent.last().unwrap();
     assert_eq!(sent.r#type(), link_call::Type::Message);
@@ -533,17 +538,17 @@ fn duplicate_updates_are_detected_across_a_restart() {
         rig.acknowledge_all();
     }
     // The UUIDs survive compaction.
-    let mut folded = tepui_agent_core::checkpoint::State::default();
-    rig.disk.records().iter().for_each(|record| folded.apply(record));
-    assert_eq!(folded, rig.disk);
-    rig.restart_with(vec![], vec![(key("e"), Found::Running { pid: 9, ran_ms: 0 })]);
+    let mut compacted = tepui_agent_core::checkpoint::State::default();
+    rig.disk.records().iter().for_each(|record| compacted.apply(record));
+    assert_eq!(compacted, rig.disk);
+    rig.restart_with(vec![], vec![(key("e"), RecoveredProcess::Running { pid: 9, ran_ms: 0 })]);
     rig.register();
     rig.sent.clear();
     rig.subscribe("e", 7, &["t"]);
-    rig.heard();
+    rig.take_events();
     for uuid in [1, 2, 3] {
         rig.status("e", "t", State::TaskRunning, uuid);
     }
-    assert_eq!(rig.heard_types(), [Type::Acknowledged; 3]);
+    assert_eq!(rig.take_event_types(), [Type::Acknowledged; 3]);
     assert_eq!(rig.statuses(), [], "duplicates are not forwarded");
 }

@@ -1,11 +1,11 @@
 //! Tests of the buffering of executor messages while the agent is not registered.
 
-use tepui_agent_core::{ExecutorKey, Found, Input};
+use tepui_agent_core::{ExecutorKey, Input, RecoveredProcess};
 
 use crate::rig::Rig;
 
 impl Rig {
-    fn say(&mut self, data: &[u8]) {
+    fn send_message(&mut self, data: &[u8]) {
         self.input(Input::ExecutorMessage {
             executor: ExecutorKey::new("f", "e"),
             data: data.to_vec().into(),
@@ -27,13 +27,16 @@ fn without_master() -> Rig {
 #[test]
 fn messages_sent_before_registration_are_forwarded_once() {
     let mut rig = without_master();
-    rig.restart_with(vec![], vec![(ExecutorKey::new("f", "e"), Found::Running { pid: 9, ran_ms: 0 })]);
+    rig.restart_with(
+        vec![],
+        vec![(ExecutorKey::new("f", "e"), RecoveredProcess::Running { pid: 9, ran_ms: 0 })],
+    );
     rig.subscribe("e", 2, &["t"]);
-    rig.say(b"one");
-    rig.come_back();
-    rig.say(b"two");
+    rig.send_message(b"one");
+    rig.connect();
+    rig.send_message(b"two");
     assert!(rig.messages().is_empty());
-    rig.confirm();
+    rig.confirm_registration();
     assert_eq!(rig.messages(), [b"one", b"two"]);
     rig.input(Input::LinkDown);
     rig.register();
@@ -43,8 +46,8 @@ fn messages_sent_before_registration_are_forwarded_once() {
 #[test]
 fn the_message_buffer_is_bounded_in_size_and_count() {
     let mut rig = without_master();
-    rig.say(&vec![0; 5 << 20]);
-    (0..1_000).for_each(|_| rig.say(b"more"));
+    rig.send_message(&vec![0; 5 << 20]);
+    (0..1_000).for_each(|_| rig.send_message(b"more"));
     rig.register();
     assert_eq!(rig.messages(), [b"more"; 256]);
 }
@@ -52,9 +55,9 @@ fn the_message_buffer_is_bounded_in_size_and_count() {
 #[test]
 fn expired_messages_are_dropped() {
     let mut rig = without_master();
-    rig.say(b"old");
+    rig.send_message(b"old");
     rig.wait(20_000);
-    rig.say(b"new");
+    rig.send_message(b"new");
     rig.wait(20_000);
     rig.register();
     assert_eq!(rig.messages(), [b"new"]);

@@ -11,10 +11,10 @@ fn drain(rig: &mut Rig, max_grace_ms: Option<i64>, start_wall_ms: u64) {
         max_grace_period: max_grace_ms.map(|ms| v1::DurationInfo { nanoseconds: Some(ms * 1_000_000) }),
         mark_gone: Some(false),
     };
-    tell_drain(rig, event::UpdateDrain { config: Some(config), start_wall_ms: Some(start_wall_ms) });
+    send_drain(rig, event::UpdateDrain { config: Some(config), start_wall_ms: Some(start_wall_ms) });
 }
 
-fn tell_drain(rig: &mut Rig, update: event::UpdateDrain) {
+fn send_drain(rig: &mut Rig, update: event::UpdateDrain) {
     rig.event(event::Type::UpdateDrain, |event| event.update_drain = Some(update));
 }
 
@@ -36,7 +36,7 @@ fn operation(id: &str, state: v1::OperationState) -> v1::Operation {
     }
 }
 
-fn tell(rig: &mut Rig, reset: bool, operations: Vec<v1::Operation>, settled: &[&str]) {
+fn send_operations(rig: &mut Rig, reset: bool, operations: Vec<v1::Operation>, settled: &[&str]) {
     let name = |id: &&str| OperationName { framework_id: framework_id(), operation_id: operation_id(id) };
     let settled = settled.iter().map(name).collect();
     let update = event::UpdateOperations { reset: reset.then_some(true), operations, settled };
@@ -53,17 +53,17 @@ fn a_drain_survives_restarts_until_it_is_cleared() {
     let mut rig = Rig::registered();
     assert!(rig.agent.drain().is_none());
     drain(&mut rig, Some(5_000), 77);
-    let known = *rig.agent.drain().unwrap();
-    assert_eq!(known.start_wall_ms, 77);
-    assert_eq!(known.config.unwrap().max_grace_period.unwrap().nanoseconds, Some(5_000_000_000));
+    let recorded = *rig.agent.drain().unwrap();
+    assert_eq!(recorded.start_wall_ms, 77);
+    assert_eq!(recorded.config.unwrap().max_grace_period.unwrap().nanoseconds, Some(5_000_000_000));
     rig.restart(vec![]);
-    assert_eq!(rig.agent.drain(), Some(&known), "recovered without a master");
+    assert_eq!(rig.agent.drain(), Some(&recorded), "recovered without a master");
     // Neither a lost link nor a new registration changes the drain state.
     rig.register();
-    assert_eq!(rig.agent.drain(), Some(&known));
+    assert_eq!(rig.agent.drain(), Some(&recorded));
     drain(&mut rig, None, 78);
     assert_eq!(rig.agent.drain().unwrap().start_wall_ms, 78);
-    tell_drain(&mut rig, event::UpdateDrain::default());
+    send_drain(&mut rig, event::UpdateDrain::default());
     assert!(rig.agent.drain().is_none());
     rig.restart(vec![]);
     assert!(rig.agent.drain().is_none());
@@ -78,8 +78,8 @@ fn an_unchanged_drain_is_not_checkpointed_again() {
     }
     assert_eq!(rig.unsynced.len(), 1);
     rig.sync(usize::MAX);
-    tell_drain(&mut rig, event::UpdateDrain { config: None, start_wall_ms: Some(5) });
-    tell_drain(&mut rig, event::UpdateDrain::default());
+    send_drain(&mut rig, event::UpdateDrain { config: None, start_wall_ms: Some(5) });
+    send_drain(&mut rig, event::UpdateDrain::default());
     assert_eq!(rig.unsynced.len(), 1);
 }
 
@@ -87,31 +87,36 @@ fn an_unchanged_drain_is_not_checkpointed_again() {
 fn a_compacted_checkpoint_still_holds_the_drain() {
     let mut rig = Rig::registered();
     drain(&mut rig, Some(1), 77);
-    let mut again = State::default();
-    rig.disk.records().iter().for_each(|record| again.apply(record));
-    assert_eq!(again, rig.disk);
-    assert_eq!(again.drain.start_wall_ms, 77);
+    let mut compacted = State::default();
+    rig.disk.records().iter().for_each(|record| compacted.apply(record));
+    assert_eq!(compacted, rig.disk);
+    assert_eq!(compacted.drain.start_wall_ms, 77);
 }
 
 #[test]
 fn operations_are_added_updated_and_removed() {
     use v1::OperationState::{OperationDropped, OperationFinished};
     let mut rig = Rig::registered();
-    tell(&mut rig, false, vec![operation("b", OperationFinished), operation("a", OperationFinished)], &[]);
+    send_operations(
+        &mut rig,
+        false,
+        vec![operation("b", OperationFinished), operation("a", OperationFinished)],
+        &[],
+    );
     assert_eq!(ids(&rig), ["a", "b"]);
-    tell(&mut rig, false, vec![operation("b", OperationDropped)], &["a", "unknown"]);
+    send_operations(&mut rig, false, vec![operation("b", OperationDropped)], &["a", "unknown"]);
     assert_eq!(ids(&rig), ["b"]);
-    let shown = rig.agent.operations().next().unwrap();
-    assert_eq!(shown.latest_status.as_ref().unwrap().state(), OperationDropped);
+    let stored = rig.agent.operations().next().unwrap();
+    assert_eq!(stored.latest_status.as_ref().unwrap().state(), OperationDropped);
     // Operations survive a lost link, but not a restart.
     rig.input(tepui_agent_core::Input::LinkDown);
     rig.register();
     assert_eq!(ids(&rig), ["b"]);
-    tell(&mut rig, true, vec![operation("c", OperationFinished)], &[]);
+    send_operations(&mut rig, true, vec![operation("c", OperationFinished)], &[]);
     assert_eq!(ids(&rig), ["c"]);
-    tell(&mut rig, true, vec![], &[]);
+    send_operations(&mut rig, true, vec![], &[]);
     assert!(ids(&rig).is_empty());
-    tell(&mut rig, false, vec![operation("d", OperationFinished)], &[]);
+    send_operations(&mut rig, false, vec![operation("d", OperationFinished)], &[]);
     rig.restart(vec![]);
     assert!(ids(&rig).is_empty());
 }

@@ -1,6 +1,9 @@
 //! Tests of checks and health checks of command tasks, and of container limits.
 
-use tepui_agent_core::{Allowance, Bounded, Effect, Excess, Exit, Found, How, Input, Probe, ProbeKind, Seen};
+use tepui_agent_core::{
+    CheckKind, CheckResult, Effect, ExceededLimit, Exit, Input, LimitedResource, Probe, ProbeKind,
+    RecoveredProcess, ResourceLimits,
+};
 use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::task_status::Reason;
@@ -8,7 +11,7 @@ use v1::task_status::Reason;
 use crate::rig::{Rig, key};
 
 impl Rig {
-    fn watched(check: Option<v1::CheckInfo>, health_check: Option<v1::HealthCheck>) -> Self {
+    fn with_checks(check: Option<v1::CheckInfo>, health_check: Option<v1::HealthCheck>) -> Self {
         let mut rig = Self::registered();
         rig.run_with("t", 1, |run| {
             let info = run.task.as_mut().unwrap();
@@ -18,41 +21,41 @@ impl Rig {
         rig
     }
 
-    fn looks(&mut self) -> Vec<Probe> {
-        let mut looks = Vec::new();
+    fn take_probes(&mut self) -> Vec<Probe> {
+        let mut probes = Vec::new();
         self.effects.retain(|effect| match effect {
             Effect::Probe(probe) => {
-                looks.push((**probe).clone());
+                probes.push((**probe).clone());
                 false
             }
             _ => true,
         });
-        looks
+        probes
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.ping();
             self.wait(1_000);
         }
     }
 
-    /// Asserts that the next probe is due after exactly `seconds`, and responds with `seen`.
-    fn see(&mut self, seconds: u64, seen: Seen) {
-        self.pass(seconds - 1);
+    /// Asserts that the next probe is due after exactly `seconds`, and responds with `result`.
+    fn complete_probe(&mut self, seconds: u64, result: CheckResult) {
+        self.advance(seconds - 1);
         self.wait(999);
-        assert_eq!(self.looks().len(), 0, "too early");
+        assert_eq!(self.take_probes().len(), 0, "too early");
         self.wait(1);
-        let Probe { task, container_id, kind, .. } = self.looks().remove(0);
-        self.input(Input::Probed { task, container_id, kind, seen });
+        let Probe { task, container_id, kind, .. } = self.take_probes().remove(0);
+        self.input(Input::Probed { task, container_id, kind, result });
     }
 
     /// Returns the updates sent since the last call.
-    fn told(&mut self) -> Vec<v1::TaskStatus> {
+    fn take_updates(&mut self) -> Vec<v1::TaskStatus> {
         self.acknowledge_all();
-        let told = self.statuses();
+        let updates = self.statuses();
         self.sent.clear();
-        told
+        updates
     }
 }
 
@@ -64,29 +67,29 @@ fn http_health() -> v1::HealthCheck {
 
 #[test]
 fn a_health_check_reports_failures_and_recovery_and_kills_at_the_limit() {
-    let mut rig = Rig::watched(None, Some(http_health()));
-    assert_eq!(rig.told().last().unwrap().healthy, None);
+    let mut rig = Rig::with_checks(None, Some(http_health()));
+    assert_eq!(rig.take_updates().last().unwrap().healthy, None);
     // The delay is 15 s and the interval 10 s. The 10 s grace period has expired by the first probe.
-    rig.see(15, Seen::Answered(200));
-    let healthy = rig.told().remove(0);
+    rig.complete_probe(15, CheckResult::HttpStatus(200));
+    let healthy = rig.take_updates().remove(0);
     assert_eq!((healthy.state(), healthy.healthy), (State::TaskRunning, Some(true)));
     assert_eq!(healthy.reason(), Reason::TaskHealthCheckStatusUpdated);
-    rig.see(10, Seen::Answered(302));
-    assert_eq!(rig.told(), [], "nothing new");
-    rig.see(10, Seen::Answered(500));
-    let failed = rig.told().remove(0);
+    rig.complete_probe(10, CheckResult::HttpStatus(302));
+    assert_eq!(rig.take_updates(), [], "nothing new");
+    rig.complete_probe(10, CheckResult::HttpStatus(500));
+    let failed = rig.take_updates().remove(0);
     assert_eq!((failed.state(), failed.healthy), (State::TaskRunning, Some(false)));
     assert!(failed.message().contains("500"));
-    rig.see(10, Seen::Answered(200));
-    assert_eq!(rig.told().remove(0).healthy, Some(true));
+    rig.complete_probe(10, CheckResult::HttpStatus(200));
+    assert_eq!(rig.take_updates().remove(0).healthy, Some(true));
     assert!(rig.kills().is_empty());
-    rig.see(10, Seen::Nothing { message: "no answer".to_owned() });
-    rig.see(10, Seen::Answered(404));
+    rig.complete_probe(10, CheckResult::Failed { message: "no answer".to_owned() });
+    rig.complete_probe(10, CheckResult::HttpStatus(404));
     assert_eq!(rig.kills(), [3_000]);
-    rig.pass(100);
-    assert_eq!(rig.looks().len(), 0, "a task that is being killed is not probed");
+    rig.advance(100);
+    assert_eq!(rig.take_probes().len(), 0, "a task that is being killed is not probed");
     rig.exit("t", 15);
-    let last = rig.told().pop().unwrap();
+    let last = rig.take_updates().pop().unwrap();
     assert_eq!((last.state(), last.healthy), (State::TaskKilled, Some(false)));
 }
 
@@ -99,17 +102,17 @@ fn failures_are_ignored_during_the_grace_period() {
         consecutive_failures: Some(1),
         ..http_health()
     };
-    let mut rig = Rig::watched(None, Some(check.clone()));
-    rig.told();
-    rig.see(1, Seen::Answered(500));
-    rig.see(3, Seen::Answered(500));
-    assert_eq!((rig.told(), rig.kills()), (vec![], vec![]));
-    rig.see(3, Seen::Answered(500));
-    assert_eq!((rig.told().len(), rig.kills().len()), (1, 1));
+    let mut rig = Rig::with_checks(None, Some(check.clone()));
+    rig.take_updates();
+    rig.complete_probe(1, CheckResult::HttpStatus(500));
+    rig.complete_probe(3, CheckResult::HttpStatus(500));
+    assert_eq!((rig.take_updates(), rig.kills()), (vec![], vec![]));
+    rig.complete_probe(3, CheckResult::HttpStatus(500));
+    assert_eq!((rig.take_updates().len(), rig.kills().len()), (1, 1));
     // The grace period no longer applies once the task has been healthy.
-    let mut rig = Rig::watched(None, Some(check));
-    rig.see(1, Seen::Answered(200));
-    rig.see(3, Seen::Answered(500));
+    let mut rig = Rig::with_checks(None, Some(check));
+    rig.complete_probe(1, CheckResult::HttpStatus(200));
+    rig.complete_probe(3, CheckResult::HttpStatus(500));
     assert_eq!(rig.kills().len(), 1);
 }
 
@@ -122,38 +125,46 @@ fn a_check_reports_changes_together_with_the_health_status() {
         ..Default::default()
     };
     let health = v1::HealthCheck { delay_seconds: Some(1.0), interval_seconds: Some(1e6), ..http_health() };
-    let mut rig = Rig::watched(Some(check), Some(health));
+    let mut rig = Rig::with_checks(Some(check), Some(health));
     let exit_code = |status: &v1::TaskStatus| {
         let check = status.check_status.as_ref().expect("each update has it");
         check.command.as_ref().unwrap().exit_code
     };
-    assert_eq!(rig.told().last().map(exit_code), Some(None), "no result yet");
-    rig.see(1, Seen::Answered(200));
-    rig.told();
-    rig.pass(14);
-    let look = rig.looks().remove(0);
-    assert_eq!((look.kind, look.how, look.timeout_ms), (ProbeKind::Check, How::Command(command), None));
-    let answer = |rig: &mut Rig, container_id: &str, status| {
-        let (task, container_id) = (key("t"), container_id.to_owned());
-        rig.input(Input::Probed { task, container_id, kind: ProbeKind::Check, seen: Seen::Exited(status) });
-    };
-    answer(&mut rig, "another", 0);
-    assert_eq!(rig.told(), [], "the result is for an earlier task with this ID");
-    answer(&mut rig, &look.container_id, 1 << 8);
-    let told = rig.told().remove(0);
+    assert_eq!(rig.take_updates().last().map(exit_code), Some(None), "no result yet");
+    rig.complete_probe(1, CheckResult::HttpStatus(200));
+    rig.take_updates();
+    rig.advance(14);
+    let probe = rig.take_probes().remove(0);
     assert_eq!(
-        (told.reason(), told.healthy, exit_code(&told)),
+        (probe.kind, probe.method, probe.timeout_ms),
+        (ProbeKind::Check, CheckKind::Command(command), None)
+    );
+    let respond = |rig: &mut Rig, container_id: &str, status| {
+        let (task, container_id) = (key("t"), container_id.to_owned());
+        rig.input(Input::Probed {
+            task,
+            container_id,
+            kind: ProbeKind::Check,
+            result: CheckResult::Exited(status),
+        });
+    };
+    respond(&mut rig, "another", 0);
+    assert_eq!(rig.take_updates(), [], "the result is for an earlier task with this ID");
+    respond(&mut rig, &probe.container_id, 1 << 8);
+    let update = rig.take_updates().remove(0);
+    assert_eq!(
+        (update.reason(), update.healthy, exit_code(&update)),
         (Reason::TaskCheckStatusUpdated, Some(true), Some(1))
     );
-    rig.see(10, Seen::Exited(1 << 8));
-    assert_eq!(rig.told(), []);
-    rig.restart(vec![(key("t"), Found::Running { pid: 7, ran_ms: 0 })]);
+    rig.complete_probe(10, CheckResult::Exited(1 << 8));
+    assert_eq!(rig.take_updates(), []);
+    rig.restart(vec![(key("t"), RecoveredProcess::Running { pid: 7, ran_ms: 0 })]);
     rig.register();
-    rig.told();
-    rig.pass(15);
-    assert_eq!(rig.looks().len(), 2, "probes resume after a restart");
+    rig.take_updates();
+    rig.advance(15);
+    assert_eq!(rig.take_probes().len(), 2, "probes resume after a restart");
     rig.exit("t", 0);
-    let last = rig.told().pop().unwrap();
+    let last = rig.take_updates().pop().unwrap();
     assert_eq!((last.state(), last.healthy, exit_code(&last)), (State::TaskFinished, Some(true), Some(1)));
 }
 
@@ -161,9 +172,10 @@ fn a_check_reports_changes_together_with_the_health_status() {
 fn an_exceeded_limit_is_reported_with_the_resource_and_amounts() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
-    let excess = Excess { of: Bounded::Memory, used_bytes: 48 << 20, allowed_bytes: 32 << 20 };
-    rig.input(Input::Exited { task: key("t"), exit: Exit::Limited { status: 9, excess } });
-    let status = rig.told().remove(0);
+    let exceeded =
+        ExceededLimit { resource: LimitedResource::Memory, used_bytes: 48 << 20, allowed_bytes: 32 << 20 };
+    rig.input(Input::Exited { task: key("t"), exit: Exit::Limited { status: 9, exceeded } });
+    let status = rig.take_updates().remove(0);
     assert_eq!((status.state(), status.reason()), (State::TaskFailed, Reason::ContainerLimitationMemory));
     assert!(status.message().contains("48.0 MB") && status.message().contains("32.0 MB"), "{status:?}");
     let limitation = &status.limitation.unwrap().resources[0];
@@ -174,11 +186,11 @@ fn an_exceeded_limit_is_reported_with_the_resource_and_amounts() {
 fn the_container_of_an_executor_grows_and_shrinks_with_its_tasks() {
     fn sizes(rig: &Rig) -> Vec<u64> {
         let size = |effect: &Effect| match effect {
-            Effect::LaunchExecutor(launch) => Some(launch.allowance),
-            Effect::Resize { allowance, .. } => Some(*allowance),
+            Effect::LaunchExecutor(launch) => Some(launch.limits),
+            Effect::Resize { limits, .. } => Some(*limits),
             _ => None,
         };
-        rig.effects.iter().filter_map(size).map(|Allowance { cpus_milli, .. }| cpus_milli).collect()
+        rig.effects.iter().filter_map(size).map(|ResourceLimits { cpus_milli, .. }| cpus_milli).collect()
     }
     let run = |rig: &mut Rig, task: &str, seq| {
         rig.run_with(task, seq, |run| {

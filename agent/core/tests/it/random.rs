@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use tepui_agent_core::checkpoint::State;
-use tepui_agent_core::{Exit, Found, Input, TaskKey};
+use tepui_agent_core::{Exit, Input, RecoveredProcess, TaskKey};
 use tepui_proto::v1::{TaskState, TaskStatus};
 
 use crate::rig::{Rig, key};
@@ -18,7 +18,7 @@ enum Step {
     RunNext { task: u8 },
     Kill { task: u8, grace_ms: i64 },
     Started { nth: usize, fails: bool },
-    Ended { nth: usize, status: i32 },
+    Exited { nth: usize, status: i32 },
     AcknowledgeOldest { nth: usize },
     Sync { count: usize },
     LinkDown,
@@ -36,7 +36,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (0u8..4, 0i64..5_000).prop_map(|(task, grace_ms)| Step::Kill { task, grace_ms }),
         6 => (any::<usize>(), prop::bool::weighted(0.1)).prop_map(|(nth, fails)| Step::Started { nth, fails }),
         5 => (any::<usize>(), prop_oneof![Just(0), Just(256), Just(9)])
-            .prop_map(|(nth, status)| Step::Ended { nth, status }),
+            .prop_map(|(nth, status)| Step::Exited { nth, status }),
         8 => any::<usize>().prop_map(|nth| Step::AcknowledgeOldest { nth }),
         8 => (1usize..5).prop_map(|count| Step::Sync { count }),
         2 => Just(Step::LinkDown),
@@ -56,13 +56,13 @@ struct World {
     starting: Vec<TaskKey>,
     running: BTreeMap<TaskKey, String>,
     /// Wait status of each container that has exited.
-    ended: BTreeMap<String, i32>,
+    exited: BTreeMap<String, i32>,
     /// All containers whose launch was ever requested.
     started: BTreeSet<String>,
     next_seq: u64,
     /// Updates by container, in the order in which they were first seen.
     seen: BTreeMap<String, Vec<TaskStatus>>,
-    taken: usize,
+    observed: usize,
 }
 
 impl World {
@@ -73,8 +73,8 @@ impl World {
             self.starting.push(launch.task.clone());
             self.running.insert(launch.task, launch.container_id);
         }
-        for status in rig.statuses().drain(..).skip(self.taken) {
-            self.taken += 1;
+        for status in rig.statuses().drain(..).skip(self.observed) {
+            self.observed += 1;
             let Some(container) =
                 status.container_status.as_ref().and_then(|status| status.container_id.clone())
             else {
@@ -86,7 +86,7 @@ impl World {
                 continue;
             }
             if let Some(last) = seen.last() {
-                assert!(!is_end(last.state()), "{:?} after {:?}", status.state(), last.state());
+                assert!(!is_terminal(last.state()), "{:?} after {:?}", status.state(), last.state());
                 assert!(
                     rank(last.state()) < rank(status.state()),
                     "{:?} after {:?}",
@@ -99,7 +99,7 @@ impl World {
     }
 }
 
-fn is_end(state: TaskState) -> bool {
+fn is_terminal(state: TaskState) -> bool {
     rank(state) == 4
 }
 
@@ -143,13 +143,13 @@ fn step(rig: &mut Rig, world: &mut World, step: Step) {
                 }
             }
         }
-        Step::Ended { nth, status } => {
+        Step::Exited { nth, status } => {
             let running: Vec<_> = world.running.keys().cloned().collect();
             if let Some(task) = pick(&running, nth).filter(|task| !world.starting.contains(task)) {
                 if let Some(container) = world.running.remove(&task) {
-                    world.ended.insert(container, status);
+                    world.exited.insert(container, status);
                 }
-                rig.input(Input::Exited { task, exit: Exit::Status { status, kill_asked: false } });
+                rig.input(Input::Exited { task, exit: Exit::Status { status, kill_requested: false } });
             }
         }
         Step::AcknowledgeOldest { nth } => {
@@ -169,30 +169,32 @@ fn step(rig: &mut Rig, world: &mut World, step: Step) {
         }
         Step::RaiseEpoch => rig.epoch += 1,
         Step::Restart => {
-            let mut folded = State::default();
-            rig.disk.records().iter().for_each(|record| folded.apply(record));
-            assert_eq!(folded, rig.disk, "compaction changed the checkpoint state");
+            let mut compacted = State::default();
+            rig.disk.records().iter().for_each(|record| compacted.apply(record));
+            assert_eq!(compacted, rig.disk, "compaction changed the checkpoint state");
             let starting = std::mem::take(&mut world.starting);
             let mut processes = Vec::new();
             for (task, record) in &rig.disk.tasks {
-                let found = if starting.contains(task) {
+                let process = if starting.contains(task) {
                     world.running.remove(task);
-                    Found::NeverStarted
+                    RecoveredProcess::NeverStarted
                 } else if world.running.get(task) == Some(&record.container_id) {
-                    Found::Running { pid: 1, ran_ms: 0 }
+                    RecoveredProcess::Running { pid: 1, ran_ms: 0 }
                 } else {
-                    match world.ended.get(&record.container_id) {
-                        Some(status) => Found::Exited(Exit::Status { status: *status, kill_asked: false }),
-                        None => Found::Lost { message: "gone".to_owned() },
+                    match world.exited.get(&record.container_id) {
+                        Some(status) => {
+                            RecoveredProcess::Exited(Exit::Status { status: *status, kill_requested: false })
+                        }
+                        None => RecoveredProcess::Lost { message: "gone".to_owned() },
                     }
                 };
-                processes.push((task.clone(), found));
+                processes.push((task.clone(), process));
             }
             // The runtime kills containers that are no longer in the checkpoint instead of adopting them.
             world.running.retain(|task, container| {
                 rig.disk.tasks.get(task).is_some_and(|record| record.container_id == *container)
             });
-            world.taken = 0;
+            world.observed = 0;
             rig.restart(processes);
         }
     }
@@ -207,8 +209,8 @@ proptest! {
         let mut rig = Rig::registered();
         rig.slow_disk = true;
         let mut world = World::default();
-        for one in steps {
-            step(&mut rig, &mut world, one);
+        for next in steps {
+            step(&mut rig, &mut world, next);
         }
         // Stop the faults: every record becomes durable, and every task starts, exits and is acknowledged.
         rig.slow_disk = false;
@@ -221,7 +223,7 @@ proptest! {
             rig.input(Input::Launched { task, pid: 1 });
         }
         for task in std::mem::take(&mut world.running).into_keys() {
-            rig.input(Input::Exited { task, exit: Exit::Status { status: 0, kill_asked: false } });
+            rig.input(Input::Exited { task, exit: Exit::Status { status: 0, kill_requested: false } });
         }
         rig.register();
         rig.acknowledge_all();

@@ -42,17 +42,17 @@ fn update(rig: &mut Rig, version: u64, volumes: &[&str], destroyed: &[(u64, &str
 }
 
 /// Returns the volume effects since the last call, as (destroyed, created).
-fn folders(rig: &mut Rig) -> Vec<(Vec<VolumeName>, Vec<VolumeName>)> {
+fn take_volume_effects(rig: &mut Rig) -> Vec<(Vec<VolumeName>, Vec<VolumeName>)> {
     let effects = std::mem::take(&mut rig.effects);
-    let folders = effects.into_iter().filter_map(|effect| match effect {
+    let changes = effects.into_iter().filter_map(|effect| match effect {
         Effect::Volumes { destroy, create } => Some((destroy, create)),
         _ => None,
     });
-    folders.collect()
+    changes.collect()
 }
 
 /// Returns the versions confirmed since the last call.
-fn confirmed(rig: &mut Rig) -> Vec<u64> {
+fn take_confirmed(rig: &mut Rig) -> Vec<u64> {
     let sent = std::mem::take(&mut rig.sent);
     let confirmed = sent.into_iter().filter(|call| call.r#type() == call::Type::ResourcesAccepted);
     confirmed.map(|call| call.resources_version()).collect()
@@ -63,36 +63,40 @@ fn a_version_is_applied_once_and_confirmed_when_durable() {
     let mut rig = Rig::registered();
     rig.slow_disk = true;
     update(&mut rig, 1, &["one", "two"], &[]);
-    assert_eq!(folders(&mut rig), [(vec![], vec![name("one"), name("two")])]);
-    assert_eq!(confirmed(&mut rig), [] as [u64; 0]);
+    assert_eq!(take_volume_effects(&mut rig), [(vec![], vec![name("one"), name("two")])]);
+    assert_eq!(take_confirmed(&mut rig), [] as [u64; 0]);
     rig.sync(usize::MAX);
-    assert_eq!(confirmed(&mut rig), [1]);
+    assert_eq!(take_confirmed(&mut rig), [1]);
     update(&mut rig, 1, &["one", "two"], &[(1, "one")]);
-    assert_eq!(folders(&mut rig), [], "a duplicate version creates and destroys nothing");
-    assert_eq!(confirmed(&mut rig), [1]);
+    assert_eq!(take_volume_effects(&mut rig), [], "a duplicate version creates and destroys nothing");
+    assert_eq!(take_confirmed(&mut rig), [1]);
 }
 
 #[test]
 fn a_destroyed_and_recreated_volume_is_empty() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["one", "two"], &[]);
-    folders(&mut rig);
+    take_volume_effects(&mut rig);
     update(&mut rig, 4, &["one", "two"], &[(2, "one"), (1, "two")]);
-    assert_eq!(folders(&mut rig), [(vec![name("one")], vec![name("one")])], "an old destroy is ignored");
+    assert_eq!(
+        take_volume_effects(&mut rig),
+        [(vec![name("one")], vec![name("one")])],
+        "an old destroy is ignored"
+    );
 }
 
 #[test]
 fn a_volume_unknown_to_the_cluster_is_kept_and_reported_as_orphaned() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["one", "two"], &[]);
-    folders(&mut rig);
+    take_volume_effects(&mut rig);
     update(&mut rig, 5, &["two"], &[]);
-    assert_eq!(folders(&mut rig), [], "a volume is removed only on explicit request");
+    assert_eq!(take_volume_effects(&mut rig), [], "a volume is removed only on explicit request");
     assert_eq!(rig.agent.orphaned_volumes(), [volume("one")]);
     rig.restart(vec![]);
     rig.register();
     assert_eq!(
-        folders(&mut rig),
+        take_volume_effects(&mut rig),
         [(vec![], vec![name("one"), name("two")])],
         "both may be missing after a power loss"
     );
@@ -101,21 +105,21 @@ fn a_volume_unknown_to_the_cluster_is_kept_and_reported_as_orphaned() {
     assert_eq!((register.resources, register.resources_version), (vec![volume("two")], Some(5)));
     // A new volume with the same name adopts the orphan with its contents.
     update(&mut rig, 6, &["one", "two"], &[]);
-    assert_eq!(folders(&mut rig), [(vec![], vec![name("one")])]);
+    assert_eq!(take_volume_effects(&mut rig), [(vec![], vec![name("one")])]);
     assert_eq!(rig.agent.orphaned_volumes(), []);
     update(&mut rig, 7, &["two"], &[(7, "one")]);
-    assert_eq!(folders(&mut rig), [(vec![name("one")], vec![])]);
+    assert_eq!(take_volume_effects(&mut rig), [(vec![name("one")], vec![])]);
     assert_eq!(rig.agent.orphaned_volumes(), []);
-    let mut folded = tepui_agent_core::checkpoint::State::default();
+    let mut compacted = tepui_agent_core::checkpoint::State::default();
     for record in rig.disk.records() {
-        folded.apply(&record);
+        compacted.apply(&record);
     }
-    assert_eq!(folded, rig.disk, "the state survives compaction");
+    assert_eq!(compacted, rig.disk, "the state survives compaction");
 }
 
 #[test]
 fn unsafe_volume_names_are_ignored() {
     let mut rig = Rig::registered();
     update(&mut rig, 1, &["..", "a/b", "fine"], &[(1, "../../etc")]);
-    assert_eq!(folders(&mut rig), [(vec![], vec![name("fine")])]);
+    assert_eq!(take_volume_effects(&mut rig), [(vec![], vec![name("fine")])]);
 }

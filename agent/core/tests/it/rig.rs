@@ -4,7 +4,9 @@
 
 use bytes::Bytes;
 use tepui_agent_core::checkpoint::{Record, State};
-use tepui_agent_core::{Agent, Config, Effect, ExecutorKey, Exit, Found, Input, Launch, Now, TaskKey};
+use tepui_agent_core::{
+    Agent, Config, Effect, ExecutorKey, Exit, Input, Launch, Now, RecoveredProcess, TaskKey,
+};
 use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 use tepui_proto::v1;
 
@@ -29,9 +31,9 @@ pub(crate) struct Rig {
 
 pub(crate) fn config(start: u8) -> Config {
     let mut config = Config::new(v1::AgentInfo::default(), "10.0.0.1", [start; 32]);
-    config.completed_tasks_max = 3;
-    config.completed_executors_max = 2;
-    config.completed_frameworks_max = 2;
+    config.max_completed_tasks = 3;
+    config.max_completed_executors = 2;
+    config.max_completed_frameworks = 2;
     config
 }
 
@@ -62,12 +64,12 @@ impl Rig {
     }
 
     pub(crate) fn register(&mut self) {
-        self.come_back();
-        self.confirm();
+        self.connect();
+        self.confirm_registration();
     }
 
     /// Brings the link up and has the agent send its full state.
-    pub(crate) fn come_back(&mut self) {
+    pub(crate) fn connect(&mut self) {
         self.input(Input::LinkUp);
         if self.sent.last().is_some_and(|call| call.attach.is_some()) {
             // Act as a master that requests the full state.
@@ -76,7 +78,7 @@ impl Rig {
     }
 
     /// Responds to the registration with REGISTERED.
-    pub(crate) fn confirm(&mut self) {
+    pub(crate) fn confirm_registration(&mut self) {
         let registered = event::Registered {
             agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
             cluster_id: Some("c".to_owned()),
@@ -190,7 +192,7 @@ impl Rig {
     }
 
     pub(crate) fn exit(&mut self, task: &str, status: i32) {
-        self.input(Input::Exited { task: key(task), exit: Exit::Status { status, kill_asked: false } });
+        self.input(Input::Exited { task: key(task), exit: Exit::Status { status, kill_requested: false } });
     }
 
     pub(crate) fn acknowledge(&mut self, task: &str, uuid: Bytes) {
@@ -222,15 +224,15 @@ impl Rig {
     }
 
     /// Simulates a crash and restarts the agent from its durable state.
-    pub(crate) fn restart(&mut self, processes: Vec<(TaskKey, Found)>) {
+    pub(crate) fn restart(&mut self, processes: Vec<(TaskKey, RecoveredProcess)>) {
         self.restart_with(processes, Vec::new());
     }
 
     /// Like `restart`, with recovered executors.
     pub(crate) fn restart_with(
         &mut self,
-        processes: Vec<(TaskKey, Found)>,
-        executors: Vec<(ExecutorKey, Found)>,
+        processes: Vec<(TaskKey, RecoveredProcess)>,
+        executors: Vec<(ExecutorKey, RecoveredProcess)>,
     ) {
         self.unsynced.clear();
         self.starts += 1;

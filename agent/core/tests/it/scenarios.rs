@@ -1,6 +1,6 @@
 //! Scenario tests of command tasks and the master link, one for each rule of the agent.
 
-use tepui_agent_core::{Effect, Exit, Found, Input};
+use tepui_agent_core::{Effect, Exit, Input, RecoveredProcess};
 use tepui_proto::tepui::agent_link::{call, event};
 use tepui_proto::v1;
 use v1::TaskState as State;
@@ -48,7 +48,7 @@ fn nothing_is_started_or_reported_before_it_is_durable() {
     rig.slow_disk = true;
     rig.run("t", 1);
     assert!(rig.launched.is_empty() && rig.sent.is_empty());
-    rig.come_back();
+    rig.connect();
     let register = rig.last_register();
     assert!(register.tasks.is_empty(), "a launch that is not durable is not reported");
     assert_eq!(rig.sent[0].accepted_launch_seq(), 0);
@@ -68,9 +68,9 @@ fn a_registration_reports_only_durable_states() {
     rig.slow_disk = true;
     rig.exit("t", 0);
     rig.register();
-    let told = rig.last_register().tasks.remove(0);
-    assert_eq!(told.state(), State::TaskRunning);
-    assert_eq!(told.latest_status.unwrap().state(), State::TaskRunning);
+    let reported = rig.last_register().tasks.remove(0);
+    assert_eq!(reported.state(), State::TaskRunning);
+    assert_eq!(reported.latest_status.unwrap().state(), State::TaskRunning);
     rig.sync(usize::MAX);
     rig.register();
     assert_eq!(rig.last_register().tasks[0].state(), State::TaskFinished);
@@ -88,7 +88,7 @@ fn a_duplicate_launch_runs_once() {
     rig.run("other", 4);
     assert_eq!(rig.launched.len(), 1);
     assert_eq!(rig.agent.accepted_launch_seq(), 5);
-    rig.restart(vec![(key("t"), Found::Running { pid: 7, ran_ms: 0 })]);
+    rig.restart(vec![(key("t"), RecoveredProcess::Running { pid: 7, ran_ms: 0 })]);
     rig.register();
     rig.run("t", 5);
     assert!(rig.launched.is_empty());
@@ -245,22 +245,22 @@ fn the_agent_joins_a_rebootstrapped_cluster_and_rejects_the_old_one() {
     let registered = |cluster: &str, former: &[&str]| event::Registered {
         agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
         cluster_id: Some(cluster.to_owned()),
-        former_cluster_ids: former.iter().map(|one| (*one).to_owned()).collect(),
+        former_cluster_ids: former.iter().map(|id| (*id).to_owned()).collect(),
         ..Default::default()
     };
     let mut rig = Rig::registered();
     rig.run("t", 1);
-    let link = |rig: &mut Rig, epoch: u64, answer: event::Registered| {
+    let link = |rig: &mut Rig, epoch: u64, response: event::Registered| {
         rig.epoch = epoch;
-        rig.come_back();
-        rig.event(event::Type::Registered, |event| event.registered = Some(answer));
+        rig.connect();
+        rig.event(event::Type::Registered, |event| event.registered = Some(response));
         rig.agent.is_registered()
     };
     assert!(!link(&mut rig, 1_000_002, registered("new", &["b"])), "not a successor of this cluster");
     assert!(link(&mut rig, 1_000_002, registered("new", &["b", "c"])));
     assert_eq!((rig.disk.cluster_id.as_str(), rig.disk.epoch), ("new", 1_000_002), "checkpointed");
-    let told = rig.last_register();
-    assert_eq!((told.cluster_id(), told.tasks.len()), ("c", 1), "the task is reported");
+    let register = rig.last_register();
+    assert_eq!((register.cluster_id(), register.tasks.len()), ("c", 1), "the task is reported");
     // A master of the former cluster is rejected for its stale epoch, or else for its cluster ID.
     for epoch in [2, 2_000_000] {
         assert!(!link(&mut rig, epoch, registered("c", &[])), "{epoch}");
@@ -334,12 +334,12 @@ fn an_abandoned_task_that_exits_during_registration_is_reported_after_it() {
     let mut rig = Rig::registered();
     rig.running("t", 1);
     rig.event(event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
-    rig.come_back();
+    rig.connect();
     assert_eq!(rig.last_register().tasks.len(), 1, "the registration lists the task");
     rig.sent.clear();
     rig.exit("t", 15);
     assert!(rig.updates().is_empty(), "the agent is not registered yet");
-    rig.confirm();
+    rig.confirm_registration();
     assert_eq!(rig.states(), [State::TaskKilled]);
     assert_eq!(rig.agent.tasks().count(), 0);
 }
@@ -354,10 +354,11 @@ fn shutdown_waits_for_tasks_until_a_timeout() {
     rig.run("late", 3);
     assert!(rig.disk.accepted_launch_seq < 3, "no launch is accepted during shutdown");
     rig.exit("t", 15);
-    let left = |rig: &Rig| rig.effects.iter().any(|effect| matches!(effect, Effect::Shutdown { .. }));
-    assert!(!left(&rig));
+    let has_shut_down =
+        |rig: &Rig| rig.effects.iter().any(|effect| matches!(effect, Effect::Shutdown { .. }));
+    assert!(!has_shut_down(&rig));
     rig.wait(8_000);
-    assert!(left(&rig));
+    assert!(has_shut_down(&rig));
 }
 
 #[test]
@@ -373,10 +374,11 @@ fn during_shutdown_the_agent_sends_updates_but_does_not_reregister() {
     rig.input(Input::LinkUp);
     rig.wait(10);
     assert!(rig.sent.is_empty(), "{:?}", rig.sent);
-    let left = |rig: &Rig| rig.effects.iter().any(|effect| matches!(effect, Effect::Shutdown { .. }));
-    assert!(!left(&rig));
+    let has_shut_down =
+        |rig: &Rig| rig.effects.iter().any(|effect| matches!(effect, Effect::Shutdown { .. }));
+    assert!(!has_shut_down(&rig));
     rig.exit("u", 15);
-    assert!(left(&rig) && rig.sent.is_empty());
+    assert!(has_shut_down(&rig) && rig.sent.is_empty());
 }
 
 #[test]
@@ -415,7 +417,7 @@ fn a_recovered_task_without_durable_updates_reports_starting_and_running() {
     while rig.launched.is_empty() {
         rig.sync(1);
     }
-    rig.restart(vec![(key("t"), Found::Running { pid: 7, ran_ms: 1 })]);
+    rig.restart(vec![(key("t"), RecoveredProcess::Running { pid: 7, ran_ms: 1 })]);
     rig.slow_disk = false;
     rig.sync(usize::MAX);
     rig.register();
@@ -436,16 +438,16 @@ fn max_completion_time_includes_the_time_before_a_restart() {
         rig.input(Input::Launched { task: key("t"), pid: 7 });
         rig.acknowledge_all();
     };
-    let found = |ran_ms| vec![(key("t"), Found::Running { pid: 7, ran_ms })];
+    let process = |ran_ms| vec![(key("t"), RecoveredProcess::Running { pid: 7, ran_ms })];
     let mut rig = Rig::registered();
     limited(&mut rig);
-    rig.restart(found(50_000));
+    rig.restart(process(50_000));
     rig.wait(9_999);
     assert!(rig.kills().is_empty());
     rig.wait(1);
     assert_eq!(rig.kills(), [3_000]);
     // The next agent run sees only TASK_KILLING, and infers the reason from the elapsed time.
-    rig.restart(found(60_001));
+    rig.restart(process(60_001));
     rig.register();
     rig.wait(1);
     rig.exit("t", 15);
@@ -457,7 +459,7 @@ fn max_completion_time_includes_the_time_before_a_restart() {
     limited(&mut rig);
     rig.kill("t", Some(40_000));
     rig.wait(31_000);
-    rig.restart(found(61_000));
+    rig.restart(process(61_000));
     rig.register();
     rig.wait(1);
     rig.exit("t", 15);
@@ -483,7 +485,7 @@ fn an_accepted_task_that_never_started_is_started_after_a_restart() {
     rig.run("t", 1);
     let former = rig.launched[0].container_id.clone();
     rig.slow_disk = true;
-    rig.restart(vec![(key("t"), Found::NeverStarted)]);
+    rig.restart(vec![(key("t"), RecoveredProcess::NeverStarted)]);
     rig.sync(usize::MAX);
     rig.slow_disk = false;
     rig.wait(10_000);
@@ -502,7 +504,7 @@ fn an_accepted_task_that_never_started_is_started_after_a_restart() {
     // A task that is killed while it waits never runs.
     rig.run("u", 2);
     rig.launched.clear();
-    rig.restart(vec![(key("u"), Found::NeverStarted)]);
+    rig.restart(vec![(key("u"), RecoveredProcess::NeverStarted)]);
     rig.register();
     rig.event(event::Type::ShutdownFramework, |event| event.shutdown_framework = framework_id());
     rig.wait(10_000);
@@ -513,7 +515,10 @@ fn an_accepted_task_that_never_started_is_started_after_a_restart() {
 fn a_command_that_ran_while_the_agent_was_down_reports_running_first() {
     let mut rig = Rig::registered();
     rig.run("t", 1);
-    rig.restart(vec![(key("t"), Found::Exited(Exit::Status { status: 0, kill_asked: false }))]);
+    rig.restart(vec![(
+        key("t"),
+        RecoveredProcess::Exited(Exit::Status { status: 0, kill_requested: false }),
+    )]);
     rig.register();
     rig.acknowledge_all();
     assert_eq!(rig.states(), [State::TaskStarting, State::TaskRunning, State::TaskFinished]);
@@ -522,33 +527,37 @@ fn a_command_that_ran_while_the_agent_was_down_reports_running_first() {
 #[test]
 fn a_restarted_agent_reports_the_state_of_its_tasks() {
     let cases = [
-        (Some(Found::Running { pid: 9, ran_ms: 0 }), None, None),
-        (Some(Found::NeverStarted), Some(State::TaskLost), Some(Reason::AgentRestarted)),
+        (Some(RecoveredProcess::Running { pid: 9, ran_ms: 0 }), None, None),
+        (Some(RecoveredProcess::NeverStarted), Some(State::TaskLost), Some(Reason::AgentRestarted)),
         (
-            Some(Found::Exited(Exit::Status { status: 0, kill_asked: false })),
+            Some(RecoveredProcess::Exited(Exit::Status { status: 0, kill_requested: false })),
             Some(State::TaskFinished),
             Some(Reason::CommandExecutorFailed),
         ),
-        (Some(Found::Exited(Exit::Status { status: 15, kill_asked: true })), Some(State::TaskKilled), None),
         (
-            Some(Found::Lost { message: "x".to_owned() }),
+            Some(RecoveredProcess::Exited(Exit::Status { status: 15, kill_requested: true })),
+            Some(State::TaskKilled),
+            None,
+        ),
+        (
+            Some(RecoveredProcess::Lost { message: "x".to_owned() }),
             Some(State::TaskFailed),
             Some(Reason::ExecutorTerminated),
         ),
         (None, Some(State::TaskFailed), Some(Reason::ExecutorTerminated)),
     ];
-    for (found, state, reason) in cases {
+    for (process, state, reason) in cases {
         let mut rig = Rig::registered();
         rig.running("t", 1);
         let container = rig.launched[0].container_id.clone();
-        rig.restart(found.clone().map(|found| (key("t"), found)).into_iter().collect());
+        rig.restart(process.clone().map(|process| (key("t"), process)).into_iter().collect());
         rig.register();
         let register = rig.last_register();
-        assert_eq!(register.tasks.len(), 1, "{found:?}");
+        assert_eq!(register.tasks.len(), 1, "{process:?}");
         assert_eq!(register.tasks[0].launch_seq(), 1);
         assert_eq!(register.tasks[0].state(), state.unwrap_or(State::TaskRunning));
         assert_eq!(register.frameworks.len(), 1);
-        assert_eq!(rig.states(), state.into_iter().collect::<Vec<_>>(), "{found:?}");
+        assert_eq!(rig.states(), state.into_iter().collect::<Vec<_>>(), "{process:?}");
         if let (Some(status), Some(reason)) = (rig.statuses().pop(), reason) {
             assert_eq!(status.reason(), reason);
         }
@@ -577,10 +586,10 @@ fn compaction_preserves_the_checkpoint_state() {
     rig.running("t", 1);
     rig.run("u", 2);
     rig.input(Input::Launched { task: key("u"), pid: 8 });
-    let mut folded = tepui_agent_core::checkpoint::State::default();
+    let mut compacted = tepui_agent_core::checkpoint::State::default();
     for record in rig.disk.records() {
-        folded.apply(&record);
+        compacted.apply(&record);
     }
-    assert_eq!(folded, rig.disk);
-    assert_eq!(folded.tasks.len(), 2);
+    assert_eq!(compacted, rig.disk);
+    assert_eq!(compacted.tasks.len(), 2);
 }

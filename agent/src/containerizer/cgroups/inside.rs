@@ -13,7 +13,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use tepui_agent_core::Allowance;
+use tepui_agent_core::ResourceLimits;
 
 use super::places::{Place, Version};
 use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_PAUSE, limits, read_number, release};
@@ -53,7 +53,7 @@ impl Cgroups {
         &self,
         executor: &str,
         task: &str,
-        allowance: &Allowance,
+        allowance: &ResourceLimits,
     ) -> io::Result<Groups> {
         for Place { version, folder } in [&self.cpu, &self.memory, &self.pids].into_iter().flatten() {
             let around = folder.join(executor);
@@ -122,8 +122,8 @@ mod tests {
         }
     }
 
-    fn sized(mib: u64) -> Allowance {
-        Allowance { mem_bytes: mib << 20, mem_limit_bytes: mib << 20, ..Default::default() }
+    fn sized(mib: u64) -> ResourceLimits {
+        ResourceLimits { mem_bytes: mib << 20, mem_limit_bytes: mib << 20, ..Default::default() }
     }
 
     /// Uses plain directories for both cgroup versions, so it checks what is written, not how the kernel reacts.

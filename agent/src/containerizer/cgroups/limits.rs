@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
-use tepui_agent_core::{Allowance, BOUNDLESS};
+use tepui_agent_core::{ResourceLimits, UNLIMITED};
 
 use super::places::Version;
 
@@ -36,15 +36,15 @@ pub struct Bounds {
 pub(super) fn cpu(
     version: Version,
     group: &Path,
-    allowance: &Allowance,
+    allowance: &ResourceLimits,
     bounds: Bounds,
     runs: bool,
 ) -> io::Result<()> {
-    let each = if allowance.lent { SHARES_LENT } else { SHARES };
+    let each = if allowance.revocable { SHARES_LENT } else { SHARES };
     let shares = (allowance.cpus_milli.saturating_mul(each) / 1000).clamp(SHARES_MIN, SHARES_MAX);
     let limit = allowance.cpus_limit_milli.or(bounds.hard_cpus.then_some(allowance.cpus_milli));
     let quota = limit
-        .filter(|limit| *limit != BOUNDLESS)
+        .filter(|limit| *limit != UNLIMITED)
         .map(|milli| (milli.saturating_mul(PERIOD_US) / 1000).max(QUOTA_MIN_US));
     match version {
         Version::One => {
@@ -70,14 +70,19 @@ pub(super) fn cpu(
 
 /// Sets the memory limits. The hard limit of a running container is never lowered, because the container would have to
 /// give up the memory immediately.
-pub(super) fn memory(version: Version, group: &Path, allowance: &Allowance, runs: bool) -> io::Result<()> {
+pub(super) fn memory(
+    version: Version,
+    group: &Path,
+    allowance: &ResourceLimits,
+    runs: bool,
+) -> io::Result<()> {
     let (soft, hard) = (allowance.mem_bytes.max(MEMORY_MIN), allowance.mem_limit_bytes.max(MEMORY_MIN));
     let (soft_file, hard_file, none) = match version {
         Version::One => ("memory.soft_limit_in_bytes", "memory.limit_in_bytes", "-1"),
         Version::Two => ("memory.low", "memory.max", "max"),
     };
-    if !runs || hard > read_number(group, hard_file).unwrap_or(BOUNDLESS) {
-        write(group, hard_file, &if hard == BOUNDLESS { none.to_owned() } else { hard.to_string() })?;
+    if !runs || hard > read_number(group, hard_file).unwrap_or(UNLIMITED) {
+        write(group, hard_file, &if hard == UNLIMITED { none.to_owned() } else { hard.to_string() })?;
     }
     write(group, soft_file, &soft.to_string())?;
     if version == Version::Two && !runs {
@@ -122,9 +127,9 @@ mod tests {
 
     const BOUNDS: Bounds = Bounds { hard_cpus: false, pids_max: 100 };
 
-    fn allowance(cpus_milli: u64, mem_mib: u64) -> Allowance {
+    fn allowance(cpus_milli: u64, mem_mib: u64) -> ResourceLimits {
         let mem_bytes = mem_mib << 20;
-        Allowance { cpus_milli, mem_bytes, mem_limit_bytes: mem_bytes, ..Default::default() }
+        ResourceLimits { cpus_milli, mem_bytes, mem_limit_bytes: mem_bytes, ..Default::default() }
     }
 
     fn read(folder: &Path, file: &str) -> String {
@@ -141,18 +146,18 @@ mod tests {
             (read(folder, "cpu.shares"), read(folder, "cpu.cfs_quota_us")),
             ("512".into(), String::new())
         );
-        cpu(Version::One, folder, &Allowance { lent: true, ..half }, BOUNDS, false).unwrap();
+        cpu(Version::One, folder, &ResourceLimits { revocable: true, ..half }, BOUNDS, false).unwrap();
         assert_eq!(read(folder, "cpu.shares"), "5");
         cpu(Version::One, folder, &half, Bounds { hard_cpus: true, ..BOUNDS }, false).unwrap();
         assert_eq!(read(folder, "cpu.cfs_quota_us"), "50000");
-        let boundless = Allowance { cpus_limit_milli: Some(BOUNDLESS), ..half };
+        let boundless = ResourceLimits { cpus_limit_milli: Some(UNLIMITED), ..half };
         cpu(Version::One, folder, &boundless, BOUNDS, true).unwrap();
         assert_eq!(read(folder, "cpu.cfs_quota_us"), "-1", "a running container may have had a quota");
         cpu(Version::Two, folder, &half, BOUNDS, false).unwrap();
         assert_eq!((read(folder, "cpu.weight"), read(folder, "cpu.max")), ("20".into(), String::new()));
         cpu(Version::Two, folder, &half, BOUNDS, true).unwrap();
         assert_eq!(read(folder, "cpu.max"), "max 100000");
-        let least = Allowance { cpus_limit_milli: Some(1), ..allowance(0, 0) };
+        let least = ResourceLimits { cpus_limit_milli: Some(1), ..allowance(0, 0) };
         cpu(Version::Two, folder, &least, BOUNDS, false).unwrap();
         assert_eq!((read(folder, "cpu.weight"), read(folder, "cpu.max")), ("1".into(), "1000 100000".into()));
     }
@@ -167,7 +172,7 @@ mod tests {
             memory(version, folder, &allowance(0, 64), true).unwrap();
             memory(version, folder, &allowance(0, 48), true).unwrap();
             assert_eq!(read(folder, hard), (64 << 20).to_string());
-            let boundless = Allowance { mem_limit_bytes: BOUNDLESS, ..allowance(0, 48) };
+            let boundless = ResourceLimits { mem_limit_bytes: UNLIMITED, ..allowance(0, 48) };
             memory(version, folder, &boundless, false).unwrap();
             assert_eq!(read(folder, hard), if version == Version::One { "-1" } else { "max" });
         }

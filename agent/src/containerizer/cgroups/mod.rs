@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use tepui_agent_core::Allowance;
+use tepui_agent_core::ResourceLimits;
 
 pub(crate) use inside::leave;
 pub use limits::Bounds;
@@ -118,7 +118,7 @@ impl Cgroups {
     ///
     /// # Errors
     /// A limit cannot be set. The command must not start without it.
-    pub(crate) fn create(&self, container_id: &str, allowance: &Allowance) -> io::Result<Groups> {
+    pub(crate) fn create(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<Groups> {
         for parent in self.entered() {
             let folder = parent.join(container_id);
             fs::create_dir_all(&folder).map_err(|error| {
@@ -173,7 +173,7 @@ impl Cgroups {
     ///
     /// # Errors
     /// A limit cannot be written; the container keeps its previous value.
-    pub(crate) fn resize(&self, container_id: &str, allowance: &Allowance) -> io::Result<()> {
+    pub(crate) fn resize(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<()> {
         self.limit(container_id, allowance, true)
     }
 
@@ -198,7 +198,7 @@ impl Cgroups {
         }
     }
 
-    fn limit(&self, container_id: &str, allowance: &Allowance, runs: bool) -> io::Result<()> {
+    fn limit(&self, container_id: &str, allowance: &ResourceLimits, runs: bool) -> io::Result<()> {
         if let Some(Place { version, folder }) = &self.cpu {
             limits::cpu(*version, &folder.join(container_id), allowance, self.bounds, runs)?;
         }
@@ -330,7 +330,7 @@ mod tests {
         assert_eq!((cgroups.controllers(), missing), (vec!["cpu", "mem", "pids"], Vec::new()));
         let mem_bytes = 64 << 20;
         let allowance =
-            Allowance { cpus_milli: 1_000, mem_bytes, mem_limit_bytes: mem_bytes, ..Default::default() };
+            ResourceLimits { cpus_milli: 1_000, mem_bytes, mem_limit_bytes: mem_bytes, ..Default::default() };
         let groups = cgroups.create("c", &allowance).unwrap();
         assert_eq!(groups.enter.len(), 1);
         let group = Path::new(&groups.enter[0]);
@@ -347,7 +347,7 @@ mod tests {
         );
         let control = group.parent().unwrap().join("cgroup.subtree_control");
         assert!(fs::read_to_string(control).unwrap().starts_with('+'));
-        let larger = Allowance { mem_limit_bytes: 2 * mem_bytes, ..allowance };
+        let larger = ResourceLimits { mem_limit_bytes: 2 * mem_bytes, ..allowance };
         cgroups.resize("c", &larger).unwrap();
         assert_eq!(read_number(group, "memory.max"), Some(2 * mem_bytes));
     }
@@ -362,10 +362,10 @@ mod tests {
             let places = Places { controllers, unified: Some(mount("unified")) };
             Cgroups::open_at(places, Path::new("/work"), Bounds { hard_cpus: false, pids_max: 7 }).0
         };
-        let groups = open(&["cpu", "pids"]).create("c", &Allowance::default()).unwrap();
+        let groups = open(&["cpu", "pids"]).create("c", &ResourceLimits::default()).unwrap();
         assert_eq!((groups.enter.len(), groups.unified), (2, None));
         assert_eq!(read_number(Path::new(&groups.pids.unwrap()), "pids.max"), Some(7));
-        let groups = open(&[]).create("d", &Allowance::default()).unwrap();
+        let groups = open(&[]).create("d", &ResourceLimits::default()).unwrap();
         assert_eq!((groups.enter.len(), &groups.pids), (1, &None));
         let unified = groups.unified.unwrap();
         assert!(Path::new(&unified).starts_with(mount("unified")));
@@ -379,7 +379,7 @@ mod tests {
         let (cgroups, missing) =
             Cgroups::open_at(Places::default(), Path::new("/work"), Bounds { hard_cpus: false, pids_max: 0 });
         assert_eq!((cgroups.controllers(), missing.len()), (Vec::new(), 3));
-        let groups = cgroups.create("c", &Allowance::default()).unwrap();
+        let groups = cgroups.create("c", &ResourceLimits::default()).unwrap();
         assert!(groups.enter.is_empty() && groups.memory.is_none());
     }
 
@@ -395,7 +395,7 @@ mod tests {
             let places = Places { controllers: ["cpu", "memory", "pids"].map(place).into(), unified: None };
             let (cgroups, _) =
                 Cgroups::open_at(places, Path::new("/work"), Bounds { hard_cpus: false, pids_max: 7 });
-            let memory = cgroups.create("a", &Allowance::default()).unwrap().memory.unwrap().folder;
+            let memory = cgroups.create("a", &ResourceLimits::default()).unwrap().memory.unwrap().folder;
             limits::write(Path::new(&memory), "memory.usage_in_bytes", &used.to_string()).unwrap();
             assert_eq!(cgroups.pass_on("a", "b"), expected, "{version:?}, {used}");
             assert!(cgroups.of("b").enter.iter().all(|group| Path::new(group).exists() == expected));

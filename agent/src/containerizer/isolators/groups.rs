@@ -2,7 +2,7 @@
 
 use std::io;
 
-use tepui_agent_core::Allowance;
+use tepui_agent_core::ResourceLimits;
 
 use super::Isolator;
 use crate::containerizer::cgroups::Cgroups;
@@ -19,13 +19,13 @@ impl Isolator for Groups {
             true => self.0.of(&start.container_id),
             false => self.0.create(&start.container_id, &start.allowance)?,
         };
-        if start.allowance.apart {
+        if start.allowance.has_nested_limits {
             self.0.divide(&start.container_id, groups)?;
         }
         Ok(())
     }
 
-    fn resize(&self, container_id: &str, allowance: &Allowance) -> io::Result<()> {
+    fn resize(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<()> {
         self.0.resize(container_id, allowance)
     }
 

@@ -10,7 +10,7 @@ mod volumes;
 use std::io;
 
 pub(crate) use rights::{rlimits, user};
-use tepui_agent_core::Allowance;
+use tepui_agent_core::ResourceLimits;
 pub(super) use views::{ROOT, Source, refuse, root_of, source};
 
 use super::cgroups::Cgroups;
@@ -33,7 +33,7 @@ pub(crate) trait Isolator: Send + Sync {
     ///
     /// # Errors
     /// The change failed; the container keeps its previous limits.
-    fn resize(&self, _container_id: &str, _allowance: &Allowance) -> io::Result<()> {
+    fn resize(&self, _container_id: &str, _allowance: &ResourceLimits) -> io::Result<()> {
         Ok(())
     }
 

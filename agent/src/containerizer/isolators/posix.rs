@@ -73,7 +73,7 @@ mod tests {
                     framework: Default::default(),
                     info: Default::default(),
                     grace_ms: 0,
-                    allowance: Default::default(),
+                    limits: Default::default(),
                 };
                 let mut spec = Spec {
                     container_id,
