@@ -15,9 +15,9 @@ use tepui_proto::origin::Origin;
 use crate::isolation::Isolation;
 
 /// Default connection limit; no real workload needs more.
-const CONNECTIONS_MAX: usize = 4096;
+const DEFAULT_MAX_CONNECTIONS: usize = 4096;
 /// Default size of the fetcher cache, as in Mesos.
-const FETCHER_CACHE_BYTES: u64 = 2 << 30;
+const DEFAULT_FETCHER_CACHE_BYTES: u64 = 2 << 30;
 
 /// A secret string that must not be logged. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
@@ -42,9 +42,9 @@ impl fmt::Debug for Secret {
 
 /// Callback that sets the log verbosity: 0 is the startup level, 1 adds debug, and higher values add trace.
 #[derive(Clone)]
-pub struct LogLevel(Arc<dyn Fn(u32) + Send + Sync>);
+pub struct LogLevelSetter(Arc<dyn Fn(u32) + Send + Sync>);
 
-impl LogLevel {
+impl LogLevelSetter {
     /// Wraps a function that is called with the new level. It must not block.
     pub fn new(set: impl Fn(u32) + Send + Sync + 'static) -> Self {
         Self(Arc::new(set))
@@ -55,7 +55,7 @@ impl LogLevel {
     }
 }
 
-impl fmt::Debug for LogLevel {
+impl fmt::Debug for LogLevelSetter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LogLevel(…)")
     }
@@ -78,13 +78,13 @@ pub struct Timers {
     /// Kill grace period if neither the kill request nor the task specifies one.
     pub kill_grace: Duration,
     /// Interval between checks of sandbox disk usage.
-    pub disk_watch: Duration,
+    pub disk_watch_interval: Duration,
     /// Interval between checks of the ports that containers listen on.
-    pub ports_watch: Duration,
+    pub ports_watch_interval: Duration,
     /// Interval between checks of the size of container output.
-    pub output_watch: Duration,
+    pub output_watch_interval: Duration,
     /// A download is aborted if it receives no data for this long.
-    pub fetcher_stall: Duration,
+    pub fetcher_stall_timeout: Duration,
     /// How long a shim may take to start a command. The zygote is replaced if it hangs for half of this.
     pub launch_timeout: Duration,
     /// How long an executor may take to subscribe, counted from the start of its process.
@@ -94,7 +94,7 @@ pub struct Timers {
     /// Grace period between asking an executor to shut down and killing it, unless it specifies its own.
     pub executor_shutdown_grace: Duration,
     /// Interval between HEARTBEAT events to an executor.
-    pub executor_heartbeat: Duration,
+    pub executor_heartbeat_interval: Duration,
     /// How long executors of checkpointing frameworks are told to wait for the agent to come back.
     pub recovery_timeout: Duration,
     /// Age at which the sandbox of a terminated task is garbage-collected.
@@ -103,7 +103,7 @@ pub struct Timers {
     /// Base timeout for receiving a request body. Long bodies get extra time.
     pub body_timeout: Duration,
     /// Timeout for receiving request headers; `idle_timeout` is how long an idle connection is kept.
-    pub head_timeout: Duration,
+    pub header_timeout: Duration,
     pub idle_timeout: Duration,
     /// How long open connections have to finish when the agent stops.
     pub drain_timeout: Duration,
@@ -111,7 +111,7 @@ pub struct Timers {
 
 impl Default for Timers {
     fn default() -> Self {
-        let bounds = Bounds::new(CONNECTIONS_MAX);
+        let limits = Bounds::new(DEFAULT_MAX_CONNECTIONS);
         Self {
             reconnect_min: Duration::from_millis(50),
             reconnect_max: Duration::from_secs(2),
@@ -120,21 +120,21 @@ impl Default for Timers {
             update_retry_min: Duration::from_secs(10),
             update_retry_max: Duration::from_secs(600),
             kill_grace: Duration::from_secs(3),
-            disk_watch: Duration::from_secs(15),
-            ports_watch: Duration::from_secs(30),
-            output_watch: Duration::from_secs(5),
-            fetcher_stall: Duration::from_secs(60),
+            disk_watch_interval: Duration::from_secs(15),
+            ports_watch_interval: Duration::from_secs(30),
+            output_watch_interval: Duration::from_secs(5),
+            fetcher_stall_timeout: Duration::from_secs(60),
             launch_timeout: Duration::from_secs(30),
             executor_registration_timeout: Duration::from_secs(60),
             executor_reregistration_timeout: Duration::from_secs(2),
             executor_shutdown_grace: Duration::from_secs(5),
-            executor_heartbeat: Duration::from_secs(30 * 60),
+            executor_heartbeat_interval: Duration::from_secs(30 * 60),
             recovery_timeout: Duration::from_secs(15 * 60),
             gc_delay: Duration::from_secs(7 * 24 * 3600),
             gc_interval: Duration::from_secs(60),
             body_timeout: Duration::from_secs(30),
-            head_timeout: bounds.head,
-            idle_timeout: bounds.idle,
+            header_timeout: limits.head,
+            idle_timeout: limits.idle,
             drain_timeout: Duration::from_millis(500),
         }
     }
@@ -173,12 +173,12 @@ pub struct Config {
     pub authenticate_http_executors: bool,
     /// Path passed to tasks as `TEPUI_BIN`. Defaults to the running executable.
     pub executable: Option<PathBuf>,
-    /// Program and leading arguments that invoke [`crate::supervise_main`]. Defaults to `<executable> supervise`.
-    pub supervisor_command: Option<Vec<OsString>>,
+    /// Program and leading arguments that invoke [`crate::shim_main`]. Defaults to `<executable> supervise`.
+    pub shim_command: Option<Vec<OsString>>,
     /// This process' log file, if it has one. Served as `/slave/log`.
     pub log_file: Option<PathBuf>,
     /// Lets operators change the log level. Without it, such requests are rejected.
-    pub log_level: Option<LogLevel>,
+    pub log_level: Option<LogLevelSetter>,
     /// The commit that the executable was built from.
     pub origin: Origin,
     pub isolation: Isolation,
@@ -193,7 +193,7 @@ pub struct Config {
     /// sandboxes are removed.
     pub gc_disk_headroom: f64,
     /// Maximum number of open connections to the agent's endpoints. Capped at half of the file descriptor limit.
-    pub connections_max: usize,
+    pub max_connections: usize,
     pub timers: Timers,
 }
 
@@ -216,22 +216,22 @@ impl Config {
             jwt_secret_key: None,
             authenticate_http_executors: false,
             executable: None,
-            supervisor_command: None,
+            shim_command: None,
             log_file: None,
             log_level: None,
             origin: Origin::default(),
             isolation: Isolation::default(),
-            fetcher_cache_bytes: FETCHER_CACHE_BYTES,
+            fetcher_cache_bytes: DEFAULT_FETCHER_CACHE_BYTES,
             frameworks_home: None,
             image_dir: None,
             gc_disk_headroom: 0.1,
-            connections_max: CONNECTIONS_MAX,
+            max_connections: DEFAULT_MAX_CONNECTIONS,
             timers: Timers::default(),
         }
     }
 
-    pub(crate) fn bounds(&self) -> Bounds {
-        let Timers { head_timeout: head, idle_timeout: idle, .. } = self.timers;
-        Bounds { connections: self.connections_max, head, idle }
+    pub(crate) fn connection_limits(&self) -> Bounds {
+        let Timers { header_timeout: head, idle_timeout: idle, .. } = self.timers;
+        Bounds { connections: self.max_connections, head, idle }
     }
 }

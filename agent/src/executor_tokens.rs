@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 
 const ALGORITHM: &str = "HS256";
-const KIND: &str = "JWT";
+const TOKEN_TYPE: &str = "JWT";
 /// RFC 7518 requires a key at least as long as the digest. As in Mesos, shorter keys are accepted, but with a warning.
-const KEY_BYTES_ADVISED: usize = 32;
+const RECOMMENDED_KEY_BYTES: usize = 32;
 
 /// Signs and verifies tokens.
 #[derive(Clone)]
-pub(crate) struct Tokens {
+pub(crate) struct TokenSigner {
     key: hmac::Key,
 }
 
@@ -62,23 +62,23 @@ impl Claims {
     }
 }
 
-impl Tokens {
+impl TokenSigner {
     /// Reads the key, which is the raw content of the file. The path may be a `file://` URL with an absolute path.
     ///
     /// # Errors
     /// The file cannot be read or is empty.
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
-        let plain = path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new);
-        let key = fs::read(plain).map_err(Error::file("read", plain))?;
+        let key_path = path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new);
+        let key = fs::read(key_path).map_err(Error::file("read", key_path))?;
         if key.is_empty() {
-            return Err(Error::Config(format!("jwt_secret_key: {} is empty", plain.display())));
+            return Err(Error::Config(format!("jwt_secret_key: {} is empty", key_path.display())));
         }
-        if key.len() < KEY_BYTES_ADVISED {
-            tracing::warn!(path = %plain.display(), bytes = key.len(), "the executor token key is short; use at least {KEY_BYTES_ADVISED} bytes");
+        if key.len() < RECOMMENDED_KEY_BYTES {
+            tracing::warn!(path = %key_path.display(), bytes = key.len(), "the executor token key is short; use at least {RECOMMENDED_KEY_BYTES} bytes");
         }
-        let mode = fs::metadata(plain).map_err(Error::file("stat", plain))?.permissions().mode();
+        let mode = fs::metadata(key_path).map_err(Error::file("stat", key_path))?.permissions().mode();
         if mode & 0o077 != 0 {
-            tracing::warn!(path = %plain.display(), "the executor token key is accessible to other users; set its mode to 0600");
+            tracing::warn!(path = %key_path.display(), "the executor token key is accessible to other users; set its mode to 0600");
         }
         Ok(Self::new(&key))
     }
@@ -89,7 +89,7 @@ impl Tokens {
 
     /// Returns a token that is valid for the lifetime of the container.
     pub(crate) fn sign(&self, claims: &Claims) -> String {
-        let header = Header { alg: ALGORITHM.to_owned(), typ: Some(KIND.to_owned()), crit: None };
+        let header = Header { alg: ALGORITHM.to_owned(), typ: Some(TOKEN_TYPE.to_owned()), crit: None };
         let parts = [serde_json::to_vec(&header), serde_json::to_vec(claims)];
         // Serializing a struct of strings cannot fail.
         let [header, payload] = parts.map(|part| URL_SAFE_NO_PAD.encode(part.unwrap_or_default()));
@@ -102,14 +102,17 @@ impl Tokens {
     ///
     /// # Errors
     /// Returns the reason, which never contains any part of the token.
-    pub(crate) fn check(&self, token: &str, now_s: f64) -> Result<Claims, &'static str> {
+    pub(crate) fn verify(&self, token: &str, now_s: f64) -> Result<Claims, &'static str> {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part is not base64url");
         let (signed, signature) = token.rsplit_once('.').ok_or("expecting three parts")?;
         let (header, payload) = signed.split_once('.').ok_or("expecting three parts")?;
         // Verify the signature first, so that no untrusted JSON is parsed.
         hmac::verify(&self.key, signed.as_bytes(), &decode(signature)?).map_err(|_| "wrong signature")?;
         let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "malformed header")?;
-        if header.alg != ALGORITHM || header.typ.is_some_and(|kind| kind != KIND) || header.crit.is_some() {
+        if header.alg != ALGORITHM
+            || header.typ.is_some_and(|kind| kind != TOKEN_TYPE)
+            || header.crit.is_some()
+        {
             return Err("expecting a JWT with HS256 and no extensions");
         }
         let payload: Payload = serde_json::from_slice(&decode(payload)?).map_err(|_| "malformed claims")?;
@@ -120,7 +123,7 @@ impl Tokens {
     }
 }
 
-impl fmt::Debug for Tokens {
+impl fmt::Debug for TokenSigner {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("Tokens(…)")
     }
@@ -145,35 +148,36 @@ mod tests {
             .decode("AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ-EstJQLr_T-1qS0gZH75aKtMN3Yj0iPS4hcgUuTwjAzZr1Z9CAow")
             .unwrap();
         let token = "eyJ0eXAiOiJKV1QiLA0KICJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ.dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
-        let tokens = Tokens::new(&key);
-        let nobody = Claims { fid: None, eid: None, cid: None };
-        assert_eq!(tokens.check(token, 1_300_819_379.0), Ok(nobody));
-        assert_eq!(tokens.check(token, 1_300_819_380.0), Err("it has expired"));
-        assert_eq!(Tokens::new(KEY).check(token, 0.0), Err("wrong signature"));
+        let tokens = TokenSigner::new(&key);
+        let anonymous = Claims { fid: None, eid: None, cid: None };
+        assert_eq!(tokens.verify(token, 1_300_819_379.0), Ok(anonymous));
+        assert_eq!(tokens.verify(token, 1_300_819_380.0), Err("it has expired"));
+        assert_eq!(TokenSigner::new(KEY).verify(token, 0.0), Err("wrong signature"));
     }
 
     #[test]
     fn a_signed_token_verifies_and_a_modified_one_does_not() {
-        let tokens = Tokens::new(KEY);
+        let tokens = TokenSigner::new(KEY);
         let claims = Claims::new("f", "e\"\u{fc}", "c");
         let token = tokens.sign(&claims);
-        assert_eq!(tokens.check(&token, 2e9), Ok(claims));
-        assert_eq!(Tokens::new(b"another").check(&token, 0.0), Err("wrong signature"));
+        assert_eq!(tokens.verify(&token, 2e9), Ok(claims));
+        assert_eq!(TokenSigner::new(b"another").verify(&token, 0.0), Err("wrong signature"));
         // Changing, dropping or adding any byte invalidates the token.
         for at in 0..token.len() {
             let mut bytes = token.clone().into_bytes();
             bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
-            assert!(tokens.check(std::str::from_utf8(&bytes).unwrap(), 0.0).is_err(), "byte {at}");
-            assert!(tokens.check(&token[..at], 0.0).is_err(), "{at} bytes");
+            assert!(tokens.verify(std::str::from_utf8(&bytes).unwrap(), 0.0).is_err(), "byte {at}");
+            assert!(tokens.verify(&token[..at], 0.0).is_err(), "{at} bytes");
         }
         for added in ["x", "=", ".", "\0"] {
-            assert!(tokens.check(&format!("{token}{added}"), 0.0).is_err(), "{added:?}");
+            assert!(tokens.verify(&format!("{token}{added}"), 0.0).is_err(), "{added:?}");
         }
     }
 
     #[test]
     fn a_correctly_signed_token_with_a_bad_header_or_payload_is_rejected() {
-        let check = |header: &str, payload: &str| Tokens::new(KEY).check(&signed(header, payload), 100.0);
+        let check =
+            |header: &str, payload: &str| TokenSigner::new(KEY).verify(&signed(header, payload), 100.0);
         let plain = r#"{"alg":"HS256","typ":"JWT"}"#;
         assert_eq!(
             check(plain, r#"{"fid":"f","eid":"e","cid":"c","exp":101,"sub":1}"#),
@@ -200,17 +204,17 @@ mod tests {
 
     #[test]
     fn the_key_is_the_bytes_of_a_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
-        assert!(matches!(Tokens::read(&path), Err(Error::File { .. })));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        assert!(matches!(TokenSigner::read(&path), Err(Error::File { .. })));
         fs::write(&path, "").unwrap();
-        assert!(matches!(Tokens::read(&path), Err(Error::Config(reason)) if reason.contains("empty")));
+        assert!(matches!(TokenSigner::read(&path), Err(Error::Config(reason)) if reason.contains("empty")));
         fs::write(&path, [KEY, b"\n"].concat()).unwrap();
-        let token = Tokens::new(&[KEY, b"\n"].concat()).sign(&Claims::new("f", "e", "c"));
+        let token = TokenSigner::new(&[KEY, b"\n"].concat()).sign(&Claims::new("f", "e", "c"));
         let url = format!("file://{}", path.display());
         for path in [&path, Path::new(&url)] {
-            assert!(Tokens::read(path).unwrap().check(&token, 0.0).is_ok(), "{}", path.display());
+            assert!(TokenSigner::read(path).unwrap().verify(&token, 0.0).is_ok(), "{}", path.display());
         }
-        assert!(!format!("{:?}", Tokens::read(&path).unwrap()).contains("0123"));
+        assert!(!format!("{:?}", TokenSigner::read(&path).unwrap()).contains("0123"));
     }
 }

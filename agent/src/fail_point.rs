@@ -44,18 +44,18 @@ pub const FAIL_POINTS: [&str; 24] = [
     "executor-forgotten",
 ];
 
-struct Wanted {
+struct ArmedFailPoint {
     point: String,
-    passes_left: AtomicU32,
+    hits_left: AtomicU32,
 }
 
-static WANTED: LazyLock<Option<Wanted>> = LazyLock::new(|| parse(&std::env::var(VARIABLE).ok()?).ok());
+static ARMED: LazyLock<Option<ArmedFailPoint>> = LazyLock::new(|| parse(&std::env::var(VARIABLE).ok()?).ok());
 
-fn parse(text: &str) -> Result<Wanted, Error> {
-    let (point, passes) = text.split_once(':').unwrap_or((text, "1"));
-    match passes.parse() {
-        Ok(passes) if passes > 0 && FAIL_POINTS.contains(&point) => {
-            Ok(Wanted { point: point.to_owned(), passes_left: AtomicU32::new(passes) })
+fn parse(text: &str) -> Result<ArmedFailPoint, Error> {
+    let (point, hits) = text.split_once(':').unwrap_or((text, "1"));
+    match hits.parse() {
+        Ok(hits) if hits > 0 && FAIL_POINTS.contains(&point) => {
+            Ok(ArmedFailPoint { point: point.to_owned(), hits_left: AtomicU32::new(hits) })
         }
         _ => Err(Error::Config(format!(
             "invalid {VARIABLE} '{text}': expected one of {} with a count of at least 1, as in {}:2",
@@ -69,15 +69,15 @@ fn parse(text: &str) -> Result<Wanted, Error> {
 ///
 /// # Errors
 /// It names an unknown point, for which a test would wait forever.
-pub(crate) fn check() -> Result<(), Error> {
+pub(crate) fn validate() -> Result<(), Error> {
     std::env::var(VARIABLE).map_or(Ok(()), |text| parse(&text).map(drop))
 }
 
 /// Kills this process if this is the configured pass of the configured point.
-pub(crate) fn pass(point: &str) {
-    if let Some(wanted) = WANTED.as_ref()
-        && wanted.point == point
-        && wanted.passes_left.fetch_sub(1, Ordering::Relaxed) == 1
+pub(crate) fn hit(point: &str) {
+    if let Some(armed) = ARMED.as_ref()
+        && armed.point == point
+        && armed.hits_left.fetch_sub(1, Ordering::Relaxed) == 1
     {
         // Nothing is flushed, closed or reported, just as with an external `kill -9`.
         let _gone = kill(Pid::this(), Signal::SIGKILL);
@@ -85,20 +85,20 @@ pub(crate) fn pass(point: &str) {
 }
 
 /// Passes the fail point for an event from the master, if there is one.
-pub(crate) fn pass_event(event: &Event) {
+pub(crate) fn hit_for_event(event: &Event) {
     match event.r#type() {
-        event::Type::RunTask => pass("launch-heard"),
-        event::Type::Acknowledge => pass("acknowledgement-heard"),
-        event::Type::KillTask => pass("kill-heard"),
+        event::Type::RunTask => hit("launch-heard"),
+        event::Type::Acknowledge => hit("acknowledgement-heard"),
+        event::Type::KillTask => hit("kill-heard"),
         _other => {}
     }
 }
 
 /// Passes the fail point for a call from an executor, if there is one.
-pub(crate) fn pass_input(input: &Input) {
+pub(crate) fn hit_for_input(input: &Input) {
     match input {
-        Input::ExecutorSubscribed { .. } => pass("executor-subscribes"),
-        Input::ExecutorUpdate { .. } => pass("executor-update-heard"),
+        Input::ExecutorSubscribed { .. } => hit("executor-subscribes"),
+        Input::ExecutorUpdate { .. } => hit("executor-update-heard"),
         _other => {}
     }
 }
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn an_invalid_fail_point_is_rejected_with_the_valid_names() {
         assert!(parse("launch-heard:3").is_ok() && parse("launch-heard").is_ok());
-        for wrong in ["launch-herd:3", "launch-heard:0", "launch-heard:x", ""] {
-            let Err(error) = parse(wrong) else { panic!("{wrong:?} was accepted") };
+        for invalid in ["launch-herd:3", "launch-heard:0", "launch-heard:x", ""] {
+            let Err(error) = parse(invalid) else { panic!("{invalid:?} was accepted") };
             assert!(error.to_string().contains("launch-heard"), "{error}");
         }
     }

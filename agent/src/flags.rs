@@ -10,36 +10,36 @@ use crate::config::Config;
 pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String)> {
     let timers = &config.timers;
     let always = [
-        ("container_disk_watch_interval", seconds(timers.disk_watch)),
-        ("container_ports_watch_interval", seconds(timers.ports_watch)),
-        ("executor_registration_timeout", seconds(timers.executor_registration_timeout)),
-        ("executor_reregistration_timeout", seconds(timers.executor_reregistration_timeout)),
-        ("executor_shutdown_grace_period", seconds(timers.executor_shutdown_grace)),
-        ("recovery_timeout", seconds(timers.recovery_timeout)),
+        ("container_disk_watch_interval", format_duration(timers.disk_watch_interval)),
+        ("container_ports_watch_interval", format_duration(timers.ports_watch_interval)),
+        ("executor_registration_timeout", format_duration(timers.executor_registration_timeout)),
+        ("executor_reregistration_timeout", format_duration(timers.executor_reregistration_timeout)),
+        ("executor_shutdown_grace_period", format_duration(timers.executor_shutdown_grace)),
+        ("recovery_timeout", format_duration(timers.recovery_timeout)),
         ("authenticate_http_executors", config.authenticate_http_executors.to_string()),
-        ("gc_delay", seconds(timers.gc_delay)),
+        ("gc_delay", format_duration(timers.gc_delay)),
         ("gc_disk_headroom", config.gc_disk_headroom.to_string()),
         ("ip", config.ip.to_string()),
-        ("isolation", config.isolation.names()),
-        ("cgroups_enable_cfs", config.isolation.bounds.hard_cpus.to_string()),
-        ("container_pids_max", config.isolation.bounds.pids_max.to_string()),
+        ("isolation", config.isolation.isolator_names()),
+        ("cgroups_enable_cfs", config.isolation.cgroup_options.enable_cfs.to_string()),
+        ("container_pids_max", config.isolation.cgroup_options.max_pids.to_string()),
         ("enforce_container_disk_quota", config.isolation.enforce_disk.to_string()),
         ("fetcher_cache_size", format!("{}B", config.fetcher_cache_bytes)),
-        ("fetcher_stall_timeout", seconds(timers.fetcher_stall)),
+        ("fetcher_stall_timeout", format_duration(timers.fetcher_stall_timeout)),
         ("switch_user", config.isolation.switch_user.to_string()),
         ("master", config.masters.join(",")),
         ("port", address.port().to_string()),
         ("reconfiguration_policy", config.reconfiguration.name().to_owned()),
-        ("registration_backoff_max", seconds(timers.reconnect_max)),
-        ("kill_grace", seconds(timers.kill_grace)),
-        ("update_retry_min", seconds(timers.update_retry_min)),
-        ("update_retry_max", seconds(timers.update_retry_max)),
+        ("registration_backoff_max", format_duration(timers.reconnect_max)),
+        ("kill_grace", format_duration(timers.kill_grace)),
+        ("update_retry_min", format_duration(timers.update_retry_min)),
+        ("update_retry_max", format_duration(timers.update_retry_max)),
         ("work_dir", config.work_dir.display().to_string()),
     ];
-    let given = [
+    let optional = [
         ("attributes", config.attributes.clone()),
         ("bounding_capabilities", config.isolation.bounding_capabilities.clone()),
-        ("container_output_max", config.isolation.output_bytes_max.map(|bytes| format!("{bytes}B"))),
+        ("container_output_max", config.isolation.max_output_bytes.map(|bytes| format!("{bytes}B"))),
         ("domain", config.domain.as_ref().and_then(|domain| serde_json::to_string(domain).ok())),
         ("host_reserve", config.host_reserve.clone()),
         ("image_dir", config.image_dir.as_ref().map(|path| path.display().to_string())),
@@ -51,14 +51,14 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("resources", config.resources.clone()),
     ];
     let always = always.into_iter().map(|(name, value)| (name.to_owned(), value));
-    let given = given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    let mut all: Vec<(String, String)> = always.chain(given).collect();
+    let optional = optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let mut all: Vec<(String, String)> = always.chain(optional).collect();
     all.sort();
     all
 }
 
 /// Formats a duration in flag syntax.
-fn seconds(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     match duration.as_millis() {
         millis if millis % 1000 == 0 => format!("{}secs", millis / 1000),
         millis => format!("{millis}ms"),

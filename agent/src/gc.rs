@@ -15,18 +15,18 @@ use nix::fcntl::OFlag;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::images::Images;
+use crate::images::ImageStore;
 use crate::layout::Layout;
-use crate::runtime::{Count, Handle, Observed};
+use crate::runtime::{AgentStats, Counter, LoopHandle};
 
 /// Threads per sweep. Removing a directory may wait for the disk, so one thread cannot keep up with a busy agent.
-const SWEEPERS: usize = 4;
+const SWEEP_THREADS: usize = 4;
 
 /// The garbage collector and its settings.
-pub(crate) struct Sweeper {
+pub(crate) struct GarbageCollector {
     pub(crate) layout: Layout,
     /// Unused images are removed at the same age as sandboxes.
-    pub(crate) images: Option<Images>,
+    pub(crate) images: Option<ImageStore>,
     /// Maximum age of a sandbox, before it is scaled down by disk usage.
     pub(crate) delay: Duration,
     pub(crate) interval: Duration,
@@ -34,35 +34,35 @@ pub(crate) struct Sweeper {
     pub(crate) headroom: f64,
 }
 
-impl Sweeper {
+impl GarbageCollector {
     /// Sweeps all sandboxes periodically until `stop` is cancelled.
-    pub(crate) async fn run(self, handle: Handle, observed: Arc<Observed>, stop: CancellationToken) {
-        let mut began = Instant::now();
+    pub(crate) async fn run(self, handle: LoopHandle, stats: Arc<AgentStats>, stop: CancellationToken) {
+        let mut start = Instant::now();
         loop {
             // Measure from start to start: a full pause after a long sweep would make the next one even longer.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep_until(began + self.interval) => began = Instant::now(),
+                () = tokio::time::sleep_until(start + self.interval) => start = Instant::now(),
             }
-            let known = handle.look(|agent| {
+            let known = handle.query(|agent| {
                 let tasks = agent.tasks().map(|task| task.container_id);
                 let executors = agent.executors().map(|executor| executor.container_id);
                 tasks.chain(executors).map(str::to_owned).collect::<BTreeSet<String>>()
             });
             // Allow for coarse file timestamps: a sandbox that was just created is missing from `known`.
-            let looked_at = SystemTime::now() - Duration::from_secs(1);
+            let listed_at = SystemTime::now() - Duration::from_secs(1);
             let Some(known) = known.await else { return };
             let (layout, delay, headroom) = (self.layout.clone(), self.delay, self.headroom);
             let images = self.images.clone();
             let swept = tokio::task::spawn_blocking(move || {
-                let delay = allowed_age(delay, used_share(layout.work_dir()), headroom);
+                let delay = allowed_age(delay, disk_used_fraction(layout.work_dir()), headroom);
                 images.inspect(|images| images.sweep(delay));
-                sweep(&layout, &known, looked_at, delay)
+                sweep(&layout, &known, listed_at, delay)
             });
-            let Ok(Swept { removed, stuck }) = swept.await else { continue };
-            observed.add(Count::SandboxesRemoved, removed);
-            observed.add(Count::SandboxesStuck, stuck);
+            let Ok(SweepResult { removed, failed }) = swept.await else { continue };
+            stats.add(Counter::SandboxesRemoved, removed);
+            stats.add(Counter::SandboxRemovalsFailed, failed);
             if removed > 0 {
                 tracing::info!(removed, "removed old sandboxes");
             }
@@ -76,77 +76,77 @@ fn allowed_age(delay: Duration, used: f64, headroom: f64) -> Duration {
 }
 
 /// Returns the used fraction of a disk, from 0 to 1, or 0 if it cannot be queried. Blocking.
-fn used_share(path: &Path) -> f64 {
-    let Ok(found) = nix::sys::statvfs::statvfs(path) else { return 0.0 };
-    let (all, free) = (found.blocks() as f64, found.blocks_available() as f64);
-    if all > 0.0 { 1.0 - free / all } else { 0.0 }
+fn disk_used_fraction(path: &Path) -> f64 {
+    let Ok(stat) = nix::sys::statvfs::statvfs(path) else { return 0.0 };
+    let (total, free) = (stat.blocks() as f64, stat.blocks_available() as f64);
+    if total > 0.0 { 1.0 - free / total } else { 0.0 }
 }
 
 /// Resets the age of a sandbox to zero. Called when its task terminates, because the task may not have modified the top
 /// level for longer than the garbage collection delay.
-pub(crate) fn restart_age(sandbox: &Path) {
+pub(crate) fn reset_age(sandbox: &Path) {
     // The task may have replaced the directory: opening a FIFO would block, and a symlink could lead anywhere.
     let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
-    let folder = OpenOptions::new().read(true).custom_flags(flags.bits()).open(sandbox);
+    let dir = OpenOptions::new().read(true).custom_flags(flags.bits()).open(sandbox);
     // On failure the sandbox is collected too early, which is no reason to lose the task's exit status.
-    let _too_early = folder.and_then(|folder: File| folder.set_modified(SystemTime::now()));
+    let _too_early = dir.and_then(|dir: File| dir.set_modified(SystemTime::now()));
 }
 
 /// Numbers of sandboxes that a sweep removed and failed to remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Swept {
+pub(crate) struct SweepResult {
     pub(crate) removed: u64,
-    pub(crate) stuck: u64,
+    pub(crate) failed: u64,
 }
 
-/// Removes the sandboxes that are not in `known` and were last modified both before `looked_at` and at least `delay`
+/// Removes the sandboxes that are not in `known` and were last modified both before `listed_at` and at least `delay`
 /// ago.
 pub(crate) fn sweep(
     layout: &Layout,
     known: &BTreeSet<String>,
-    looked_at: SystemTime,
+    listed_at: SystemTime,
     delay: Duration,
-) -> Swept {
-    let may_go = |run: &Path| {
+) -> SweepResult {
+    let is_removable = |run: &Path| {
         let name = run.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let is_old = |changed: SystemTime| {
-            changed < looked_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
+            changed < listed_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
         };
         !known.contains(name)
             && fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir())
-            && changed(run).is_some_and(is_old)
+            && last_modified(run).is_some_and(is_old)
     };
     let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
     // Iterate lazily: each command has an executor directory, and many thousands may be waiting for collection.
     let executors = Mutex::new(frameworks().flat_map(|framework| entries(&framework.join("executors"))));
     let next = || executors.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let (removed, stuck) = (AtomicU64::new(0), AtomicU64::new(0));
+    let (removed, failed) = (AtomicU64::new(0), AtomicU64::new(0));
     let work = || {
         while let Some(executor) = next() {
             let runs = executor.join("runs");
-            for run in entries(&runs).filter(|run| may_go(run)) {
-                let gone = remove(&run).inspect_err(|error| {
+            for run in entries(&runs).filter(|run| is_removable(run)) {
+                let result = remove(&run).inspect_err(|error| {
                     tracing::warn!(path = %run.display(), %error, "failed to remove a sandbox");
                 });
-                if gone.is_ok() { &removed } else { &stuck }.fetch_add(1, Ordering::Relaxed);
+                if result.is_ok() { &removed } else { &failed }.fetch_add(1, Ordering::Relaxed);
             }
             // Prune for every executor, so that the leftovers of an interrupted sweep are removed too.
-            let _alone = layout.hold_runs(&runs);
+            let _guard = layout.lock_runs(&runs);
             prune(&runs);
         }
     };
     thread::scope(|scope| {
-        for _ in 1..SWEEPERS {
+        for _ in 1..SWEEP_THREADS {
             // If a thread cannot be spawned, the sweep uses fewer.
             let _fewer = thread::Builder::new().spawn_scoped(scope, work);
         }
         work();
     });
     for framework in frameworks() {
-        let _alone = layout.prune_parents();
+        let _guard = layout.lock_parents_exclusive();
         remove_empty([&framework.join("executors"), &framework]);
     }
-    Swept { removed: removed.into_inner(), stuck: stuck.into_inner() }
+    SweepResult { removed: removed.into_inner(), failed: failed.into_inner() }
 }
 
 /// Removes a `runs` directory and its executor's directory if they are empty.
@@ -160,24 +160,23 @@ fn prune(runs: &Path) {
     remove_empty([runs, runs.parent().unwrap_or(runs)]);
 }
 
-fn remove_empty(folders: [&Path; 2]) {
-    for folder in folders {
-        let _not_empty = fs::remove_dir(folder);
+fn remove_empty(dirs: [&Path; 2]) {
+    for dir in dirs {
+        let _not_empty = fs::remove_dir(dir);
     }
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path())
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path())
 }
 
 /// Returns the latest modification time at the top level of a sandbox, or `None` if it is unavailable.
-fn changed(run: &Path) -> Option<SystemTime> {
+fn last_modified(run: &Path) -> Option<SystemTime> {
     let changed = |path: &Path| {
         let metadata = fs::symlink_metadata(path).ok()?;
         // Cap the mtime at the ctime: a task or an archive can set any mtime, even one a century ahead.
-        let touched =
-            Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?);
-        Some(metadata.modified().ok()?.min(SystemTime::UNIX_EPOCH + touched))
+        let ctime = Duration::new(metadata.ctime().try_into().ok()?, metadata.ctime_nsec().try_into().ok()?);
+        Some(metadata.modified().ok()?.min(SystemTime::UNIX_EPOCH + ctime))
     };
     entries(run).filter_map(|path| changed(&path)).chain(changed(run)).max()
 }
@@ -186,12 +185,12 @@ fn changed(run: &Path) -> Option<SystemTime> {
 fn remove(run: &Path) -> io::Result<()> {
     match fs::remove_dir_all(run) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let mut open = vec![run.to_owned()];
-            while let Some(folder) = open.pop() {
+            let mut pending = vec![run.to_owned()];
+            while let Some(dir) = pending.pop() {
                 // If this fails, the removal below reports the error.
-                let _refused = fs::set_permissions(&folder, fs::Permissions::from_mode(0o700));
-                let is_folder = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
-                open.extend(entries(&folder).filter(is_folder));
+                let _ignored = fs::set_permissions(&dir, fs::Permissions::from_mode(0o700));
+                let is_dir = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|stat| stat.is_dir());
+                pending.extend(entries(&dir).filter(is_dir));
             }
             fs::remove_dir_all(run)
         }
@@ -204,7 +203,7 @@ mod tests {
     use super::*;
 
     /// Sweeps as if `known` had just been read from the agent.
-    fn sweep(layout: &Layout, known: &BTreeSet<String>, delay: Duration) -> Swept {
+    fn sweep(layout: &Layout, known: &BTreeSet<String>, delay: Duration) -> SweepResult {
         // File timestamps are coarse.
         super::sweep(layout, known, SystemTime::now() + HOUR, delay)
     }
@@ -212,9 +211,9 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn layout() -> (tempfile::TempDir, Layout) {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
-        (folder, layout)
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        (dir, layout)
     }
 
     fn sandbox(layout: &Layout, executor: &str, container: &str) -> PathBuf {
@@ -236,23 +235,23 @@ mod tests {
         assert_eq!(allowed_age(day, 0.4, 0.1), day / 2);
         assert_eq!(allowed_age(day, 0.95, 0.1), Duration::ZERO);
         assert_eq!(allowed_age(day, 0.0, 0.0), day);
-        assert!((0.0..=1.0).contains(&used_share(Path::new("/"))));
+        assert!((0.0..=1.0).contains(&disk_used_fraction(Path::new("/"))));
     }
 
     #[test]
     fn only_old_and_unknown_sandboxes_are_removed() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let (old, kept) = (sandbox(&layout, "t", "old"), sandbox(&layout, "t", "known"));
         let known = BTreeSet::from(["known".to_owned()]);
         assert_eq!(sweep(&layout, &known, HOUR).removed, 0);
-        assert_eq!(sweep(&layout, &known, Duration::ZERO), Swept { removed: 1, stuck: 0 });
+        assert_eq!(sweep(&layout, &known, Duration::ZERO), SweepResult { removed: 1, failed: 0 });
         assert!(kept.join("stdout").exists() && !old.exists());
         assert!(kept.with_file_name("latest").exists(), "it points to a sandbox that is kept");
     }
 
     #[test]
     fn a_sandbox_newer_than_the_known_set_is_kept_even_on_a_full_disk() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let run = sandbox(&layout, "t", "new");
         let before = SystemTime::now() - HOUR;
         assert_eq!(super::sweep(&layout, &BTreeSet::new(), before, Duration::ZERO).removed, 0);
@@ -261,25 +260,25 @@ mod tests {
 
     #[test]
     fn read_only_directories_are_removed_too() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let run = sandbox(&layout, "t", "c");
         let inner = run.join("module/cache");
         fs::create_dir_all(&inner).unwrap();
         fs::write(inner.join("file"), "x").unwrap();
-        for folder in [&inner, &run.join("module")] {
-            fs::set_permissions(folder, fs::Permissions::from_mode(0o500)).unwrap();
+        for dir in [&inner, &run.join("module")] {
+            fs::set_permissions(dir, fs::Permissions::from_mode(0o500)).unwrap();
         }
-        assert_eq!(sweep(&layout, &BTreeSet::new(), Duration::ZERO), Swept { removed: 1, stuck: 0 });
+        assert_eq!(sweep(&layout, &BTreeSet::new(), Duration::ZERO), SweepResult { removed: 1, failed: 0 });
     }
 
     #[test]
     fn the_age_of_a_sandbox_counts_from_the_end_of_its_task() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let run = sandbox(&layout, "t", "c");
         for path in [run.join("stdout"), run.clone()] {
             set_age(&path, 2 * HOUR);
         }
-        restart_age(&run);
+        reset_age(&run);
         assert_eq!(sweep(&layout, &BTreeSet::new(), HOUR).removed, 0);
         set_age(&run, 2 * HOUR);
         assert_eq!(sweep(&layout, &BTreeSet::new(), HOUR).removed, 1);
@@ -287,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_future_mtime_does_not_keep_a_sandbox() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let file = File::open(sandbox(&layout, "t", "c").join("stdout")).unwrap();
         file.set_modified(SystemTime::now() + 1_000 * HOUR).unwrap();
         assert_eq!(sweep(&layout, &BTreeSet::new(), Duration::ZERO).removed, 1);
@@ -295,7 +294,7 @@ mod tests {
 
     #[test]
     fn parent_directories_are_removed_with_their_last_sandbox() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         let (_, other) = (sandbox(&layout, "t", "c"), sandbox(&layout, "other", "known"));
         let framework = layout.sandboxes().join("a/frameworks/f");
         sweep(&layout, &BTreeSet::from(["known".to_owned()]), Duration::ZERO);
@@ -307,11 +306,14 @@ mod tests {
     /// Directories are iterated while their entries are being removed.
     #[test]
     fn one_sweep_removes_thousands_of_sandboxes() {
-        let (_folder, layout) = layout();
+        let (_dir, layout) = layout();
         for number in 0..2_000 {
             fs::create_dir_all(layout.runs("a", "f", &format!("executor-{number}")).join("c")).unwrap();
         }
-        assert_eq!(sweep(&layout, &BTreeSet::new(), Duration::ZERO), Swept { removed: 2_000, stuck: 0 });
+        assert_eq!(
+            sweep(&layout, &BTreeSet::new(), Duration::ZERO),
+            SweepResult { removed: 2_000, failed: 0 }
+        );
         assert!(!layout.sandboxes().join("a/frameworks/f").exists());
     }
 }

@@ -2,24 +2,24 @@
 //! those of Mesos.
 
 use crate::Error;
-use crate::containerizer::Bounds;
+use crate::containerizer::CgroupOptions;
 use crate::supervise::confinement::{capability, known_capabilities};
 
 /// Default process limit: enough for any well-behaved program, and far below what a host can handle.
-const PIDS_MAX: u64 = 8192;
+const DEFAULT_MAX_PIDS: u64 = 8192;
 /// Default output limit. It is high because output may be a result that is read later, so it is only trimmed when it
 /// threatens the disk.
-const OUTPUT_BYTES_MAX: u64 = 1 << 30;
+const DEFAULT_MAX_OUTPUT_BYTES: u64 = 1 << 30;
 
-const FILES: &str = "filesystem/linux";
-const PROCESSES: &str = "namespaces/pid";
-const PORTS: &str = "network/ports";
+const FILESYSTEM_ISOLATOR: &str = "filesystem/linux";
+const PID_ISOLATOR: &str = "namespaces/pid";
+const PORTS_ISOLATOR: &str = "network/ports";
 
 /// Whether cgroups limit the resources of containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limits {
+pub enum CgroupMode {
     /// Use the controllers that are available to the agent.
-    Possible,
+    Auto,
     /// The agent fails to start if a controller is unavailable.
     Required,
     Off,
@@ -28,14 +28,14 @@ pub enum Limits {
 /// Isolation settings for containers.
 #[derive(Clone, Debug)]
 pub struct Isolation {
-    pub limits: Limits,
+    pub cgroup_mode: CgroupMode,
     /// Each container gets a private `/tmp`.
-    pub own_tmp: bool,
+    pub private_tmp: bool,
     /// Each container gets its own PID namespace.
-    pub own_processes: bool,
+    pub pid_namespace: bool,
     /// Kill containers that listen on ports that the agent offers but that are not allocated to them.
-    pub own_ports: bool,
-    pub bounds: Bounds,
+    pub enforce_ports: bool,
+    pub cgroup_options: CgroupOptions,
     /// Run commands as their own or their framework's user, if the agent runs as root.
     pub switch_user: bool,
     /// Capability bounding set of containers; `None` keeps the agent's.
@@ -44,21 +44,21 @@ pub struct Isolation {
     pub enforce_disk: bool,
     /// Disk usage limit for each of a container's `stdout` and `stderr`. Above it, the oldest data is freed. `None`
     /// means unlimited.
-    pub output_bytes_max: Option<u64>,
+    pub max_output_bytes: Option<u64>,
 }
 
 impl Default for Isolation {
     fn default() -> Self {
         Self {
-            limits: Limits::Possible,
-            own_tmp: false,
-            own_processes: false,
-            own_ports: false,
-            bounds: Bounds { hard_cpus: false, pids_max: PIDS_MAX },
+            cgroup_mode: CgroupMode::Auto,
+            private_tmp: false,
+            pid_namespace: false,
+            enforce_ports: false,
+            cgroup_options: CgroupOptions { enable_cfs: false, max_pids: DEFAULT_MAX_PIDS },
             switch_user: true,
             bounding_capabilities: None,
             enforce_disk: false,
-            output_bytes_max: Some(OUTPUT_BYTES_MAX),
+            max_output_bytes: Some(DEFAULT_MAX_OUTPUT_BYTES),
         }
     }
 }
@@ -68,42 +68,43 @@ impl Isolation {
     ///
     /// # Errors
     /// An isolator is unknown, or the isolators conflict.
-    pub fn limits_of(isolators: &str) -> Result<Limits, Error> {
-        let mut limits = None;
+    pub fn parse_cgroup_mode(isolators: &str) -> Result<CgroupMode, Error> {
+        let mut mode = None;
         for name in isolators.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            let wanted = match name {
-                "auto" => Limits::Possible,
-                "cgroups/cpu" | "cgroups/mem" | "cgroups/pids" | "cgroups/all" => Limits::Required,
-                "posix/cpu" | "posix/mem" => Limits::Off,
+            let requested = match name {
+                "auto" => CgroupMode::Auto,
+                "cgroups/cpu" | "cgroups/mem" | "cgroups/pids" | "cgroups/all" => CgroupMode::Required,
+                "posix/cpu" | "posix/mem" => CgroupMode::Off,
                 // These are always on or are controlled by other settings.
-                "filesystem/posix" | FILES | PROCESSES | PORTS | "posix/rlimits" | "linux/capabilities"
-                | "disk/du" => continue,
+                "filesystem/posix" | FILESYSTEM_ISOLATOR | PID_ISOLATOR | PORTS_ISOLATOR
+                | "posix/rlimits" | "linux/capabilities" | "disk/du" => continue,
                 _ => {
-                    let known = "auto, cgroups/cpu, cgroups/mem, cgroups/pids, posix/cpu, posix/mem, filesystem/posix, \
+                    let supported = "auto, cgroups/cpu, cgroups/mem, cgroups/pids, posix/cpu, posix/mem, filesystem/posix, \
                                  filesystem/linux, namespaces/pid, network/ports, posix/rlimits, linux/capabilities, disk/du";
                     return Err(Error::Config(format!(
-                        "isolation: unknown isolator '{name}'; supported are {known}"
+                        "isolation: unknown isolator '{name}'; supported are {supported}"
                     )));
                 }
             };
-            if limits.is_some_and(|limits| limits != wanted) {
+            if mode.is_some_and(|mode| mode != requested) {
                 return Err(Error::Config(format!(
                     "isolation: '{isolators}' mixes cgroups, posix or auto isolators in the same list"
                 )));
             }
-            limits = Some(wanted);
+            mode = Some(requested);
         }
-        Ok(limits.unwrap_or(Limits::Possible))
+        Ok(mode.unwrap_or(CgroupMode::Auto))
     }
 
     /// Applies a whole isolator list.
     ///
     /// # Errors
-    /// Same as [`Self::limits_of`].
-    pub fn set(&mut self, isolators: &str) -> Result<(), Error> {
-        self.limits = Self::limits_of(isolators)?;
-        let has = |wanted: &str| isolators.split(',').any(|name| name.trim() == wanted);
-        (self.own_tmp, self.own_processes, self.own_ports) = (has(FILES), has(PROCESSES), has(PORTS));
+    /// Same as [`Self::parse_cgroup_mode`].
+    pub fn set_isolators(&mut self, isolators: &str) -> Result<(), Error> {
+        self.cgroup_mode = Self::parse_cgroup_mode(isolators)?;
+        let has = |requested: &str| isolators.split(',').any(|name| name.trim() == requested);
+        (self.private_tmp, self.pid_namespace, self.enforce_ports) =
+            (has(FILESYSTEM_ISOLATOR), has(PID_ISOLATOR), has(PORTS_ISOLATOR));
         Ok(())
     }
 
@@ -119,15 +120,19 @@ impl Isolation {
     }
 
     /// Returns the isolator list in Mesos' format.
-    pub(crate) fn names(&self) -> String {
-        let limits = match self.limits {
-            Limits::Possible => "auto",
-            Limits::Required => "cgroups/cpu,cgroups/mem,cgroups/pids",
-            Limits::Off => "posix/cpu,posix/mem",
+    pub(crate) fn isolator_names(&self) -> String {
+        let mode = match self.cgroup_mode {
+            CgroupMode::Auto => "auto",
+            CgroupMode::Required => "cgroups/cpu,cgroups/mem,cgroups/pids",
+            CgroupMode::Off => "posix/cpu,posix/mem",
         };
-        let more = [(self.own_tmp, FILES), (self.own_processes, PROCESSES), (self.own_ports, PORTS)];
-        let more = more.into_iter().filter_map(|(wanted, name)| wanted.then_some(name));
-        std::iter::once(limits).chain(more).collect::<Vec<_>>().join(",")
+        let more = [
+            (self.private_tmp, FILESYSTEM_ISOLATOR),
+            (self.pid_namespace, PID_ISOLATOR),
+            (self.enforce_ports, PORTS_ISOLATOR),
+        ];
+        let more = more.into_iter().filter_map(|(enabled, name)| enabled.then_some(name));
+        std::iter::once(mode).chain(more).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -137,15 +142,15 @@ mod tests {
 
     #[test]
     fn mesos_isolator_lists_are_parsed() {
-        for (text, limits) in [
-            ("", Limits::Possible),
-            ("auto", Limits::Possible),
-            ("posix/cpu,posix/mem", Limits::Off),
-            ("cgroups/cpu, cgroups/mem,disk/du,filesystem/posix", Limits::Required),
+        for (text, mode) in [
+            ("", CgroupMode::Auto),
+            ("auto", CgroupMode::Auto),
+            ("posix/cpu,posix/mem", CgroupMode::Off),
+            ("cgroups/cpu, cgroups/mem,disk/du,filesystem/posix", CgroupMode::Required),
         ] {
-            assert_eq!(Isolation::limits_of(text).unwrap(), limits, "{text}");
+            assert_eq!(Isolation::parse_cgroup_mode(text).unwrap(), mode, "{text}");
         }
-        let error = |text| Isolation::limits_of(text).unwrap_err().to_string();
+        let error = |text| Isolation::parse_cgroup_mode(text).unwrap_err().to_string();
         assert!(error("cgroups/cpu,magic").contains("'magic'"));
         assert!(error("cgroups/cpu,posix/mem").contains("mixes cgroups, posix or auto"));
     }

@@ -31,19 +31,19 @@ use tepui_agent_core::VolumeName;
 use crate::Error;
 
 /// Format version of everything under `meta`.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// How long to wait for the lock. A child that the previous agent had just forked holds it until exec, which takes only
 /// a moment.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The agent's work directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     work_dir: PathBuf,
     /// Held for reading while framework directories are in use, and for writing while empty ones are removed.
-    parents: Arc<RwLock<()>>,
+    parents_lock: Arc<RwLock<()>>,
     /// The same for executor directories, sharded so that garbage collection does not block all launches.
     runs: Arc<[Mutex<()>; 32]>,
 }
@@ -57,11 +57,11 @@ impl Layout {
         let meta = work_dir.join("meta");
         fs::create_dir_all(work_dir).map_err(Error::file("create directory", work_dir))?;
         // Restrict access: it holds the commands of tasks, whose environments may contain secrets.
-        let mut private = fs::DirBuilder::new();
-        private.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create directory", &meta))?;
+        let mut builder = fs::DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(&meta).map_err(Error::file("create directory", &meta))?;
         fs::create_dir_all(meta.join("containers")).map_err(Error::file("create directory", &meta))?;
         let work_dir = fs::canonicalize(work_dir).map_err(Error::file("resolve directory", work_dir))?;
-        let layout = Self { work_dir, parents: Arc::default(), runs: Arc::default() };
+        let layout = Self { work_dir, parents_lock: Arc::default(), runs: Arc::default() };
         let lock = layout.lock()?;
         layout.check_format()?;
         fs::create_dir_all(layout.sandboxes())
@@ -131,14 +131,14 @@ impl Layout {
     }
 
     /// Prevents the removal of framework directories while a sandbox is created under them. Blocking.
-    pub(crate) fn keep_parents(&self) -> RwLockReadGuard<'_, ()> {
+    pub(crate) fn lock_parents_shared(&self) -> RwLockReadGuard<'_, ()> {
         // Poisoning is harmless: the lock guards directories, not data.
-        self.parents.read().unwrap_or_else(PoisonError::into_inner)
+        self.parents_lock.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks a directory from [`Layout::runs`]. Required to create or remove it, its parent or its `latest` symlink.
     /// Blocking.
-    pub(crate) fn hold_runs(&self, runs: &Path) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_runs(&self, runs: &Path) -> MutexGuard<'_, ()> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(runs);
         self.runs[usize::from(hash.to_le_bytes()[0]) % self.runs.len()]
             .lock()
@@ -146,8 +146,8 @@ impl Layout {
     }
 
     /// Takes the lock that is required to remove framework directories. Blocking.
-    pub(crate) fn prune_parents(&self) -> RwLockWriteGuard<'_, ()> {
-        self.parents.write().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_parents_exclusive(&self) -> RwLockWriteGuard<'_, ()> {
+        self.parents_lock.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn meta(&self) -> PathBuf {
@@ -161,7 +161,9 @@ impl Layout {
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(WorkDirLock { _file: file }),
-                Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_PAUSE),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                    thread::sleep(LOCK_RETRY_INTERVAL)
+                }
                 Err(TryLockError::WouldBlock) => return Err(Error::InUse(self.work_dir.clone())),
                 Err(TryLockError::Error(error)) => return Err(Error::file("lock", &path)(error)),
             }
@@ -172,12 +174,13 @@ impl Layout {
         let path = self.meta().join("format");
         match fs::read_to_string(&path) {
             Ok(text) => match text.trim().parse::<u32>() {
-                Ok(FORMAT) => Ok(()),
-                Ok(found) => Err(Error::UnknownFormat { path, found, known: FORMAT }),
-                Err(_) => Err(Error::Damaged { path, offset: 0, reason: "not a format number".to_owned() }),
+                Ok(FORMAT_VERSION) => Ok(()),
+                Ok(found) => Err(Error::UnknownFormat { path, found, supported: FORMAT_VERSION }),
+                Err(_) => Err(Error::Corrupt { path, offset: 0, reason: "not a format number".to_owned() }),
             },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                write_atomically(&path, format!("{FORMAT}\n").as_bytes()).map_err(Error::file("write", &path))
+                write_atomically(&path, format!("{FORMAT_VERSION}\n").as_bytes())
+                    .map_err(Error::file("write", &path))
             }
             Err(error) => Err(Error::file("read", &path)(error)),
         }
@@ -197,16 +200,16 @@ pub(crate) struct WorkDirLock {
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
-    let draft = path.with_file_name(name);
-    let mut file = File::create(&draft)?;
+    let temp = path.with_file_name(name);
+    let mut file = File::create(&temp)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&draft, path)?;
-    sync_folder(path)
+    fs::rename(&temp, path)?;
+    sync_parent_dir(path)
 }
 
 /// Returns whether an error means that the disk is full or the disk quota is exceeded.
-pub(crate) fn is_full(error: &std::io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
@@ -214,7 +217,7 @@ pub(crate) fn is_full(error: &std::io::Error) -> bool {
 ///
 /// # Errors
 /// Any I/O error.
-pub(crate) fn sync_folder(path: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_parent_dir(path: &Path) -> std::io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
@@ -224,21 +227,21 @@ mod tests {
 
     #[test]
     fn a_second_agent_and_an_unknown_format_are_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, lock) = Layout::open(folder.path()).unwrap();
-        assert!(matches!(Layout::open(folder.path()), Err(Error::InUse(_))));
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, lock) = Layout::open(dir.path()).unwrap();
+        assert!(matches!(Layout::open(dir.path()), Err(Error::InUse(_))));
         drop(lock);
-        drop(Layout::open(folder.path()).unwrap());
+        drop(Layout::open(dir.path()).unwrap());
         fs::write(layout.work_dir().join("meta/format"), "7").unwrap();
-        let error = Layout::open(folder.path()).unwrap_err();
+        let error = Layout::open(dir.path()).unwrap_err();
         assert!(error.to_string().contains("format 7"), "{error}");
     }
 
     #[test]
     fn only_the_owner_can_read_the_meta_directory() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode();
         assert_eq!(mode(&layout.meta()) & 0o077, 0);
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   master ◄──► master_link ──┐                       ┌──► checkpoint (journal on disk)
-//!  clients ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► supervise (one shim per task) ──► command
+//!  clients ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► shim (one per task) ──► command
 //!                             │     (tepui-agent-core)│
 //!   timers, signals ──────────┘                       └──► sandbox, gc
 //! ```
@@ -30,15 +30,15 @@ mod server;
 mod supervise;
 mod volumes;
 
-pub use config::{Config, LogLevel, Secret, Timers};
-pub use containerizer::{Bounds, remove_control_groups};
-pub use doctor::{Finding, Fitness, WORK_DIR_CHECK, examine};
+pub use config::{Config, LogLevelSetter, Secret, Timers};
+pub use containerizer::{CgroupOptions, remove_cgroups};
+pub use doctor::{Finding, FindingStatus, WORK_DIR_CHECK, check_host};
 pub use error::Error;
 pub use fail_point::FAIL_POINTS;
 pub use group_task::GroupTask;
-pub use isolation::{Isolation, Limits};
+pub use isolation::{CgroupMode, Isolation};
 pub use server::Server;
-pub use supervise::supervise_main;
+pub use supervise::shim_main;
 pub use tepui_agent_core::ReconfigurationPolicy;
 
 /// The version reported to Mesos clients, some of which require a plain dotted number.

@@ -18,7 +18,7 @@ const DEFAULT_PORTS: &str = "[31000-32000]";
 ///
 /// # Errors
 /// `text` or `host_reserve` is invalid.
-pub(crate) fn resources(
+pub(crate) fn agent_resources(
     text: Option<&str>,
     host_reserve: Option<&str>,
     work_dir: &Path,
@@ -30,21 +30,22 @@ pub(crate) fn resources(
         let reason = format!("host reserve {host_text:?}: '{name}' is not one of cpus, mem and disk");
         return Err(Error::Config(reason));
     }
-    let left = |name: &str, all: f64, usual: f64| {
+    let available = |name: &str, all: f64, default_reserve: f64| {
         if host.names().contains(name) {
             (all - host.scalar(name).to_f64()).max(0.0)
         } else {
-            without_reserve(all, usual)
+            without_reserve(all, default_reserve)
         }
     };
     let text = text.unwrap_or_default();
     let given =
         Resources::parse(text).map_err(|error| Error::Config(format!("resources {text:?}: {error}")))?;
-    let made = given.iter().find(|(identity, _)| {
-        let dynamic = identity.reservations().iter().any(|one| one.kind == ReservationKind::Dynamic);
+    let dynamic_resource = given.iter().find(|(identity, _)| {
+        let dynamic =
+            identity.reservations().iter().any(|resource| resource.kind == ReservationKind::Dynamic);
         dynamic || identity.persistence_id().is_some()
     });
-    if let Some((identity, _)) = made {
+    if let Some((identity, _)) = dynamic_resource {
         let name = identity.name();
         let message = format!(
             "resources {text:?}: '{name}' is a dynamic reservation or a volume; create it via the master"
@@ -54,9 +55,9 @@ pub(crate) fn resources(
     let mut all = given.to_proto();
     let names = given.names();
     let detected = [
-        ("cpus", left("cpus", cpus() as f64, 0.0).to_string()),
-        ("mem", left("mem", mem_mb() as f64, MEM_RESERVE_MB).to_string()),
-        ("disk", left("disk", disk_mb(work_dir) as f64, DISK_RESERVE_MB).to_string()),
+        ("cpus", available("cpus", cpus() as f64, 0.0).to_string()),
+        ("mem", available("mem", mem_mb() as f64, MEM_RESERVE_MB).to_string()),
+        ("disk", available("disk", disk_mb(work_dir) as f64, DISK_RESERVE_MB).to_string()),
         ("ports", DEFAULT_PORTS.to_owned()),
     ];
     for (name, amount) in detected {
@@ -64,9 +65,9 @@ pub(crate) fn resources(
         if names.contains(name) || mentions(text, name) {
             continue;
         }
-        let one = Resources::parse(&format!("{name}:{amount}"))
+        let resource = Resources::parse(&format!("{name}:{amount}"))
             .map_err(|error| Error::Config(format!("detected {name}: {error}")))?;
-        all.extend(one.to_proto());
+        all.extend(resource.to_proto());
     }
     Ok(all)
 }
@@ -77,10 +78,10 @@ pub(crate) fn resources(
 /// # Errors
 /// `cpus` is not a valid amount.
 pub(crate) fn oversubscribed(cpus: f64) -> Result<Vec<v1::Resource>, Error> {
-    let lent = Resources::parse(&format!("cpus:{cpus}"))
+    let extra = Resources::parse(&format!("cpus:{cpus}"))
         .map_err(|error| Error::Config(format!("oversubscribed cpus {cpus}: {error}")))?;
     let revocable = Some(v1::resource::RevocableInfo {});
-    Ok(lent.to_proto().into_iter().map(|one| v1::Resource { revocable, ..one }).collect())
+    Ok(extra.to_proto().into_iter().map(|resource| v1::Resource { revocable, ..resource }).collect())
 }
 
 /// Parses the attributes in `text`.
@@ -114,8 +115,8 @@ fn mem_mb() -> u64 {
 }
 
 fn disk_mb(work_dir: &Path) -> u64 {
-    let Ok(found) = nix::sys::statvfs::statvfs(work_dir) else { return 0 };
-    found.blocks().saturating_mul(found.fragment_size()) / (1024 * 1024)
+    let Ok(stat) = nix::sys::statvfs::statvfs(work_dir) else { return 0 };
+    stat.blocks().saturating_mul(stat.fragment_size()) / (1024 * 1024)
 }
 
 #[cfg(test)]
@@ -124,20 +125,22 @@ mod tests {
 
     #[test]
     fn omitted_resources_are_detected() {
-        let all = resources(Some("cpus:2;mem(web):1024;gpus:0"), None, Path::new("/")).unwrap();
+        let all = agent_resources(Some("cpus:2;mem(web):1024;gpus:0"), None, Path::new("/")).unwrap();
         let names: Vec<&str> = all.iter().map(v1::Resource::name).collect();
         assert_eq!(names.iter().filter(|name| **name == "cpus").count(), 1);
         assert_eq!(names.iter().filter(|name| **name == "mem").count(), 1);
         assert!(names.contains(&"disk") && names.contains(&"ports"));
-        let cpus = all.iter().find(|one| one.name() == "cpus").unwrap();
+        let cpus = all.iter().find(|resource| resource.name() == "cpus").unwrap();
         assert_eq!(cpus.scalar.as_ref().unwrap().value(), 2.0);
-        assert!(resources(Some("cpus"), None, Path::new("/")).unwrap_err().to_string().contains("cpus"));
+        assert!(
+            agent_resources(Some("cpus"), None, Path::new("/")).unwrap_err().to_string().contains("cpus")
+        );
     }
 
     #[test]
     fn oversubscribed_cpus_are_revocable() {
-        let lent = oversubscribed(1.5).unwrap();
-        assert_eq!((lent.len(), lent[0].name(), lent[0].revocable.is_some()), (1, "cpus", true));
+        let extra = oversubscribed(1.5).unwrap();
+        assert_eq!((extra.len(), extra[0].name(), extra[0].revocable.is_some()), (1, "cpus", true));
         assert!(oversubscribed(-1.0).unwrap_err().to_string().contains("oversubscribed cpus -1"));
     }
 
@@ -146,15 +149,17 @@ mod tests {
         assert_eq!(without_reserve(8192.0, 1024.0), 7168.0);
         assert_eq!(without_reserve(1001.0, 1024.0), 500.0);
         let given = |host: &str, name: &str| {
-            let all = resources(None, Some(host), Path::new("/")).unwrap();
-            all.iter().find(|one| one.name() == name).map_or(0.0, |one| one.scalar.as_ref().unwrap().value())
+            let all = agent_resources(None, Some(host), Path::new("/")).unwrap();
+            all.iter()
+                .find(|resource| resource.name() == name)
+                .map_or(0.0, |resource| resource.scalar.as_ref().unwrap().value())
         };
         assert_eq!(given("cpus:0.25", "cpus"), cpus() as f64 - 0.25);
         assert_eq!(given("mem:100", "mem"), mem_mb() as f64 - 100.0);
         assert_eq!(given("disk:100000000000", "disk"), 0.0);
-        for (bad, word) in [("ports:[1-2]", "'ports'"), ("cpus", "host reserve")] {
-            let error = resources(None, Some(bad), Path::new("/")).unwrap_err().to_string();
-            assert!(error.contains(word), "{error}");
+        for (bad, expected) in [("ports:[1-2]", "'ports'"), ("cpus", "host reserve")] {
+            let error = agent_resources(None, Some(bad), Path::new("/")).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -20,15 +20,17 @@ use tokio_util::task::TaskTracker;
 
 use crate::checkpoint::{Journal, JournalFile};
 use crate::config::{Config, Timers};
-use crate::containerizer::{self, Cgroups, Containerizer, NestedContainers, Recovered, Settings};
-use crate::executor_tokens::Tokens;
+use crate::containerizer::{
+    self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, RecoveredContainers,
+};
+use crate::executor_tokens::TokenSigner;
 use crate::fetcher::Fetcher;
-use crate::fetcher::cache::Cache;
-use crate::images::Images;
-use crate::isolation::Limits;
-use crate::layout::{Layout, WorkDirLock, is_full, write_atomically};
+use crate::fetcher::cache::FetcherCache;
+use crate::images::ImageStore;
+use crate::isolation::CgroupMode;
+use crate::layout::{Layout, WorkDirLock, is_disk_full, write_atomically};
 use crate::master_link::MasterLink;
-use crate::runtime::{EventLoop, Handle, Observed, Parts, Queues};
+use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
 use crate::supervise::view;
 use crate::{Error, PRODUCT_VERSION, fail_point, flags, gc, http, resources, volumes};
 
@@ -40,7 +42,7 @@ pub struct Server {
     journal: JoinHandle<Result<(), Error>>,
     tracker: TaskTracker,
     /// Stops the external interfaces: HTTP and the master link.
-    stop_outside: CancellationToken,
+    stop_external: CancellationToken,
     stop: CancellationToken,
     _lock: WorkDirLock,
 }
@@ -57,26 +59,26 @@ impl Server {
     }
 
     async fn open(config: Config) -> Result<Self, Error> {
-        fail_point::check()?;
+        fail_point::validate()?;
         let mut resources = {
             let parent = config.work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-            resources::resources(config.resources.as_deref(), config.host_reserve.as_deref(), parent)?
+            resources::agent_resources(config.resources.as_deref(), config.host_reserve.as_deref(), parent)?
         };
         if let Some(cpus) = config.oversubscribed_cpus {
             resources.extend(resources::oversubscribed(cpus)?);
         }
         let attributes = resources::attributes(config.attributes.as_deref())?;
-        let tokens = config.jwt_secret_key.as_deref().map(Tokens::read).transpose()?;
+        let tokens = config.jwt_secret_key.as_deref().map(TokenSigner::read).transpose()?;
         if config.authenticate_http_executors && tokens.is_none() {
             let reason = "authenticate_http_executors requires jwt_secret_key to sign the tokens";
             return Err(Error::Config(reason.to_owned()));
         }
         let (layout, lock) = Layout::open(&config.work_dir)?;
-        if (config.isolation.own_tmp || config.isolation.own_processes) && !view::is_possible() {
+        if (config.isolation.private_tmp || config.isolation.pid_namespace) && !view::can_unshare() {
             let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
             return Err(Error::Config(reason.to_owned()));
         }
-        if config.isolation.own_tmp && layout.work_dir().starts_with("/tmp") {
+        if config.isolation.private_tmp && layout.work_dir().starts_with("/tmp") {
             let reason =
                 "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
             return Err(Error::Config(reason.to_owned()));
@@ -85,19 +87,19 @@ impl Server {
         let state = file.state().clone();
         let host = advertised_ip(&config);
         let info = agent_info(&config, host, resources, attributes);
-        let rebooted = containerizer::rebooted(&layout);
+        let rebooted = containerizer::has_rebooted(&layout);
         config.reconfiguration.check(&state, &info, rebooted).map_err(Error::Reconfigured)?;
         let (listener, address) = listen(&config).await?;
         let advertised = SocketAddr::new(host, address.port());
 
         let tracker = TaskTracker::new();
-        let (stop_outside, stop) = (CancellationToken::new(), CancellationToken::new());
+        let (stop_external, stop) = (CancellationToken::new(), CancellationToken::new());
         // If anything fails from here on, these guards stop what has been started.
-        let given_up = (stop_outside.clone().drop_guard(), stop.clone().drop_guard());
-        let (handle, Queues { messages, ended_streams }) = Handle::new();
-        let observed = Observed::new();
+        let guards = (stop_external.clone().drop_guard(), stop.clone().drop_guard());
+        let (handle, LoopReceivers { messages, ended_streams }) = LoopHandle::new();
+        let stats = AgentStats::new();
         // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
-        let facts = http::Facts {
+        let http_settings = http::HttpSettings {
             layout: layout.clone(),
             address: advertised,
             flags: flags::flags(&config, address),
@@ -108,13 +110,18 @@ impl Server {
             body_timeout: config.timers.body_timeout,
             executor_tokens: tokens.clone().filter(|_| config.authenticate_http_executors),
         };
-        let app =
-            http::App::new(facts, handle.clone(), observed.clone(), tracker.clone(), stop_outside.clone());
-        tracker.spawn(http::serve(listener, app.clone(), config.bounds(), stop_outside.clone()));
+        let app = http::App::new(
+            http_settings,
+            handle.clone(),
+            stats.clone(),
+            tracker.clone(),
+            stop_external.clone(),
+        );
+        tracker.spawn(http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone()));
         let endpoint = format!("{{\"api\":\"{advertised}\",\"pid\":{}}}\n", std::process::id());
         let written = write_atomically(&layout.endpoint(), endpoint.as_bytes());
         written
-            .or_else(|error| match is_full(&error) {
+            .or_else(|error| match is_disk_full(&error) {
                 // Overwriting the old file in place needs no free space.
                 true => std::fs::write(layout.endpoint(), &endpoint),
                 false => Err(error),
@@ -130,23 +137,23 @@ impl Server {
             };
             tokio::task::spawn_blocking(recover).await
         };
-        let Recovered { processes, executors, adopted } =
-            recovery.map_err(|_| Error::Ended("recovery"))??;
-        fail_point::pass("containers-recovered");
+        let RecoveredContainers { processes, executors, adopted } =
+            recovery.map_err(|_| Error::ComponentStopped("recovery"))??;
+        fail_point::hit("containers-recovered");
 
         {
             let layout = layout.clone();
             tracker.spawn_blocking(move || volumes::empty_trash(&layout));
         }
-        let settings = settings(&config, layout.clone(), advertised, tokens)?;
+        let settings = containerizer_settings(&config, layout.clone(), advertised, tokens)?;
         let cgroups = open_cgroups(&config, &layout)?;
-        let yields = cgroups.as_ref().is_some_and(|groups| groups.controllers().contains(&"cpu"));
-        if config.oversubscribed_cpus.is_some() && !yields {
+        let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
+        if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
             tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
         }
-        let fetcher = fetcher(&config, &layout)?;
+        let fetcher = open_fetcher(&config, &layout)?;
         let images = config.image_dir.clone();
-        let images = images.map(|folder| Images::new(folder, layout.clone()));
+        let images = images.map(|dir| ImageStore::new(dir, layout.clone()));
         let nested = NestedContainers::new(
             settings.clone(),
             cgroups.clone(),
@@ -154,7 +161,7 @@ impl Server {
             tracker.clone(),
             stop.clone(),
         );
-        app.offer(nested);
+        app.set_nested_containers(nested);
         let containers = Containerizer::new(
             settings,
             &config.isolation,
@@ -167,15 +174,15 @@ impl Server {
         )?;
         containers.adopt(adopted);
         let core = core_config(&config, host, v1::AgentInfo { port: Some(address.port().into()), ..info });
-        let (masters, told) = watch::channel(state.masters.clone());
-        let link = MasterLink::new(&config, core.max_tasks, handle.clone(), observed.clone(), told)?;
+        let (masters, reported) = watch::channel(state.masters.clone());
+        let link = MasterLink::new(&config, core.max_tasks, handle.clone(), stats.clone(), reported)?;
         let (journal, durable, write) = Journal::new(file);
         let journal_task = tokio::task::spawn_blocking(write);
 
-        let anything = !state.tasks.is_empty() || !state.executors.is_empty();
+        let has_recovered_work = !state.tasks.is_empty() || !state.executors.is_empty();
         let agent = Agent::new(core, state);
         let streams = handle.executors().clone();
-        let parts = Parts {
+        let parts = EventLoopParts {
             agent,
             messages,
             journal,
@@ -183,24 +190,25 @@ impl Server {
             containers,
             executors: streams.clone(),
             masters,
-            observed: observed.clone(),
+            stats: stats.clone(),
             stop: stop.clone(),
         };
-        let first = if anything { vec![Input::Recovered { processes, executors }] } else { Vec::new() };
+        let initial =
+            if has_recovered_work { vec![Input::Recovered { processes, executors }] } else { Vec::new() };
         // The server owns and awaits both the journal task and the event loop.
-        let event_loop = tracker.spawn(EventLoop::new(parts).run(first));
+        let event_loop = tracker.spawn(EventLoop::new(parts).run(initial));
 
-        tracker.spawn(streams.watch(ended_streams, handle.clone(), stop_outside.clone()));
-        let sweeper = gc::Sweeper {
+        tracker.spawn(streams.watch(ended_streams, handle.clone(), stop_external.clone()));
+        let collector = gc::GarbageCollector {
             layout,
             images,
             delay: config.timers.gc_delay,
             interval: config.timers.gc_interval,
             headroom: config.gc_disk_headroom,
         };
-        tracker.spawn(sweeper.run(handle, observed, stop_outside.clone()));
-        tracker.spawn(link.run(stop_outside.clone()));
-        drop((given_up.0.disarm(), given_up.1.disarm()));
+        tracker.spawn(collector.run(handle, stats, stop_external.clone()));
+        tracker.spawn(link.run(stop_external.clone()));
+        drop((guards.0.disarm(), guards.1.disarm()));
         tracing::info!(%address, work_dir = %config.work_dir.display(), "agent started");
         Ok(Self {
             address,
@@ -208,7 +216,7 @@ impl Server {
             event_loop,
             journal: journal_task,
             tracker,
-            stop_outside,
+            stop_external,
             stop,
             _lock: lock,
         })
@@ -225,28 +233,28 @@ impl Server {
     /// # Errors
     /// The agent hit a fatal error.
     pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
-        let ended = tokio::select! {
+        let result = tokio::select! {
             () = shutdown => {
                 tracing::info!("agent stopping; its tasks keep running");
                 None
             }
-            ended = &mut self.event_loop => Some(ended),
+            result = &mut self.event_loop => Some(result),
         };
-        self.stop_outside.cancel();
+        self.stop_external.cancel();
         self.stop.cancel();
-        let ended = match ended {
-            Some(ended) => ended,
+        let result = match result {
+            Some(result) => result,
             None => self.event_loop.await,
         };
         // The event loop has dropped the journal handle, so the writer flushes its queue and returns.
-        let written = self.journal.await.map_err(|_| Error::Ended("journal")).flatten();
+        let written = self.journal.await.map_err(|_| Error::ComponentStopped("journal")).flatten();
         self.tracker.close();
         if tokio::time::timeout(self.timers.drain_timeout, self.tracker.wait()).await.is_err() {
             tracing::debug!("some connections did not finish before the drain timeout");
         }
-        match (ended, written) {
+        match (result, written) {
             (_, Err(error)) => Err(Error::Checkpoint(Box::new(error))),
-            (Err(_), _) => Err(Error::Ended("event loop")),
+            (Err(_), _) => Err(Error::ComponentStopped("event loop")),
             (Ok(Err(error)), _) => Err(error),
             (Ok(Ok(Some(message))), _) => {
                 tracing::info!(reason = message, "agent shutting down at the master's request");
@@ -258,9 +266,9 @@ impl Server {
 }
 
 async fn listen(config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
-    let wanted = SocketAddr::new(config.ip, config.port);
-    let failed = |source| Error::Listen { address: wanted.to_string(), source };
-    let listener = TcpListener::bind(wanted).await.map_err(failed)?;
+    let requested = SocketAddr::new(config.ip, config.port);
+    let failed = |source| Error::Listen { address: requested.to_string(), source };
+    let listener = TcpListener::bind(requested).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
 }
@@ -280,25 +288,25 @@ fn advertised_ip(config: &Config) -> IpAddr {
     route().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
 }
 
-fn settings(
+fn containerizer_settings(
     config: &Config,
     layout: Layout,
     advertised: SocketAddr,
-    tokens: Option<Tokens>,
-) -> Result<Settings, Error> {
+    tokens: Option<TokenSigner>,
+) -> Result<ContainerizerSettings, Error> {
     let executable = match &config.executable {
         Some(path) => path.clone(),
         None => std::env::current_exe().map_err(Error::file("find", Path::new("/proc/self/exe")))?,
     };
-    let supervisor_command = config
-        .supervisor_command
+    let shim_command = config
+        .shim_command
         .clone()
         .unwrap_or_else(|| vec![executable.clone().into_os_string(), "supervise".into()]);
-    Ok(Settings {
+    Ok(ContainerizerSettings {
         layout,
         endpoint: advertised.to_string(),
         executable: executable.display().to_string(),
-        supervisor_command,
+        shim_command,
         timers: config.timers.clone(),
         tokens,
     })
@@ -306,12 +314,12 @@ fn settings(
 
 /// Sets up cgroups for containers and removes stale ones. Returns `None` if cgroups are disabled.
 fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Error> {
-    let limits = config.isolation.limits;
-    if limits == Limits::Off {
+    let mode = config.isolation.cgroup_mode;
+    if mode == CgroupMode::Off {
         return Ok(None);
     }
-    let (cgroups, missing) = Cgroups::open(layout.work_dir(), config.isolation.bounds);
-    if limits == Limits::Required && !missing.is_empty() {
+    let (cgroups, missing) = Cgroups::open(layout.work_dir(), config.isolation.cgroup_options);
+    if mode == CgroupMode::Required && !missing.is_empty() {
         return Err(Error::Config(format!("isolation by cgroups is not possible: {}", missing.join("; "))));
     }
     for reason in missing {
@@ -325,13 +333,13 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
     Ok(Some(cgroups))
 }
 
-fn fetcher(config: &Config, layout: &Layout) -> Result<Fetcher, Error> {
-    let cache = Cache::open(layout.cache(), config.fetcher_cache_bytes);
+fn open_fetcher(config: &Config, layout: &Layout) -> Result<Fetcher, Error> {
+    let cache = FetcherCache::open(layout.cache(), config.fetcher_cache_bytes);
     Ok(Fetcher {
         cache: Some(Arc::new(cache.map_err(Error::file("empty", &layout.cache()))?)),
-        stall_timeout: config.timers.fetcher_stall,
+        stall_timeout: config.timers.fetcher_stall_timeout,
         frameworks_home: config.frameworks_home.clone(),
-        limits_disk: config.isolation.enforce_disk,
+        enforces_disk_quota: config.isolation.enforce_disk,
     })
 }
 
@@ -358,7 +366,7 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     let timers = &config.timers;
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
     core.version = PRODUCT_VERSION.to_owned();
-    core.has_namespaces = view::is_possible();
+    core.has_namespaces = view::can_unshare();
     core.boot_id = uuid::Uuid::new_v4().to_string();
     core.default_grace_ms = milliseconds(timers.kill_grace);
     core.update_retry_min_ms = milliseconds(timers.update_retry_min);
@@ -367,6 +375,6 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     core.executor_registration_timeout_ms = milliseconds(timers.executor_registration_timeout);
     core.executor_reregistration_timeout_ms = milliseconds(timers.executor_reregistration_timeout);
     core.executor_shutdown_grace_ms = milliseconds(timers.executor_shutdown_grace);
-    core.executor_heartbeat_ms = milliseconds(timers.executor_heartbeat);
+    core.executor_heartbeat_ms = milliseconds(timers.executor_heartbeat_interval);
     core
 }

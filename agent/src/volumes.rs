@@ -38,7 +38,7 @@ pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
     fs::create_dir_all(&trash)?;
     match fs::rename(layout.volume(name), trash.join(uuid::Uuid::new_v4().to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn destroy(layout: &Layout, name: &VolumeName) -> io::Result<()> {
 /// is not a directory are always kept. Blocking.
 pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
     let known: BTreeSet<PathBuf> = known.iter().map(|name| layout.volume(name)).collect();
-    let volumes = folders(&layout.volumes().join("roles")).flat_map(|role| folders(&role));
+    let volumes = subdirs(&layout.volumes().join("roles")).flat_map(|role| subdirs(&role));
     for path in volumes.filter(|path| !known.contains(path)) {
         match fs::remove_dir(&path) {
             Ok(()) => tracing::info!(path = %path.display(), "removed an empty orphan volume"),
@@ -60,8 +60,8 @@ pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
 }
 
 /// Returns the subdirectories of a directory, excluding symlinks.
-fn folders(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
+fn subdirs(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn empty_trash(layout: &Layout) {
 }
 
 /// Returns the volume that a symlink in a sandbox points to, no matter who created the link. Blocking.
-pub(crate) fn linked(layout: &Layout, link: &Path) -> Option<PathBuf> {
+pub(crate) fn link_target(layout: &Layout, link: &Path) -> Option<PathBuf> {
     let volume = fs::read_link(link).ok()?;
     let name: Vec<_> = volume.strip_prefix(layout.volumes().join("roles")).ok()?.components().collect();
     let is_volume = name.len() == 2 && name.iter().all(|part| matches!(part, Component::Normal(_)));
@@ -90,105 +90,110 @@ pub(crate) fn linked(layout: &Layout, link: &Path) -> Option<PathBuf> {
 
 /// A volume and its path in a sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mount {
+pub(crate) struct VolumeMount {
     pub(crate) name: VolumeName,
     /// A relative path inside the sandbox.
-    pub(crate) place: PathBuf,
+    pub(crate) path: PathBuf,
 }
 
 /// Returns the volume and container path of a resource, or `None` if it is not a persistent volume.
 ///
 /// # Errors
 /// Its role or ID is invalid, or its container path is not inside the sandbox.
-pub(crate) fn mount(resource: &Resource) -> io::Result<Option<Mount>> {
+pub(crate) fn mount_of(resource: &Resource) -> io::Result<Option<VolumeMount>> {
     if resource.disk.as_ref().is_none_or(|disk| disk.persistence.is_none()) {
         return Ok(None);
     }
-    let name = volume_of(resource).ok_or_else(|| refused("a volume's role or id is not valid".to_owned()))?;
+    let name =
+        volume_of(resource).ok_or_else(|| invalid_input("a volume's role or id is not valid".to_owned()))?;
     let volume = resource.disk.as_ref().and_then(|disk| disk.volume.as_ref());
-    let wanted = volume.map(|volume| volume.container_path()).unwrap_or_default();
-    let mut place = PathBuf::new();
-    for part in Path::new(wanted).components() {
+    let container_path = volume.map(|volume| volume.container_path()).unwrap_or_default();
+    let mut path = PathBuf::new();
+    for part in Path::new(container_path).components() {
         match part {
-            Component::Normal(part) => place.push(part),
+            Component::Normal(part) => path.push(part),
             Component::CurDir => {}
             Component::Prefix(_) | Component::RootDir | Component::ParentDir => {
-                place = PathBuf::new();
+                path = PathBuf::new();
                 break;
             }
         }
     }
-    if place.as_os_str().is_empty() {
-        let reason = format!("container_path '{wanted}' of volume '{}' is not inside the sandbox", name.id);
-        return Err(refused(reason));
+    if path.as_os_str().is_empty() {
+        let reason =
+            format!("container_path '{container_path}' of volume '{}' is not inside the sandbox", name.id);
+        return Err(invalid_input(reason));
     }
-    Ok(Some(Mount { name, place }))
+    Ok(Some(VolumeMount { name, path }))
 }
 
-/// Links the volumes among `wanted` into a sandbox. Replaces a link to a volume that is no longer in `held`.
+/// Links the volumes among `requested` into a sandbox. Replaces a link to a volume that is no longer in `in_use`.
 ///
 /// # Errors
 /// A volume cannot be linked at its container path. Others may have been linked already.
-pub(crate) fn show(
+pub(crate) fn expose(
     layout: &Layout,
-    wanted: &[Resource],
-    held: &[Resource],
+    requested: &[Resource],
+    in_use: &[Resource],
     sandbox: &Path,
 ) -> io::Result<()> {
-    let held: BTreeSet<PathBuf> =
-        held.iter().filter_map(|one| mount(one).ok().flatten()).map(|mount| mount.place).collect();
-    for resource in wanted {
-        if let Some(mount) = mount(resource)? {
+    let in_use: BTreeSet<PathBuf> = in_use
+        .iter()
+        .filter_map(|resource| mount_of(resource).ok().flatten())
+        .map(|mount| mount.path)
+        .collect();
+    for resource in requested {
+        if let Some(mount) = mount_of(resource)? {
             create(layout, &mount.name)?;
-            link(layout, &mount, held.contains(&mount.place), sandbox)?;
+            link(layout, &mount, in_use.contains(&mount.path), sandbox)?;
         }
     }
     Ok(())
 }
 
-fn link(layout: &Layout, mount: &Mount, held: bool, sandbox: &Path) -> io::Result<()> {
-    let folder = folder_of(mount, sandbox)?;
-    let name = mount.place.file_name().unwrap_or_default();
+fn link(layout: &Layout, mount: &VolumeMount, in_use: bool, sandbox: &Path) -> io::Result<()> {
+    let dir = open_parent_dir(mount, sandbox)?;
+    let name = mount.path.file_name().unwrap_or_default();
     let volume = layout.volume(&mount.name);
-    match symlinkat(&volume, &folder, name) {
+    match symlinkat(&volume, &dir, name) {
         Err(Errno::EEXIST) => {}
-        made => return Ok(made?),
+        created => return Ok(created?),
     }
-    match readlinkat(&folder, name) {
-        Ok(found) if Path::new(&found) == volume => Ok(()),
-        Ok(found) if !held && Path::new(&found).starts_with(layout.volumes()) => {
-            let mut draft = OsStr::new(".").to_owned();
-            draft.push(uuid::Uuid::new_v4().to_string());
-            symlinkat(&volume, &folder, draft.as_os_str())?;
-            Ok(renameat(&folder, draft.as_os_str(), &folder, name)?)
+    match readlinkat(&dir, name) {
+        Ok(target) if Path::new(&target) == volume => Ok(()),
+        Ok(target) if !in_use && Path::new(&target).starts_with(layout.volumes()) => {
+            let mut temp = OsStr::new(".").to_owned();
+            temp.push(uuid::Uuid::new_v4().to_string());
+            symlinkat(&volume, &dir, temp.as_os_str())?;
+            Ok(renameat(&dir, temp.as_os_str(), &dir, name)?)
         }
         Ok(_) | Err(_) => {
-            let place = mount.place.display();
-            Err(refused(format!("container_path '{place}' of volume '{}' is taken", mount.name.id)))
+            let path = mount.path.display();
+            Err(invalid_input(format!("container_path '{path}' of volume '{}' is taken", mount.name.id)))
         }
     }
 }
 
 /// Opens the directory that will contain the link, creating missing directories.
-fn folder_of(mount: &Mount, sandbox: &Path) -> io::Result<OwnedFd> {
+fn open_parent_dir(mount: &VolumeMount, sandbox: &Path) -> io::Result<OwnedFd> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let mut folder = open(sandbox, flags, Mode::empty())?;
-    let parts = mount.place.parent().into_iter().flat_map(Path::components);
+    let mut dir = open(sandbox, flags, Mode::empty())?;
+    let parts = mount.path.parent().into_iter().flat_map(Path::components);
     for part in parts {
         let part = part.as_os_str();
-        match mkdirat(&folder, part, Mode::from_bits_truncate(0o777)) {
+        match mkdirat(&dir, part, Mode::from_bits_truncate(0o777)) {
             Ok(()) | Err(Errno::EEXIST) => {}
             Err(error) => return Err(error.into()),
         }
-        folder = openat(&folder, part, flags, Mode::empty()).map_err(|_| {
-            let place = mount.place.display();
-            refused(format!("container_path '{place}' of volume '{}' is taken", mount.name.id))
+        dir = openat(&dir, part, flags, Mode::empty()).map_err(|_| {
+            let path = mount.path.display();
+            invalid_input(format!("container_path '{path}' of volume '{}' is taken", mount.name.id))
         })?;
     }
-    Ok(folder)
+    Ok(dir)
 }
 
-fn refused(message: String) -> io::Error {
+fn invalid_input(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
@@ -208,18 +213,18 @@ mod tests {
 
     #[test]
     fn a_volume_is_kept_until_it_is_destroyed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
-        let (one, two) = (name("a/b", "c"), name("a", "b"));
-        create(&layout, &one).unwrap();
-        create(&layout, &two).unwrap();
-        let file = layout.volume(&one).join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let (first, second) = (name("a/b", "c"), name("a", "b"));
+        create(&layout, &first).unwrap();
+        create(&layout, &second).unwrap();
+        let file = layout.volume(&first).join("file");
         fs::write(&file, "kept").unwrap();
-        create(&layout, &one).unwrap();
+        create(&layout, &first).unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "kept");
-        destroy(&layout, &one).unwrap();
-        destroy(&layout, &one).unwrap();
-        assert!(!layout.volume(&one).exists() && layout.volume(&two).exists());
+        destroy(&layout, &first).unwrap();
+        destroy(&layout, &first).unwrap();
+        assert!(!layout.volume(&first).exists() && layout.volume(&second).exists());
         assert_eq!(fs::read_dir(layout.trash()).unwrap().count(), 1);
         empty_trash(&layout);
         assert_eq!(fs::read_dir(layout.trash()).unwrap().count(), 0);
@@ -227,15 +232,15 @@ mod tests {
 
     #[test]
     fn only_empty_unrecorded_directories_are_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
         remove_unrecorded(&layout, &BTreeSet::new());
         let (known, full, empty) = (name("a/b", "known"), name("a/b", "full"), name("a/b", "empty"));
         for volume in [&known, &full, &empty] {
             create(&layout, volume).unwrap();
         }
         fs::write(layout.volume(&full).join("file"), "kept").unwrap();
-        let outside = folder.path().join("outside");
+        let outside = dir.path().join("outside");
         fs::create_dir_all(outside.join("inner")).unwrap();
         let (role, volume) = (layout.volumes().join("roles/linked"), layout.volume(&name("a/b", "linked")));
         symlink(&outside, &role).unwrap();
@@ -246,7 +251,7 @@ mod tests {
         assert!(role.join("inner").exists() && volume.exists(), "no link is followed or removed");
     }
 
-    fn resource(id: &str, place: &str) -> Resource {
+    fn resource(id: &str, path: &str) -> Resource {
         let role = Some("web/api".to_owned());
         Resource {
             name: Some("disk".to_owned()),
@@ -254,7 +259,7 @@ mod tests {
             disk: Some(Box::new(DiskInfo {
                 persistence: Some(Persistence { id: Some(id.to_owned()), principal: None }),
                 volume: Some(Volume {
-                    container_path: Some(place.to_owned()),
+                    container_path: Some(path.to_owned()),
                     mode: Some(volume::Mode::Rw as i32),
                     ..Default::default()
                 }),
@@ -264,64 +269,73 @@ mod tests {
         }
     }
 
-    fn shown(layout: &Layout, id: &str, place: &str, held: &[Resource], sandbox: &Path) -> io::Result<()> {
-        show(layout, &[resource(id, place)], held, sandbox)
+    fn expose_one(
+        layout: &Layout,
+        id: &str,
+        path: &str,
+        in_use: &[Resource],
+        sandbox: &Path,
+    ) -> io::Result<()> {
+        expose(layout, &[resource(id, path)], in_use, sandbox)
     }
 
     #[test]
     fn volume_data_survives_the_removal_of_a_sandbox() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
         for sandbox in ["first", "second"] {
-            let sandbox = folder.path().join(sandbox);
+            let sandbox = dir.path().join(sandbox);
             fs::create_dir(&sandbox).unwrap();
-            shown(&layout, "v", "deep/data", &[], &sandbox).unwrap();
-            shown(&layout, "v", "./deep/data/", &[], &sandbox).unwrap();
+            expose_one(&layout, "v", "deep/data", &[], &sandbox).unwrap();
+            expose_one(&layout, "v", "./deep/data/", &[], &sandbox).unwrap();
             let file = sandbox.join("deep/data/file");
             if file.exists() {
                 assert_eq!(fs::read_to_string(&file).unwrap(), "written by first");
             } else {
                 fs::write(&file, "written by first").unwrap();
             }
-            let held = [resource("v", "deep/data")];
-            assert!(shown(&layout, "other", "deep/data", &held, &sandbox).is_err(), "the path is taken");
+            let in_use = [resource("v", "deep/data")];
+            assert!(
+                expose_one(&layout, "other", "deep/data", &in_use, &sandbox).is_err(),
+                "the path is taken"
+            );
             fs::write(sandbox.join("own"), "").unwrap();
-            assert!(shown(&layout, "other", "own", &[], &sandbox).is_err(), "by the task itself");
+            assert!(expose_one(&layout, "other", "own", &[], &sandbox).is_err(), "by the task itself");
             fs::remove_dir_all(&sandbox).unwrap();
         }
     }
 
     #[test]
     fn the_link_to_a_volume_that_is_no_longer_held_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
-        let sandbox = folder.path().join("sandbox");
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let sandbox = dir.path().join("sandbox");
         fs::create_dir(&sandbox).unwrap();
-        shown(&layout, "old", "data", &[], &sandbox).unwrap();
-        shown(&layout, "new", "data", &[], &sandbox).unwrap();
+        expose_one(&layout, "old", "data", &[], &sandbox).unwrap();
+        expose_one(&layout, "new", "data", &[], &sandbox).unwrap();
         assert_eq!(fs::read_link(sandbox.join("data")).unwrap(), layout.volume(&name("web/api", "new")));
         assert_eq!(fs::read_dir(&sandbox).unwrap().count(), 1, "no temporary link is left");
     }
 
     #[test]
     fn no_volume_is_linked_outside_the_sandbox() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
-        let (sandbox, outside) = (folder.path().join("sandbox"), folder.path().join("outside"));
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let (sandbox, outside) = (dir.path().join("sandbox"), dir.path().join("outside"));
         fs::create_dir(&sandbox).unwrap();
         fs::create_dir(&outside).unwrap();
-        for place in ["", ".", "/etc", "../up", "a/../../up"] {
-            assert!(shown(&layout, "v", place, &[], &sandbox).is_err(), "{place}");
+        for path in ["", ".", "/etc", "../up", "a/../../up"] {
+            assert!(expose_one(&layout, "v", path, &[], &sandbox).is_err(), "{path}");
         }
         for id in ["", "..", "a/b"] {
-            assert!(shown(&layout, id, "data", &[], &sandbox).is_err(), "{id}");
+            assert!(expose_one(&layout, id, "data", &[], &sandbox).is_err(), "{id}");
         }
         // A task plants a symlink where a later volume will be linked.
         symlink(&outside, sandbox.join("deep")).unwrap();
-        assert!(shown(&layout, "v", "deep/data", &[], &sandbox).is_err());
-        let replaced = folder.path().join("replaced");
+        assert!(expose_one(&layout, "v", "deep/data", &[], &sandbox).is_err());
+        let replaced = dir.path().join("replaced");
         symlink(&outside, &replaced).unwrap();
-        assert!(shown(&layout, "v", "data", &[], &replaced).is_err());
+        assert!(expose_one(&layout, "v", "data", &[], &replaced).is_err());
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
     }
 }

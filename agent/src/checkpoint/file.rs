@@ -19,14 +19,14 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tepui_agent_core::checkpoint::{DecodeError, FORMAT as RECORD_FORMAT, Record, State};
 
 use crate::Error;
-use crate::layout::{is_full, sync_folder};
+use crate::layout::{is_disk_full, sync_parent_dir};
 
 const MAGIC: &[u8; 8] = b"tepuiagt";
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 12;
-const FRAME_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 /// The journal is compacted only above this size, and only when it is mostly obsolete records.
-const REWRITE_BYTES: u64 = 4 << 20;
+const COMPACTION_THRESHOLD_BYTES: u64 = 4 << 20;
 /// Space to preallocate. At least half of it is always available while the disk has free space.
 const RESERVE_BYTES: u64 = 1 << 20;
 
@@ -37,7 +37,7 @@ pub(crate) struct JournalFile {
     state: State,
     bytes: u64,
     /// Size right after the last compaction.
-    bytes_live: u64,
+    compacted_bytes: u64,
     /// End of the preallocated space.
     reserved: u64,
 }
@@ -53,14 +53,16 @@ impl JournalFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(Error::file("read", path)(error)),
         };
-        let (state, whole) = if bytes.is_empty() { (State::default(), 0) } else { read(path, &bytes)? };
-        let written = write_whole(path, &state).or_else(|error| match is_full(&error) && whole > 0 {
-            true => go_on(path, whole as u64),
-            false => Err(error),
-        });
+        let (state, valid_bytes) =
+            if bytes.is_empty() { (State::default(), 0) } else { replay(path, &bytes)? };
+        let written =
+            write_compacted(path, &state).or_else(|error| match is_disk_full(&error) && valid_bytes > 0 {
+                true => open_uncompacted(path, valid_bytes as u64),
+                false => Err(error),
+            });
         let (file, size) = written.map_err(Error::file("write", path))?;
         let mut journal =
-            Self { path: path.to_owned(), file, state, bytes: size, bytes_live: size, reserved: 0 };
+            Self { path: path.to_owned(), file, state, bytes: size, compacted_bytes: size, reserved: 0 };
         journal.reserve();
         Ok(journal)
     }
@@ -74,29 +76,29 @@ impl JournalFile {
     /// # Errors
     /// The file cannot be written and must not be used any more.
     pub(crate) fn append(&mut self, records: &[Record]) -> Result<bool, Error> {
-        let frame = frame(records);
+        let frame = encode_frame(records);
         let appended = self.file.write_all(&frame).and_then(|()| self.file.sync_data());
         if let Err(error) = appended {
-            if !is_full(&error) {
+            if !is_disk_full(&error) {
                 return Err(Error::file("append to", &self.path)(error));
             }
-            cut(&mut self.file, self.bytes).map_err(Error::file("truncate", &self.path))?;
+            truncate(&mut self.file, self.bytes).map_err(Error::file("truncate", &self.path))?;
             return Ok(false);
         }
         for record in records {
             self.state.apply(record);
         }
         self.bytes += frame.len() as u64;
-        if self.bytes > REWRITE_BYTES && self.bytes > 4 * self.bytes_live {
-            match write_whole(&self.path, &self.state) {
+        if self.bytes > COMPACTION_THRESHOLD_BYTES && self.bytes > 4 * self.compacted_bytes {
+            match write_compacted(&self.path, &self.state) {
                 Ok((file, bytes)) => {
-                    (self.file, self.bytes, self.bytes_live, self.reserved) = (file, bytes, bytes, 0)
+                    (self.file, self.bytes, self.compacted_bytes, self.reserved) = (file, bytes, bytes, 0)
                 }
                 // Retry once the journal has grown by a third. Delete the partial new file, which takes up scarce
                 // space.
-                Err(error) if is_full(&error) => {
+                Err(error) if is_disk_full(&error) => {
                     let _none = fs::remove_file(self.path.with_extension("new"));
-                    self.bytes_live = self.bytes / 3;
+                    self.compacted_bytes = self.bytes / 3;
                 }
                 Err(error) => return Err(Error::file("rewrite", &self.path)(error)),
             }
@@ -119,17 +121,17 @@ impl JournalFile {
 }
 
 /// Opens a journal without compacting it. Only truncates a torn tail.
-fn go_on(path: &Path, whole: u64) -> std::io::Result<(File, u64)> {
+fn open_uncompacted(path: &Path, valid_bytes: u64) -> std::io::Result<(File, u64)> {
     tracing::warn!(path = %path.display(), "the disk is full; skipping journal compaction");
     // Delete the partial new file, which takes up scarce space.
     let _none = fs::remove_file(path.with_extension("new"));
     let mut file = OpenOptions::new().read(true).write(true).open(path)?;
-    cut(&mut file, whole)?;
-    Ok((file, whole))
+    truncate(&mut file, valid_bytes)?;
+    Ok((file, valid_bytes))
 }
 
 /// Truncates the file to `bytes` and seeks to its end.
-fn cut(file: &mut File, bytes: u64) -> std::io::Result<()> {
+fn truncate(file: &mut File, bytes: u64) -> std::io::Result<()> {
     if file.metadata()?.len() > bytes {
         file.set_len(bytes)?;
     }
@@ -137,20 +139,20 @@ fn cut(file: &mut File, bytes: u64) -> std::io::Result<()> {
 }
 
 /// Atomically replaces the journal with a compacted one for `state`. Returns it open for appending, with its size.
-fn write_whole(path: &Path, state: &State) -> std::io::Result<(File, u64)> {
-    let draft = path.with_extension("new");
-    let mut file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(&draft)?;
+fn write_compacted(path: &Path, state: &State) -> std::io::Result<(File, u64)> {
+    let temp = path.with_extension("new");
+    let mut file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(&temp)?;
     file.write_all(MAGIC)?;
-    file.write_all(&FORMAT.to_le_bytes())?;
-    file.write_all(&frame(&state.records()))?;
+    file.write_all(&FORMAT_VERSION.to_le_bytes())?;
+    file.write_all(&encode_frame(&state.records()))?;
     file.sync_all()?;
-    fs::rename(&draft, path)?;
-    sync_folder(path)?;
+    fs::rename(&temp, path)?;
+    sync_parent_dir(path)?;
     let size = file.seek(SeekFrom::End(0))?;
     Ok((file, size))
 }
 
-fn frame(records: &[Record]) -> Vec<u8> {
+fn encode_frame(records: &[Record]) -> Vec<u8> {
     let mut payload = Vec::new();
     for record in records {
         let bytes = record.encode();
@@ -160,7 +162,7 @@ fn frame(records: &[Record]) -> Vec<u8> {
         payload.extend_from_slice(&bytes);
     }
     let length = u32::try_from(payload.len()).expect("a batch is smaller than 4 GiB");
-    let mut frame = Vec::with_capacity(payload.len() + FRAME_BYTES);
+    let mut frame = Vec::with_capacity(payload.len() + FRAME_HEADER_BYTES);
     frame.extend_from_slice(&length.to_le_bytes());
     frame.extend_from_slice(&crc32c::crc32c(&payload).to_le_bytes());
     frame.extend_from_slice(&payload);
@@ -168,18 +170,18 @@ fn frame(records: &[Record]) -> Vec<u8> {
 }
 
 /// Replays a journal. Returns the state and the length of the valid prefix.
-fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
-    let damaged = |offset: usize, reason: String| Error::Damaged {
+fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
+    let corrupt = |offset: usize, reason: String| Error::Corrupt {
         path: path.to_owned(),
         offset: offset as u64,
         reason,
     };
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
-        return Err(damaged(0, "not an agent journal".to_owned()));
+        return Err(corrupt(0, "not an agent journal".to_owned()));
     }
-    let format = word(bytes, MAGIC.len()).unwrap_or_default();
-    if format != FORMAT {
-        return Err(Error::UnknownFormat { path: path.to_owned(), found: format, known: FORMAT });
+    let format = read_u32(bytes, MAGIC.len()).unwrap_or_default();
+    if format != FORMAT_VERSION {
+        return Err(Error::UnknownFormat { path: path.to_owned(), found: format, supported: FORMAT_VERSION });
     }
     let mut state = State::default();
     let mut at = HEADER_BYTES;
@@ -188,28 +190,28 @@ fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
             tracing::warn!(path = %path.display(), offset = at, lost = bytes.len() - at, "truncated a torn tail of the journal");
             return Ok((state, at));
         };
-        let sum = word(bytes, at + 4).unwrap_or_default();
-        let end = at + FRAME_BYTES + payload.len();
-        if crc32c::crc32c(payload) != sum || payload.is_empty() {
+        let checksum = read_u32(bytes, at + 4).unwrap_or_default();
+        let end = at + FRAME_HEADER_BYTES + payload.len();
+        if crc32c::crc32c(payload) != checksum || payload.is_empty() {
             // A torn last batch is followed by nothing, or by zeros that the file system filled in.
             if bytes[end..].iter().all(|byte| *byte == 0) {
                 tracing::warn!(path = %path.display(), offset = at, "truncated a torn tail of the journal");
                 return Ok((state, at));
             }
-            return Err(damaged(at, "checksum mismatch".to_owned()));
+            return Err(corrupt(at, "checksum mismatch".to_owned()));
         }
-        let mut inner = 0;
-        while inner < payload.len() {
-            let record = word(payload, inner)
-                .and_then(|length| payload.get(inner + 4..)?.get(..length as usize))
-                .ok_or_else(|| damaged(at, "a record is longer than its batch".to_owned()))?;
+        let mut position = 0;
+        while position < payload.len() {
+            let record = read_u32(payload, position)
+                .and_then(|length| payload.get(position + 4..)?.get(..length as usize))
+                .ok_or_else(|| corrupt(at, "a record is longer than its batch".to_owned()))?;
             state.apply(&Record::decode(record).map_err(|error| match error {
                 DecodeError::UnknownFormat(found) => {
-                    Error::UnknownFormat { path: path.to_owned(), found, known: RECORD_FORMAT }
+                    Error::UnknownFormat { path: path.to_owned(), found, supported: RECORD_FORMAT }
                 }
-                other => damaged(at, other.to_string()),
+                other => corrupt(at, other.to_string()),
             })?);
-            inner += 4 + record.len();
+            position += 4 + record.len();
         }
         at = end;
     }
@@ -218,13 +220,13 @@ fn read(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
 
 /// Returns the payload of the batch at offset `at`, or `None` if the file ends before the batch does.
 fn payload(bytes: &[u8], at: usize) -> Option<&[u8]> {
-    let length = word(bytes, at)?;
-    bytes.get(at + FRAME_BYTES..)?.get(..length as usize)
+    let length = read_u32(bytes, at)?;
+    bytes.get(at + FRAME_HEADER_BYTES..)?.get(..length as usize)
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
-    let word: [u8; 4] = bytes.get(at..)?.get(..4)?.try_into().ok()?;
-    Some(u32::from_le_bytes(word))
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    let raw: [u8; 4] = bytes.get(at..)?.get(..4)?.try_into().ok()?;
+    Some(u32::from_le_bytes(raw))
 }
 
 #[cfg(test)]
@@ -238,8 +240,8 @@ mod tests {
     }
 
     /// Creates a journal with two batches after the initial one. Returns its path and bytes.
-    fn journal(folder: &Path) -> (PathBuf, Vec<u8>) {
-        let path = folder.join("journal");
+    fn journal(dir: &Path) -> (PathBuf, Vec<u8>) {
+        let path = dir.join("journal");
         let mut journal = JournalFile::open(&path).unwrap();
         journal.append(&[epoch(1), epoch(2)]).unwrap();
         journal.append(&[epoch(3)]).unwrap();
@@ -250,16 +252,16 @@ mod tests {
 
     #[test]
     fn appended_records_are_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, _) = journal(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let (path, _) = journal(dir.path());
         assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 3);
     }
 
     #[test]
     fn a_tail_torn_at_any_byte_is_truncated() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, bytes) = journal(folder.path());
-        let last = frame(&[epoch(3)]).len();
+        let dir = tempfile::tempdir().unwrap();
+        let (path, bytes) = journal(dir.path());
+        let last = encode_frame(&[epoch(3)]).len();
         for lost in 1..=last {
             fs::write(&path, &bytes[..bytes.len() - lost]).unwrap();
             assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 2, "{lost} bytes lost");
@@ -272,25 +274,25 @@ mod tests {
 
     #[test]
     fn corruption_in_the_middle_is_rejected_with_its_offset() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, mut bytes) = journal(folder.path());
-        let at = bytes.len() - frame(&[epoch(3)]).len() - 1;
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut bytes) = journal(dir.path());
+        let at = bytes.len() - encode_frame(&[epoch(3)]).len() - 1;
         bytes[at] ^= 0xff;
         fs::write(&path, &bytes).unwrap();
-        assert!(matches!(JournalFile::open(&path), Err(Error::Damaged { offset, .. }) if offset > 0));
+        assert!(matches!(JournalFile::open(&path), Err(Error::Corrupt { offset, .. }) if offset > 0));
     }
 
     #[test]
     fn unknown_formats_and_other_files_are_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, mut bytes) = journal(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut bytes) = journal(dir.path());
         bytes[8] = 9;
         fs::write(&path, &bytes).unwrap();
         let error = JournalFile::open(&path).err().unwrap().to_string();
         assert_eq!(error, format!("{} is of format 9, this build reads format 1", path.display()));
         assert_eq!(fs::read(&path).unwrap(), bytes, "it stays intact for the version that wrote it");
         fs::write(&path, "something else").unwrap();
-        assert!(matches!(JournalFile::open(&path), Err(Error::Damaged { offset: 0, .. })));
+        assert!(matches!(JournalFile::open(&path), Err(Error::Corrupt { offset: 0, .. })));
     }
 
     /// A journal as the first version wrote it, plus a record about masters, which was added later. All of it must be
@@ -303,8 +305,8 @@ mod tests {
             b"\x04\0\0\0\x08\x01\x18\x07",
             b"\x08\0\0\0\x08\x01\x52\x04gone",
         ];
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("journal");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
         fs::write(&path, written.concat()).unwrap();
         let journal = JournalFile::open(&path).unwrap();
         let state = journal.state();
@@ -313,20 +315,20 @@ mod tests {
 
     #[test]
     fn a_record_of_a_newer_version_is_rejected_and_the_file_is_unchanged() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("journal");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
         // A newer record format, and an unknown record kind.
         let newer = Record { format: RECORD_FORMAT + 1, ..epoch(4) };
         let unknown = Record { format: RECORD_FORMAT, kind: None };
-        for (record, words) in
+        for (record, expected) in
             [(newer, "is of format 2, this build reads format 1"), (unknown, "a newer build")]
         {
             JournalFile::open(&path).unwrap().append(&[epoch(3)]).unwrap();
             let mut bytes = fs::read(&path).unwrap();
-            bytes.extend(frame(&[record]));
+            bytes.extend(encode_frame(&[record]));
             fs::write(&path, &bytes).unwrap();
             let error = JournalFile::open(&path).err().unwrap().to_string();
-            assert!(error.contains(words) && error.contains(&path.display().to_string()), "{error}");
+            assert!(error.contains(expected) && error.contains(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).unwrap(), bytes);
             fs::remove_file(&path).unwrap();
         }

@@ -11,16 +11,16 @@ use crate::Error;
 use crate::fail_point;
 
 /// Number of event loop turns whose records can be queued before back-pressure blocks the loop.
-const QUEUE: usize = 4096;
-const BATCH: usize = 512;
+const QUEUE_CAPACITY: usize = 4096;
+const MAX_BATCH_RECORDS: usize = 512;
 /// Retry interval for writing to a full disk.
-const FULL_PAUSE: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The event loop's handle to the journal writer.
 pub(crate) struct Journal {
     records: mpsc::Sender<(u64, Vec<Record>)>,
     /// Records of the current turn, with the ID of the last one.
-    gathered: Option<(u64, Vec<Record>)>,
+    buffered: Option<(u64, Vec<Record>)>,
 }
 
 impl Journal {
@@ -29,23 +29,23 @@ impl Journal {
     pub(crate) fn new(
         file: JournalFile,
     ) -> (Self, watch::Receiver<u64>, impl FnOnce() -> Result<(), Error> + Send + 'static) {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (durable, newest) = watch::channel(0);
-        (Self { records: sender, gathered: None }, newest, move || write(file, receiver, &durable))
+        (Self { records: sender, buffered: None }, newest, move || write(file, receiver, &durable))
     }
 
     /// Buffers a record until the end of the turn. If the first were sent at once, the second would wait for two
     /// fsyncs.
-    pub(crate) fn gather(&mut self, id: u64, record: Record) {
-        let (last, records) = self.gathered.get_or_insert_default();
+    pub(crate) fn buffer(&mut self, id: u64, record: Record) {
+        let (last, records) = self.buffered.get_or_insert_default();
         *last = id;
         records.push(record);
     }
 
     /// Sends the buffered records to the writer. Returns `false` if the writer has stopped.
-    pub(crate) async fn hand_over(&mut self) -> bool {
-        let Some(gathered) = self.gathered.take() else { return true };
-        self.records.send(gathered).await.is_ok()
+    pub(crate) async fn submit(&mut self) -> bool {
+        let Some(buffered) = self.buffered.take() else { return true };
+        self.records.send(buffered).await.is_ok()
     }
 }
 
@@ -55,24 +55,24 @@ fn write(
     durable: &watch::Sender<u64>,
 ) -> Result<(), Error> {
     while let Some((mut last, mut batch)) = records.blocking_recv() {
-        while batch.len() < BATCH {
+        while batch.len() < MAX_BATCH_RECORDS {
             let Ok((id, more)) = records.try_recv() else { break };
             last = id;
             batch.extend(more);
         }
-        fail_point::pass("checkpoint-due");
-        let mut said = false;
+        fail_point::hit("checkpoint-due");
+        let mut logged = false;
         while !file.append(&batch)? {
             if records.is_closed() {
                 // The agent is stopping. Unconfirmed records have had no effect and can be dropped.
                 return Ok(());
             }
-            if !std::mem::replace(&mut said, true) {
+            if !std::mem::replace(&mut logged, true) {
                 tracing::error!("the disk is full; the agent is stalled until the journal can be written");
             }
-            std::thread::sleep(FULL_PAUSE);
+            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         }
-        fail_point::pass("checkpoint-written");
+        fail_point::hit("checkpoint-written");
         durable.send_replace(last);
     }
     Ok(())

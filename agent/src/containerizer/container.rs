@@ -15,45 +15,45 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::isolators::{self, Isolator};
-use super::live::Live;
-use super::nameless::Nameless;
-use super::nursery::{End, Failure, Nursery, Supervisor};
-use super::ports::{Claims, Listeners};
-use super::recovery::Adopted;
-use super::spares::{self, Kind, Spare, Spares};
-use super::start::{Owner, Start, wanted_image};
-use super::watched::Watched;
+use super::live::RunningContainer;
+use super::nameless::DeletedFiles;
+use super::nursery::{RunningShim, ShimOutcome, SpawnError, Zygote};
+use super::ports::{ListeningSockets, PortAllocations};
+use super::recovery::AdoptedContainer;
+use super::spares::{self, PoolKey, PooledContainer, WarmPool};
+use super::start::{ContainerOwner, LaunchRequest, requested_image};
+use super::watched::PidFd;
 use super::{Cgroups, launcher, output, probes, watch};
 use crate::Error;
 use crate::config::Timers;
-use crate::executor_tokens::Tokens;
+use crate::executor_tokens::TokenSigner;
 use crate::fail_point;
 use crate::fetcher::Fetcher;
-use crate::images::{self, Images};
+use crate::images::{self, ImageStore};
 use crate::isolation::Isolation;
 use crate::layout::Layout;
-use crate::runtime::Handle;
+use crate::runtime::LoopHandle;
 use crate::supervise::processes;
-use crate::supervise::records::{self, Excess, Kill, Spec, Started};
+use crate::supervise::records::{self, ContainerSpec, ExceededLimitRecord, KillRecord, StartRecord};
 use crate::volumes;
 
 /// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
 /// cleaned up concurrently, because cleanup falls behind with fewer.
-const STARTS_MAX: usize = 16;
-const UNRECORDED: &str = "the shim exited without writing an exit record";
+const MAX_CONCURRENT_LAUNCHES: usize = 16;
+const NO_EXIT_RECORD: &str = "the shim exited without writing an exit record";
 
 /// The agent settings that containers need.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct ContainerizerSettings {
     pub(crate) layout: Layout,
     /// `ip:port` of the agent.
     pub(crate) endpoint: String,
     /// Path of the agent's executable, passed to tasks.
     pub(crate) executable: String,
-    pub(crate) supervisor_command: Vec<OsString>,
+    pub(crate) shim_command: Vec<OsString>,
     pub(crate) timers: Timers,
     /// Signs executor authentication tokens, if they are enabled.
-    pub(crate) tokens: Option<Tokens>,
+    pub(crate) tokens: Option<TokenSigner>,
 }
 
 /// Launches and kills containers.
@@ -62,23 +62,23 @@ pub(crate) struct Containerizer {
 }
 
 struct Shared {
-    settings: Settings,
+    settings: ContainerizerSettings,
     isolators: Vec<Box<dyn Isolator>>,
-    handle: Handle,
+    handle: LoopHandle,
     tracker: TaskTracker,
     /// Cancelled when the agent stops. Containers keep running.
     stop: CancellationToken,
-    starts: Semaphore,
-    removals: Semaphore,
-    live: Mutex<BTreeMap<Owner, Live>>,
+    launch_permits: Semaphore,
+    removal_permits: Semaphore,
+    running: Mutex<BTreeMap<ContainerOwner, RunningContainer>>,
     /// Cancellation tokens of the launches in progress, by container ID.
-    starting: Mutex<BTreeMap<String, CancellationToken>>,
+    launching: Mutex<BTreeMap<String, CancellationToken>>,
     fetcher: Fetcher,
     /// `None` disables container images.
-    images: Option<Images>,
-    looks: probes::Looks,
-    nursery: Nursery,
-    spares: Mutex<Spares>,
+    images: Option<ImageStore>,
+    checker: probes::Checker,
+    zygote: Zygote,
+    warm_pool: Mutex<WarmPool>,
 }
 
 impl Containerizer {
@@ -87,133 +87,135 @@ impl Containerizer {
     /// # Errors
     /// The isolation settings name something that does not exist.
     pub(crate) fn new(
-        settings: Settings,
+        settings: ContainerizerSettings,
         isolation: &Isolation,
         cgroups: Option<Cgroups>,
         fetcher: Fetcher,
-        images: Option<Images>,
-        handle: Handle,
+        images: Option<ImageStore>,
+        handle: LoopHandle,
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Result<Self, Error> {
-        let (nursery, work) = Nursery::new(&settings, stop.clone());
+        let (zygote, work) = Zygote::new(&settings, stop.clone());
         tracker.spawn(work);
         let shared = Shared {
-            nursery,
+            zygote,
             settings,
-            isolators: isolators::all(isolation, cgroups)?,
+            isolators: isolators::create_all(isolation, cgroups)?,
             handle,
             tracker,
             stop,
-            starts: Semaphore::new(STARTS_MAX),
-            removals: Semaphore::new(STARTS_MAX),
-            live: Mutex::default(),
-            starting: Mutex::default(),
-            spares: Mutex::default(),
+            launch_permits: Semaphore::new(MAX_CONCURRENT_LAUNCHES),
+            removal_permits: Semaphore::new(MAX_CONCURRENT_LAUNCHES),
+            running: Mutex::default(),
+            launching: Mutex::default(),
+            warm_pool: Mutex::default(),
             fetcher,
             images,
-            looks: probes::Looks::new()?,
+            checker: probes::Checker::new()?,
         };
         let shared = Arc::new(shared);
-        shared.tracker.spawn(shared.clone().expire_spares());
+        shared.tracker.spawn(shared.clone().expire_pooled());
         let timers = &shared.settings.timers;
         if isolation.enforce_disk {
-            let look = || {
-                let nameless = Nameless::look();
-                move |owner: &Owner, live: &Live, spec: &Spec| live.end_if_too_large(owner, spec, &nameless)
+            let begin_round = || {
+                let deleted = DeletedFiles::scan();
+                move |owner: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
+                    running.enforce_disk_quota(owner, spec, &deleted)
+                }
             };
-            shared.tracker.spawn(shared.clone().watch_all(timers.disk_watch, look));
+            shared.tracker.spawn(shared.clone().monitor_all(timers.disk_watch_interval, begin_round));
         }
-        if isolation.own_ports {
-            shared.tracker.spawn(shared.clone().watch_ports());
+        if isolation.enforce_ports {
+            shared.tracker.spawn(shared.clone().monitor_ports());
         }
-        if let Some(bytes_max) = isolation.output_bytes_max {
-            let look = move || {
-                let nameless = Nameless::look();
-                move |_: &Owner, live: &Live, spec: &Spec| {
-                    output::bound(Path::new(&spec.sandbox), bytes_max);
-                    for file in nameless.outputs(live.started.pid, spec) {
-                        output::bound_removed(&file, bytes_max);
+        if let Some(max_bytes) = isolation.max_output_bytes {
+            let begin_round = move || {
+                let deleted = DeletedFiles::scan();
+                move |_: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
+                    output::trim(Path::new(&spec.sandbox), max_bytes);
+                    for file in deleted.open_outputs(running.started.pid, spec) {
+                        output::trim_deleted(&file, max_bytes);
                     }
                 }
             };
-            shared.tracker.spawn(shared.clone().watch_all(timers.output_watch, look));
+            shared.tracker.spawn(shared.clone().monitor_all(timers.output_watch_interval, begin_round));
         }
         Ok(Self { shared })
     }
 
     /// Launches a command or an executor and reports the outcome to the event loop.
-    pub(crate) fn launch(&self, start: impl Into<Start>) {
-        let (shared, start) = (self.shared.clone(), start.into());
+    pub(crate) fn launch(&self, request: impl Into<LaunchRequest>) {
+        let (shared, request) = (self.shared.clone(), request.into());
         // Register the token now, because the launch may be cancelled before the spawned task runs.
-        let given_up = CancellationToken::new();
-        shared.starting().insert(start.container_id.clone(), given_up.clone());
-        self.shared.tracker.spawn(Box::pin(shared.run(start, given_up)));
+        let cancel = CancellationToken::new();
+        shared.launching().insert(request.container_id.clone(), cancel.clone());
+        self.shared.tracker.spawn(Box::pin(shared.run(request, cancel)));
     }
 
     /// Monitors containers that an earlier run of the agent started.
-    pub(crate) fn adopt(&self, adopted: Vec<Adopted>) {
-        for one in adopted {
+    pub(crate) fn adopt(&self, adopted: Vec<AdoptedContainer>) {
+        for container in adopted {
             let shared = self.shared.clone();
-            shared.remember(&one.owner, &one.container_id, one.started);
-            self.shared.tracker.spawn(async move { shared.watch_adopted(one).await });
+            shared.track(&container.owner, &container.container_id, container.started);
+            self.shared.tracker.spawn(async move { shared.watch_adopted(container).await });
         }
     }
 
     /// Cancels the slow steps of a launch: unpacking the image and fetching files.
-    pub(crate) fn give_up(&self, container_id: &str) {
-        if let Some(start) = self.shared.starting().get(container_id) {
-            start.cancel();
+    pub(crate) fn cancel_launch(&self, container_id: &str) {
+        if let Some(cancel) = self.shared.launching().get(container_id) {
+            cancel.cancel();
         }
     }
 
     /// Changes the resource limits of an executor's container.
-    pub(crate) fn resize(&self, executor: &ExecutorKey, allowance: &ResourceLimits) {
-        let owner = Owner::Executor(executor.clone());
-        let Some(live) = self.shared.live().get_mut(&owner).map(|live| {
-            live.disk_bytes = allowance.disk_bytes;
-            live.clone()
+    pub(crate) fn resize(&self, executor: &ExecutorKey, limits: &ResourceLimits) {
+        let owner = ContainerOwner::Executor(executor.clone());
+        let Some(running) = self.shared.running().get_mut(&owner).map(|running| {
+            running.disk_bytes = limits.disk_bytes;
+            running.clone()
         }) else {
             return;
         };
-        let Some(container_id) = live.folder.file_name().and_then(|name| name.to_str()) else { return };
+        let Some(container_id) = running.dir.file_name().and_then(|name| name.to_str()) else { return };
         for isolator in &self.shared.isolators {
-            if let Err(error) = isolator.resize(container_id, allowance) {
+            if let Err(error) = isolator.resize(container_id, limits) {
                 tracing::warn!(%owner, %error, "failed to resize the executor; it keeps its limits");
             }
         }
     }
 
     /// Runs one check of a task and reports the result to the event loop, unless the container terminates first.
-    pub(crate) fn probe(&self, probe: Probe) {
-        let live = self.shared.live().get(&Owner::Task(probe.task.clone())).cloned();
-        let Some(live) = live.filter(Live::touch) else { return };
+    pub(crate) fn run_check(&self, check: Probe) {
+        let running = self.shared.running().get(&ContainerOwner::Task(check.task.clone())).cloned();
+        let Some(running) = running.filter(RunningContainer::claim_for_access) else { return };
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
-            let enter = || launcher::program(&shared.settings, &probe.container_id);
-            let seen = tokio::select! {
-                seen = shared.looks.look(&probe.method, probe.timeout_ms, &live.folder, enter) => seen,
-                () = live.ended.cancelled() => return,
+            let enter = || launcher::helper_command(&shared.settings, &check.container_id);
+            let result = tokio::select! {
+                result = shared.checker.check(&check.method, check.timeout_ms, &running.dir, enter) => result,
+                () = running.exited.cancelled() => return,
             };
-            if let CheckResult::Failed { message } = &seen {
-                tracing::debug!(task = %probe.task, message, "task check produced no result");
+            if let CheckResult::Failed { message } = &result {
+                tracing::debug!(task = %check.task, message, "task check produced no result");
             }
-            let Probe { task, container_id, kind, .. } = probe;
-            shared.handle.input(Input::Probed { task, container_id, kind, result: seen }).await;
+            let Probe { task, container_id, kind: key, .. } = check;
+            shared.handle.send_input(Input::Probed { task, container_id, kind: key, result }).await;
         });
     }
 
     /// Terminates a command, with SIGKILL after the grace period.
-    pub(crate) fn kill(&self, owner: &Owner, grace_ms: u64) {
-        let Some(live) = self.shared.live().get(owner).cloned() else {
+    pub(crate) fn kill(&self, owner: &ContainerOwner, grace_ms: u64) {
+        let Some(running) = self.shared.running().get(owner).cloned() else {
             tracing::debug!(%owner, "no running container to kill");
             return;
         };
-        live.end(owner, Kill { grace_ms, excess: None });
+        running.kill(owner, KillRecord { grace_ms, exceeded: None });
     }
 
     /// Destroys and creates persistent volumes. Destroying only renames; the contents are deleted in the background.
-    pub(crate) fn volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
+    pub(crate) fn update_volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
         let layout = &self.shared.settings.layout;
         for name in destroy {
             if let Err(error) = volumes::destroy(layout, name) {
@@ -232,24 +234,23 @@ impl Containerizer {
     }
 
     /// Links volumes into the sandbox of a running executor and reports the outcome to the event loop.
-    pub(crate) fn show_volumes(&self, show: ExposeVolumes) {
+    pub(crate) fn expose_volumes(&self, request: ExposeVolumes) {
         let shared = self.shared.clone();
         self.shared.tracker.spawn(async move {
-            let ExposeVolumes { executor, container_id, agent_id, tasks, requested: wanted, in_use: held } =
-                show;
+            let ExposeVolumes { executor, container_id, agent_id, tasks, requested, in_use } = request;
             let layout = shared.settings.layout.clone();
             let runs = layout.runs(&agent_id, &executor.framework_id, &executor.executor_id);
             let sandbox = runs.join(&container_id);
-            let work = move || volumes::show(&layout, &wanted, &held, &sandbox);
-            let Some(shown) = shared.blocking(work).await else { return };
-            let failure = shown.err().map(|error| format!("failed to link the task's volumes: {error}"));
-            shared.handle.input(Input::VolumesExposed { executor, container_id, tasks, failure }).await;
+            let work = move || volumes::expose(&layout, &requested, &in_use, &sandbox);
+            let Some(exposed) = shared.run_blocking(work).await else { return };
+            let failure = exposed.err().map(|error| format!("failed to link the task's volumes: {error}"));
+            shared.handle.send_input(Input::VolumesExposed { executor, container_id, tasks, failure }).await;
         });
     }
 
     /// Releases the runtime state of a container that the core has forgotten.
     pub(crate) fn forget(&self, container_id: String) {
-        if !self.shared.spares().forgotten(&container_id) {
+        if !self.shared.warm_pool().on_forgotten(&container_id) {
             self.shared.remove(container_id);
         }
     }
@@ -259,207 +260,221 @@ impl Shared {
     fn remove(self: &Arc<Self>, container_id: String) {
         let shared = self.clone();
         self.tracker.spawn(async move {
-            let _permit = shared.removals.acquire().await;
-            let own = shared.clone();
+            let _permit = shared.removal_permits.acquire().await;
+            let this = shared.clone();
             shared
-                .blocking(move || launcher::remove(&own.settings.layout, &own.isolators, &container_id))
+                .run_blocking(move || launcher::remove(&this.settings.layout, &this.isolators, &container_id))
                 .await;
         });
     }
 
     /// Removes expired containers from the warm pool, and all of them when the agent stops.
-    async fn expire_spares(self: Arc<Self>) {
-        let mut goes_on = true;
-        while goes_on {
-            goes_on = self.stop.run_until_cancelled(tokio::time::sleep(spares::KEPT / 2)).await.is_some();
-            let by = Instant::now() + if goes_on { Duration::ZERO } else { spares::KEPT };
-            let old = self.spares().expire(by);
-            old.into_iter().for_each(|container_id| self.remove(container_id));
+    async fn expire_pooled(self: Arc<Self>) {
+        let mut keep_running = true;
+        while keep_running {
+            keep_running =
+                self.stop.run_until_cancelled(tokio::time::sleep(spares::POOL_TTL / 2)).await.is_some();
+            let deadline = Instant::now() + if keep_running { Duration::ZERO } else { spares::POOL_TTL };
+            let expired = self.warm_pool().expire(deadline);
+            expired.into_iter().for_each(|container_id| self.remove(container_id));
         }
     }
 
-    /// Periodically inspects all containers in turn. `begin` is called once per round and returns the function to run
+    /// Periodically inspects all containers in turn. `begin_round` is called once per round and returns the function to run
     /// on each container; both may block.
-    async fn watch_all<L: Fn(&Owner, &Live, &Spec) + 'static>(
+    async fn monitor_all<L: Fn(&ContainerOwner, &RunningContainer, &ContainerSpec) + 'static>(
         self: Arc<Self>,
-        pause: Duration,
-        begin: impl Fn() -> L + Clone + Send + 'static,
+        interval: Duration,
+        begin_round: impl Fn() -> L + Clone + Send + 'static,
     ) {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(interval) => {}
                 () = self.stop.cancelled() => return,
             }
-            let (all, begin) = (self.live().clone(), begin.clone());
-            let look_at_all = move || {
-                let look = begin();
-                for (owner, live) in all {
-                    if let Ok(spec) = records::read_spec(&live.folder) {
-                        look(&owner, &live, &spec);
+            let (containers, begin_round) = (self.running().clone(), begin_round.clone());
+            let inspect_all = move || {
+                let inspect = begin_round();
+                for (owner, running) in containers {
+                    if let Ok(spec) = records::read_spec(&running.dir) {
+                        inspect(&owner, &running, &spec);
                     }
                 }
             };
-            if self.blocking(look_at_all).await.is_none() {
+            if self.run_blocking(inspect_all).await.is_none() {
                 return;
             }
         }
     }
 
     /// Periodically kills the containers that listen on a port that may be allocated to another container.
-    async fn watch_ports(self: Arc<Self>) -> Option<()> {
+    async fn monitor_ports(self: Arc<Self>) -> Option<()> {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(self.settings.timers.ports_watch) => {}
+                () = tokio::time::sleep(self.settings.timers.ports_watch_interval) => {}
                 () = self.stop.cancelled() => return None,
             }
             // Tasks start and stop during the scan, so a port must be forbidden both before and after it.
-            let (before, all) = (self.handle.look(Claims::of).await?, self.live().clone());
-            let look = move || {
-                let listeners = Listeners::look();
-                all.into_iter().map(|(owner, live)| (live.ports(&listeners), owner, live)).collect::<Vec<_>>()
+            let (before, containers) =
+                (self.handle.query(PortAllocations::of).await?, self.running().clone());
+            let scan = move || {
+                let listeners = ListeningSockets::scan();
+                containers
+                    .into_iter()
+                    .map(|(owner, running)| (running.listening_ports(&listeners), owner, running))
+                    .collect::<Vec<_>>()
             };
-            let seen = self.blocking(look).await?;
-            let after = self.handle.look(Claims::of).await?;
-            for (ports, owner, live) in seen {
-                let id = live.folder.file_name().unwrap_or_default().to_string_lossy();
-                let port =
-                    ports.into_iter().find(|port| before.forbid(&id, *port) && after.forbid(&id, *port));
+            let listening = self.run_blocking(scan).await?;
+            let after = self.handle.query(PortAllocations::of).await?;
+            for (ports, owner, running) in listening {
+                let id = running.dir.file_name().unwrap_or_default().to_string_lossy();
+                let port = ports
+                    .into_iter()
+                    .find(|port| before.is_forbidden(&id, *port) && after.is_forbidden(&id, *port));
                 if port.is_some() {
                     tracing::info!(%owner, port, "killing a container that listens on an unallocated port");
-                    let excess = Excess { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
-                    live.end(&owner, Kill { grace_ms: 0, excess: Some(excess) });
+                    let exceeded = ExceededLimitRecord { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
+                    running.kill(&owner, KillRecord { grace_ms: 0, exceeded: Some(exceeded) });
                 }
             }
         }
     }
 
-    fn live(&self) -> std::sync::MutexGuard<'_, BTreeMap<Owner, Live>> {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<ContainerOwner, RunningContainer>> {
         // Nothing panics while the lock is held, and the map would be consistent even then.
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn spares(&self) -> std::sync::MutexGuard<'_, Spares> {
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    fn warm_pool(&self) -> std::sync::MutexGuard<'_, WarmPool> {
+        self.warm_pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CancellationToken>> {
-        self.starting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn launching(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CancellationToken>> {
+        self.launching.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn remember(&self, owner: &Owner, container_id: &str, started: Started) {
-        let folder = self.settings.layout.container(container_id);
-        let (ended, tracker) = (self.stop.child_token(), self.tracker.clone());
-        self.live().insert(owner.clone(), Live::new(folder, started, ended, tracker));
+    fn track(&self, owner: &ContainerOwner, container_id: &str, started: StartRecord) {
+        let dir = self.settings.layout.container(container_id);
+        let (exited, tracker) = (self.stop.child_token(), self.tracker.clone());
+        self.running().insert(owner.clone(), RunningContainer::new(dir, started, exited, tracker));
     }
 
-    async fn run(self: Arc<Self>, start: Start, given_up: CancellationToken) {
-        let (owner, container_id) = (start.owner.clone(), start.container_id.clone());
-        let user = start.user().to_owned();
-        let kind = Kind { framework_id: start.framework_id.clone(), user, allowance: start.allowance };
-        let started = self.start(start, &kind, given_up).await;
-        self.starting().remove(&container_id);
-        let supervisor = match started {
-            Ok(supervisor) => supervisor,
-            Err(Stopped::Failed(message)) => {
-                self.handle.input(owner.launch_failed(message)).await;
+    async fn run(self: Arc<Self>, request: LaunchRequest, cancel: CancellationToken) {
+        let (owner, container_id) = (request.owner.clone(), request.container_id.clone());
+        let user = request.user().to_owned();
+        let key = PoolKey { framework_id: request.framework_id.clone(), user, limits: request.limits };
+        let started = self.start_container(request, &key, cancel).await;
+        self.launching().remove(&container_id);
+        let shim = match started {
+            Ok(shim) => shim,
+            Err(LaunchError::Failed(message)) => {
+                self.handle.send_input(owner.launch_failed(message)).await;
                 return;
             }
-            Err(Stopped::AgentLeaves) => return,
+            Err(LaunchError::AgentStopping) => return,
         };
-        let started = supervisor.started;
-        self.remember(&owner, &container_id, started);
-        self.handle.input(owner.clone().launched(started.pid.cast_unsigned())).await;
-        let ended = tokio::select! {
+        let started = shim.started;
+        self.track(&owner, &container_id, started);
+        self.handle.send_input(owner.clone().launched(started.pid.cast_unsigned())).await;
+        let exited = tokio::select! {
             biased;
             () = self.stop.cancelled() => return,
-            ended = supervisor.ended => ended,
+            exited = shim.exited => exited,
         };
-        match ended {
-            Ok(End::Gone) => self.conclude(owner, container_id, UNRECORDED.to_owned()).await,
-            Ok(End::Waits(supervisor, status)) => {
-                if self.live().get(&owner).is_some_and(Live::spare) {
-                    self.spares().ended(Spare { container_id, kind, supervisor, ended_at: Instant::now() });
+        match exited {
+            Ok(ShimOutcome::Exited) => self.finalize(owner, container_id, NO_EXIT_RECORD.to_owned()).await,
+            Ok(ShimOutcome::Idle(shim, status)) => {
+                if self.running().get(&owner).is_some_and(RunningContainer::claim_for_pool) {
+                    self.warm_pool().exited(PooledContainer {
+                        container_id,
+                        key,
+                        shim,
+                        exited_at: Instant::now(),
+                    });
                 }
-                self.report_end(owner, Exit::Status { status, kill_requested: false }).await;
+                self.report_exit(owner, Exit::Status { status, kill_requested: false }).await;
             }
             // The zygote that forked the shim is gone.
-            Err(_) => self.watch_adopted(Adopted { owner, container_id, started }).await,
+            Err(_) => self.watch_adopted(AdoptedContainer { owner, container_id, started }).await,
         }
     }
 
     /// Launches the container and returns its shim once the command is running.
-    async fn start(
+    async fn start_container(
         self: &Arc<Self>,
-        mut start: Start,
-        kind: &Kind,
-        given_up: CancellationToken,
-    ) -> Result<Supervisor, Stopped> {
-        if let Some(name) = wanted_image(start.container.as_ref()) {
-            let missing = || Stopped::Failed(images::MISSING.to_owned());
+        mut request: LaunchRequest,
+        key: &PoolKey,
+        cancel: CancellationToken,
+    ) -> Result<RunningShim, LaunchError> {
+        if let Some(name) = requested_image(request.container.as_ref()) {
+            let missing = || LaunchError::Failed(images::NO_IMAGE_DIR.to_owned());
             let images = self.images.as_ref().ok_or_else(missing)?;
-            let got = tokio::select! {
-                got = images.get(name) => got,
-                () = given_up.cancelled() => Err("killed while its image was being unpacked".to_owned()),
-                () = self.stop.cancelled() => return Err(Stopped::AgentLeaves),
+            let image = tokio::select! {
+                image = images.get(name) => image,
+                () = cancel.cancelled() => Err("killed while its image was being unpacked".to_owned()),
+                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
             };
-            start.image = Some(got.map_err(Stopped::Failed)?);
+            request.image = Some(image.map_err(LaunchError::Failed)?);
         }
-        let container_id = start.container_id.clone();
-        let uris = start.command.uris.clone();
-        let mut permit = self.permit().await?;
+        let container_id = request.container_id.clone();
+        let uris = request.command.uris.clone();
+        let mut permit = self.acquire_permit().await?;
         let (shared, timeout) = (self.clone(), self.settings.timers.launch_timeout);
-        let mut spare = None;
-        if matches!(start.owner, Owner::Task(_)) {
-            (spare, start.is_wanted_again) = self.spares().start(kind, Instant::now());
+        let mut pooled = None;
+        if matches!(request.owner, ContainerOwner::Task(_)) {
+            (pooled, request.should_pool) = self.warm_pool().on_launch(key, Instant::now());
         }
-        let preparing = self.blocking(move || {
+        let preparing = self.run_blocking(move || {
             let Shared { settings, isolators, .. } = &*shared;
-            let spare =
-                spare.filter(|one| launcher::inherit(settings, isolators, &one.container_id, &mut start));
-            launcher::prepare(settings, isolators, &start).map(|spec| (spec, spare.map(|one| one.supervisor)))
+            let pooled = pooled
+                .filter(|entry| launcher::reuse(settings, isolators, &entry.container_id, &mut request));
+            launcher::prepare(settings, isolators, &request)
+                .map(|spec| (spec, pooled.map(|entry| entry.shim)))
         });
-        let (spec, waiting) = match tokio::time::timeout(timeout, preparing).await {
+        let (spec, idle) = match tokio::time::timeout(timeout, preparing).await {
             Ok(Some(Ok(prepared))) => {
-                fail_point::pass("container-prepared");
+                fail_point::hit("container-prepared");
                 prepared
             }
             Ok(Some(Err(error))) => {
-                return Err(Stopped::Failed(format!("failed to prepare the container: {error}")));
+                return Err(LaunchError::Failed(format!("failed to prepare the container: {error}")));
             }
-            Ok(None) => return Err(Stopped::AgentLeaves),
+            Ok(None) => return Err(LaunchError::AgentStopping),
             // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
             Err(_) => {
-                return Err(Stopped::Failed(format!("the container was not prepared within {timeout:?}")));
+                return Err(LaunchError::Failed(format!(
+                    "the container was not prepared within {timeout:?}"
+                )));
             }
         };
         if !uris.is_empty() {
             // Fetching can be slow and does not count towards the limit on concurrent launches.
             drop(permit);
             let helper = || {
-                let mut command = launcher::program(&self.settings, &container_id);
+                let mut command = launcher::helper_command(&self.settings, &container_id);
                 command.arg("fetch");
                 command
             };
             let fetched = tokio::select! {
                 fetched = self.fetcher.fetch(&uris, &spec, helper) => fetched,
-                () = given_up.cancelled() => Err("killed while its files were being fetched".to_owned()),
-                () = self.stop.cancelled() => return Err(Stopped::AgentLeaves),
+                () = cancel.cancelled() => Err("killed while its files were being fetched".to_owned()),
+                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
             };
-            fetched.map_err(Stopped::Failed)?;
-            permit = self.permit().await?;
+            fetched.map_err(LaunchError::Failed)?;
+            permit = self.acquire_permit().await?;
         }
-        let folder = self.settings.layout.container(&container_id);
+        let dir = self.settings.layout.container(&container_id);
         let started = tokio::select! {
             // The zygote client stops with the agent; that must not be reported as a launch failure.
             biased;
-            () = self.stop.cancelled() => return Err(Stopped::AgentLeaves),
-            started = self.nursery.start(&folder, waiting, timeout) => started,
+            () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
+            started = self.zygote.spawn_shim(&dir, idle, timeout) => started,
         };
         drop(permit);
-        let Failure { message, pid } = match started {
-            Ok(supervisor) => {
-                fail_point::pass("command-started");
-                return Ok(supervisor);
+        let SpawnError { message, pid } = match started {
+            Ok(shim) => {
+                fail_point::hit("command-started");
+                return Ok(shim);
             }
             Err(failed) => failed,
         };
@@ -467,35 +482,35 @@ impl Shared {
             // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
             processes::signal(pid, Signal::SIGKILL);
         }
-        let what = message.clone();
-        self.blocking(move || watch::break_off(&folder, &container_id, &what)).await;
-        Err(Stopped::Failed(message))
+        let reason = message.clone();
+        self.run_blocking(move || watch::abort_launch(&dir, &container_id, &reason)).await;
+        Err(LaunchError::Failed(message))
     }
 
-    async fn permit(&self) -> Result<SemaphorePermit<'_>, Stopped> {
+    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, LaunchError> {
         tokio::select! {
-            permit = self.starts.acquire() => permit.map_err(|_| Stopped::AgentLeaves),
-            () = self.stop.cancelled() => Err(Stopped::AgentLeaves),
+            permit = self.launch_permits.acquire() => permit.map_err(|_| LaunchError::AgentStopping),
+            () = self.stop.cancelled() => Err(LaunchError::AgentStopping),
         }
     }
 
-    async fn watch_adopted(self: Arc<Self>, adopted: Adopted) {
-        let folder = self.settings.layout.container(&adopted.container_id);
+    async fn watch_adopted(self: Arc<Self>, adopted: AdoptedContainer) {
+        let dir = self.settings.layout.container(&adopted.container_id);
         // Many long-running containers may be adopted after an upgrade, so wait on a pidfd before polling the lock.
-        if let Ok(watched) = Watched::new(adopted.started.pid)
+        if let Ok(pidfd) = PidFd::open(adopted.started.pid)
             && processes::is_alive(adopted.started)
         {
             tokio::select! {
-                () = watched.ended() => {}
+                () = pidfd.exited() => {}
                 () = self.stop.cancelled() => return,
             }
         }
         loop {
             tokio::select! {
-                () = tokio::time::sleep(watch::LOOK_INTERVAL) => {}
+                () = tokio::time::sleep(watch::POLL_INTERVAL) => {}
                 () = self.stop.cancelled() => return,
             }
-            match records::try_lock(&folder) {
+            match records::try_lock(&dir) {
                 Ok(None) => {}
                 Ok(Some(_)) => break,
                 Err(error) => {
@@ -506,33 +521,34 @@ impl Shared {
                 }
             }
         }
-        self.conclude(adopted.owner, adopted.container_id, UNRECORDED.to_owned()).await;
+        self.finalize(adopted.owner, adopted.container_id, NO_EXIT_RECORD.to_owned()).await;
     }
 
-    async fn conclude(self: Arc<Self>, owner: Owner, container_id: String, what: String) {
-        let folder = self.settings.layout.container(&container_id);
-        let Some(exit) = self.blocking(move || watch::conclude(&folder, &container_id, &what)).await else {
+    async fn finalize(self: Arc<Self>, owner: ContainerOwner, container_id: String, reason: String) {
+        let dir = self.settings.layout.container(&container_id);
+        let Some(exit) = self.run_blocking(move || watch::finalize(&dir, &container_id, &reason)).await
+        else {
             return;
         };
-        self.report_end(owner, exit).await;
+        self.report_exit(owner, exit).await;
     }
 
-    async fn report_end(&self, owner: Owner, exit: Exit) {
-        fail_point::pass("end-seen");
-        if let Some(live) = self.live().remove(&owner) {
-            live.ended.cancel();
+    async fn report_exit(&self, owner: ContainerOwner, exit: Exit) {
+        fail_point::hit("end-seen");
+        if let Some(running) = self.running().remove(&owner) {
+            running.exited.cancel();
         }
-        self.handle.input(owner.exited(exit)).await;
+        self.handle.send_input(owner.exited(exit)).await;
     }
 
     /// Runs blocking work on a thread that the tracker waits for. Returns `None` if the runtime is shutting down.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         self.tracker.spawn_blocking(work).await.ok()
     }
 }
 
-enum Stopped {
+enum LaunchError {
     Failed(String),
     /// The agent is stopping. Its next run finds out how far the launch got.
-    AgentLeaves,
+    AgentStopping,
 }

@@ -7,37 +7,42 @@ use std::time::Duration;
 
 use tepui_proto::{duration, v1};
 
-use super::Settings;
-use super::start::{Owner, Start};
+use super::ContainerizerSettings;
+use super::start::{ContainerOwner, LaunchRequest};
 use crate::executor_tokens::Claims;
 use crate::supervise::processes::CONTAINER_VARIABLE;
 
 /// Maximum backoff between an executor's attempts to subscribe. Only passed to executors; the agent does not use it.
-const SUBSCRIPTION_BACKOFF_MAX: Duration = Duration::from_secs(2);
+const MAX_SUBSCRIPTION_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Variable that holds an executor's authentication token. It must not be passed to any other process.
-pub(crate) const TOKEN: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
+pub(crate) const TOKEN_VARIABLE: &str = "MESOS_EXECUTOR_AUTHENTICATION_TOKEN";
 
 /// Prefixes of variables that containers do not inherit: the agent's settings and the operator's secret.
-const PRIVATE: [&[u8]; 3] = [b"LIBPROCESS_", b"MESOS_", b"TEPUI_"];
+const PRIVATE_PREFIXES: [&[u8]; 3] = [b"LIBPROCESS_", b"MESOS_", b"TEPUI_"];
 
 /// Returns the part of the agent's environment that a container inherits: as in Mesos, all but the agent's private
 /// variables.
 pub(super) fn inherited(
-    own: impl Iterator<Item = (OsString, OsString)>,
+    agent_variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (OsString, OsString)> {
-    own.filter(|(name, _)| !PRIVATE.iter().any(|prefix| name.as_bytes().starts_with(prefix)))
+    agent_variables
+        .filter(|(name, _)| !PRIVATE_PREFIXES.iter().any(|prefix| name.as_bytes().starts_with(prefix)))
 }
 
 /// Returns the variables in order. A later one overrides an earlier one of the same name.
-pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Vec<(String, String)> {
-    let checkpoint = start.framework.checkpoint();
+pub(super) fn variables(
+    settings: &ContainerizerSettings,
+    request: &LaunchRequest,
+    sandbox: &str,
+) -> Vec<(String, String)> {
+    let checkpoint = request.framework.checkpoint();
     let mut variables: Vec<(String, String)> = [
         ("MESOS_SANDBOX", sandbox),
         ("MESOS_DIRECTORY", sandbox),
-        ("MESOS_EXECUTOR_ID", &start.executor_id),
-        ("MESOS_FRAMEWORK_ID", &start.framework_id),
-        ("MESOS_SLAVE_ID", &start.agent_id),
+        ("MESOS_EXECUTOR_ID", &request.executor_id),
+        ("MESOS_FRAMEWORK_ID", &request.framework_id),
+        ("MESOS_SLAVE_ID", &request.agent_id),
         ("MESOS_AGENT_ENDPOINT", &settings.endpoint),
         ("MESOS_CHECKPOINT", if checkpoint { "1" } else { "0" }),
         ("TEPUI_BIN", &settings.executable),
@@ -47,9 +52,9 @@ pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Ve
     let mut add = |name: &str, value: String| variables.push((name.to_owned(), value));
     // A command gets the variables that Mesos' command executor would pass on to it.
     add("MESOS_SLAVE_PID", format!("slave(1)@{}", settings.endpoint));
-    let grace = match &start.owner {
-        Owner::Task(_) => settings.timers.executor_shutdown_grace,
-        Owner::Executor(_) => Duration::from_millis(start.grace_ms),
+    let grace = match &request.owner {
+        ContainerOwner::Task(_) => settings.timers.executor_shutdown_grace,
+        ContainerOwner::Executor(_) => Duration::from_millis(request.grace_ms),
     };
     add("MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD", duration::format(grace));
     add("MESOS_HTTP_COMMAND_EXECUTOR", "0".to_owned());
@@ -59,30 +64,34 @@ pub(super) fn variables(settings: &Settings, start: &Start, sandbox: &str) -> Ve
     add("LIBPROCESS_PORT", "0".to_owned());
     if checkpoint {
         add("MESOS_RECOVERY_TIMEOUT", duration::format(settings.timers.recovery_timeout));
-        add("MESOS_SUBSCRIPTION_BACKOFF_MAX", duration::format(SUBSCRIPTION_BACKOFF_MAX));
+        add("MESOS_SUBSCRIPTION_BACKOFF_MAX", duration::format(MAX_SUBSCRIPTION_BACKOFF));
     }
-    match &start.owner {
-        Owner::Task(task) => add("MESOS_TASK_ID", task.task_id.clone()),
-        Owner::Executor(executor) => {
+    match &request.owner {
+        ContainerOwner::Task(task) => add("MESOS_TASK_ID", task.task_id.clone()),
+        ContainerOwner::Executor(executor) => {
             if let Some(tokens) = &settings.tokens {
-                let claims = Claims::new(&executor.framework_id, &executor.executor_id, &start.container_id);
-                add(TOKEN, tokens.sign(&claims));
+                let claims =
+                    Claims::new(&executor.framework_id, &executor.executor_id, &request.container_id);
+                add(TOKEN_VARIABLE, tokens.sign(&claims));
             }
         }
     }
     // In Mesos, only the built-in executors get this variable.
-    if let Some(role) = allocation_role(&start.resources).filter(|_| start.is_built_in) {
+    if let Some(role) = allocation_role(&request.resources).filter(|_| request.is_built_in) {
         add("MESOS_ALLOCATION_ROLE", role.to_owned());
     }
-    let wanted = start.command.environment.iter().flat_map(|environment| &environment.variables);
-    variables.extend(wanted.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
+    let requested = request.command.environment.iter().flat_map(|environment| &environment.variables);
+    variables.extend(requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
     // These come last so that they cannot be overridden: they identify the container's processes.
-    variables.extend(marks(settings, &start.container_id));
+    variables.extend(marker_variables(settings, &request.container_id));
     variables
 }
 
 /// Returns the marker variables that identify the processes of a container.
-pub(super) fn marks(settings: &Settings, container_id: &str) -> [(String, String); 2] {
+pub(super) fn marker_variables(
+    settings: &ContainerizerSettings,
+    container_id: &str,
+) -> [(String, String); 2] {
     [
         ("TEPUI_WORK_DIR".to_owned(), settings.layout.work_dir().display().to_string()),
         (CONTAINER_VARIABLE.to_owned(), container_id.to_owned()),
@@ -103,21 +112,21 @@ mod tests {
     use crate::config::Timers;
     use crate::layout::Layout;
 
-    fn settings(folder: &std::path::Path, endpoint: &str) -> Settings {
-        let (layout, _lock) = Layout::open(folder).unwrap();
-        Settings {
+    fn settings(dir: &std::path::Path, endpoint: &str) -> ContainerizerSettings {
+        let (layout, _lock) = Layout::open(dir).unwrap();
+        ContainerizerSettings {
             layout,
             endpoint: endpoint.to_owned(),
             executable: "/bin/tepui".to_owned(),
-            supervisor_command: Vec::new(),
+            shim_command: Vec::new(),
             timers: Timers::default(),
             tokens: None,
         }
     }
 
-    fn start(owner: Owner, is_built_in: bool, checkpoint: bool) -> Start {
+    fn launch_request(owner: ContainerOwner, is_built_in: bool, checkpoint: bool) -> LaunchRequest {
         let allocation = v1::resource::AllocationInfo { role: Some("etl".to_owned()) };
-        Start {
+        LaunchRequest {
             owner,
             container_id: "c".to_owned(),
             agent_id: "a".to_owned(),
@@ -128,16 +137,16 @@ mod tests {
             resources: vec![v1::Resource { allocation_info: Some(allocation), ..Default::default() }],
             container: None,
             image: None,
-            inherits: false,
-            is_wanted_again: false,
-            allowance: Default::default(),
+            reuses_isolation: false,
+            should_pool: false,
+            limits: Default::default(),
             grace_ms: 1_500,
             is_built_in,
         }
     }
 
     /// Variables that every container gets.
-    const ALWAYS: [&str; 14] = [
+    const COMMON_VARIABLES: [&str; 14] = [
         "LIBPROCESS_IP",
         "LIBPROCESS_PORT",
         "MESOS_AGENT_ENDPOINT",
@@ -156,43 +165,41 @@ mod tests {
 
     #[test]
     fn each_kind_of_executor_has_its_variables_and_no_others() {
-        let folder = tempfile::tempdir().unwrap();
-        let custom = || Owner::Executor(ExecutorKey::new("f", "e"));
-        let command = || Owner::Task(TaskKey::new("f", "t"));
+        let dir = tempfile::tempdir().unwrap();
+        let custom = || ContainerOwner::Executor(ExecutorKey::new("f", "e"));
+        let command = || ContainerOwner::Task(TaskKey::new("f", "t"));
         let checkpointed = ["MESOS_RECOVERY_TIMEOUT", "MESOS_SUBSCRIPTION_BACKOFF_MAX"];
         let cases = [
-            (start(custom(), false, false), &[][..], false),
-            (start(custom(), false, true), &[], true),
-            (start(custom(), true, false), &["MESOS_ALLOCATION_ROLE"], false),
-            (start(command(), true, false), &["MESOS_ALLOCATION_ROLE", "MESOS_TASK_ID"], false),
-            (start(command(), true, true), &["MESOS_ALLOCATION_ROLE", "MESOS_TASK_ID"], true),
+            (launch_request(custom(), false, false), &[][..], false),
+            (launch_request(custom(), false, true), &[], true),
+            (launch_request(custom(), true, false), &["MESOS_ALLOCATION_ROLE"], false),
+            (launch_request(command(), true, false), &["MESOS_ALLOCATION_ROLE", "MESOS_TASK_ID"], false),
+            (launch_request(command(), true, true), &["MESOS_ALLOCATION_ROLE", "MESOS_TASK_ID"], true),
         ];
-        for (start, more, checkpoint) in cases {
+        for (request, extra, checkpoint) in cases {
             let all: BTreeMap<String, String> =
-                variables(&settings(folder.path(), "10.0.0.7:5051"), &start, "/sandbox")
-                    .into_iter()
-                    .collect();
-            let mut expected: Vec<&str> = ALWAYS.iter().chain(more).copied().collect();
+                variables(&settings(dir.path(), "10.0.0.7:5051"), &request, "/sandbox").into_iter().collect();
+            let mut expected: Vec<&str> = COMMON_VARIABLES.iter().chain(extra).copied().collect();
             expected.extend(checkpointed.iter().filter(|_| checkpoint));
             expected.push(CONTAINER_VARIABLE);
             expected.sort_unstable();
-            assert_eq!(all.keys().collect::<Vec<_>>(), expected, "{start:?}");
+            assert_eq!(all.keys().collect::<Vec<_>>(), expected, "{request:?}");
             assert_eq!(all["MESOS_CHECKPOINT"], if checkpoint { "1" } else { "0" });
-            let grace = if start.is_built_in && more.len() == 2 { "5secs" } else { "1500ms" };
+            let grace = if request.is_built_in && extra.len() == 2 { "5secs" } else { "1500ms" };
             assert_eq!(all["MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD"], grace);
             assert_eq!(all["MESOS_SLAVE_PID"], "slave(1)@10.0.0.7:5051");
             assert_eq!(
                 all.get("MESOS_ALLOCATION_ROLE").map(String::as_str),
-                start.is_built_in.then_some("etl")
+                request.is_built_in.then_some("etl")
             );
         }
     }
 
     #[test]
     fn libprocess_ip_has_no_ipv6_brackets() {
-        let folder = tempfile::tempdir().unwrap();
-        let start = start(Owner::Executor(ExecutorKey::new("f", "e")), false, false);
-        let all = variables(&settings(folder.path(), "[::1]:5051"), &start, "/sandbox");
+        let dir = tempfile::tempdir().unwrap();
+        let request = launch_request(ContainerOwner::Executor(ExecutorKey::new("f", "e")), false, false);
+        let all = variables(&settings(dir.path(), "[::1]:5051"), &request, "/sandbox");
         let all: BTreeMap<String, String> = all.into_iter().collect();
         assert_eq!(
             (all["LIBPROCESS_IP"].as_str(), all["MESOS_AGENT_ENDPOINT"].as_str()),

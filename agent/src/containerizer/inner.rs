@@ -10,234 +10,254 @@ use std::time::Duration;
 use tepui_proto::v1;
 
 use super::cgroups::{self, Cgroups};
-use super::environment::{TOKEN, marks};
-use super::isolators::{Source, refuse, rlimits, source, user};
-use super::launcher::{command_in, command_line};
+use super::environment::{TOKEN_VARIABLE, marker_variables};
+use super::isolators::{VolumeSource, look_up_user, reject_volume, rlimits, volume_source};
+use super::launcher::{command_line, image_command_line};
 use super::lineage;
-use super::nested::Wanted;
-use super::session::Line;
-use super::{Settings, rooted};
+use super::nested::NestedLaunch;
+use super::session::SessionStreams;
+use super::{ContainerizerSettings, rooted};
 use crate::images::Image;
 use crate::supervise::confinement::Confinement;
 use crate::supervise::processes;
-use crate::supervise::records::{self, Groups, Spec};
-use crate::supervise::streams::Streams;
-use crate::supervise::view::{self, View};
+use crate::supervise::records::{self, CgroupPaths, ContainerSpec};
+use crate::supervise::streams::StdioMode;
+use crate::supervise::view::{self, NamespaceSpec};
 
 /// Maximum number of nested containers per parent. More indicates a bug in the client that launches them.
-const CONTAINERS_MAX: usize = 1024;
+const MAX_NESTED_CONTAINERS: usize = 1024;
 /// Number of nested containers from which terminated sessions are removed.
-const CROWDED: usize = 32;
+const PRUNE_THRESHOLD: usize = 32;
 /// Subdirectory of a sandbox that holds the sandboxes of nested containers, as in Mesos.
-pub(crate) const INNER_SANDBOXES: &str = "containers";
-const GRACE: Duration = Duration::from_secs(1);
+pub(crate) const NESTED_SANDBOXES_DIR: &str = "containers";
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A nested container whose runtime directory has been created.
-pub(super) struct LaidOut {
-    pub(super) spec: Spec,
+pub(super) struct NestedLayout {
+    pub(super) spec: ContainerSpec,
     /// Whether the sandbox must be chowned, because the user differs from the parent container's.
-    pub(super) give: bool,
+    pub(super) needs_chown: bool,
     /// Directories to create, as paths seen by the parent container.
-    pub(super) places: Vec<String>,
+    pub(super) dirs: Vec<String>,
     /// Symlinks to create, as pairs of target and link path seen by the parent container.
     pub(super) links: Vec<(String, String)>,
 }
 
 /// Returns whether a container exists in this directory. Removes one that an earlier agent run prepared but never
 /// started. Blocking.
-pub(super) fn is_taken(folder: &Path) -> io::Result<bool> {
-    if !folder.exists() {
+pub(super) fn container_exists(dir: &Path) -> io::Result<bool> {
+    if !dir.exists() {
         return Ok(false);
     }
     // Holding the lock prevents a shim from starting.
-    let lock = records::try_lock(folder)?;
-    if lock.is_none() || records::read_started(folder)?.is_some() || records::read_exit(folder)?.is_some() {
+    let lock = records::try_lock(dir)?;
+    if lock.is_none() || records::read_started(dir)?.is_some() || records::read_exit(dir)?.is_some() {
         return Ok(true);
     }
-    records::remove(folder)?;
+    records::remove(dir)?;
     Ok(false)
 }
 
 /// Translates a host path to the path that the container's command sees.
-pub(super) fn seen(spec: &Spec, path: &str) -> String {
-    spec.view.as_ref().map_or_else(|| path.to_owned(), |view| view.seen(path))
+pub(super) fn container_path(spec: &ContainerSpec, path: &str) -> String {
+    spec.namespaces.as_ref().map_or_else(|| path.to_owned(), |namespaces| namespaces.container_path(path))
 }
 
 /// Returns the sandbox path of a nested container.
-pub(super) fn inner_sandbox(around: &Spec, own: &str) -> String {
-    format!("{}/{INNER_SANDBOXES}/{own}", around.sandbox)
+pub(super) fn nested_sandbox(parent_spec: &ContainerSpec, name: &str) -> String {
+    format!("{}/{NESTED_SANDBOXES_DIR}/{name}", parent_spec.sandbox)
 }
 
 /// Creates the runtime directory of a nested container and writes its spec. Returns `None` if a container with this ID
 /// already exists. Blocking.
-pub(super) fn lay_out(
-    settings: &Settings,
+pub(super) fn create_runtime_dir(
+    settings: &ContainerizerSettings,
     cgroups: Option<&Cgroups>,
-    wanted: &Wanted,
+    request: &NestedLaunch,
     image: Option<&Image>,
-    streams: Option<Streams>,
-) -> io::Result<Option<LaidOut>> {
-    let outer = wanted.id.outer();
-    if wanted.allowance.is_some() && outer.is_nested() {
+    streams: Option<StdioMode>,
+) -> io::Result<Option<NestedLayout>> {
+    let parent = request.id.parent();
+    if request.limits.is_some() && parent.is_nested() {
         let reason = "only a direct child of an executor's container can have its own limits";
         return Err(io::Error::other(reason));
     }
-    let outer_folder = outer.folder(&settings.layout);
-    let runs = records::read_started(&outer_folder)?.is_some_and(processes::is_alive);
+    let parent_dir = parent.runtime_dir(&settings.layout);
+    let is_running = records::read_started(&parent_dir)?.is_some_and(processes::is_alive);
     // A live shim is not enough: it may be waiting for another command after this one has exited.
-    if !runs || records::read_exit(&outer_folder)?.is_some() {
-        return Err(io::Error::other(format!("container '{outer}' is not running")));
+    if !is_running || records::read_exit(&parent_dir)?.is_some() {
+        return Err(io::Error::other(format!("container '{parent}' is not running")));
     }
-    let around = records::read_spec(&outer_folder)?;
-    make_room(&outer_folder)?;
-    let folder = wanted.id.folder(&settings.layout);
-    let mut private = fs::DirBuilder::new();
-    private.mode(0o700).recursive(true).create(outer_folder.join(lineage::INNER))?;
-    match private.recursive(false).create(&folder) {
+    let parent_spec = records::read_spec(&parent_dir)?;
+    prune_sessions(&parent_dir)?;
+    let dir = request.id.runtime_dir(&settings.layout);
+    let mut builder = fs::DirBuilder::new();
+    builder.mode(0o700).recursive(true).create(parent_dir.join(lineage::NESTED_DIR))?;
+    match builder.recursive(false).create(&dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
-        made => made?,
+        created => created?,
     }
-    let laid_out = specify(settings, wanted, image, around, outer_folder.display().to_string(), streams);
-    let written = laid_out.and_then(|mut laid_out| {
-        if laid_out.spec.streams == Some(Streams::Pipes) {
-            Line::make_pipes(&folder)?;
+    let prepared =
+        build_spec(settings, request, image, parent_spec, parent_dir.display().to_string(), streams);
+    let written = prepared.and_then(|mut prepared| {
+        if prepared.spec.streams == Some(StdioMode::Pipes) {
+            SessionStreams::create_pipes(&dir)?;
         }
-        if let Some((cgroups, allowance)) = cgroups.zip(wanted.allowance.as_ref()) {
-            let groups = cgroups.create_inside(outer.outermost(), wanted.id.own(), allowance)?;
-            laid_out.spec.confinement.groups = groups;
+        if let Some((cgroups, limits)) = cgroups.zip(request.limits.as_ref()) {
+            let paths = cgroups.create_nested(parent.top_level(), request.id.leaf(), limits)?;
+            prepared.spec.confinement.cgroups = paths;
         }
-        records::write_spec(&folder, &laid_out.spec)
-            .inspect_err(|_| cgroups::leave(&laid_out.spec.confinement.groups))?;
-        Ok(Some(laid_out))
+        records::write_spec(&dir, &prepared.spec)
+            .inspect_err(|_| cgroups::remove_nested(&prepared.spec.confinement.cgroups))?;
+        Ok(Some(prepared))
     });
     if written.is_err() {
-        fs::remove_dir_all(&folder)?;
+        fs::remove_dir_all(&dir)?;
     }
     written
 }
 
-fn specify(
-    settings: &Settings,
-    wanted: &Wanted,
+fn build_spec(
+    settings: &ContainerizerSettings,
+    request: &NestedLaunch,
     image: Option<&Image>,
-    around: Spec,
-    outer: String,
-    streams: Option<Streams>,
-) -> io::Result<LaidOut> {
-    let in_session = streams.as_ref().is_some_and(Streams::is_session);
+    parent_spec: ContainerSpec,
+    parent: String,
+    streams: Option<StdioMode>,
+) -> io::Result<NestedLayout> {
+    let in_session = streams.as_ref().is_some_and(StdioMode::is_session);
     let sandbox = match in_session {
-        true => around.sandbox.clone(),
-        false => inner_sandbox(&around, wanted.id.own()),
+        true => parent_spec.sandbox.clone(),
+        false => nested_sandbox(&parent_spec, request.id.leaf()),
     };
     // Use the absolute path as the parent container sees it, since its working directory may be elsewhere.
-    let place = seen(&around, &sandbox);
-    let mut places = vec![place.clone()];
+    let sandbox_path = container_path(&parent_spec, &sandbox);
+    let mut dirs = vec![sandbox_path.clone()];
     let (mut links, mut read_only) = (Vec::new(), Vec::new());
-    let view = match image {
+    let namespaces = match image {
         Some(image) => {
-            let (view, more) = rooted::lay_out(&settings.layout, wanted, image, &around, &sandbox)?;
-            places.extend(more);
-            Some(view)
+            let (namespaces, extra_dirs) =
+                rooted::plan_mounts(&settings.layout, request, image, &parent_spec, &sandbox)?;
+            dirs.extend(extra_dirs);
+            Some(namespaces)
         }
         // Without an image it shares the parent's namespaces, with its own working directory.
         None => {
-            let shared = shared(wanted, &around, &place)?;
+            let shared = shared_volumes(request, &parent_spec, &sandbox_path)?;
             for (from, at, _) in &shared {
-                places.push(from.clone());
-                places.extend(at.rsplit_once('/').map(|(above, _)| above.to_owned()));
+                dirs.push(from.clone());
+                dirs.extend(at.rsplit_once('/').map(|(parent_path, _)| parent_path.to_owned()));
                 links.push((from.clone(), at.clone()));
             }
             // A directory is made read-only as a whole, so skip it if part of it is also a writable volume.
-            let is_written = |folder: &String| {
-                shared.iter().any(|(from, _, fixed)| Path::new(from).starts_with(folder) && !fixed)
+            let is_writable = |dir: &String| {
+                shared.iter().any(|(from, _, is_read_only)| Path::new(from).starts_with(dir) && !is_read_only)
             };
-            read_only.clone_from(&around.confinement.read_only);
-            read_only.extend(links.iter().map(|(from, _)| from.clone()).filter(|from| !is_written(from)));
+            read_only.clone_from(&parent_spec.confinement.read_only);
+            read_only.extend(links.iter().map(|(from, _)| from.clone()).filter(|from| !is_writable(from)));
             // An agent that cannot mount does not enforce read-only volumes, just as for commands.
-            if !read_only.is_empty() && !view::is_possible() {
+            if !read_only.is_empty() && !view::can_unshare() {
                 read_only.clear();
             }
-            around.view.map(|view| View { folder: place, around: None, ..view })
+            parent_spec.namespaces.map(|namespaces| NamespaceSpec {
+                working_dir: sandbox_path,
+                top_sandbox: None,
+                ..namespaces
+            })
         }
     };
-    let mut confinement = Confinement { read_only, ..around.confinement };
+    let mut confinement = Confinement { read_only, ..parent_spec.confinement };
     // Operations on a whole cgroup are reserved for the container that it was created for.
-    confinement.groups = Groups { enter: confinement.groups.enter, ..Groups::default() };
-    confinement.rlimits.extend(rlimits(wanted.container.as_ref()));
-    let mut give = false;
-    if let Some(user) = user(wanted.command.user())?.filter(|user| Some(user) != confinement.user.as_ref()) {
+    confinement.cgroups = CgroupPaths { enter: confinement.cgroups.enter, ..CgroupPaths::default() };
+    confinement.rlimits.extend(rlimits(request.container.as_ref()));
+    let mut needs_chown = false;
+    if let Some(user) =
+        look_up_user(request.command.user())?.filter(|user| Some(user) != confinement.user.as_ref())
+    {
         if confinement.user.is_some() {
             let reason = "'command.user' must be the user of the parent container";
             return Err(io::Error::other(reason));
         }
-        (confinement.user, give) = (Some(user), true);
+        (confinement.user, needs_chown) = (Some(user), true);
     }
-    let inherited = around.environment.into_iter().filter(|(name, _)| in_session && name != TOKEN);
-    let of_image = image.into_iter().flat_map(|image| image.runtime.variables());
-    let seen = view.as_ref().map_or_else(|| sandbox.clone(), |view| view.seen(&sandbox));
-    let own = ["MESOS_SANDBOX", "MESOS_DIRECTORY"].map(|name| (name.to_owned(), seen.clone()));
-    let variables = wanted.command.environment.iter().flat_map(|environment| &environment.variables);
+    let inherited =
+        parent_spec.environment.into_iter().filter(|(name, _)| in_session && name != TOKEN_VARIABLE);
+    let image_variables = image.into_iter().flat_map(|image| image.runtime.variables());
+    let visible_sandbox =
+        namespaces.as_ref().map_or_else(|| sandbox.clone(), |namespaces| namespaces.container_path(&sandbox));
+    let sandbox_variables =
+        ["MESOS_SANDBOX", "MESOS_DIRECTORY"].map(|name| (name.to_owned(), visible_sandbox.clone()));
+    let variables = request.command.environment.iter().flat_map(|environment| &environment.variables);
     let variables = variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned()));
-    let marks = marks(settings, &wanted.id.to_string());
+    let markers = marker_variables(settings, &request.id.to_string());
     let (program, name, arguments) = match image {
-        Some(image) => command_in(image, &wanted.command)?,
-        None => command_line(&wanted.command),
+        Some(image) => image_command_line(image, &request.command)?,
+        None => command_line(&request.command),
     };
-    let spec = Spec {
-        container_id: wanted.id.to_string(),
-        environment: inherited.chain(of_image).chain(own).chain(variables).chain(marks).collect(),
+    let spec = ContainerSpec {
+        container_id: request.id.to_string(),
+        environment: inherited
+            .chain(image_variables)
+            .chain(sandbox_variables)
+            .chain(variables)
+            .chain(markers)
+            .collect(),
         sandbox,
         program,
         name,
         arguments,
-        grace_ms: u64::try_from(GRACE.as_millis()).unwrap_or(u64::MAX),
+        grace_ms: u64::try_from(KILL_GRACE_PERIOD.as_millis()).unwrap_or(u64::MAX),
         ends_with_agent: in_session,
         confinement,
         disk_bytes: None,
-        view,
+        namespaces,
         streams,
-        outer: Some(outer),
-        stays: false,
+        parent_dir: Some(parent),
+        reuse_shim: false,
     };
-    Ok(LaidOut { spec, give, places, links })
+    Ok(NestedLayout { spec, needs_chown, dirs, links })
 }
 
 /// Returns the volumes of a container without an image, each as its source in the parent's sandbox, its target, and
 /// whether it is read-only. Paths are as the parent container sees them.
-fn shared(wanted: &Wanted, around: &Spec, sandbox: &str) -> io::Result<Vec<(String, String, bool)>> {
-    let one = |volume: &v1::Volume| match (source(volume)?, volume.container_path()) {
-        (Source::Around(path), at) if !at.starts_with('/') => Ok((
-            seen(around, &format!("{}/{path}", around.sandbox)),
+fn shared_volumes(
+    request: &NestedLaunch,
+    parent_spec: &ContainerSpec,
+    sandbox: &str,
+) -> io::Result<Vec<(String, String, bool)>> {
+    let resolve = |volume: &v1::Volume| match (volume_source(volume)?, volume.container_path()) {
+        (VolumeSource::ParentSandbox(path), at) if !at.starts_with('/') => Ok((
+            container_path(parent_spec, &format!("{}/{path}", parent_spec.sandbox)),
             format!("{sandbox}/{}", at.trim_end_matches('/')),
             volume.mode() == v1::volume::Mode::Ro,
         )),
-        _ => refuse(
+        _ => reject_volume(
             volume,
             "without an image, the source must be in the parent's sandbox and the target relative",
         ),
     };
-    wanted.container.iter().flat_map(|container| &container.volumes).map(one).collect()
+    request.container.iter().flat_map(|container| &container.volumes).map(resolve).collect()
 }
 
 /// Removes terminated sessions if the parent has many nested containers. Fails if the limit is still reached.
-fn make_room(outer: &Path) -> io::Result<()> {
-    let folders = lineage::inner_folders(outer);
-    if folders.len() < CROWDED {
+fn prune_sessions(parent: &Path) -> io::Result<()> {
+    let dirs = lineage::child_dirs(parent);
+    if dirs.len() < PRUNE_THRESHOLD {
         return Ok(());
     }
-    let mut left = folders.len();
-    for folder in folders {
-        let has_ended = matches!(records::read_exit(&folder), Ok(Some(_)));
-        let was_session = |spec: Spec| spec.streams.is_some_and(|streams| streams.is_session());
-        if has_ended && records::read_spec(&folder).is_ok_and(was_session) {
-            fs::remove_dir_all(&folder)?;
-            left -= 1;
+    let mut remaining = dirs.len();
+    for dir in dirs {
+        let has_exited = matches!(records::read_exit(&dir), Ok(Some(_)));
+        let was_session = |spec: ContainerSpec| spec.streams.is_some_and(|streams| streams.is_session());
+        if has_exited && records::read_spec(&dir).is_ok_and(was_session) {
+            fs::remove_dir_all(&dir)?;
+            remaining -= 1;
         }
     }
-    if left < CONTAINERS_MAX {
+    if remaining < MAX_NESTED_CONTAINERS {
         return Ok(());
     }
     Err(io::Error::other(format!(
-        "the parent already has {left} nested containers; remove those that have terminated"
+        "the parent already has {remaining} nested containers; remove those that have terminated"
     )))
 }

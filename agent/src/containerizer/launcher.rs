@@ -11,86 +11,87 @@ use tepui_proto::v1;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use super::Settings;
-use super::environment::{inherited, marks, variables};
+use super::ContainerizerSettings;
+use super::environment::{inherited, marker_variables, variables};
 use super::isolators::Isolator;
-use super::lineage::has_inner;
-use super::start::{Owner, Start};
+use super::lineage::has_nested;
+use super::start::{ContainerOwner, LaunchRequest};
 use crate::fail_point;
 use crate::images::Image;
 use crate::layout::Layout;
 use crate::supervise::confinement::Confinement;
-use crate::supervise::records::{self, Spec};
-use crate::supervise::streams::Streams;
+use crate::supervise::records::{self, ContainerSpec};
+use crate::supervise::streams::StdioMode;
 
 /// Maximum length of the single status line that a shim writes.
-const LINE_BYTES_MAX: u64 = 4096;
+const MAX_LINE_BYTES: u64 = 4096;
 
 /// Creates the sandbox and the container's runtime directory. Blocking.
 ///
 /// # Errors
 /// Preparation failed; nothing was started.
 pub(super) fn prepare(
-    settings: &Settings,
+    settings: &ContainerizerSettings,
     isolators: &[Box<dyn Isolator>],
-    start: &Start,
-) -> io::Result<Spec> {
-    let (program, name, arguments) = match &start.owner {
-        Owner::Executor(_) if start.is_built_in => own_executor(settings),
-        _ => match &start.image {
-            Some(image) => command_in(image, &start.command)?,
-            None => command_line(&start.command),
+    request: &LaunchRequest,
+) -> io::Result<ContainerSpec> {
+    let (program, name, arguments) = match &request.owner {
+        ContainerOwner::Executor(_) if request.is_built_in => default_executor_command(settings),
+        _ => match &request.image {
+            Some(image) => image_command_line(image, &request.command)?,
+            None => command_line(&request.command),
         },
     };
-    let mut spec = Spec {
-        container_id: start.container_id.clone(),
+    let mut spec = ContainerSpec {
+        container_id: request.container_id.clone(),
         sandbox: String::new(),
         program,
         name,
         arguments,
         environment: Vec::new(),
-        grace_ms: start.grace_ms,
-        ends_with_agent: start.ends_with_agent(),
+        grace_ms: request.grace_ms,
+        ends_with_agent: request.exits_with_agent(),
         confinement: Confinement::default(),
-        disk_bytes: start.allowance.disk_bytes,
-        view: None,
-        streams: Streams::wanted(start.container.as_ref()),
-        outer: None,
-        stays: false,
+        disk_bytes: request.limits.disk_bytes,
+        namespaces: None,
+        streams: StdioMode::for_task(request.container.as_ref()),
+        parent_dir: None,
+        reuse_shim: false,
     };
     for isolator in isolators {
-        isolator.prepare(&settings.layout, start, &mut spec)?;
+        isolator.prepare(&settings.layout, request, &mut spec)?;
     }
-    spec.stays = start.is_wanted_again && spec.is_plain();
-    let seen = spec.view.as_ref().map(|view| view.seen(&spec.sandbox));
-    let own = variables(settings, start, seen.as_deref().unwrap_or(&spec.sandbox));
-    let of_image = start.image.iter().flat_map(|image| image.runtime.variables());
-    spec.environment = of_image.chain(own).collect();
-    let folder = settings.layout.container(&start.container_id);
-    fs::create_dir_all(&folder)?;
-    records::write_spec(&folder, &spec)?;
+    spec.reuse_shim = request.should_pool && spec.is_plain();
+    let visible_sandbox = spec.namespaces.as_ref().map(|namespaces| namespaces.container_path(&spec.sandbox));
+    let container_variables =
+        variables(settings, request, visible_sandbox.as_deref().unwrap_or(&spec.sandbox));
+    let image_variables = request.image.iter().flat_map(|image| image.runtime.variables());
+    spec.environment = image_variables.chain(container_variables).collect();
+    let dir = settings.layout.container(&request.container_id);
+    fs::create_dir_all(&dir)?;
+    records::write_spec(&dir, &spec)?;
     Ok(spec)
 }
 
 /// Transfers the runtime directory and cgroups of a terminated container to one that is about to start. Returns whether
 /// its shim can be reused too. Removes whatever cannot be transferred. Blocking.
-pub(super) fn inherit(
-    settings: &Settings,
+pub(super) fn reuse(
+    settings: &ContainerizerSettings,
     isolators: &[Box<dyn Isolator>],
     from: &str,
-    start: &mut Start,
+    request: &mut LaunchRequest,
 ) -> bool {
-    let (layout, to) = (&settings.layout, start.container_id.as_str());
-    let folder = layout.container(to);
+    let (layout, to) = (&settings.layout, request.container_id.as_str());
+    let dir = layout.container(to);
     // Check after the rename: under the old name, a nested container may be starting concurrently.
-    if records::pass_on(&layout.container(from), &folder).is_err() || has_inner(&folder) {
+    if records::transfer(&layout.container(from), &dir).is_err() || has_nested(&dir) {
         remove(layout, isolators, from);
         remove(layout, isolators, to);
         return false;
     }
-    fail_point::pass("spare-half-taken");
-    let refusals = isolators.iter().rev().filter(|isolator| !isolator.pass_on(layout, from, to)).count();
-    start.inherits = refusals == 0;
+    fail_point::hit("spare-half-taken");
+    let failures = isolators.iter().rev().filter(|isolator| !isolator.transfer(layout, from, to)).count();
+    request.reuses_isolation = failures == 0;
     true
 }
 
@@ -105,7 +106,7 @@ pub(super) fn remove(layout: &Layout, isolators: &[Box<dyn Isolator>], container
 }
 
 /// Returns the command line of the default executor, which is a subcommand of this executable.
-fn own_executor(settings: &Settings) -> (String, Option<String>, Vec<String>) {
+fn default_executor_command(settings: &ContainerizerSettings) -> (String, Option<String>, Vec<String>) {
     (settings.executable.clone(), None, vec!["executor".to_owned()])
 }
 
@@ -122,42 +123,42 @@ pub(crate) fn command_line(command: &v1::CommandInfo) -> (String, Option<String>
 
 /// Like `command_line`, for a command in an image. As in Mesos, the image's entrypoint and cmd supply what the command
 /// omits.
-pub(super) fn command_in(
+pub(super) fn image_command_line(
     image: &Image,
     command: &v1::CommandInfo,
 ) -> io::Result<(String, Option<String>, Vec<String>)> {
     if command.shell() || !command.value().is_empty() {
         return Ok(command_line(command));
     }
-    let of_image = |words: &Option<Vec<String>>| words.clone().unwrap_or_default();
-    let mut words = of_image(&image.runtime.entrypoint);
-    if words.is_empty() && !command.arguments.is_empty() {
-        words.extend(of_image(&image.runtime.cmd).into_iter().next());
+    let or_empty = |argv: &Option<Vec<String>>| argv.clone().unwrap_or_default();
+    let mut argv = or_empty(&image.runtime.entrypoint);
+    if argv.is_empty() && !command.arguments.is_empty() {
+        argv.extend(or_empty(&image.runtime.cmd).into_iter().next());
     }
-    words.extend(if command.arguments.is_empty() {
-        of_image(&image.runtime.cmd)
+    argv.extend(if command.arguments.is_empty() {
+        or_empty(&image.runtime.cmd)
     } else {
         command.arguments.clone()
     });
-    let mut words = words.into_iter();
+    let mut argv = argv.into_iter();
     let program =
-        words.next().ok_or_else(|| io::Error::other("neither the task nor its image has a command"))?;
-    Ok((program, None, words.collect()))
+        argv.next().ok_or_else(|| io::Error::other("neither the task nor its image has a command"))?;
+    Ok((program, None, argv.collect()))
 }
 
-/// Spawns a shim and waits until it has started the container's command. A `tied` shim kills the command as soon as its
+/// Spawns a shim and waits until it has started the container's command. A `exits_with_caller` shim kills the command as soon as its
 /// stdin is closed; the caller keeps that pipe open, and the kernel closes it when the caller exits.
 ///
 /// # Errors
 /// Returns the reason why the command did not start, and the shim process if it may still have to be killed.
-pub(crate) async fn attend(
+pub(crate) async fn spawn_shim(
     mut command: Command,
-    tied: bool,
+    exits_with_caller: bool,
     timeout: Duration,
 ) -> Result<Child, (String, Option<Child>)> {
     // The shim starts its own session. It is not killed when the agent exits, but it can detect that through its stdin.
     command
-        .stdin(if tied { Stdio::piped() } else { Stdio::null() })
+        .stdin(if exits_with_caller { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(false);
@@ -166,7 +167,7 @@ pub(crate) async fn attend(
         return Err(("failed to capture the shim's stdout".to_owned(), Some(child)));
     };
     let mut line = String::new();
-    let mut reader = BufReader::new(stdout.take(LINE_BYTES_MAX));
+    let mut reader = BufReader::new(stdout.take(MAX_LINE_BYTES));
     match tokio::time::timeout(timeout, reader.read_line(&mut line)).await {
         Err(_) => Err((format!("the command was not started within {timeout:?}"), Some(child))),
         Ok(Err(error)) => Err((format!("failed to read from the shim: {error}"), Some(child))),
@@ -179,15 +180,15 @@ pub(crate) async fn attend(
 }
 
 /// Returns the base command for a helper process of a container. The caller adds the arguments.
-pub(super) fn program(settings: &Settings, container_id: &str) -> Command {
+pub(super) fn helper_command(settings: &ContainerizerSettings, container_id: &str) -> Command {
     let empty = OsString::new();
-    let (program, arguments) = settings.supervisor_command.split_first().unwrap_or((&empty, &[]));
+    let (program, arguments) = settings.shim_command.split_first().unwrap_or((&empty, &[]));
     let mut command = Command::new(program);
     command
         .args(arguments)
         .env_clear()
         .envs(inherited(std::env::vars_os()))
-        .envs(marks(settings, container_id))
+        .envs(marker_variables(settings, container_id))
         .current_dir(settings.layout.work_dir());
     command
 }

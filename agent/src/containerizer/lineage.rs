@@ -9,18 +9,18 @@ use tepui_proto::v1;
 use crate::layout::Layout;
 
 /// Subdirectory of a runtime directory that holds those of the nested containers.
-pub(super) const INNER: &str = "nested";
+pub(super) const NESTED_DIR: &str = "nested";
 /// Maximum length of a full ID, with dots between its components; as in Mesos.
-const BYTES_MAX: usize = 242;
+const MAX_ID_BYTES: usize = 242;
 
 /// A container ID as the path from the top-level container down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Lineage {
-    outermost: String,
-    inner: Vec<String>,
+pub(crate) struct ContainerIdPath {
+    top_level: String,
+    nested: Vec<String>,
 }
 
-impl Lineage {
+impl ContainerIdPath {
     /// Validates a `ContainerID`.
     ///
     /// # Errors
@@ -30,109 +30,111 @@ impl Lineage {
         let mut next = Some(container_id);
         while let Some(id) = next {
             let name = id.value();
-            let wrong = |what| {
+            let invalid = |expectation| {
                 let field = format!("container_id{}.value", ".parent".repeat(names.len()));
-                Err(format!("expecting '{field}' {what}"))
+                Err(format!("expecting '{field}' {expectation}"))
             };
             if name.is_empty() {
-                return wrong("not to be empty");
+                return invalid("not to be empty");
             }
-            if name
-                .contains(|letter: char| matches!(letter, '/' | '.') || letter <= ' ' || letter.is_control())
-            {
-                return wrong("to have no dot, slash, space or control character");
+            if name.contains(|character: char| {
+                matches!(character, '/' | '.') || character <= ' ' || character.is_control()
+            }) {
+                return invalid("to have no dot, slash, space or control character");
             }
             names.push(name.to_owned());
             next = id.parent.as_deref();
         }
         let length = names.iter().map(|name| name.len() + 1).sum::<usize>() - 1;
-        if length > BYTES_MAX {
-            let what = "with all its parents to have at most";
-            return Err(format!("expecting 'container_id' {what} {BYTES_MAX} bytes, but it has {length}"));
+        if length > MAX_ID_BYTES {
+            let expectation = "with all its parents to have at most";
+            return Err(format!(
+                "expecting 'container_id' {expectation} {MAX_ID_BYTES} bytes, but it has {length}"
+            ));
         }
-        let outermost = names.pop().unwrap_or_default();
-        Ok(Self { outermost, inner: names.into_iter().rev().collect() })
+        let top_level = names.pop().unwrap_or_default();
+        Ok(Self { top_level, nested: names.into_iter().rev().collect() })
     }
 
     /// Returns the ID of the top-level container, which belongs to a task or an executor.
-    pub(crate) fn outermost(&self) -> &str {
-        &self.outermost
+    pub(crate) fn top_level(&self) -> &str {
+        &self.top_level
     }
 
     pub(crate) fn is_nested(&self) -> bool {
-        !self.inner.is_empty()
+        !self.nested.is_empty()
     }
 
     /// Returns the last component.
-    pub(crate) fn own(&self) -> &str {
-        self.inner.last().unwrap_or(&self.outermost)
+    pub(crate) fn leaf(&self) -> &str {
+        self.nested.last().unwrap_or(&self.top_level)
     }
 
     /// Returns the parent's ID, or the same ID for a top-level container.
-    pub(super) fn outer(&self) -> Self {
-        let mut outer = self.clone();
-        outer.inner.pop();
-        outer
+    pub(super) fn parent(&self) -> Self {
+        let mut parent = self.clone();
+        parent.nested.pop();
+        parent
     }
 
-    pub(super) fn with(&self, name: &str) -> Self {
-        let mut longer = self.clone();
-        longer.inner.push(name.to_owned());
-        longer
+    pub(super) fn child(&self, name: &str) -> Self {
+        let mut child = self.clone();
+        child.nested.push(name.to_owned());
+        child
     }
 
     /// Returns the container's runtime directory, which exists if this agent started it.
-    pub(crate) fn folder(&self, layout: &Layout) -> PathBuf {
-        let folder = layout.container(&self.outermost);
-        self.inner.iter().fold(folder, |folder, name| folder.join(INNER).join(name))
+    pub(crate) fn runtime_dir(&self, layout: &Layout) -> PathBuf {
+        let dir = layout.container(&self.top_level);
+        self.nested.iter().fold(dir, |dir, name| dir.join(NESTED_DIR).join(name))
     }
 
     /// Returns the ID under which this agent knows the container. The container of a task in a task group is managed by
     /// its executor, not by the agent, unless it has an image or its own limits. Containers nested in it are therefore
     /// nested directly in the executor's container.
-    pub(crate) fn known(mut self, layout: &Layout) -> Self {
-        let own_folder = |name: &String| layout.container(&self.outermost).join(INNER).join(name).exists();
-        if self.inner.len() > 1 && !self.inner.first().is_some_and(own_folder) {
-            self.inner.remove(0);
+    pub(crate) fn resolve(mut self, layout: &Layout) -> Self {
+        let has_dir = |name: &String| layout.container(&self.top_level).join(NESTED_DIR).join(name).exists();
+        if self.nested.len() > 1 && !self.nested.first().is_some_and(has_dir) {
+            self.nested.remove(0);
         }
         self
     }
 
     pub(crate) fn to_id(&self) -> v1::ContainerId {
-        let id = v1::ContainerId { value: Some(self.outermost.clone()), parent: None };
-        self.inner.iter().fold(id, |outer, name| v1::ContainerId {
+        let id = v1::ContainerId { value: Some(self.top_level.clone()), parent: None };
+        self.nested.iter().fold(id, |parent_id, name| v1::ContainerId {
             value: Some(name.clone()),
-            parent: Some(Box::new(outer)),
+            parent: Some(Box::new(parent_id)),
         })
     }
 }
 
-impl fmt::Display for Lineage {
+impl fmt::Display for ContainerIdPath {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.outermost)?;
-        self.inner.iter().try_for_each(|name| write!(formatter, ".{name}"))
+        formatter.write_str(&self.top_level)?;
+        self.nested.iter().try_for_each(|name| write!(formatter, ".{name}"))
     }
 }
 
 /// Returns the runtime directories of a container's direct children.
-pub(super) fn inner_folders(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder.join(INNER)).into_iter().flatten();
+pub(super) fn child_dirs(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir.join(NESTED_DIR)).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
 }
 
 /// Returns whether a nested container was ever created in the container with this runtime directory.
-pub(crate) fn has_inner(folder: &Path) -> bool {
-    folder.join(INNER).exists()
+pub(crate) fn has_nested(dir: &Path) -> bool {
+    dir.join(NESTED_DIR).exists()
 }
 
 /// Returns the runtime directories of a container and all its descendants. Blocking.
-pub(crate) fn with_inner(folder: PathBuf) -> Vec<PathBuf> {
-    let (mut found, mut open) = (Vec::new(), vec![folder]);
-    while let Some(folder) = open.pop() {
-        open.extend(inner_folders(&folder));
-        found.push(folder);
+pub(crate) fn with_descendants(dir: PathBuf) -> Vec<PathBuf> {
+    let (mut dirs, mut pending) = (Vec::new(), vec![dir]);
+    while let Some(dir) = pending.pop() {
+        pending.extend(child_dirs(&dir));
+        dirs.push(dir);
     }
-    found
+    dirs
 }
 
 #[cfg(test)]
@@ -149,33 +151,33 @@ mod tests {
 
     #[test]
     fn ids_round_trip_in_order_from_the_top_level_container() {
-        let lineage = Lineage::new(&id(&["a", "b", "c"])).unwrap();
-        assert_eq!((lineage.to_string().as_str(), lineage.own()), ("a.b.c", "c"));
-        assert_eq!((lineage.outermost(), lineage.is_nested()), ("a", true));
-        assert_eq!(lineage.to_id(), id(&["a", "b", "c"]));
-        assert_eq!(lineage.outer().with("d").to_string(), "a.b.d");
-        assert!(!Lineage::new(&id(&["a"])).unwrap().is_nested());
+        let path = ContainerIdPath::new(&id(&["a", "b", "c"])).unwrap();
+        assert_eq!((path.to_string().as_str(), path.leaf()), ("a.b.c", "c"));
+        assert_eq!((path.top_level(), path.is_nested()), ("a", true));
+        assert_eq!(path.to_id(), id(&["a", "b", "c"]));
+        assert_eq!(path.parent().child("d").to_string(), "a.b.d");
+        assert!(!ContainerIdPath::new(&id(&["a"])).unwrap().is_nested());
     }
 
     #[test]
     fn children_of_a_task_group_task_are_nested_in_its_executor() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
-        let known = |names: &[&str]| Lineage::new(&id(names)).unwrap().known(&layout).to_string();
-        assert_eq!(known(&["a", "b"]), "a.b");
-        assert_eq!(known(&["a", "b", "c"]), "a.c");
-        std::fs::create_dir_all(layout.container("a").join(INNER).join("b")).unwrap();
-        assert_eq!(known(&["a", "b", "c"]), "a.b.c");
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
+        let resolve = |names: &[&str]| ContainerIdPath::new(&id(names)).unwrap().resolve(&layout).to_string();
+        assert_eq!(resolve(&["a", "b"]), "a.b");
+        assert_eq!(resolve(&["a", "b", "c"]), "a.c");
+        std::fs::create_dir_all(layout.container("a").join(NESTED_DIR).join("b")).unwrap();
+        assert_eq!(resolve(&["a", "b", "c"]), "a.b.c");
     }
 
     #[test]
     fn invalid_components_are_rejected_with_their_field_name() {
-        for wrong in ["", "..", "a.b", "a/b", "a b", "a\n"] {
-            let error = Lineage::new(&id(&["a", wrong, "c"])).unwrap_err();
-            assert!(error.contains("'container_id.parent.value'"), "{wrong:?}: {error}");
+        for invalid in ["", "..", "a.b", "a/b", "a b", "a\n"] {
+            let error = ContainerIdPath::new(&id(&["a", invalid, "c"])).unwrap_err();
+            assert!(error.contains("'container_id.parent.value'"), "{invalid:?}: {error}");
         }
         let long = "x".repeat(121);
-        assert!(Lineage::new(&id(&[&long, &long[1..]])).is_ok());
-        assert!(Lineage::new(&id(&[&long, &long])).unwrap_err().contains("has 243"));
+        assert!(ContainerIdPath::new(&id(&[&long, &long[1..]])).is_ok());
+        assert!(ContainerIdPath::new(&id(&[&long, &long])).unwrap_err().contains("has 243"));
     }
 }

@@ -14,19 +14,19 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use super::launcher::command_line;
-use super::watched::Watched;
+use super::watched::PidFd;
 use crate::Error;
-use crate::supervise::enter::Entering;
+use crate::supervise::enter::EnterRequest;
 
 /// State shared by all probes.
-pub(crate) struct Looks {
+pub(crate) struct Checker {
     client: reqwest::Client,
 }
 
 /// Process group of a check command; killed on drop.
-struct Group(Option<Pid>);
+struct ProcessGroup(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(pid) = self.0 {
             let _gone = killpg(pid, Signal::SIGKILL);
@@ -34,7 +34,7 @@ impl Drop for Group {
     }
 }
 
-impl Looks {
+impl Checker {
     pub(crate) fn new() -> Result<Self, Error> {
         // Fails only if a provider is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
@@ -46,71 +46,79 @@ impl Looks {
     }
 
     /// Runs one probe within its timeout. `enter` builds the helper command that joins the container.
-    pub(crate) async fn look(
+    pub(crate) async fn check(
         &self,
-        how: &CheckKind,
+        kind: &CheckKind,
         timeout_ms: Option<u64>,
-        folder: &Path,
+        dir: &Path,
         enter: impl Fn() -> Command,
     ) -> CheckResult {
-        let look = async {
-            match how {
-                CheckKind::Command(command) => run(command, folder, enter()).await,
-                CheckKind::Http { scheme, port, path, ipv6 } => self.ask(scheme, *port, path, *ipv6).await,
+        let check = async {
+            match kind {
+                CheckKind::Command(command) => run_command(command, dir, enter()).await,
+                CheckKind::Http { scheme, port, path, ipv6 } => {
+                    self.check_http(scheme, *port, path, *ipv6).await
+                }
                 CheckKind::Tcp { port, ipv6 } => {
                     let port = u16::try_from(*port).unwrap_or_default();
-                    Ok(CheckResult::Connected(TcpStream::connect((host(*ipv6), port)).await.is_ok()))
+                    Ok(CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok()))
                 }
             }
         };
-        let seen = match timeout_ms {
-            None => look.await,
-            Some(timeout_ms) => match tokio::time::timeout(Duration::from_millis(timeout_ms), look).await {
-                Ok(seen) => seen,
+        let result = match timeout_ms {
+            None => check.await,
+            Some(timeout_ms) => match tokio::time::timeout(Duration::from_millis(timeout_ms), check).await {
+                Ok(result) => result,
                 Err(_) => Err(format!("no result within {timeout_ms} ms")),
             },
         };
-        seen.unwrap_or_else(|message| CheckResult::Failed { message })
+        result.unwrap_or_else(|message| CheckResult::Failed { message })
     }
 
-    async fn ask(&self, scheme: &str, port: u32, path: &str, ipv6: bool) -> Result<CheckResult, String> {
+    async fn check_http(
+        &self,
+        scheme: &str,
+        port: u32,
+        path: &str,
+        ipv6: bool,
+    ) -> Result<CheckResult, String> {
         let host = if ipv6 { "[::1]" } else { "127.0.0.1" };
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let answer = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await;
-        answer
-            .map(|answer| CheckResult::HttpStatus(answer.status().as_u16()))
+        let response = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await;
+        response
+            .map(|response| CheckResult::HttpStatus(response.status().as_u16()))
             .map_err(|error| error.to_string())
     }
 }
 
-fn host(ipv6: bool) -> &'static str {
+fn loopback_host(ipv6: bool) -> &'static str {
     if ipv6 { "::1" } else { "127.0.0.1" }
 }
 
 /// Runs a command in a container through the helper `enter`. Dropping the future kills the command's process group.
-pub(super) async fn run(
+pub(super) async fn run_command(
     command: &v1::CommandInfo,
-    folder: &Path,
+    dir: &Path,
     mut enter: Command,
 ) -> Result<CheckResult, String> {
     let (program, name, arguments) = command_line(command);
     let variables = command.environment.iter().flat_map(|environment| &environment.variables);
     let environment =
         variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned())).collect();
-    let entering = serde_json::to_vec(&Entering { program, name, arguments, environment });
-    let entering = entering.map_err(|error| error.to_string())?;
-    enter.arg("enter").arg(folder).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment });
+    let request = request.map_err(|error| error.to_string())?;
+    enter.arg("enter").arg(dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = enter.process_group(0).kill_on_drop(true).spawn().map_err(|error| error.to_string())?;
-    let mut group = Group(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
+    let mut group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
     if let Some(mut input) = child.stdin.take() {
-        input.write_all(&entering).await.map_err(|error| error.to_string())?;
+        input.write_all(&request).await.map_err(|error| error.to_string())?;
     }
     // Kill its background processes too. Do so before reaping it: until then its PID, and so its process group ID,
     // cannot be reused.
     if let Some(pid) = group.0
-        && let Ok(watched) = Watched::new(pid.as_raw())
+        && let Ok(pidfd) = PidFd::open(pid.as_raw())
     {
-        watched.ended().await;
+        pidfd.exited().await;
         let _gone = killpg(pid, Signal::SIGKILL);
     }
     let status = child.wait().await.map_err(|error| error.to_string())?;

@@ -12,29 +12,29 @@ use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
 use tepui_agent_core::{ExecutorKey, RecoveredProcess, TaskKey};
 
-use super::start::Owner;
+use super::start::ContainerOwner;
 use super::watch::{self, exit_of};
 use crate::Error;
-use crate::layout::{Layout, is_full, write_atomically};
+use crate::layout::{Layout, is_disk_full, write_atomically};
 use crate::supervise::processes;
-use crate::supervise::records::{self, ExitRecord, Started};
+use crate::supervise::records::{self, ExitRecord, StartRecord};
 
 /// Maximum time from a shim taking its lock to writing its first record.
-const STARTED_TIMEOUT: Duration = Duration::from_secs(10);
+const START_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A recovered container that is still running.
 #[derive(Clone, Debug)]
-pub(crate) struct Adopted {
-    pub(crate) owner: Owner,
+pub(crate) struct AdoptedContainer {
+    pub(crate) owner: ContainerOwner,
     pub(crate) container_id: String,
-    pub(crate) started: Started,
+    pub(crate) started: StartRecord,
 }
 
 /// The state of all recovered containers, and those that are still running.
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredContainers {
     pub(crate) processes: Vec<(TaskKey, RecoveredProcess)>,
     pub(crate) executors: Vec<(ExecutorKey, RecoveredProcess)>,
-    pub(crate) adopted: Vec<Adopted>,
+    pub(crate) adopted: Vec<AdoptedContainer>,
 }
 
 /// Recovers the containers of all checkpointed tasks and executors. Kills containers that are not in the checkpoint or
@@ -42,21 +42,21 @@ pub(crate) struct Recovered {
 ///
 /// # Errors
 /// The runtime directories cannot be read or written.
-pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error> {
-    let rebooted = rebooted(layout);
+pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContainers, Error> {
+    let rebooted = has_rebooted(layout);
     let (mut processes, mut executors, mut adopted) = (Vec::new(), Vec::new(), Vec::new());
-    let mut look = |owner: Owner, container_id: &str| -> Result<RecoveredProcess, Error> {
-        let folder = layout.container(container_id);
-        let (found, running) =
-            find(&folder, container_id, rebooted).map_err(Error::file("examine", &folder))?;
-        tracing::info!(%owner, container_id, ?found, "recovered a container");
+    let mut recover_one = |owner: ContainerOwner, container_id: &str| -> Result<RecoveredProcess, Error> {
+        let dir = layout.container(container_id);
+        let (recovered, running) =
+            recover_container(&dir, container_id, rebooted).map_err(Error::file("examine", &dir))?;
+        tracing::info!(%owner, container_id, ?recovered, "recovered a container");
         let container_id = container_id.to_owned();
-        adopted.extend(running.map(|started| Adopted { owner, container_id, started }));
-        Ok(found)
+        adopted.extend(running.map(|started| AdoptedContainer { owner, container_id, started }));
+        Ok(recovered)
     };
-    for (executor, record) in surviving(state) {
-        let found = look(Owner::Executor(executor.clone()), &record.container_id)?;
-        executors.push((executor.clone(), found));
+    for (executor, record) in surviving_executors(state) {
+        let recovered = recover_one(ContainerOwner::Executor(executor.clone()), &record.container_id)?;
+        executors.push((executor.clone(), recovered));
     }
     for (task, record) in &state.tasks {
         // Tasks of an executor are recovered with that executor.
@@ -66,34 +66,34 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<Recovered, Error
         {
             continue;
         }
-        let found = look(Owner::Task(task.clone()), &record.container_id)?;
-        processes.push((task.clone(), found));
+        let recovered = recover_one(ContainerOwner::Task(task.clone()), &record.container_id)?;
+        processes.push((task.clone(), recovered));
     }
-    end_strangers(layout, state, rebooted).map_err(Error::file("clean up", &layout.containers()))?;
+    kill_orphans(layout, state, rebooted).map_err(Error::file("clean up", &layout.containers()))?;
     // Do this last, so that the next attempt still detects the reboot if this one is interrupted.
-    note_boot(layout, rebooted).map_err(Error::file("write", &layout.boot_id()))?;
-    Ok(Recovered { processes, executors, adopted })
+    record_boot_id(layout, rebooted).map_err(Error::file("write", &layout.boot_id()))?;
+    Ok(RecoveredContainers { processes, executors, adopted })
 }
 
-fn surviving(state: &State) -> impl Iterator<Item = (&ExecutorKey, &ExecutorRecord)> {
+fn surviving_executors(state: &State) -> impl Iterator<Item = (&ExecutorKey, &ExecutorRecord)> {
     state.executors.iter().filter(|(key, _)| state.outlives_agent(&key.framework_id))
 }
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Returns whether the host has rebooted since [`recover`] was last called. Blocking.
-pub(crate) fn rebooted(layout: &Layout) -> bool {
+pub(crate) fn has_rebooted(layout: &Layout) -> bool {
     let before = fs::read_to_string(layout.boot_id()).unwrap_or_default();
-    !before.is_empty() && before != fs::read_to_string(BOOT_ID).unwrap_or_default()
+    !before.is_empty() && before != fs::read_to_string(BOOT_ID_PATH).unwrap_or_default()
 }
 
-fn note_boot(layout: &Layout, rebooted: bool) -> io::Result<()> {
+fn record_boot_id(layout: &Layout, rebooted: bool) -> io::Result<()> {
     if !rebooted && layout.boot_id().exists() {
         return Ok(());
     }
-    let boot_id = fs::read_to_string(BOOT_ID).unwrap_or_default();
+    let boot_id = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
     write_atomically(&layout.boot_id(), boot_id.as_bytes()).or_else(|error| {
-        if !is_full(&error) {
+        if !is_disk_full(&error) {
             return Err(error);
         }
         // All boot IDs have the same length, so overwriting in place needs no free space.
@@ -104,61 +104,63 @@ fn note_boot(layout: &Layout, rebooted: bool) -> io::Result<()> {
 }
 
 /// Writes a container's exit record. If the disk is full, removes the spec instead, which also prevents a later start.
-fn write_end(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
-    records::write_exit(folder, exit).or_else(|error| match is_full(&error) {
-        true => records::remove_spec(folder),
+fn write_exit_record(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
+    records::write_exit(dir, exit).or_else(|error| match is_disk_full(&error) {
+        true => records::remove_spec(dir),
         false => Err(error),
     })
 }
 
-fn find(
-    folder: &Path,
+fn recover_container(
+    dir: &Path,
     container_id: &str,
     rebooted: bool,
-) -> io::Result<(RecoveredProcess, Option<Started>)> {
-    match fs::create_dir_all(folder) {
+) -> io::Result<(RecoveredProcess, Option<StartRecord>)> {
+    match fs::create_dir_all(dir) {
         // The previous agent run never created the directory.
-        Err(error) if is_full(&error) => return Ok((RecoveredProcess::NeverStarted, None)),
-        made => made?,
+        Err(error) if is_disk_full(&error) => return Ok((RecoveredProcess::NeverStarted, None)),
+        created => created?,
     }
-    let lock = records::try_lock(folder)?;
+    let lock = records::try_lock(dir)?;
     if lock.is_some() && !rebooted {
-        watch::conclude_inner(folder);
+        watch::finalize_nested(dir);
     }
     // The shim writes the exit record last, so the command is gone even if the shim has not exited yet. The record may
     // be torn after a power loss.
-    match records::read_exit(folder).or_else(|error| if rebooted { Ok(None) } else { Err(error) })? {
+    match records::read_exit(dir).or_else(|error| if rebooted { Ok(None) } else { Err(error) })? {
         // The previous agent run wrote this during its recovery and then stopped.
-        Some(ExitRecord::NotStarted { left: true, .. }) => return Ok((RecoveredProcess::NeverStarted, None)),
+        Some(ExitRecord::NotStarted { abandoned: true, .. }) => {
+            return Ok((RecoveredProcess::NeverStarted, None));
+        }
         Some(record) => return Ok((RecoveredProcess::Exited(exit_of(record)), None)),
         None => {}
     }
     // Holding the lock prevents a shim from starting now, and an exit record prevents it later.
     let Some(_lock) = lock else {
-        let started = await_started(folder)?;
+        let started = await_started(dir)?;
         let (pid, ran_ms) = (started.pid.cast_unsigned(), processes::age_ms(started));
         return Ok((RecoveredProcess::Running { pid, ran_ms }, Some(started)));
     };
     // The record is not fsynced and may be torn after a power loss, but then the process is gone anyway.
-    let started = if rebooted { None } else { records::read_started(folder)? };
+    let started = if rebooted { None } else { records::read_started(dir)? };
     if started.is_none() && !rebooted {
         let message = "the agent stopped before the launch".to_owned();
-        write_end(folder, &ExitRecord::NotStarted { message, left: true })?;
+        write_exit_record(dir, &ExitRecord::NotStarted { message, abandoned: true })?;
         return Ok((RecoveredProcess::NeverStarted, None));
     }
     let message = if rebooted { "the host was restarted" } else { "its shim is gone" };
     if !rebooted {
-        watch::kill_leftovers(folder, container_id, started);
+        watch::kill_leftovers(dir, container_id, started);
     }
-    watch::restart_age(folder);
-    write_end(folder, &ExitRecord::Unseen { message: message.to_owned() })?;
+    watch::touch_sandbox(dir);
+    write_exit_record(dir, &ExitRecord::Unobserved { message: message.to_owned() })?;
     Ok((RecoveredProcess::Lost { message: message.to_owned() }, None))
 }
 
-fn await_started(folder: &Path) -> io::Result<Started> {
-    let deadline = Instant::now() + STARTED_TIMEOUT;
+fn await_started(dir: &Path) -> io::Result<StartRecord> {
+    let deadline = Instant::now() + START_RECORD_TIMEOUT;
     loop {
-        if let Some(started) = records::read_started(folder)? {
+        if let Some(started) = records::read_started(dir)? {
             return Ok(started);
         }
         if Instant::now() > deadline {
@@ -170,34 +172,34 @@ fn await_started(folder: &Path) -> io::Result<Started> {
 
 /// Kills orphan containers: those that are not in the checkpoint, or whose framework does not want them to outlive the
 /// agent.
-fn end_strangers(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()> {
+fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()> {
     let tasks = state.tasks.iter().filter(|(_, task)| task.info.executor.is_none());
     let tasks = tasks.filter(|(key, _)| state.outlives_agent(&key.framework_id));
     let tasks = tasks.map(|(_, task)| task.container_id.as_str());
-    let executors = surviving(state).map(|(_, executor)| executor.container_id.as_str());
+    let executors = surviving_executors(state).map(|(_, executor)| executor.container_id.as_str());
     let known: BTreeSet<&str> = tasks.chain(executors).collect();
     for entry in fs::read_dir(layout.containers())? {
         let entry = entry?;
         let name = entry.file_name();
         let Some(container_id) = name.to_str().filter(|id| !known.contains(id)) else { continue };
-        let folder = entry.path();
-        let lock = records::try_lock(&folder)?;
+        let dir = entry.path();
+        let lock = records::try_lock(&dir)?;
         if lock.is_none() {
             tracing::warn!(container_id, "killing an orphan container");
-            let started = await_started(&folder)?;
+            let started = await_started(&dir)?;
             processes::signal(started.pid, Signal::SIGKILL);
-            watch::kill_leftovers(&folder, container_id, Some(started));
-            watch::restart_age(&folder);
-        } else if !rebooted && !matches!(records::read_exit(&folder), Ok(Some(_))) {
+            watch::kill_leftovers(&dir, container_id, Some(started));
+            watch::touch_sandbox(&dir);
+        } else if !rebooted && !matches!(records::read_exit(&dir), Ok(Some(_))) {
             // Its shim is gone and did not record an exit.
-            let started = records::read_started(&folder).ok().flatten();
-            watch::kill_leftovers(&folder, container_id, started);
-            watch::restart_age(&folder);
+            let started = records::read_started(&dir).ok().flatten();
+            watch::kill_leftovers(&dir, container_id, started);
+            watch::touch_sandbox(&dir);
         }
         if !rebooted {
-            watch::conclude_inner(&folder);
+            watch::finalize_nested(&dir);
         }
-        records::remove(&folder)?;
+        records::remove(&dir)?;
     }
     Ok(())
 }

@@ -21,28 +21,28 @@ use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::supervise::streams::PIPES;
-use crate::supervise::terminal::{self, Size, TYPED_BYTES_MAX, Told};
+use crate::supervise::terminal::{self, MAX_INPUT_BYTES, TerminalFrame, TerminalSize};
 
 /// Maximum number of chunks queued for an attached reader. A reader that falls further behind is disconnected.
-const LISTENER_PIECES: usize = 256;
-const PIECE_BYTES: usize = 16 << 10;
+const READER_QUEUE_CHUNKS: usize = 256;
+const CHUNK_BYTES: usize = 16 << 10;
 /// Ctrl-D, which signals EOF on a terminal.
 const END_OF_INPUT: &[u8] = b"\x04";
 
 /// A chunk of a container's stdout or stderr.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Piece {
-    Output(Bytes),
-    Errors(Bytes),
+pub(crate) enum OutputChunk {
+    Stdout(Bytes),
+    Stderr(Bytes),
 }
 
 /// The agent's end of a session's streams, before the command has opened the other end.
-pub(super) struct Line {
-    input: Input,
-    output: BoxStream<'static, Piece>,
+pub(super) struct SessionStreams {
+    input: InputSink,
+    output: BoxStream<'static, OutputChunk>,
 }
 
-enum Input {
+enum InputSink {
     Pipe(pipe::Sender),
     Terminal(pipe::Sender),
     /// FIFO to the shim that holds a task's terminal.
@@ -52,61 +52,69 @@ enum Input {
 
 /// An interactive session with a container.
 pub(crate) struct Session {
-    input: Arc<tokio::sync::Mutex<Input>>,
-    listeners: Mutex<Vec<mpsc::Sender<Piece>>>,
+    input: Arc<tokio::sync::Mutex<InputSink>>,
+    readers: Mutex<Vec<mpsc::Sender<OutputChunk>>>,
     ended: CancellationToken,
 }
 
 /// Exclusive right to write to a container's input.
-pub(crate) struct Speaker {
-    input: OwnedMutexGuard<Input>,
+pub(crate) struct InputWriter {
+    input: OwnedMutexGuard<InputSink>,
 }
 
-impl Line {
+impl SessionStreams {
     /// Creates the FIFOs in a container's runtime directory. Blocking.
-    pub(super) fn make_pipes(folder: &Path) -> io::Result<()> {
-        PIPES.iter().try_for_each(|name| Ok(mkfifo(&folder.join(name), Mode::S_IRUSR | Mode::S_IWUSR)?))
+    pub(super) fn create_pipes(dir: &Path) -> io::Result<()> {
+        PIPES.iter().try_for_each(|name| Ok(mkfifo(&dir.join(name), Mode::S_IRUSR | Mode::S_IWUSR)?))
     }
 
     /// Opens the FIFOs, before the shim opens the other ends.
-    pub(super) fn pipes(folder: &Path) -> io::Result<Self> {
-        let [input, output, errors] = PIPES.map(|name| folder.join(name));
+    pub(super) fn open_pipes(dir: &Path) -> io::Result<Self> {
+        let [input, output, errors] = PIPES.map(|name| dir.join(name));
         // A FIFO without a reader can only be opened for writing in read-write mode.
         let input = pipe::OpenOptions::new().read_write(true).open_sender(input)?;
-        let read = |path| pipe::OpenOptions::new().open_receiver(path).map(pieces);
-        let (output, errors) = (read(output)?.map(Piece::Output), read(errors)?.map(Piece::Errors));
-        Ok(Self { input: Input::Pipe(input), output: stream::select(output, errors).boxed() })
+        let read = |path| pipe::OpenOptions::new().open_receiver(path).map(read_chunks);
+        let (output, errors) =
+            (read(output)?.map(OutputChunk::Stdout), read(errors)?.map(OutputChunk::Stderr));
+        Ok(Self { input: InputSink::Pipe(input), output: stream::select(output, errors).boxed() })
     }
 
     /// Opens a pseudoterminal. Also returns the path of the command's end.
-    pub(super) fn terminal(info: &v1::TtyInfo) -> io::Result<(Self, String)> {
-        let (terminal, path) = terminal::open(Size::of(info))?;
+    pub(super) fn open_terminal(info: &v1::TtyInfo) -> io::Result<(Self, String)> {
+        let (terminal, path) = terminal::open(TerminalSize::of(info))?;
         ioctl_fionbio(&terminal, true)?;
         // Tokio can treat the pty master like a pipe. Reads fail once the other end is closed everywhere.
-        let output = pieces(pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?);
+        let output = read_chunks(pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?);
         let input = pipe::Sender::from_owned_fd_unchecked(terminal)?;
-        Ok((Self { input: Input::Terminal(input), output: output.map(Piece::Output).boxed() }, path))
+        Ok((
+            Self { input: InputSink::Terminal(input), output: output.map(OutputChunk::Stdout).boxed() },
+            path,
+        ))
     }
 }
 
 /// Returns the chunks of a pipe until EOF or a read error.
-fn pieces(pipe: pipe::Receiver) -> impl Stream<Item = Bytes> + Send + 'static {
-    ReaderStream::with_capacity(pipe, PIECE_BYTES).filter_map(|piece| std::future::ready(piece.ok()))
+fn read_chunks(pipe: pipe::Receiver) -> impl Stream<Item = Bytes> + Send + 'static {
+    ReaderStream::with_capacity(pipe, CHUNK_BYTES).filter_map(|chunk| std::future::ready(chunk.ok()))
 }
 
 impl Session {
-    pub(super) fn new(line: Line) -> (Arc<Self>, BoxStream<'static, Piece>) {
-        let input = Arc::new(tokio::sync::Mutex::new(line.input));
-        let session = Self { input, listeners: Mutex::default(), ended: CancellationToken::new() };
-        (Arc::new(session), line.output)
+    pub(super) fn new(streams: SessionStreams) -> (Arc<Self>, BoxStream<'static, OutputChunk>) {
+        let input = Arc::new(tokio::sync::Mutex::new(streams.input));
+        let session = Self { input, readers: Mutex::default(), ended: CancellationToken::new() };
+        (Arc::new(session), streams.output)
     }
 
-    /// Forwards the container's output until it ends, with back-pressure from `first`.
-    pub(super) async fn relay(&self, mut output: BoxStream<'static, Piece>, first: &mpsc::Sender<Piece>) {
-        while let Some(piece) = output.next().await {
+    /// Forwards the container's output until it ends, with back-pressure from `primary`.
+    pub(super) async fn relay(
+        &self,
+        mut output: BoxStream<'static, OutputChunk>,
+        primary: &mpsc::Sender<OutputChunk>,
+    ) {
+        while let Some(chunk) = output.next().await {
             // Additional readers must not block the container.
-            self.listeners().retain(|listener| listener.try_send(piece.clone()).is_ok());
-            if first.send(piece).await.is_err() {
+            self.readers().retain(|reader| reader.try_send(chunk.clone()).is_ok());
+            if primary.send(chunk).await.is_err() {
                 return;
             }
         }
@@ -114,7 +122,7 @@ impl Session {
 
     pub(super) fn end(&self) {
         self.ended.cancel();
-        self.listeners().clear();
+        self.readers().clear();
     }
 
     /// Completes when the session has ended.
@@ -123,40 +131,40 @@ impl Session {
     }
 
     /// Attaches an additional reader, which receives the output from now on.
-    pub(crate) fn listen(&self) -> mpsc::Receiver<Piece> {
-        let (listener, pieces) = mpsc::channel(LISTENER_PIECES);
-        let mut listeners = self.listeners();
+    pub(crate) fn attach_reader(&self) -> mpsc::Receiver<OutputChunk> {
+        let (reader, chunks) = mpsc::channel(READER_QUEUE_CHUNKS);
+        let mut readers = self.readers();
         // Check under the lock, so that a concurrent `end` cannot miss this reader.
         if !self.ended.is_cancelled() {
-            listeners.push(listener);
+            readers.push(reader);
         }
-        pieces
+        chunks
     }
 
     /// Returns the right to write input, unless another client holds it.
-    pub(crate) fn speak(&self) -> Option<Speaker> {
-        self.input.clone().try_lock_owned().ok().map(|input| Speaker { input })
+    pub(crate) fn lock_input(&self) -> Option<InputWriter> {
+        self.input.clone().try_lock_owned().ok().map(|input| InputWriter { input })
     }
 
-    fn listeners(&self) -> std::sync::MutexGuard<'_, Vec<mpsc::Sender<Piece>>> {
+    fn readers(&self) -> std::sync::MutexGuard<'_, Vec<mpsc::Sender<OutputChunk>>> {
         // Nothing panics while the lock is held.
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Speaker {
-    /// Returns the right to write to a task's terminal through the FIFO `pipe` in `folder`, unless another client holds
+impl InputWriter {
+    /// Returns the right to write to a task's terminal through the FIFO `pipe` in `dir`, unless another client holds
     /// it.
     ///
     /// # Errors
     /// The FIFO does not exist or has no reader any more.
-    pub(crate) fn at_task(folder: &Path, pipe: &Path) -> io::Result<Option<Self>> {
-        let folder = File::open(folder)?;
+    pub(crate) fn for_task(dir: &Path, pipe: &Path) -> io::Result<Option<Self>> {
+        let dir = File::open(dir)?;
         // A task of a task group can replace the FIFO with a symlink or a hard link to another user's FIFO.
         let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let pipe = File::from(openat2(&folder, pipe, flags, rustix::fs::Mode::empty(), resolve)?);
-        if pipe.metadata()?.uid() != folder.metadata()?.uid() {
+        let pipe = File::from(openat2(&dir, pipe, flags, rustix::fs::Mode::empty(), resolve)?);
+        if pipe.metadata()?.uid() != dir.metadata()?.uid() {
             return Err(ErrorKind::NotFound.into());
         }
         match pipe.try_lock() {
@@ -164,7 +172,7 @@ impl Speaker {
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
         }
-        let input = Arc::new(tokio::sync::Mutex::new(Input::Task(pipe::Sender::from_file(pipe)?)));
+        let input = Arc::new(tokio::sync::Mutex::new(InputSink::Task(pipe::Sender::from_file(pipe)?)));
         Ok(input.try_lock_owned().ok().map(|input| Self { input }))
     }
 
@@ -172,19 +180,19 @@ impl Speaker {
     ///
     /// # Errors
     /// The container has closed its input.
-    pub(crate) async fn say(&mut self, data: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write(&mut self, data: &[u8]) -> io::Result<()> {
         match &mut *self.input {
-            Input::Closed => Ok(()),
-            Input::Pipe(_) if data.is_empty() => {
-                *self.input = Input::Closed;
+            InputSink::Closed => Ok(()),
+            InputSink::Pipe(_) if data.is_empty() => {
+                *self.input = InputSink::Closed;
                 Ok(())
             }
-            Input::Terminal(terminal) if data.is_empty() => terminal.write_all(END_OF_INPUT).await,
-            Input::Pipe(pipe) | Input::Terminal(pipe) => pipe.write_all(data).await,
-            Input::Task(pipe) => {
+            InputSink::Terminal(terminal) if data.is_empty() => terminal.write_all(END_OF_INPUT).await,
+            InputSink::Pipe(pipe) | InputSink::Terminal(pipe) => pipe.write_all(data).await,
+            InputSink::Task(pipe) => {
                 let data = if data.is_empty() { END_OF_INPUT } else { data };
-                for part in data.chunks(TYPED_BYTES_MAX) {
-                    pipe.write_all(&Told::Typed(part).frame()).await?;
+                for part in data.chunks(MAX_INPUT_BYTES) {
+                    pipe.write_all(&TerminalFrame::Input(part).encode()).await?;
                 }
                 Ok(())
             }
@@ -196,11 +204,11 @@ impl Speaker {
     /// # Errors
     /// Any I/O error.
     pub(crate) async fn resize(&mut self, size: &v1::tty_info::WindowSize) -> io::Result<()> {
-        let size = Size::new(size);
+        let size = TerminalSize::new(size);
         match &mut *self.input {
-            Input::Terminal(terminal) => size.give(&*terminal),
-            Input::Task(pipe) => pipe.write_all(&Told::Resized(size).frame()).await,
-            Input::Pipe(_) | Input::Closed => Ok(()),
+            InputSink::Terminal(terminal) => size.apply(&*terminal),
+            InputSink::Task(pipe) => pipe.write_all(&TerminalFrame::Resize(size).encode()).await,
+            InputSink::Pipe(_) | InputSink::Closed => Ok(()),
         }
     }
 }

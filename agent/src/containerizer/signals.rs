@@ -8,25 +8,25 @@ use nix::sys::signal::Signal;
 use crate::supervise::{processes, records};
 
 /// Signals the processes of the container with this runtime directory. Returns their number. Blocking.
-pub(crate) fn signal_container(folder: &Path, signal: Signal) -> usize {
-    let supervisor = || records::read_started(folder).ok().flatten().filter(|one| processes::is_alive(*one));
-    let mut reached = Vec::new();
+pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {
+    let live_shim = || records::read_started(dir).ok().flatten().filter(|shim| processes::is_alive(*shim));
+    let mut signaled = Vec::new();
     // A process may fork while the list is being built, so a second pass signals the new ones.
     for _ in 0..2 {
-        let Some(started) = supervisor() else { break };
-        let below = processes::descendants(started.pid);
+        let Some(started) = live_shim() else { break };
+        let pids = processes::descendants(started.pid);
         // The shim may have been reused for another container meanwhile.
-        if supervisor().is_none() {
+        if live_shim().is_none() {
             break;
         }
-        for pid in below {
-            if !reached.contains(&pid) {
+        for pid in pids {
+            if !signaled.contains(&pid) {
                 processes::signal(pid, signal);
-                reached.push(pid);
+                signaled.push(pid);
             }
         }
     }
-    reached.len()
+    signaled.len()
 }
 
 #[cfg(test)]
@@ -35,9 +35,9 @@ mod tests {
 
     #[test]
     fn no_process_is_signalled_if_the_shim_is_gone() {
-        let folder = tempfile::tempdir().unwrap();
-        let started = records::Started { pid: i32::MAX, start_time: 1, earlier: None };
-        records::write_started(folder.path(), started).unwrap();
-        assert_eq!(signal_container(folder.path(), Signal::SIGKILL), 0);
+        let dir = tempfile::tempdir().unwrap();
+        let started = records::StartRecord { pid: i32::MAX, start_time: 1, earlier: None };
+        records::write_started(dir.path(), started).unwrap();
+        assert_eq!(signal_container(dir.path(), Signal::SIGKILL), 0);
     }
 }

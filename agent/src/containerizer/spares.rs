@@ -14,133 +14,134 @@ use std::time::{Duration, Instant};
 
 use tepui_agent_core::ResourceLimits;
 
-use super::nursery::Waiting;
+use super::nursery::IdleShim;
 use crate::supervise::next;
 
 /// How long a container stays in the pool after its command exits. Its shim waits longer than this.
-pub(super) const KEPT: Duration = next::WAIT.checked_div(2).expect("the divisor is not zero");
+pub(super) const POOL_TTL: Duration = next::IDLE_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 /// Pool size at which no more containers are requested for it. Each has a process of about 0.2 MB.
-const SPARES_MAX: usize = 256;
-/// Minimum number of launches within `KEPT` for the pool to be worth using.
-const STARTS_MIN: usize = 8;
+const MAX_POOL_SIZE: usize = 256;
+/// Minimum number of launches within `POOL_TTL` for the pool to be worth using.
+const MIN_RECENT_LAUNCHES: usize = 8;
 
 /// What two commands must have in common for reuse. No limit has to change then, and the little memory that stays
 /// charged to the cgroups does not come from another tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Kind {
+pub(super) struct PoolKey {
     pub(super) framework_id: String,
     /// The command's user, or else the framework's.
     pub(super) user: String,
-    pub(super) allowance: ResourceLimits,
+    pub(super) limits: ResourceLimits,
 }
 
 /// A container in the warm pool.
 #[derive(Debug)]
-pub(super) struct Spare {
+pub(super) struct PooledContainer {
     pub(super) container_id: String,
-    pub(super) kind: Kind,
-    pub(super) supervisor: Waiting,
-    pub(super) ended_at: Instant,
+    pub(super) key: PoolKey,
+    pub(super) shim: IdleShim,
+    pub(super) exited_at: Instant,
 }
 
 /// The warm pool of one agent.
 #[derive(Debug, Default)]
-pub(super) struct Spares {
+pub(super) struct WarmPool {
     /// Times of the latest launches, oldest first.
-    starts: VecDeque<Instant>,
-    ended: BTreeMap<String, Spare>,
-    free: Vec<Spare>,
+    launches: VecDeque<Instant>,
+    exited: BTreeMap<String, PooledContainer>,
+    free: Vec<PooledContainer>,
 }
 
-impl Spares {
+impl WarmPool {
     /// Records a launch. Returns a pooled container for it, if there is one, and whether its container should be pooled
     /// afterwards.
-    pub(super) fn start(&mut self, kind: &Kind, now: Instant) -> (Option<Spare>, bool) {
-        let oldest = (self.starts.len() == STARTS_MIN).then(|| self.starts.pop_front()).flatten();
-        self.starts.push_back(now);
+    pub(super) fn on_launch(&mut self, key: &PoolKey, now: Instant) -> (Option<PooledContainer>, bool) {
+        let oldest =
+            (self.launches.len() == MIN_RECENT_LAUNCHES).then(|| self.launches.pop_front()).flatten();
+        self.launches.push_back(now);
         // Take the newest, so that surplus containers expire.
-        let place = self.free.iter().rposition(|spare| spare.kind == *kind && is_recent(spare.ended_at, now));
-        let spare = place.map(|place| self.free.remove(place));
-        let has_room = self.ended.len() + self.free.len() < SPARES_MAX;
-        (spare, has_room && oldest.is_some_and(|oldest| is_recent(oldest, now)))
+        let index = self.free.iter().rposition(|entry| entry.key == *key && is_recent(entry.exited_at, now));
+        let entry = index.map(|index| self.free.remove(index));
+        let has_capacity = self.exited.len() + self.free.len() < MAX_POOL_SIZE;
+        (entry, has_capacity && oldest.is_some_and(|oldest| is_recent(oldest, now)))
     }
 
     /// Adds a container whose shim waits for another command.
-    pub(super) fn ended(&mut self, spare: Spare) {
-        self.ended.insert(spare.container_id.clone(), spare);
+    pub(super) fn exited(&mut self, entry: PooledContainer) {
+        self.exited.insert(entry.container_id.clone(), entry);
     }
 
     /// Records that a container's task is forgotten. Returns whether the pool keeps it; if not, the caller must remove
     /// it.
-    pub(super) fn forgotten(&mut self, container_id: &str) -> bool {
-        self.ended.remove(container_id).map(|spare| self.free.push(spare)).is_some()
+    pub(super) fn on_forgotten(&mut self, container_id: &str) -> bool {
+        self.exited.remove(container_id).map(|entry| self.free.push(entry)).is_some()
     }
 
     /// Drops the entries that have expired by `now`. Returns the containers that the caller must remove.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<String> {
-        self.ended.retain(|_, spare| is_recent(spare.ended_at, now));
-        let old = self.free.extract_if(.., |spare| !is_recent(spare.ended_at, now));
-        old.map(|spare| spare.container_id).collect()
+        self.exited.retain(|_, entry| is_recent(entry.exited_at, now));
+        let expired = self.free.extract_if(.., |entry| !is_recent(entry.exited_at, now));
+        expired.map(|entry| entry.container_id).collect()
     }
 }
 
 fn is_recent(at: Instant, now: Instant) -> bool {
-    now.saturating_duration_since(at) < KEPT
+    now.saturating_duration_since(at) < POOL_TTL
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kind(framework_id: &str, mem_bytes: u64) -> Kind {
-        Kind {
+    fn pool_key(framework_id: &str, mem_bytes: u64) -> PoolKey {
+        PoolKey {
             framework_id: framework_id.to_owned(),
             user: String::new(),
-            allowance: ResourceLimits { mem_bytes, ..Default::default() },
+            limits: ResourceLimits { mem_bytes, ..Default::default() },
         }
     }
 
-    fn spare(container_id: &str, ended_at: Instant) -> Spare {
-        let supervisor = Waiting { id: 1 };
-        Spare { container_id: container_id.to_owned(), kind: kind("f", 1), supervisor, ended_at }
+    fn pooled(container_id: &str, exited_at: Instant) -> PooledContainer {
+        let shim = IdleShim { id: 1 };
+        PooledContainer { container_id: container_id.to_owned(), key: pool_key("f", 1), shim, exited_at }
     }
 
     #[test]
     fn only_forgotten_containers_are_reused_once_for_the_same_framework_user_and_size() {
-        let (mut spares, now) = (Spares::default(), Instant::now());
-        let take = |spares: &mut Spares, kind| spares.start(&kind, now).0.map(|spare| spare.container_id);
-        spares.ended(spare("a", now));
-        assert_eq!(take(&mut spares, kind("f", 1)), None, "its exit record is needed");
-        assert!(spares.forgotten("a") && !spares.forgotten("other"));
-        assert_eq!((take(&mut spares, kind("g", 1)), take(&mut spares, kind("f", 2))), (None, None));
-        assert_eq!(take(&mut spares, Kind { user: "other".to_owned(), ..kind("f", 1) }), None);
-        assert_eq!(take(&mut spares, kind("f", 1)).as_deref(), Some("a"));
-        assert_eq!(take(&mut spares, kind("f", 1)), None);
-        assert_eq!(spares.expire(now + KEPT), Vec::<String>::new());
+        let (mut pool, now) = (WarmPool::default(), Instant::now());
+        let take = |pool: &mut WarmPool, key| pool.on_launch(&key, now).0.map(|entry| entry.container_id);
+        pool.exited(pooled("a", now));
+        assert_eq!(take(&mut pool, pool_key("f", 1)), None, "its exit record is needed");
+        assert!(pool.on_forgotten("a") && !pool.on_forgotten("other"));
+        assert_eq!((take(&mut pool, pool_key("g", 1)), take(&mut pool, pool_key("f", 2))), (None, None));
+        assert_eq!(take(&mut pool, PoolKey { user: "other".to_owned(), ..pool_key("f", 1) }), None);
+        assert_eq!(take(&mut pool, pool_key("f", 1)).as_deref(), Some("a"));
+        assert_eq!(take(&mut pool, pool_key("f", 1)), None);
+        assert_eq!(pool.expire(now + POOL_TTL), Vec::<String>::new());
     }
 
     #[test]
     fn every_expired_container_is_removed_by_the_pool_or_with_its_task() {
-        let (mut spares, now) = (Spares::default(), Instant::now());
+        let (mut pool, now) = (WarmPool::default(), Instant::now());
         for id in ["forgotten", "remembered"] {
-            spares.ended(spare(id, now));
+            pool.exited(pooled(id, now));
         }
-        assert!(spares.forgotten("forgotten"));
-        assert_eq!(spares.expire(now + KEPT / 2), Vec::<String>::new());
-        assert!(spares.start(&kind("f", 1), now + KEPT).0.is_none());
-        assert_eq!(spares.expire(now + KEPT), ["forgotten"]);
-        assert!(!spares.forgotten("remembered"), "it is removed with its task");
+        assert!(pool.on_forgotten("forgotten"));
+        assert_eq!(pool.expire(now + POOL_TTL / 2), Vec::<String>::new());
+        assert!(pool.on_launch(&pool_key("f", 1), now + POOL_TTL).0.is_none());
+        assert_eq!(pool.expire(now + POOL_TTL), ["forgotten"]);
+        assert!(!pool.on_forgotten("remembered"), "it is removed with its task");
     }
 
     #[test]
     fn containers_are_pooled_only_on_a_busy_agent_with_free_pool_capacity() {
-        let (mut spares, now) = (Spares::default(), Instant::now());
-        let wanted = |spares: &mut Spares, now| spares.start(&kind("f", 1), now).1;
-        assert!((0..STARTS_MIN).all(|_| !wanted(&mut spares, now)));
-        assert!(wanted(&mut spares, now));
-        (0..SPARES_MAX).for_each(|number| spares.ended(spare(&number.to_string(), now)));
-        assert!(!wanted(&mut spares, now));
-        spares.expire(now + KEPT);
-        assert!(!wanted(&mut spares, now + KEPT));
+        let (mut pool, now) = (WarmPool::default(), Instant::now());
+        let should_pool = |pool: &mut WarmPool, now| pool.on_launch(&pool_key("f", 1), now).1;
+        assert!((0..MIN_RECENT_LAUNCHES).all(|_| !should_pool(&mut pool, now)));
+        assert!(should_pool(&mut pool, now));
+        (0..MAX_POOL_SIZE).for_each(|number| pool.exited(pooled(&number.to_string(), now)));
+        assert!(!should_pool(&mut pool, now));
+        pool.expire(now + POOL_TTL);
+        assert!(!should_pool(&mut pool, now + POOL_TTL));
     }
 }

@@ -9,12 +9,12 @@ use crate::images::Image;
 
 /// The task or executor that a container belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub(crate) enum ContainerOwner {
     Task(TaskKey),
     Executor(ExecutorKey),
 }
 
-impl Owner {
+impl ContainerOwner {
     pub(super) fn launched(self, pid: u32) -> Input {
         match self {
             Self::Task(task) => Input::Launched { task, pid },
@@ -37,7 +37,7 @@ impl Owner {
     }
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for ContainerOwner {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Task(task) => write!(formatter, "task {task}"),
@@ -47,15 +47,15 @@ impl fmt::Display for Owner {
 }
 
 /// Returns the name of the image that a container requests.
-pub(super) fn wanted_image(container: Option<&v1::ContainerInfo>) -> Option<&str> {
+pub(super) fn requested_image(container: Option<&v1::ContainerInfo>) -> Option<&str> {
     let image = container?.mesos.as_ref()?.image.as_ref()?;
     Some(image.docker.as_ref().map_or("", v1::image::Docker::name))
 }
 
 /// A request to launch one container.
 #[derive(Clone, Debug)]
-pub(crate) struct Start {
-    pub(crate) owner: Owner,
+pub(crate) struct LaunchRequest {
+    pub(crate) owner: ContainerOwner,
     pub(crate) container_id: String,
     pub(crate) agent_id: String,
     pub(crate) framework: v1::FrameworkInfo,
@@ -67,33 +67,33 @@ pub(crate) struct Start {
     pub(crate) container: Option<v1::ContainerInfo>,
     /// The requested image, set once it is unpacked.
     pub(crate) image: Option<Image>,
-    pub(crate) allowance: ResourceLimits,
+    pub(crate) limits: ResourceLimits,
     pub(crate) grace_ms: u64,
     /// Whether this is a command task or the default executor.
     pub(crate) is_built_in: bool,
     /// Whether it reuses what the isolators prepared for an earlier container.
-    pub(crate) inherits: bool,
+    pub(crate) reuses_isolation: bool,
     /// Whether the container should go to the warm pool afterwards.
-    pub(crate) is_wanted_again: bool,
+    pub(crate) should_pool: bool,
 }
 
-impl Start {
+impl LaunchRequest {
     /// Returns the command's user, or else the framework's.
     pub(super) fn user(&self) -> &str {
         self.command.user.as_deref().unwrap_or_else(|| self.framework.user())
     }
 
     /// Returns whether the container must terminate with the agent, which is so for frameworks without checkpointing.
-    pub(super) fn ends_with_agent(&self) -> bool {
+    pub(super) fn exits_with_agent(&self) -> bool {
         !self.framework.checkpoint()
     }
 }
 
-impl From<Launch> for Start {
+impl From<Launch> for LaunchRequest {
     fn from(launch: Launch) -> Self {
         Self {
             framework_id: launch.task.framework_id.clone(),
-            owner: Owner::Task(launch.task),
+            owner: ContainerOwner::Task(launch.task),
             container_id: launch.container_id,
             agent_id: launch.agent_id,
             framework: launch.framework,
@@ -102,21 +102,21 @@ impl From<Launch> for Start {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
-            inherits: false,
-            is_wanted_again: false,
-            allowance: launch.limits,
+            reuses_isolation: false,
+            should_pool: false,
+            limits: launch.limits,
             grace_ms: launch.grace_ms,
             is_built_in: true,
         }
     }
 }
 
-impl From<LaunchExecutor> for Start {
+impl From<LaunchExecutor> for LaunchRequest {
     fn from(launch: LaunchExecutor) -> Self {
         Self {
             framework_id: launch.executor.framework_id.clone(),
             executor_id: launch.executor.executor_id.clone(),
-            owner: Owner::Executor(launch.executor),
+            owner: ContainerOwner::Executor(launch.executor),
             container_id: launch.container_id,
             agent_id: launch.agent_id,
             framework: launch.framework,
@@ -125,9 +125,9 @@ impl From<LaunchExecutor> for Start {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
-            inherits: false,
-            is_wanted_again: false,
-            allowance: launch.limits,
+            reuses_isolation: false,
+            should_pool: false,
+            limits: launch.limits,
             grace_ms: launch.grace_ms,
         }
     }

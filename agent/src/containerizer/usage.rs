@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::Traffic;
-use crate::supervise::processes::{self, Stat};
-use crate::supervise::records::Earlier;
+use super::NetworkTraffic;
+use crate::supervise::processes::{self, ProcessStat};
+use crate::supervise::records::PriorUsage;
 
 /// How long a sample of all processes is reused. Sampling is expensive, and any client can trigger it.
-const FRESH: Duration = Duration::from_millis(250);
+const SAMPLE_TTL: Duration = Duration::from_millis(250);
 
 /// Resource usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Usage {
+pub(crate) struct ContainerUsage {
     pub(crate) processes: u32,
     pub(crate) threads: u32,
     pub(crate) rss_bytes: u64,
@@ -23,14 +23,14 @@ pub(crate) struct Usage {
     pub(crate) system: Duration,
 }
 
-impl Usage {
+impl ContainerUsage {
     /// Subtracts the CPU time of earlier commands that used the same shim.
-    pub(crate) fn without(self, earlier: &Earlier) -> Self {
-        let user = self.user.saturating_sub(Duration::from_millis(earlier.user_ms));
-        Self { user, system: self.system.saturating_sub(Duration::from_millis(earlier.system_ms)), ..self }
+    pub(crate) fn excluding(self, prior: &PriorUsage) -> Self {
+        let user = self.user.saturating_sub(Duration::from_millis(prior.user_ms));
+        Self { user, system: self.system.saturating_sub(Duration::from_millis(prior.system_ms)), ..self }
     }
 
-    fn and(self, other: Self) -> Self {
+    fn plus(self, other: Self) -> Self {
         Self {
             processes: self.processes.saturating_add(other.processes),
             threads: self.threads.saturating_add(other.threads),
@@ -43,62 +43,63 @@ impl Usage {
 
 /// A snapshot of all processes.
 #[derive(Debug)]
-pub(crate) struct Sample {
-    pub(crate) taken: SystemTime,
-    by_root: BTreeMap<i32, Vec<Stat>>,
+pub(crate) struct ProcessSample {
+    pub(crate) taken_at: SystemTime,
+    by_root: BTreeMap<i32, Vec<ProcessStat>>,
     /// Shims that were requested when the sample was taken, so it is known to be newer than they are.
-    sought: BTreeSet<i32>,
+    requested: BTreeSet<i32>,
 }
 
 /// Takes samples and caches the latest one.
 #[derive(Debug, Default)]
-pub(crate) struct Sampler {
+pub(crate) struct UsageSampler {
     /// The latest sample, with its start in milliseconds since boot and its end.
-    last: Mutex<Option<(u64, Instant, Arc<Sample>)>>,
+    last: Mutex<Option<(u64, Instant, Arc<ProcessSample>)>>,
 }
 
-impl Sampler {
+impl UsageSampler {
     /// Returns a recent sample that was taken after these shims started and after `after_ms` since boot. Blocking; only
     /// one sample is taken at a time.
-    pub(crate) fn sample(&self, supervisors: BTreeSet<i32>, after_ms: u64) -> Arc<Sample> {
+    pub(crate) fn sample(&self, shims: BTreeSet<i32>, after_ms: u64) -> Arc<ProcessSample> {
         // Poisoning is harmless: the value is only replaced as a whole.
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         match &*last {
-            Some((began_ms, at, sample))
-                if *began_ms > after_ms && at.elapsed() < FRESH && sample.covers(&supervisors) =>
+            Some((start_ms, at, sample))
+                if *start_ms > after_ms && at.elapsed() < SAMPLE_TTL && sample.covers(&shims) =>
             {
                 sample.clone()
             }
             _ => {
-                let (taken, began_ms) = (SystemTime::now(), processes::since_boot_ms());
-                let by_root = by_session(processes::all());
-                let sample = Arc::new(Sample { taken, by_root, sought: supervisors });
-                *last = Some((began_ms, Instant::now(), sample.clone()));
+                let (taken_at, start_ms) = (SystemTime::now(), processes::since_boot_ms());
+                let by_root = index_by_root(processes::all());
+                let sample = Arc::new(ProcessSample { taken_at, by_root, requested: shims });
+                *last = Some((start_ms, Instant::now(), sample.clone()));
                 sample
             }
         }
     }
 }
 
-impl Sample {
+impl ProcessSample {
     /// Returns whether the sample was taken after these shims started. A shim that was requested but not found has
     /// exited, which is no reason to sample again.
-    fn covers(&self, supervisors: &BTreeSet<i32>) -> bool {
-        let has = |pid: &i32| self.by_root.get(pid).is_some_and(|all| all.iter().any(|one| one.pid == *pid));
-        supervisors.iter().all(|pid| self.sought.contains(pid) || has(pid))
+    fn covers(&self, shims: &BTreeSet<i32>) -> bool {
+        let has =
+            |pid: &i32| self.by_root.get(pid).is_some_and(|all| all.iter().any(|stat| stat.pid == *pid));
+        shims.iter().all(|pid| self.requested.contains(pid) || has(pid))
     }
 
     /// Returns the usage of the container whose shim has this PID, or `None` if the shim is gone.
-    pub(crate) fn of(&self, supervisor: i32) -> Option<Usage> {
-        let members = self.members(supervisor)?;
+    pub(crate) fn usage(&self, shim: i32) -> Option<ContainerUsage> {
+        let members = self.members(shim)?;
         let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
         let page_bytes = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
         let time = |ticks: u64| Duration::from_millis(ticks.saturating_mul(1000) / ticks_per_second);
-        let sum = |what: fn(&Stat) -> u64| members.iter().map(what).fold(0, u64::saturating_add);
-        let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        Some(Usage {
-            processes: small(sum(|stat| u64::from(!stat.zombie))),
-            threads: small(sum(|stat| if stat.zombie { 0 } else { stat.threads.into() })),
+        let sum = |field: fn(&ProcessStat) -> u64| members.iter().map(field).fold(0, u64::saturating_add);
+        let saturate = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        Some(ContainerUsage {
+            processes: saturate(sum(|stat| u64::from(!stat.zombie))),
+            threads: saturate(sum(|stat| if stat.zombie { 0 } else { stat.threads.into() })),
             rss_bytes: sum(|stat| stat.rss_pages).saturating_mul(page_bytes),
             user: time(sum(|stat| stat.user_ticks)),
             system: time(sum(|stat| stat.system_ticks)),
@@ -107,36 +108,41 @@ impl Sample {
 
     /// Returns the total usage of a container and its nested containers, given their shims with the top-level one
     /// first. Nested containers that have terminated no longer count.
-    pub(crate) fn of_all(&self, supervisors: &[i32]) -> Option<Usage> {
-        let (own, inner) = supervisors.split_first()?;
-        Some(inner.iter().filter_map(|one| self.of(*one)).fold(self.of(*own)?, Usage::and))
+    pub(crate) fn total_usage(&self, shims: &[i32]) -> Option<ContainerUsage> {
+        let (top_level, nested) = shims.split_first()?;
+        Some(
+            nested
+                .iter()
+                .filter_map(|pid| self.usage(*pid))
+                .fold(self.usage(*top_level)?, ContainerUsage::plus),
+        )
     }
 
     /// Returns the current traffic counters of these containers' network namespaces, excluding the agent's. Blocking.
-    pub(crate) fn traffic(&self, supervisors: &[i32]) -> Option<Traffic> {
-        Traffic::of(supervisors.iter().filter_map(|one| self.members(*one)).flatten().map(|stat| stat.pid))
+    pub(crate) fn traffic(&self, shims: &[i32]) -> Option<NetworkTraffic> {
+        NetworkTraffic::read(shims.iter().filter_map(|pid| self.members(*pid)).flatten().map(|stat| stat.pid))
     }
 
     /// Returns the processes of a container: those in its shim's session and all their descendants. Orphans are
     /// included because they are reparented to the shim.
-    fn members(&self, supervisor: i32) -> Option<Vec<Stat>> {
-        let mut open = vec![supervisor];
-        let mut members: BTreeMap<i32, Stat> = BTreeMap::new();
-        while let Some(root) = open.pop() {
+    fn members(&self, shim: i32) -> Option<Vec<ProcessStat>> {
+        let mut pending = vec![shim];
+        let mut members: BTreeMap<i32, ProcessStat> = BTreeMap::new();
+        while let Some(root) = pending.pop() {
             for stat in self.by_root.get(&root).into_iter().flatten() {
                 if members.insert(stat.pid, *stat).is_none() && stat.pid != root {
-                    open.push(stat.pid);
+                    pending.push(stat.pid);
                 }
             }
         }
-        members.get(&supervisor)?;
+        members.get(&shim)?;
         Some(members.into_values().collect())
     }
 }
 
 /// Indexes every process by its session leader and by its parent.
-fn by_session(all: Vec<Stat>) -> BTreeMap<i32, Vec<Stat>> {
-    let mut by_root: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
+fn index_by_root(all: Vec<ProcessStat>) -> BTreeMap<i32, Vec<ProcessStat>> {
+    let mut by_root: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
     for stat in all {
         by_root.entry(stat.session).or_default().push(stat);
         if stat.parent != stat.session {
@@ -150,8 +156,8 @@ fn by_session(all: Vec<Stat>) -> BTreeMap<i32, Vec<Stat>> {
 mod tests {
     use super::*;
 
-    fn stat(pid: i32, parent: i32, session: i32) -> Stat {
-        Stat {
+    fn stat(pid: i32, parent: i32, session: i32) -> ProcessStat {
+        ProcessStat {
             pid,
             parent,
             session,
@@ -173,53 +179,60 @@ mod tests {
             // This process and its child have left the session.
             stat(12, 11, 12),
             stat(13, 12, 12),
-            Stat { zombie: true, ..stat(14, 10, 10) },
+            ProcessStat { zombie: true, ..stat(14, 10, 10) },
             stat(20, 1, 20),
             stat(21, 20, 20),
         ];
-        let sample = Sample { taken: SystemTime::now(), by_root: by_session(all), sought: BTreeSet::new() };
-        let usage = sample.of(10).unwrap();
+        let sample = ProcessSample {
+            taken_at: SystemTime::now(),
+            by_root: index_by_root(all),
+            requested: BTreeSet::new(),
+        };
+        let usage = sample.usage(10).unwrap();
         assert_eq!((usage.processes, usage.threads), (4, 8));
         assert_eq!(usage.rss_bytes, 50 * u64::try_from(rustix::param::page_size()).unwrap());
         assert_eq!(usage.user, 2 * usage.system);
-        assert_eq!(sample.of(20).unwrap().processes, 2);
-        assert_eq!(sample.of(30), None);
-        let all = sample.of_all(&[10, 20, 30]).unwrap();
-        assert_eq!((all.processes, all.threads, all.user), (6, 12, usage.user + sample.of(20).unwrap().user));
-        assert_eq!((sample.of_all(&[30, 10]), sample.of_all(&[])), (None, None));
+        assert_eq!(sample.usage(20).unwrap().processes, 2);
+        assert_eq!(sample.usage(30), None);
+        let all = sample.total_usage(&[10, 20, 30]).unwrap();
+        assert_eq!(
+            (all.processes, all.threads, all.user),
+            (6, 12, usage.user + sample.usage(20).unwrap().user)
+        );
+        assert_eq!((sample.total_usage(&[30, 10]), sample.total_usage(&[])), (None, None));
     }
 
     #[test]
     fn a_recent_sample_is_reused() {
-        let sampler = Sampler::default();
+        let sampler = UsageSampler::default();
         let first = sampler.sample(BTreeSet::new(), 0);
         assert!(Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new(), 0)));
         assert!(!Arc::ptr_eq(&first, &sampler.sample(BTreeSet::new(), processes::since_boot_ms())));
-        let own = std::process::id().cast_signed();
-        assert!(first.by_root.values().flatten().any(|stat| stat.pid == own && stat.rss_pages > 0));
+        let pid = std::process::id().cast_signed();
+        assert!(first.by_root.values().flatten().any(|stat| stat.pid == pid && stat.rss_pages > 0));
     }
 
     #[test]
     fn a_sample_is_never_older_than_the_requested_shims() {
-        let found = |supervisors: &[i32], sought: &[i32]| {
-            let by_root = by_session(vec![stat(10, 1, 10), stat(11, 10, 10)]);
-            let sought = sought.iter().copied().collect();
-            let sample = Sample { taken: SystemTime::now(), by_root, sought };
-            sample.covers(&supervisors.iter().copied().collect())
+        let covers = |shims: &[i32], requested: &[i32]| {
+            let by_root = index_by_root(vec![stat(10, 1, 10), stat(11, 10, 10)]);
+            let requested = requested.iter().copied().collect();
+            let sample = ProcessSample { taken_at: SystemTime::now(), by_root, requested };
+            sample.covers(&shims.iter().copied().collect())
         };
-        assert!(found(&[], &[]) && found(&[10], &[]));
+        assert!(covers(&[], &[]) && covers(&[10], &[]));
         // 20 started after the sample, and 11 is not a shim.
-        assert!(!found(&[10, 20], &[]) && !found(&[11], &[]));
+        assert!(!covers(&[10, 20], &[]) && !covers(&[11], &[]));
         // It had already exited when it was requested.
-        assert!(found(&[10, 20], &[20]));
-        let sampler = Sampler {
+        assert!(covers(&[10, 20], &[20]));
+        let sampler = UsageSampler {
             last: Mutex::new(Some((
                 1,
                 Instant::now(),
-                Arc::new(Sample {
-                    taken: SystemTime::now(),
+                Arc::new(ProcessSample {
+                    taken_at: SystemTime::now(),
                     by_root: BTreeMap::new(),
-                    sought: BTreeSet::new(),
+                    requested: BTreeSet::new(),
                 }),
             ))),
         };

@@ -8,34 +8,34 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 
-use super::lineage::inner_folders;
+use super::lineage::child_dirs;
 use crate::gc;
-use crate::supervise::records::{self, ExitRecord, Started};
-use crate::supervise::{kill_group, processes};
+use crate::supervise::records::{self, ExitRecord, StartRecord};
+use crate::supervise::{kill_cgroup, processes};
 
 /// Poll interval for a container whose shim is not a child of this agent.
-pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long killed processes may take to disappear.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the exit of a container whose shim is gone. If the shim left no record, kills the leftover processes and
 /// writes one, so that later calls return the same result. Blocking.
-pub(crate) fn conclude(folder: &Path, container_id: &str, what_happened: &str) -> Exit {
-    conclude_inner(folder);
-    match settle(folder, container_id, what_happened) {
+pub(crate) fn finalize(dir: &Path, container_id: &str, reason: &str) -> Exit {
+    finalize_nested(dir);
+    match ensure_exit_record(dir, container_id, reason) {
         Ok(record) => exit_of(record),
-        Err(error) => Exit::Unknown { message: format!("{what_happened}; {error}") },
+        Err(error) => Exit::Unknown { message: format!("{reason}; {error}") },
     }
 }
 
-/// Like `conclude`, for a failed launch: the shim may be hanging, just starting, or not started yet. Blocking.
-pub(super) fn break_off(folder: &Path, container_id: &str, what_happened: &str) -> Exit {
-    let deadline = Instant::now() + END_TIMEOUT;
-    let held = loop {
-        match records::try_lock(folder) {
-            Ok(Some(held)) => break Some(held),
+/// Like `finalize`, for a failed launch: the shim may be hanging, just starting, or not started yet. Blocking.
+pub(super) fn abort_launch(dir: &Path, container_id: &str, reason: &str) -> Exit {
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    let lock = loop {
+        match records::try_lock(dir) {
+            Ok(Some(lock)) => break Some(lock),
             Ok(None) if Instant::now() < deadline => {
-                if let Ok(Some(started)) = records::read_started(folder) {
+                if let Ok(Some(started)) = records::read_started(dir) {
                     processes::signal(started.pid, Signal::SIGKILL);
                 }
                 std::thread::sleep(Duration::from_millis(2));
@@ -44,66 +44,66 @@ pub(super) fn break_off(folder: &Path, container_id: &str, what_happened: &str) 
         }
     };
     // A shim that gets the lock later finds the exit record and starts nothing.
-    let exit = conclude(folder, container_id, what_happened);
-    drop(held);
+    let exit = finalize(dir, container_id, reason);
+    drop(lock);
     exit
 }
 
 /// Finalizes all nested containers of a container whose shim is gone. Blocking.
-pub(super) fn conclude_inner(folder: &Path) {
-    for inner in inner_folders(folder) {
+pub(super) fn finalize_nested(dir: &Path) {
+    for child in child_dirs(dir) {
         // Their shims detect by themselves that the parent has terminated.
-        let deadline = Instant::now() + END_TIMEOUT;
-        let held = loop {
-            match records::try_lock(&inner) {
-                Ok(Some(held)) => break Some(held),
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        let lock = loop {
+            match records::try_lock(&child) {
+                Ok(Some(lock)) => break Some(lock),
                 Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(2)),
                 Ok(None) | Err(_) => break None,
             }
         };
-        let Ok(spec) = records::read_spec(&inner) else { continue };
-        conclude(&inner, &spec.container_id, "the parent container has terminated");
-        drop(held);
+        let Ok(spec) = records::read_spec(&child) else { continue };
+        finalize(&child, &spec.container_id, "the parent container has terminated");
+        drop(lock);
     }
 }
 
-fn settle(folder: &Path, container_id: &str, what_happened: &str) -> io::Result<ExitRecord> {
-    if let Some(record) = records::read_exit(folder)? {
+fn ensure_exit_record(dir: &Path, container_id: &str, reason: &str) -> io::Result<ExitRecord> {
+    if let Some(record) = records::read_exit(dir)? {
         return Ok(record);
     }
-    let started = records::read_started(folder)?;
-    kill_leftovers(folder, container_id, started);
-    restart_age(folder);
-    let record = ExitRecord::Unseen { message: what_happened.to_owned() };
-    records::write_exit(folder, &record)?;
+    let started = records::read_started(dir)?;
+    kill_leftovers(dir, container_id, started);
+    touch_sandbox(dir);
+    let record = ExitRecord::Unobserved { message: reason.to_owned() };
+    records::write_exit(dir, &record)?;
     Ok(record)
 }
 
 /// Restarts the garbage collection delay of a sandbox, for a shim that died before doing so. Blocking.
-pub(super) fn restart_age(folder: &Path) {
+pub(super) fn touch_sandbox(dir: &Path) {
     // Without a spec the sandbox path is unknown, and no sandbox was used.
-    if let Ok(spec) = records::read_spec(folder) {
-        gc::restart_age(Path::new(&spec.sandbox));
+    if let Ok(spec) = records::read_spec(dir) {
+        gc::reset_age(Path::new(&spec.sandbox));
     }
 }
 
 /// Kills all processes of a container and waits until they are gone. Blocking.
-pub(super) fn kill_leftovers(folder: &Path, container_id: &str, started: Option<Started>) {
-    let deadline = Instant::now() + END_TIMEOUT;
+pub(super) fn kill_leftovers(dir: &Path, container_id: &str, started: Option<StartRecord>) {
+    let deadline = Instant::now() + KILL_TIMEOUT;
     // A process that left the session and cleared its environment can only be found through its cgroup.
-    if let Ok(spec) = records::read_spec(folder) {
-        kill_group(&spec);
+    if let Ok(spec) = records::read_spec(dir) {
+        kill_cgroup(&spec);
     }
     loop {
-        let left = processes::leftovers(container_id, started);
-        if left.is_empty() {
+        let remaining = processes::leftovers(container_id, started);
+        if remaining.is_empty() {
             return;
         }
         if Instant::now() > deadline {
-            tracing::warn!(container_id, ?left, "failed to kill all processes of a container");
+            tracing::warn!(container_id, ?remaining, "failed to kill all processes of a container");
             return;
         }
-        for pid in left {
+        for pid in remaining {
             processes::signal(pid, Signal::SIGKILL);
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -112,21 +112,21 @@ pub(super) fn kill_leftovers(folder: &Path, container_id: &str, started: Option<
 
 pub(super) fn exit_of(record: ExitRecord) -> Exit {
     match record {
-        ExitRecord::Ended { status, excess: Some(excess), .. } => {
-            let of = match excess.port {
+        ExitRecord::Ended { status, exceeded: Some(exceeded), .. } => {
+            let resource = match exceeded.port {
                 Some(port) => LimitedResource::Port(port),
-                None if excess.disk => LimitedResource::Disk,
+                None if exceeded.disk => LimitedResource::Disk,
                 None => LimitedResource::Memory,
             };
-            let records::Excess { used_bytes, allowed_bytes, .. } = excess;
-            Exit::Limited { status, exceeded: ExceededLimit { resource: of, used_bytes, allowed_bytes } }
+            let records::ExceededLimitRecord { used_bytes, allowed_bytes, .. } = exceeded;
+            Exit::Limited { status, exceeded: ExceededLimit { resource, used_bytes, allowed_bytes } }
         }
-        ExitRecord::Ended { status, kill_asked, excess: None } => {
-            Exit::Status { status, kill_requested: kill_asked }
+        ExitRecord::Ended { status, kill_requested, exceeded: None } => {
+            Exit::Status { status, kill_requested }
         }
         ExitRecord::NotStarted { message, .. } => {
             Exit::Unknown { message: format!("command was not started: {message}") }
         }
-        ExitRecord::Unseen { message } => Exit::Unknown { message },
+        ExitRecord::Unobserved { message } => Exit::Unknown { message },
     }
 }

@@ -8,14 +8,14 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// A pidfd of a process that existed when it was opened.
-pub(super) struct Watched(AsyncFd<OwnedFd>);
+pub(super) struct PidFd(AsyncFd<OwnedFd>);
 
-impl Watched {
+impl PidFd {
     /// Opens a pidfd.
     ///
     /// # Errors
     /// The process does not exist, or the kernel is older than 5.3.
-    pub(super) fn new(pid: i32) -> io::Result<Self> {
+    pub(super) fn open(pid: i32) -> io::Result<Self> {
         let pid = Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?;
         let descriptor = pidfd_open(pid, PidfdFlags::empty())?;
         #[expect(
@@ -26,8 +26,8 @@ impl Watched {
     }
 
     /// Completes when the process has exited. Does not reap it, so its PID is not reused until its parent does.
-    pub(super) async fn ended(&self) {
+    pub(super) async fn exited(&self) {
         // An error would mean that no notification can arrive; callers check the process again anyway.
-        let _ended = self.0.readable().await;
+        let _ready = self.0.readable().await;
     }
 }

@@ -12,17 +12,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// UID and URI.
-type Key = (u32, String);
+type CacheKey = (u32, String);
 
-pub(crate) struct Cache {
-    folder: PathBuf,
-    bytes_max: u64,
+pub(crate) struct FetcherCache {
+    dir: PathBuf,
+    max_bytes: u64,
     entries: Mutex<Entries>,
 }
 
 #[derive(Default)]
 struct Entries {
-    all: BTreeMap<Key, Entry>,
+    by_key: BTreeMap<CacheKey, Entry>,
     /// Logical clock for file names and LRU order.
     clock: u64,
 }
@@ -32,10 +32,10 @@ struct Entry {
     /// Number of current users.
     users: usize,
     last_use: u64,
-    state: State,
+    state: EntryState,
 }
 
-enum State {
+enum EntryState {
     /// The channel closes when the download succeeds or fails.
     Fetching(watch::Receiver<()>),
     Ready {
@@ -44,74 +44,80 @@ enum State {
 }
 
 /// A cached file that is not evicted while this guard lives.
-pub(crate) struct Kept {
-    cache: Arc<Cache>,
-    key: Key,
+pub(crate) struct CachedFile {
+    cache: Arc<FetcherCache>,
+    key: CacheKey,
     pub(crate) path: PathBuf,
 }
 
-/// A cache slot for a file that is being downloaded. If it is dropped without `keep`, the waiters retry themselves.
-pub(crate) struct Vacant {
-    cache: Arc<Cache>,
-    key: Key,
+/// A cache slot for a file that is being downloaded. If it is dropped without `commit`, the waiters retry themselves.
+pub(crate) struct VacantSlot {
+    cache: Arc<FetcherCache>,
+    key: CacheKey,
     pub(crate) path: PathBuf,
-    kept: bool,
-    _decided: watch::Sender<()>,
+    committed: bool,
+    _done: watch::Sender<()>,
 }
 
-pub(crate) enum Found {
-    Kept(Kept),
-    Vacant(Vacant),
+pub(crate) enum CacheLookup {
+    Hit(CachedFile),
+    Miss(VacantSlot),
 }
 
-impl Cache {
+impl FetcherCache {
     /// Opens the cache, emptying its directory.
     ///
     /// # Errors
     /// The directory cannot be emptied or created.
-    pub(crate) fn open(folder: PathBuf, bytes_max: u64) -> io::Result<Self> {
-        match fs::remove_dir_all(&folder) {
+    pub(crate) fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
+        match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        fs::create_dir_all(&folder)?;
-        Ok(Self { folder, bytes_max, entries: Mutex::default() })
+        fs::create_dir_all(&dir)?;
+        Ok(Self { dir, max_bytes, entries: Mutex::default() })
     }
 
     /// Returns the capacity. Files that are being downloaded or used may exceed it.
-    pub(crate) fn bytes_max(&self) -> u64 {
-        self.bytes_max
+    pub(crate) fn max_bytes(&self) -> u64 {
+        self.max_bytes
     }
 
     /// Returns the cached file, waiting for a download in progress, or else a slot to download it into.
     ///
     /// # Errors
     /// The user's cache directory cannot be created.
-    pub(crate) async fn find(self: &Arc<Self>, uid: u32, uri: &str) -> io::Result<Found> {
+    pub(crate) async fn look_up(self: &Arc<Self>, uid: u32, uri: &str) -> io::Result<CacheLookup> {
         let key = (uid, uri.to_owned());
         loop {
             let mut fetching = {
                 let mut entries = self.entries();
                 entries.clock += 1;
                 let clock = entries.clock;
-                match entries.all.get_mut(&key) {
+                match entries.by_key.get_mut(&key) {
                     Some(entry) => match &entry.state {
-                        State::Ready { .. } => {
+                        EntryState::Ready { .. } => {
                             entry.users += 1;
                             entry.last_use = clock;
                             let path = entry.path.clone();
-                            return Ok(Found::Kept(Kept { cache: self.clone(), key, path }));
+                            return Ok(CacheLookup::Hit(CachedFile { cache: self.clone(), key, path }));
                         }
-                        State::Fetching(decided) => decided.clone(),
+                        EntryState::Fetching(done) => done.clone(),
                     },
                     None => {
-                        let path = self.folder_of(uid)?.join(clock.to_string());
-                        let (sender, decided) = watch::channel(());
-                        let state = State::Fetching(decided);
+                        let path = self.user_dir(uid)?.join(clock.to_string());
+                        let (sender, done) = watch::channel(());
+                        let state = EntryState::Fetching(done);
                         let entry = Entry { path: path.clone(), users: 0, last_use: clock, state };
-                        entries.all.insert(key.clone(), entry);
+                        entries.by_key.insert(key.clone(), entry);
                         let cache = self.clone();
-                        return Ok(Found::Vacant(Vacant { cache, key, path, kept: false, _decided: sender }));
+                        return Ok(CacheLookup::Miss(VacantSlot {
+                            cache,
+                            key,
+                            path,
+                            committed: false,
+                            _done: sender,
+                        }));
                     }
                 }
             };
@@ -120,16 +126,16 @@ impl Cache {
     }
 
     /// Returns a user's cache directory, which only that user can access. Creates it if necessary.
-    fn folder_of(&self, uid: u32) -> io::Result<PathBuf> {
+    fn user_dir(&self, uid: u32) -> io::Result<PathBuf> {
         use std::os::unix::fs::{DirBuilderExt, chown};
-        let folder = self.folder.join(uid.to_string());
-        if !folder.exists() {
-            fs::DirBuilder::new().mode(0o700).create(&folder)?;
+        let dir = self.dir.join(uid.to_string());
+        if !dir.exists() {
+            fs::DirBuilder::new().mode(0o700).create(&dir)?;
             if nix::unistd::Uid::effective().as_raw() != uid {
-                chown(&folder, Some(uid), None)?;
+                chown(&dir, Some(uid), None)?;
             }
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -139,55 +145,55 @@ impl Cache {
 
     /// Evicts the least recently used files until the rest fit. A file larger than the whole cache is evicted after
     /// use.
-    fn shrink(&self, entries: &mut Entries) {
+    fn evict(&self, entries: &mut Entries) {
         let bytes = |entry: &Entry| match entry.state {
-            State::Ready { bytes } => bytes,
-            State::Fetching(_) => 0,
+            EntryState::Ready { bytes } => bytes,
+            EntryState::Fetching(_) => 0,
         };
-        while entries.all.values().map(bytes).sum::<u64>() > self.bytes_max {
-            let unused = entries.all.iter().filter(|(_, entry)| entry.users == 0 && bytes(entry) > 0);
+        while entries.by_key.values().map(bytes).sum::<u64>() > self.max_bytes {
+            let unused = entries.by_key.iter().filter(|(_, entry)| entry.users == 0 && bytes(entry) > 0);
             let Some(key) = unused.min_by_key(|(_, entry)| entry.last_use).map(|(key, _)| key.clone()) else {
                 return;
             };
-            if let Some(entry) = entries.all.remove(&key) {
+            if let Some(entry) = entries.by_key.remove(&key) {
                 discard(&entry.path);
             }
         }
     }
 }
 
-impl Vacant {
+impl VacantSlot {
     /// Marks the download as complete.
-    pub(crate) fn keep(mut self) -> Kept {
-        self.kept = true;
+    pub(crate) fn commit(mut self) -> CachedFile {
+        self.committed = true;
         let bytes = fs::metadata(&self.path).map_or(0, |metadata| metadata.len());
         let mut entries = self.cache.entries();
-        if let Some(entry) = entries.all.get_mut(&self.key) {
+        if let Some(entry) = entries.by_key.get_mut(&self.key) {
             entry.users = 1;
-            entry.state = State::Ready { bytes };
+            entry.state = EntryState::Ready { bytes };
         }
-        self.cache.shrink(&mut entries);
+        self.cache.evict(&mut entries);
         drop(entries);
-        Kept { cache: self.cache.clone(), key: self.key.clone(), path: self.path.clone() }
+        CachedFile { cache: self.cache.clone(), key: self.key.clone(), path: self.path.clone() }
     }
 }
 
-impl Drop for Vacant {
+impl Drop for VacantSlot {
     fn drop(&mut self) {
-        if !self.kept {
-            self.cache.entries().all.remove(&self.key);
+        if !self.committed {
+            self.cache.entries().by_key.remove(&self.key);
             discard(&self.path);
         }
     }
 }
 
-impl Drop for Kept {
+impl Drop for CachedFile {
     fn drop(&mut self) {
         let mut entries = self.cache.entries();
-        if let Some(entry) = entries.all.get_mut(&self.key) {
+        if let Some(entry) = entries.by_key.get_mut(&self.key) {
             entry.users = entry.users.saturating_sub(1);
         }
-        self.cache.shrink(&mut entries);
+        self.cache.evict(&mut entries);
     }
 }
 
@@ -204,42 +210,47 @@ fn discard(path: &Path) {
 mod tests {
     use super::*;
 
-    fn own() -> u32 {
+    fn current_uid() -> u32 {
         nix::unistd::Uid::effective().as_raw()
     }
 
-    async fn fetch(cache: &Arc<Cache>, uri: &str, bytes: usize) -> Kept {
-        match cache.find(own(), uri).await.unwrap() {
-            Found::Kept(kept) => kept,
-            Found::Vacant(vacant) => {
+    async fn fetch(cache: &Arc<FetcherCache>, uri: &str, bytes: usize) -> CachedFile {
+        match cache.look_up(current_uid(), uri).await.unwrap() {
+            CacheLookup::Hit(file) => file,
+            CacheLookup::Miss(vacant) => {
                 fs::write(&vacant.path, vec![0; bytes]).unwrap();
-                vacant.keep()
+                vacant.commit()
             }
         }
     }
 
     #[tokio::test]
     async fn concurrent_requests_wait_for_a_download_and_retry_if_it_fails() {
-        let folder = tempfile::tempdir().unwrap();
-        let cache = Arc::new(Cache::open(folder.path().join("cache"), 100).unwrap());
-        let Found::Vacant(first) = cache.find(own(), "a").await.unwrap() else { panic!("already cached") };
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(FetcherCache::open(dir.path().join("cache"), 100).unwrap());
+        let CacheLookup::Miss(first) = cache.look_up(current_uid(), "a").await.unwrap() else {
+            panic!("already cached")
+        };
         // The futures are polled in order, so the second is already waiting when the first gives up.
-        let second = async { matches!(cache.find(own(), "a").await.unwrap(), Found::Vacant(_)) };
+        let second =
+            async { matches!(cache.look_up(current_uid(), "a").await.unwrap(), CacheLookup::Miss(_)) };
         let (is_next, ()) = tokio::join!(biased; second, async { drop(first) });
         assert!(is_next, "the waiter must get the slot");
-        let Found::Vacant(third) = cache.find(own(), "a").await.unwrap() else { panic!("already cached") };
+        let CacheLookup::Miss(third) = cache.look_up(current_uid(), "a").await.unwrap() else {
+            panic!("already cached")
+        };
         let fetched = async {
             fs::write(&third.path, "x").unwrap();
-            third.keep()
+            third.commit()
         };
-        let (found, kept) = tokio::join!(biased; fetch(&cache, "a", 0), fetched);
-        assert_eq!(found.path, kept.path);
+        let (found, file) = tokio::join!(biased; fetch(&cache, "a", 0), fetched);
+        assert_eq!(found.path, file.path);
     }
 
     #[tokio::test]
     async fn eviction_is_lru_and_skips_files_in_use() {
-        let folder = tempfile::tempdir().unwrap();
-        let cache = Arc::new(Cache::open(folder.path().join("cache"), 100).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(FetcherCache::open(dir.path().join("cache"), 100).unwrap());
         let used = fetch(&cache, "used", 40).await;
         let old = fetch(&cache, "old", 40).await.path.clone();
         let new = fetch(&cache, "new", 40).await.path.clone();
@@ -250,6 +261,6 @@ mod tests {
         drop(large);
         assert!(!path.exists() && used.path.exists());
         drop(used);
-        assert_eq!(cache.entries().all.len(), 1);
+        assert_eq!(cache.entries().by_key.len(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! Fetcher: puts a command's URIs into its sandbox before it starts. Decides the target file names and what is cached.
 //!
-//! A separate process downloads and extracts the files (`supervise/fetch.rs`), with the command's confinement and user.
+//! A separate process downloads and extracts the files (`shim/fetch.rs`), with the command's confinement and user.
 //! A task therefore cannot get a local file that its user could not read, and an archive cannot do more than the
 //! command could.
 
@@ -16,29 +16,29 @@ use tepui_proto::v1::command_info::Uri;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
-use self::cache::{Cache, Found, Kept};
+use self::cache::{CacheLookup, CachedFile, FetcherCache};
 use crate::supervise::confinement::Confinement;
-use crate::supervise::fetch::{Item, Job, TOO_LARGE};
-use crate::supervise::records::Spec;
+use crate::supervise::fetch::{FetchItem, FetchJob, TOO_LARGE};
+use crate::supervise::records::ContainerSpec;
 
 /// Maximum length of the error message read from the fetch helper.
-const REASON_BYTES: u64 = 4096;
+const MAX_REASON_BYTES: u64 = 4096;
 /// Prefix of the URI fragment that gives the file's SHA-256.
-const DIGEST: &str = "#sha256=";
+const DIGEST_PREFIX: &str = "#sha256=";
 
 /// Overall timeout. Without it, a source that trickles data or an unreachable network file system could block forever.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Fetches files for containers.
 pub(crate) struct Fetcher {
     /// `None` downloads every file each time.
-    pub(crate) cache: Option<Arc<Cache>>,
+    pub(crate) cache: Option<Arc<FetcherCache>>,
     /// A download is aborted if it receives no data for this long.
     pub(crate) stall_timeout: Duration,
     /// Base directory of relative paths.
     pub(crate) frameworks_home: Option<PathBuf>,
     /// Whether a file may not exceed the task's disk quota.
-    pub(crate) limits_disk: bool,
+    pub(crate) enforces_disk_quota: bool,
 }
 
 impl Fetcher {
@@ -49,35 +49,43 @@ impl Fetcher {
     pub(crate) async fn fetch(
         &self,
         uris: &[Uri],
-        spec: &Spec,
+        spec: &ContainerSpec,
         helper: impl Fn() -> Command,
     ) -> Result<(), String> {
-        let fetched = tokio::time::timeout(LONGEST, self.fetch_all(uris, spec, helper)).await;
-        fetched.unwrap_or_else(|_| Err(format!("fetching the command's files timed out after {LONGEST:?}")))
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch_all(uris, spec, helper)).await;
+        fetched.unwrap_or_else(|_| {
+            Err(format!("fetching the command's files timed out after {FETCH_TIMEOUT:?}"))
+        })
     }
 
-    async fn fetch_all(&self, uris: &[Uri], spec: &Spec, helper: impl Fn() -> Command) -> Result<(), String> {
+    async fn fetch_all(
+        &self,
+        uris: &[Uri],
+        spec: &ContainerSpec,
+        helper: impl Fn() -> Command,
+    ) -> Result<(), String> {
         let uid = spec.confinement.user.as_ref().map_or_else(|| Uid::effective().as_raw(), |user| user.uid);
-        let disk_bytes = spec.disk_bytes.filter(|_| self.limits_disk);
+        let disk_bytes = spec.disk_bytes.filter(|_| self.enforces_disk_quota);
         let mut items = Vec::new();
-        let mut kept: Vec<Kept> = Vec::new();
+        let mut pinned: Vec<CachedFile> = Vec::new();
         for uri in uris {
-            let mut item = self.item(uri)?;
+            let mut item = self.build_item(uri)?;
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
-                let found = cache.find(uid, uri.value()).await;
-                let found = found.map_err(|error| {
+                let lookup = cache.look_up(uid, uri.value()).await;
+                let lookup = lookup.map_err(|error| {
                     format!("failed to create a cache entry for {}: {error}", uri.value())
                 })?;
-                let file = match found {
-                    Found::Kept(file) => file,
-                    Found::Vacant(vacant) => {
+                let file = match lookup {
+                    CacheLookup::Hit(file) => file,
+                    CacheLookup::Miss(vacant) => {
                         let target = vacant.path.display().to_string();
-                        let plain = Item { target, executable: false, extract: false, ..item.clone() };
-                        let most = disk_bytes.unwrap_or(u64::MAX).min(cache.bytes_max());
-                        match self.run(vec![plain], spec, Some(most), &helper).await {
-                            Ok(()) => vacant.keep(),
+                        let download =
+                            FetchItem { target, executable: false, extract: false, ..item.clone() };
+                        let max_bytes = disk_bytes.unwrap_or(u64::MAX).min(cache.max_bytes());
+                        match self.run_helper(vec![download], spec, Some(max_bytes), &helper).await {
+                            Ok(()) => vacant.commit(),
                             // As in Mesos, a file that does not fit into the cache bypasses it.
-                            Err(reason) if reason.ends_with(TOO_LARGE) && disk_bytes != Some(most) => {
+                            Err(reason) if reason.ends_with(TOO_LARGE) && disk_bytes != Some(max_bytes) => {
                                 items.push(item);
                                 continue;
                             }
@@ -87,38 +95,40 @@ impl Fetcher {
                 };
                 item.source = file.path.display().to_string();
                 item.cached = true;
-                kept.push(file);
+                pinned.push(file);
             }
             items.push(item);
         }
-        self.run(items, spec, disk_bytes, &helper).await
+        self.run_helper(items, spec, disk_bytes, &helper).await
     }
 
-    fn item(&self, uri: &Uri) -> Result<Item, String> {
-        let asked = uri.value();
-        let (address, sha256) = match asked.split_once(DIGEST) {
+    fn build_item(&self, uri: &Uri) -> Result<FetchItem, String> {
+        let requested = uri.value();
+        let (address, sha256) = match requested.split_once(DIGEST_PREFIX) {
             Some((address, digest)) => (address, Some(digest.to_ascii_lowercase())),
-            None => (asked, None),
+            None => (requested, None),
         };
         if sha256
             .as_ref()
             .is_some_and(|digest| digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
-            return Err(format!("failed to fetch {asked}: the SHA-256 must have 64 hexadecimal digits"));
+            return Err(format!("failed to fetch {requested}: the SHA-256 must have 64 hexadecimal digits"));
         }
-        let source = self.source(address).map_err(|reason| format!("failed to fetch {asked}: {reason}"))?;
+        let source = self
+            .resolve_source(address)
+            .map_err(|reason| format!("failed to fetch {requested}: {reason}"))?;
         let path = address.split(['?', '#']).next().unwrap_or_default();
         let last = path.rsplit('/').next().unwrap_or_default();
         let name = uri.output_file.as_deref().filter(|name| !name.is_empty()).unwrap_or(last);
-        let inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-        if name.is_empty() || !inside {
-            return Err(format!("failed to fetch {asked}: '{name}' is not a file in the sandbox"));
+        let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+        if name.is_empty() || !is_inside {
+            return Err(format!("failed to fetch {requested}: '{name}' is not a file in the sandbox"));
         }
-        Ok(Item {
-            asked: asked.to_owned(),
+        Ok(FetchItem {
+            uri: requested.to_owned(),
             source,
             // As in Mesos, the name in the sandbox determines the archive format.
-            packed_as: name.to_owned(),
+            archive_name: name.to_owned(),
             target: name.to_owned(),
             sha256,
             executable: uri.executable(),
@@ -128,7 +138,7 @@ impl Fetcher {
     }
 
     /// Resolves a URI to an HTTP(S) URL or an absolute path.
-    fn source(&self, address: &str) -> Result<String, String> {
+    fn resolve_source(&self, address: &str) -> Result<String, String> {
         match address.split_once("://") {
             Some(("http" | "https", _)) => Ok(address.to_owned()),
             Some(("file", path)) => Ok(path.strip_prefix("localhost").unwrap_or(path).to_owned()),
@@ -141,11 +151,11 @@ impl Fetcher {
         }
     }
 
-    async fn run(
+    async fn run_helper(
         &self,
-        items: Vec<Item>,
-        spec: &Spec,
-        bytes_max: Option<u64>,
+        items: Vec<FetchItem>,
+        spec: &ContainerSpec,
+        max_bytes: Option<u64>,
         helper: impl Fn() -> Command,
     ) -> Result<(), String> {
         if items.is_empty() {
@@ -155,7 +165,7 @@ impl Fetcher {
         // The helper sees the host's file system, where the read-only directories may have other paths.
         let confinement = Confinement { read_only: Vec::new(), ..spec.confinement.clone() };
         let sandbox = spec.sandbox.clone();
-        let job = Job { confinement, sandbox, items, stall_ms, bytes_max };
+        let job = FetchJob { confinement, sandbox, items, stall_ms, bytes_max: max_bytes };
         let job =
             serde_json::to_vec(&job).map_err(|error| format!("failed to encode the fetch job: {error}"))?;
         let failed = |error: std::io::Error| format!("failed to run the fetcher: {error}");
@@ -170,19 +180,19 @@ impl Fetcher {
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
             use tokio::io::AsyncWriteExt;
-            let told = async {
+            let send = async {
                 input.write_u32(u32::try_from(job.len()).unwrap_or(u32::MAX)).await?;
                 input.write_all(&job).await?;
                 input.flush().await
             };
-            told.await.map_err(failed)?;
+            send.await.map_err(failed)?;
         }
-        let mut said = String::new();
+        let mut message = String::new();
         if let Some(output) = child.stdout.take() {
-            output.take(REASON_BYTES).read_to_string(&mut said).await.map_err(failed)?;
+            output.take(MAX_REASON_BYTES).read_to_string(&mut message).await.map_err(failed)?;
         }
         let status = child.wait().await.map_err(failed)?;
-        match said.trim() {
+        match message.trim() {
             _ if status.success() => Ok(()),
             "" => Err(format!("the fetcher failed: {status}")),
             reason => Err(reason.to_owned()),
@@ -194,12 +204,12 @@ impl Fetcher {
 mod tests {
     use super::*;
 
-    fn fetcher(folder: &Path) -> Fetcher {
+    fn fetcher(dir: &Path) -> Fetcher {
         Fetcher {
-            cache: Some(Arc::new(Cache::open(folder.join("cache"), 100).unwrap())),
+            cache: Some(Arc::new(FetcherCache::open(dir.join("cache"), 100).unwrap())),
             stall_timeout: Duration::from_secs(1),
             frameworks_home: None,
-            limits_disk: true,
+            enforces_disk_quota: true,
         }
     }
 
@@ -209,27 +219,28 @@ mod tests {
 
     #[test]
     fn uris_map_to_file_names_in_the_sandbox() {
-        let folder = tempfile::tempdir().unwrap();
-        let fetcher = fetcher(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let fetcher = fetcher(dir.path());
         let digest = "0123456789abcdefABCDEF0123456789abcdef0123456789abcdef0123456789";
-        let item = fetcher.item(&uri(&format!("http://h/a/b.tar.gz?x=/y#sha256={digest}"))).unwrap();
+        let item = fetcher.build_item(&uri(&format!("http://h/a/b.tar.gz?x=/y#sha256={digest}"))).unwrap();
         assert_eq!((item.source.as_str(), item.target.as_str()), ("http://h/a/b.tar.gz?x=/y", "b.tar.gz"));
         assert_eq!(item.sha256, Some(digest.to_ascii_lowercase()));
-        let item =
-            fetcher.item(&Uri { output_file: Some("x/y".to_owned()), ..uri("file:///etc/hosts") }).unwrap();
+        let item = fetcher
+            .build_item(&Uri { output_file: Some("x/y".to_owned()), ..uri("file:///etc/hosts") })
+            .unwrap();
         assert_eq!(
-            (item.source.as_str(), item.target.as_str(), item.packed_as.as_str()),
+            (item.source.as_str(), item.target.as_str(), item.archive_name.as_str()),
             ("/etc/hosts", "x/y", "x/y")
         );
-        for (bad, word) in [
+        for (bad, expected) in [
             (uri("hdfs://h/a"), "'hdfs'"),
             (uri("a/b"), "--frameworks-home"),
             (uri("http://h/"), "not a file"),
             (uri("http://h/a#sha256=12"), "64"),
             (Uri { output_file: Some("../x".to_owned()), ..uri("http://h/a") }, "'../x'"),
         ] {
-            let error = fetcher.item(&bad).unwrap_err();
-            assert!(error.contains(word), "{error}");
+            let error = fetcher.build_item(&bad).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -31,20 +31,22 @@ use v1::TaskState as State;
 use v1::task_status::Reason;
 use v1::volume::source::{SandboxPath, Type as SourceType, sandbox_path::Type as PathType};
 
-use self::container::{Begun, Container};
-use self::process::Process;
-use crate::containerizer::{INNER_SANDBOXES, Looks, TOKEN, attend, command_line, rlimits, user};
+use self::container::{ContainerClient, LaunchedContainer};
+use self::process::ShimProcess;
+use crate::containerizer::{
+    Checker, NESTED_SANDBOXES_DIR, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
+};
 use crate::fetcher::Fetcher;
 use crate::supervise::confinement::Confinement;
-use crate::supervise::records::{self, Spec};
-use crate::supervise::streams::Streams;
+use crate::supervise::records::{self, ContainerSpec};
+use crate::supervise::streams::StdioMode;
 
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stands in for a missing maximum completion time.
-const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Variables of the executor that tasks must not inherit.
-const NOT_PASSED_ON: [&str; 3] = [TOKEN, "MESOS_SANDBOX", "MESOS_DIRECTORY"];
+const PRIVATE_VARIABLES: [&str; 3] = [TOKEN_VARIABLE, "MESOS_SANDBOX", "MESOS_DIRECTORY"];
 
 /// A task of a task group and the settings needed to run it.
 #[derive(Clone, Debug)]
@@ -59,31 +61,31 @@ pub struct GroupTask {
     /// The task's sandbox. It is created at launch.
     pub sandbox: PathBuf,
     /// Runtime directory of the shim. It is created at launch, accessible only to its owner.
-    pub records: PathBuf,
-    /// Program and leading arguments that invoke [`crate::supervise_main`].
-    pub supervisor_command: Vec<OsString>,
+    pub runtime_dir: PathBuf,
+    /// Program and leading arguments that invoke [`crate::shim_main`].
+    pub shim_command: Vec<OsString>,
     /// Kill grace period if neither the kill request nor the task specifies one.
     pub grace: Duration,
 }
 
 /// The task's process, launched either by the executor or by the agent.
-enum Body {
-    Executors(Process),
-    Agents(Begun),
+enum TaskRunner {
+    Executor(ShimProcess),
+    Agent(LaunchedContainer),
 }
 
 /// State of a running task.
-struct Running {
-    body: Body,
+struct RunningTask {
+    runner: TaskRunner,
     kill: Option<KillReason>,
-    force_at: Option<Instant>,
+    sigkill_at: Option<Instant>,
 }
 
 impl GroupTask {
     /// Subdirectory of the executor's sandbox that holds the task sandboxes, by task ID.
-    pub const SANDBOXES: &str = "tasks";
+    pub const SANDBOXES_DIR: &str = "tasks";
     /// Subdirectory of the executor's sandbox that holds the runtime directories, by container ID.
-    pub const RECORDS: &str = ".tepui";
+    pub const RUNTIME_DIR: &str = ".tepui";
 
     /// Runs the task to completion and sends its status updates to `updates`; the last one is terminal. Each message on
     /// `kills` requests a kill with the given grace period, or else the task's own. The earliest deadline wins.
@@ -92,22 +94,22 @@ impl GroupTask {
         mut kills: mpsc::Receiver<Option<Duration>>,
         updates: mpsc::Sender<v1::TaskStatus>,
     ) {
-        let mut watch = CheckState::new(&self.info, None);
-        let tell = async |watch: &CheckState, mut status: v1::TaskStatus| {
+        let mut checks = CheckState::new(&self.info, None);
+        let send_update = async |checks: &CheckState, mut status: v1::TaskStatus| {
             status.task_id.clone_from(&self.info.task_id);
-            watch.add_to(&mut status);
+            checks.add_to(&mut status);
             // The update is dropped if the receiver is gone.
             let _gone = updates.send(status).await;
         };
-        let of = |state: State| v1::TaskStatus { state: Some(state.into()), ..Default::default() };
-        tell(&watch, of(State::TaskStarting)).await;
+        let status_in = |state: State| v1::TaskStatus { state: Some(state.into()), ..Default::default() };
+        send_update(&checks, status_in(State::TaskStarting)).await;
         let failed = |message| {
             let reason = Some(Reason::ContainerLaunchFailed.into());
-            v1::TaskStatus { reason, message: Some(message), ..of(State::TaskFailed) }
+            v1::TaskStatus { reason, message: Some(message), ..status_in(State::TaskFailed) }
         };
-        let container = match self.container() {
+        let container = match self.agent_container() {
             Ok(container) => container,
-            Err(message) => return tell(&watch, failed(message)).await,
+            Err(message) => return send_update(&checks, failed(message)).await,
         };
         let started = {
             let mut start = pin!(self.start(container.as_ref()));
@@ -118,95 +120,104 @@ impl GroupTask {
                         // The agent continues the launch until it is killed, and the task must not start after it is
                         // reported as killed.
                         let gone = async {
-                            if let Ok(mut body) = start.await {
-                                body.ended(None).await;
-                                body.forget().await;
+                            if let Ok(mut runner) = start.await {
+                                runner.wait(None).await;
+                                runner.remove().await;
                             }
                         };
                         tokio::select! { () = gone => {} () = container.kill() => {} }
                     }
                     let reason = Some(Reason::TaskKilledDuringLaunch.into());
                     let message = Some("killed before it was started".to_owned());
-                    tell(&watch, v1::TaskStatus { reason, message, ..of(State::TaskKilled) }).await;
+                    send_update(&checks, v1::TaskStatus { reason, message, ..status_in(State::TaskKilled) }).await;
                     return;
                 }
             }
         };
         let mut running = match started {
-            Ok(body) => Running { body, kill: None, force_at: None },
-            Err(message) => return tell(&watch, failed(message)).await,
+            Ok(runner) => RunningTask { runner, kill: None, sigkill_at: None },
+            Err(message) => return send_update(&checks, failed(message)).await,
         };
-        let began = Instant::now();
-        let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let looks = Looks::new().ok();
-        let mut due: FuturesUnordered<BoxFuture<'_, (ProbeKind, CheckResult)>> = FuturesUnordered::new();
-        for (kind, delay_ms) in watch.start(0) {
-            due.extend(self.look(&watch, looks.as_ref(), container.as_ref(), kind, delay_ms));
+        let started_at = Instant::now();
+        let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let checker = Checker::new().ok();
+        let mut pending: FuturesUnordered<BoxFuture<'_, (ProbeKind, CheckResult)>> = FuturesUnordered::new();
+        for (kind, delay_ms) in checks.start(0) {
+            pending.extend(self.schedule_check(
+                &checks,
+                checker.as_ref(),
+                container.as_ref(),
+                kind,
+                delay_ms,
+            ));
         }
-        tell(&watch, of(State::TaskRunning)).await;
-        let longest = self.info.max_completion_time.as_ref().and_then(|time| time.nanoseconds);
-        let longest = longest.map_or(FOR_EVER, |ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)));
+        send_update(&checks, status_in(State::TaskRunning)).await;
+        let max_runtime = self.info.max_completion_time.as_ref().and_then(|time| time.nanoseconds);
+        let max_runtime =
+            max_runtime.map_or(FOREVER, |ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)));
         let exit = loop {
             tokio::select! {
-                exit = running.body.ended(running.force_at) => break exit,
+                exit = running.runner.wait(running.sigkill_at) => break exit,
                 Some(grace) = kills.recv() => {
-                    running.kill(KillReason::Requested, grace.unwrap_or_else(|| self.own_grace()));
+                    running.kill(KillReason::Requested, grace.unwrap_or_else(|| self.grace_period()));
                 }
-                () = tokio::time::sleep_until(began + longest), if running.kill.is_none() => {
-                    running.kill(KillReason::MaxCompletionTime, self.own_grace());
+                () = tokio::time::sleep_until(started_at + max_runtime), if running.kill.is_none() => {
+                    running.kill(KillReason::MaxCompletionTime, self.grace_period());
                 }
-                Some((kind, seen)) = due.next(), if running.kill.is_none() => {
-                    let (pause_ms, told) = watch.record_result(kind, &seen, now_ms());
-                    if let Some(CheckVerdict { reason, message, kill }) = told {
-                        let status = v1::TaskStatus { reason: Some(reason.into()), message, ..of(State::TaskRunning) };
-                        tell(&watch, status).await;
+                Some((kind, result)) = pending.next(), if running.kill.is_none() => {
+                    let (next_delay_ms, verdict) = checks.record_result(kind, &result, now_ms());
+                    if let Some(CheckVerdict { reason, message, kill }) = verdict {
+                        let status = v1::TaskStatus { reason: Some(reason.into()), message, ..status_in(State::TaskRunning) };
+                        send_update(&checks, status).await;
                         if kill {
-                            running.kill(KillReason::Unhealthy, self.own_grace());
+                            running.kill(KillReason::Unhealthy, self.grace_period());
                         }
                     }
-                    due.extend(self.look(&watch, looks.as_ref(), container.as_ref(), kind, pause_ms));
+                    pending.extend(self.schedule_check(&checks, checker.as_ref(), container.as_ref(), kind, next_delay_ms));
                 }
             }
         };
-        drop(due);
-        let last = running.body.excess().unwrap_or_else(|| terminal_status(&exit, running.kill));
-        running.body.forget().await;
-        tell(&watch, last).await;
+        drop(pending);
+        let last = running.runner.take_limit_status().unwrap_or_else(|| terminal_status(&exit, running.kill));
+        running.runner.remove().await;
+        send_update(&checks, last).await;
     }
 
     /// Returns a future that runs one check after a delay.
-    fn look<'a>(
+    fn schedule_check<'a>(
         &'a self,
-        watch: &CheckState,
-        looks: Option<&'a Looks>,
-        container: Option<&'a Container>,
+        checks: &CheckState,
+        checker: Option<&'a Checker>,
+        container: Option<&'a ContainerClient>,
         kind: ProbeKind,
-        pause_ms: u64,
+        delay_ms: u64,
     ) -> Option<BoxFuture<'a, (ProbeKind, CheckResult)>> {
-        let ((how, timeout_ms), looks) = (watch.probe_method(kind)?, looks?);
-        let look = async move {
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            let seen = match (&how, container) {
-                (CheckKind::Command(command), Some(container)) => container.look(command, timeout_ms).await,
-                _ => looks.look(&how, timeout_ms, &self.records, || self.program()).await,
+        let ((method, timeout_ms), checker) = (checks.probe_method(kind)?, checker?);
+        let check = async move {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            let result = match (&method, container) {
+                (CheckKind::Command(command), Some(container)) => {
+                    container.run_check(command, timeout_ms).await
+                }
+                _ => checker.check(&method, timeout_ms, &self.runtime_dir, || self.helper_command()).await,
             };
-            (kind, seen)
+            (kind, result)
         };
-        Some(look.boxed())
+        Some(check.boxed())
     }
 
-    fn own_grace(&self) -> Duration {
+    fn grace_period(&self) -> Duration {
         let policy =
             self.info.kill_policy.as_ref().and_then(|policy| policy.grace_period.as_ref()?.nanoseconds);
         policy.map_or(self.grace, |ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0)))
     }
 
     /// Returns the base command for the task's shim and helper processes.
-    fn program(&self) -> Command {
+    fn helper_command(&self) -> Command {
         let empty = OsString::new();
-        let (program, arguments) = self.supervisor_command.split_first().unwrap_or((&empty, &[]));
+        let (program, arguments) = self.shim_command.split_first().unwrap_or((&empty, &[]));
         let mut command = Command::new(program);
-        command.args(arguments).env_remove(TOKEN);
+        command.args(arguments).env_remove(TOKEN_VARIABLE);
         command
     }
 
@@ -220,37 +231,41 @@ impl GroupTask {
     ///
     /// # Errors
     /// The task requests an unsupported feature.
-    fn container(&self) -> Result<Option<Container>, String> {
+    fn agent_container(&self) -> Result<Option<ContainerClient>, String> {
         let container = self.info.container.as_ref();
         validate_features(&self.info.command.clone().unwrap_or_default(), container)?;
         let by_agent =
             self.has_image() || has_own_limits(container) || self.volumes().iter().any(is_read_only);
-        by_agent.then(|| Container::new(&self.agent, self.container_id.clone())).transpose()
+        by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone())).transpose()
     }
 
-    async fn start(&self, container: Option<&Container>) -> Result<Body, String> {
+    async fn start(&self, container: Option<&ContainerClient>) -> Result<TaskRunner, String> {
         if let Some(container) = container {
             let prepared =
                 self.prepare_for_agent().map_err(|error| format!("failed to prepare the task: {error}"));
-            let (command, wanted) = prepared?;
-            container.launch(command, wanted, &self.info).await?;
-            return Ok(Body::Agents(Begun::new(container.clone())));
+            let (command, info) = prepared?;
+            container.launch(command, info, &self.info).await?;
+            return Ok(TaskRunner::Agent(LaunchedContainer::new(container.clone())));
         }
         let spec = self.prepare().map_err(|error| format!("failed to prepare the task: {error}"))?;
         let uris = self.info.command.as_ref().map(|command| command.uris.as_slice()).unwrap_or_default();
         // Only the agent enforces disk quotas.
-        let fetcher =
-            Fetcher { cache: None, stall_timeout: STALL_TIMEOUT, frameworks_home: None, limits_disk: false };
+        let fetcher = Fetcher {
+            cache: None,
+            stall_timeout: STALL_TIMEOUT,
+            frameworks_home: None,
+            enforces_disk_quota: false,
+        };
         let helper = || {
-            let mut command = self.program();
+            let mut command = self.helper_command();
             command.arg("fetch");
             command
         };
         fetcher.fetch(uris, &spec, helper).await?;
-        let mut command = self.program();
-        command.arg(&self.records);
-        match attend(command, true, LAUNCH_TIMEOUT).await {
-            Ok(child) => Ok(Body::Executors(Process::new(child, &self.records))),
+        let mut command = self.helper_command();
+        command.arg(&self.runtime_dir);
+        match spawn_shim(command, true, LAUNCH_TIMEOUT).await {
+            Ok(child) => Ok(TaskRunner::Executor(ShimProcess::new(child, &self.runtime_dir))),
             Err((reason, child)) => {
                 if let Some(mut child) = child {
                     let _gone = child.kill().await;
@@ -261,26 +276,26 @@ impl GroupTask {
     }
 
     /// Creates the sandbox, owned by the task's user, and returns the task's confinement.
-    fn lay_out(&self, command: &v1::CommandInfo) -> io::Result<Confinement> {
+    fn create_sandbox(&self, command: &v1::CommandInfo) -> io::Result<Confinement> {
         let confinement = Confinement {
-            user: user(command.user())?,
+            user: look_up_user(command.user())?,
             rlimits: rlimits(self.info.container.as_ref()),
             ..Confinement::default()
         };
         fs::create_dir_all(&self.sandbox)?;
-        confinement.give(&self.sandbox)?;
+        confinement.chown(&self.sandbox)?;
         Ok(confinement)
     }
 
     /// Returns the task's persistent volumes. The executor already has them at the same paths in its own sandbox.
-    fn persistent(&self) -> impl Iterator<Item = &v1::Volume> {
+    fn persistent_volumes(&self) -> impl Iterator<Item = &v1::Volume> {
         let disks = self.info.resources.iter().filter_map(|resource| resource.disk.as_ref());
         disks.filter(|disk| disk.persistence.is_some()).filter_map(|disk| disk.volume.as_ref())
     }
 
     /// Returns all volumes in the form sent to the agent, with persistent ones as paths in the executor's sandbox.
     fn volumes(&self) -> Vec<v1::Volume> {
-        let persistent = self.persistent().map(|volume| {
+        let persistent = self.persistent_volumes().map(|volume| {
             let (kind, path) = (Some(PathType::Parent.into()), volume.container_path.clone());
             let sandbox_path = Some(SandboxPath { r#type: kind, path });
             let r#type = Some(SourceType::SandboxPath.into());
@@ -299,83 +314,85 @@ impl GroupTask {
     /// Prepares the sandbox and returns the command and container for the agent to launch.
     fn prepare_for_agent(&self) -> io::Result<(v1::CommandInfo, v1::ContainerInfo)> {
         let mut command = self.info.command.clone().unwrap_or_default();
-        let plain = || v1::ContainerInfo {
+        let default_info = || v1::ContainerInfo {
             r#type: Some(v1::container_info::Type::Mesos.into()),
             ..Default::default()
         };
-        let mut container = self.info.container.clone().unwrap_or_else(plain);
-        let confinement = self.lay_out(&command)?;
+        let mut container = self.info.container.clone().unwrap_or_else(default_info);
+        let confinement = self.create_sandbox(&command)?;
         let (has_image, volumes) = (self.has_image(), self.volumes());
         let is_protected = |path: &str| {
-            volumes.iter().any(|one| {
-                is_read_only(one) && path_around(one).is_some_and(|above| Path::new(path).starts_with(above))
+            volumes.iter().any(|volume| {
+                is_read_only(volume)
+                    && parent_sandbox_path(volume).is_some_and(|prefix| Path::new(path).starts_with(prefix))
             })
         };
-        let named = std::mem::replace(&mut container.volumes, volumes.clone());
+        let declared = std::mem::replace(&mut container.volumes, volumes.clone());
         if has_image {
             // Symlinks cannot leave an image's root, so the agent mounts the directories of the executor's sandbox.
-            for path in named.iter().filter_map(path_around) {
-                self.shared(path, &confinement)?;
+            for path in declared.iter().filter_map(parent_sandbox_path) {
+                self.shared_dir(path, &confinement)?;
             }
         } else {
             self.link_volumes(&confinement)?;
             // Symlinks are enough for volumes that are not read-only.
-            container.volumes.retain(|volume| path_around(volume).is_some_and(is_protected));
+            container.volumes.retain(|volume| parent_sandbox_path(volume).is_some_and(is_protected));
             if confinement.user.is_none() {
                 // An executor that cannot switch users runs its tasks as itself, whether or not they share its limits.
                 command.user = None;
             }
         }
         // The agent finds the sandbox by container ID, and users find it by task ID.
-        let places = self.parent_sandbox.join(INNER_SANDBOXES);
-        fs::create_dir_all(&places)?;
-        let target = Path::new("..").join(Self::SANDBOXES).join(self.sandbox.file_name().unwrap_or_default());
-        symlink(target, places.join(self.container_id.value()))?;
+        let nested_dir = self.parent_sandbox.join(NESTED_SANDBOXES_DIR);
+        fs::create_dir_all(&nested_dir)?;
+        let target =
+            Path::new("..").join(Self::SANDBOXES_DIR).join(self.sandbox.file_name().unwrap_or_default());
+        symlink(target, nested_dir.join(self.container_id.value()))?;
         // Pass the variables that the task would have inherited from this process.
         let text =
             |name: OsString, value: OsString| Some((name.into_string().ok()?, value.into_string().ok()?));
-        let own = std::env::vars_os().filter_map(|(name, value)| text(name, value));
-        let own = own.filter(|(name, _)| {
-            (!has_image || name.starts_with("MESOS_")) && !NOT_PASSED_ON.contains(&name.as_str())
+        let inherited = std::env::vars_os().filter_map(|(name, value)| text(name, value));
+        let inherited = inherited.filter(|(name, _)| {
+            (!has_image || name.starts_with("MESOS_")) && !PRIVATE_VARIABLES.contains(&name.as_str())
         });
         // With an image, the agent sets the sandbox variables, since it knows the mount point.
-        let known = if has_image { 1 } else { 3 };
-        let own = own.chain(self.variables().into_iter().take(known)).map(|(name, value)| {
+        let count = if has_image { 1 } else { 3 };
+        let inherited = inherited.chain(self.variables().into_iter().take(count)).map(|(name, value)| {
             v1::environment::Variable { name: Some(name), value: Some(value), ..Default::default() }
         });
-        let wanted = command.environment.take().unwrap_or_default().variables;
-        command.environment = Some(v1::Environment { variables: own.chain(wanted).collect() });
+        let requested = command.environment.take().unwrap_or_default().variables;
+        command.environment = Some(v1::Environment { variables: inherited.chain(requested).collect() });
         Ok((command, container))
     }
 
     /// Prepares the sandbox and writes the spec.
-    fn prepare(&self) -> io::Result<Spec> {
+    fn prepare(&self) -> io::Result<ContainerSpec> {
         let command = self.info.command.clone().unwrap_or_default();
-        let confinement = self.lay_out(&command)?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.records)?;
+        let confinement = self.create_sandbox(&command)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.runtime_dir)?;
         self.link_volumes(&confinement)?;
         let (program, name, arguments) = command_line(&command);
         let sandbox = self.sandbox.display().to_string();
-        let own = self.variables().into_iter();
-        let wanted = command.environment.iter().flat_map(|environment| &environment.variables);
-        let wanted = wanted.map(|variable| (variable.name().to_owned(), variable.value().to_owned()));
-        let spec = Spec {
-            container_id: self.records.display().to_string(),
-            environment: own.chain(wanted).collect(),
+        let variables = self.variables().into_iter();
+        let requested = command.environment.iter().flat_map(|environment| &environment.variables);
+        let requested = requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned()));
+        let spec = ContainerSpec {
+            container_id: self.runtime_dir.display().to_string(),
+            environment: variables.chain(requested).collect(),
             sandbox,
             program,
             name,
             arguments,
-            grace_ms: u64::try_from(self.own_grace().as_millis()).unwrap_or(u64::MAX),
+            grace_ms: u64::try_from(self.grace_period().as_millis()).unwrap_or(u64::MAX),
             ends_with_agent: true,
             confinement,
             disk_bytes: None,
-            view: None,
-            streams: Streams::wanted(self.info.container.as_ref()),
-            outer: None,
-            stays: false,
+            namespaces: None,
+            streams: StdioMode::for_task(self.info.container.as_ref()),
+            parent_dir: None,
+            reuse_shim: false,
         };
-        records::write_spec(&self.records, &spec)?;
+        records::write_spec(&self.runtime_dir, &spec)?;
         Ok(spec)
     }
 
@@ -390,31 +407,31 @@ impl GroupTask {
     /// Symlinks the volumes of a task that shares its executor's file system.
     fn link_volumes(&self, confinement: &Confinement) -> io::Result<()> {
         for volume in self.info.container.iter().flat_map(|container| &container.volumes) {
-            let path = path_around(volume).ok_or_else(|| {
+            let path = parent_sandbox_path(volume).ok_or_else(|| {
                 io::Error::other("without an image, volumes must be directories in the executor's sandbox")
             })?;
-            self.link(&self.shared(path, confinement)?, volume.container_path())?;
+            self.link(&self.shared_dir(path, confinement)?, volume.container_path())?;
         }
-        for volume in self.persistent() {
+        for volume in self.persistent_volumes() {
             let path = volume.container_path();
-            self.link(&inside(&self.parent_sandbox, path)?, path)?;
+            self.link(&join_inside(&self.parent_sandbox, path)?, path)?;
         }
         Ok(())
     }
 
     /// Returns a directory in the executor's sandbox, creating it if necessary. Tasks of a group share files this way.
-    fn shared(&self, path: &str, confinement: &Confinement) -> io::Result<PathBuf> {
-        let from = inside(&self.parent_sandbox, path)?;
+    fn shared_dir(&self, path: &str, confinement: &Confinement) -> io::Result<PathBuf> {
+        let from = join_inside(&self.parent_sandbox, path)?;
         if !from.exists() {
             fs::create_dir_all(&from)?;
-            confinement.give(&from)?;
+            confinement.chown(&from)?;
         }
         Ok(from)
     }
 
-    /// Creates a symlink to `from` at `place` in the task's sandbox.
-    fn link(&self, from: &Path, place: &str) -> io::Result<()> {
-        let to = inside(&self.sandbox, place)?;
+    /// Creates a symlink to `from` at `path` in the task's sandbox.
+    fn link(&self, from: &Path, path: &str) -> io::Result<()> {
+        let to = join_inside(&self.sandbox, path)?;
         fs::create_dir_all(to.parent().unwrap_or(&self.sandbox))?;
         match symlink(from, to) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -428,62 +445,64 @@ fn is_read_only(volume: &v1::Volume) -> bool {
 }
 
 /// Returns a volume's source path if it is in the executor's sandbox.
-fn path_around(volume: &v1::Volume) -> Option<&str> {
+fn parent_sandbox_path(volume: &v1::Volume) -> Option<&str> {
     let source = volume.source.as_ref().filter(|source| source.r#type() == SourceType::SandboxPath)?;
     let path = source.sandbox_path.as_ref().filter(|path| path.r#type() == PathType::Parent)?;
     Some(path.path())
 }
 
 /// Joins a relative path to a directory. Rejects a path that escapes it.
-fn inside(folder: &Path, path: &str) -> io::Result<PathBuf> {
-    let good =
+fn join_inside(dir: &Path, path: &str) -> io::Result<PathBuf> {
+    let is_inside =
         !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-    if good {
-        Ok(folder.join(path))
+    if is_inside {
+        Ok(dir.join(path))
     } else {
         Err(io::Error::other(format!("'{path}' is not inside the sandbox")))
     }
 }
 
-impl Body {
+impl TaskRunner {
     /// Waits for the task to terminate. Cancel-safe.
-    async fn ended(&mut self, force_at: Option<Instant>) -> Exit {
+    async fn wait(&mut self, sigkill_at: Option<Instant>) -> Exit {
         match self {
-            Self::Executors(process) => process.ended(force_at).await,
-            Self::Agents(container) => container.ended().await,
+            Self::Executor(process) => process.wait(sigkill_at).await,
+            Self::Agent(container) => container.wait().await,
         }
     }
 
     /// Returns the task's terminal status if it exceeded a limit. A task that shares its executor's limits terminates
     /// together with the executor instead.
-    fn excess(&mut self) -> Option<v1::TaskStatus> {
+    fn take_limit_status(&mut self) -> Option<v1::TaskStatus> {
         match self {
-            Self::Executors(_) => None,
-            Self::Agents(container) => container.excess(),
+            Self::Executor(_) => None,
+            Self::Agent(container) => container.take_limit_status(),
         }
     }
 
     /// Removes the agent's state for the task. Call this after the task has terminated.
-    async fn forget(self) {
-        if let Self::Agents(container) = self {
-            container.forget().await;
+    async fn remove(self) {
+        if let Self::Agent(container) = self {
+            container.remove().await;
         }
     }
 }
 
-impl Running {
+impl RunningTask {
     /// Requests a kill, unless an earlier deadline is already set.
-    fn kill(&mut self, why: KillReason, grace: Duration) {
-        let force_at = Instant::now().checked_add(grace);
-        if self.kill.is_some() && self.force_at.is_some_and(|known| force_at.is_none_or(|new| known <= new)) {
+    fn kill(&mut self, reason: KillReason, grace: Duration) {
+        let sigkill_at = Instant::now().checked_add(grace);
+        if self.kill.is_some()
+            && self.sigkill_at.is_some_and(|current| sigkill_at.is_none_or(|new| current <= new))
+        {
             return;
         }
-        let asked = self.kill.is_some();
-        self.kill.get_or_insert(why);
-        self.force_at = force_at;
-        match &mut self.body {
-            Body::Executors(process) => process.kill(grace),
-            Body::Agents(container) => container.kill(asked, force_at),
+        let term_sent = self.kill.is_some();
+        self.kill.get_or_insert(reason);
+        self.sigkill_at = sigkill_at;
+        match &mut self.runner {
+            TaskRunner::Executor(process) => process.kill(grace),
+            TaskRunner::Agent(container) => container.kill(term_sent, sigkill_at),
         }
     }
 }

@@ -10,52 +10,58 @@ use tepui_agent_core::Exit;
 use tokio::process::{Child, ChildStdin};
 use tokio::time::Instant;
 
-use crate::containerizer::conclude;
-use crate::supervise::processes::{self, OVERDUE, STOPPED_OVERDUE};
-use crate::supervise::records::{self, Kill};
+use crate::containerizer::finalize;
+use crate::supervise::processes::{self, SHIM_EXIT_TIMEOUT, STOPPED_SHIM_EXIT_TIMEOUT};
+use crate::supervise::records::{self, KillRecord};
 
 /// The shim of a running task.
-pub(super) struct Process {
+pub(super) struct ShimProcess {
     child: Child,
     /// The shim's stdin, taken out of `child` because waiting would close it and so kill the task.
-    _tie: Option<ChildStdin>,
-    records: PathBuf,
-    patience: Duration,
+    _stdin: Option<ChildStdin>,
+    runtime_dir: PathBuf,
+    exit_timeout: Duration,
 }
 
-impl Process {
-    pub(super) fn new(mut child: Child, records: &Path) -> Self {
-        let tie = child.stdin.take();
-        Self { child, _tie: tie, records: records.to_owned(), patience: STOPPED_OVERDUE }
+impl ShimProcess {
+    pub(super) fn new(mut child: Child, runtime_dir: &Path) -> Self {
+        let stdin = child.stdin.take();
+        Self {
+            child,
+            _stdin: stdin,
+            runtime_dir: runtime_dir.to_owned(),
+            exit_timeout: STOPPED_SHIM_EXIT_TIMEOUT,
+        }
     }
 
-    /// Waits for the task to terminate, and kills a shim that is overdue after `force_at`. Cancel-safe.
-    pub(super) async fn ended(&mut self, force_at: Option<Instant>) -> Exit {
-        let ended = loop {
-            let overdue_at = force_at.and_then(|at| at.checked_add(self.patience));
+    /// Waits for the task to terminate, and kills a shim that is overdue after `sigkill_at`. Cancel-safe.
+    pub(super) async fn wait(&mut self, sigkill_at: Option<Instant>) -> Exit {
+        let result = loop {
+            let overdue_at = sigkill_at.and_then(|at| at.checked_add(self.exit_timeout));
             tokio::select! {
-                ended = self.child.wait() => break ended,
+                result = self.child.wait() => break result,
                 () = tokio::time::sleep_until(overdue_at.unwrap_or_else(Instant::now)), if overdue_at.is_some() => {}
             }
             let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok());
             let stopped = pid.and_then(processes::stat).is_some_and(|stat| stat.stopped);
-            if stopped || self.patience >= OVERDUE {
+            if stopped || self.exit_timeout >= SHIM_EXIT_TIMEOUT {
                 break self.child.kill().await.map(|()| ExitStatus::from_raw(Signal::SIGKILL as i32));
             }
-            self.patience = OVERDUE;
+            self.exit_timeout = SHIM_EXIT_TIMEOUT;
         };
-        let what = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        let what = format!("the shim exited without writing an exit record ({what})");
-        let records = self.records.clone();
-        let name = self.records.display().to_string();
-        let exit = tokio::task::spawn_blocking(move || conclude(&records, &name, &what)).await;
+        let reason = result.map_or_else(|error| error.to_string(), |status| status.to_string());
+        let reason = format!("the shim exited without writing an exit record ({reason})");
+        let runtime_dir = self.runtime_dir.clone();
+        let name = self.runtime_dir.display().to_string();
+        let exit = tokio::task::spawn_blocking(move || finalize(&runtime_dir, &name, &reason)).await;
         exit.unwrap_or_else(|error| Exit::Unknown { message: error.to_string() })
     }
 
     /// Asks the shim to kill the task with this grace period.
     pub(super) fn kill(&self, grace: Duration) {
-        let kill = Kill { grace_ms: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX), excess: None };
-        if let Err(error) = records::write_kill(&self.records, kill) {
+        let kill =
+            KillRecord { grace_ms: u64::try_from(grace.as_millis()).unwrap_or(u64::MAX), exceeded: None };
+        if let Err(error) = records::write_kill(&self.runtime_dir, kill) {
             tracing::warn!(%error, "failed to write the kill record");
         }
         if let Some(pid) = self.child.id() {

@@ -10,119 +10,139 @@ use tepui_agent_core::{
 use tepui_proto::resources::{Resources, apply_dynamic};
 use tepui_proto::v1;
 
-use super::known::{Executor, Framework, Known, Phase, Stage, Task};
+use super::known::{
+    AgentSnapshot, ExecutorPhase, ExecutorSnapshot, FrameworkSnapshot, TaskSnapshot, TaskStage,
+};
 use crate::layout::Layout;
 
-pub(super) fn copy(layout: &Layout, agent: &Agent) -> Known {
-    let mut copy =
-        Copy { layout, agent, found: Vec::new(), by_container: BTreeMap::new(), live: BTreeMap::new() };
-    agent.completed_executors().for_each(|done| copy.ended_executor(done));
-    agent.executors().for_each(|view| copy.live_executor(&view));
-    agent.tasks().for_each(|view| copy.task(&view));
-    agent.completed_tasks().for_each(|done| copy.completed_task(done));
-    copy.into_known()
+pub(super) fn build(layout: &Layout, agent: &Agent) -> AgentSnapshot {
+    let mut builder = SnapshotBuilder {
+        layout,
+        agent,
+        executors: Vec::new(),
+        by_container: BTreeMap::new(),
+        live: BTreeMap::new(),
+    };
+    agent.completed_executors().for_each(|completed| builder.add_completed_executor(completed));
+    agent.executors().for_each(|view| builder.add_live_executor(&view));
+    agent.tasks().for_each(|view| builder.add_task(&view));
+    agent.completed_tasks().for_each(|completed| builder.add_completed_task(completed));
+    builder.finish()
 }
 
-struct Copy<'a> {
+struct SnapshotBuilder<'a> {
     layout: &'a Layout,
     agent: &'a Agent,
     /// Executors with their framework IDs.
-    found: Vec<(&'a str, Executor)>,
-    /// Indexes into `found`.
+    executors: Vec<(&'a str, ExecutorSnapshot)>,
+    /// Indexes into `executors`.
     by_container: BTreeMap<String, usize>,
     live: BTreeMap<&'a ExecutorKey, usize>,
 }
 
-impl<'a> Copy<'a> {
-    fn add(&mut self, framework_id: &'a str, executor: Executor) -> usize {
-        let place = self.found.len();
-        self.by_container.insert(executor.container_id.clone(), place);
-        self.found.push((framework_id, executor));
-        place
+impl<'a> SnapshotBuilder<'a> {
+    fn add(&mut self, framework_id: &'a str, executor: ExecutorSnapshot) -> usize {
+        let index = self.executors.len();
+        self.by_container.insert(executor.container_id.clone(), index);
+        self.executors.push((framework_id, executor));
+        index
     }
 
-    fn live_executor(&mut self, view: &ExecutorView<'a>) {
-        let mut one = self.custom(view.key, view.info, view.container_id);
-        one.phase = match () {
-            () if view.terminating => Phase::Terminating,
-            () if view.registering => Phase::Registering,
-            () => Phase::Running,
+    fn add_live_executor(&mut self, view: &ExecutorView<'a>) {
+        let mut executor = self.custom_executor(view.key, view.info, view.container_id);
+        executor.phase = match () {
+            () if view.terminating => ExecutorPhase::Terminating,
+            () if view.registering => ExecutorPhase::Registering,
+            () => ExecutorPhase::Running,
         };
-        one.pid = view.pid.filter(|pid| *pid > 1);
-        let place = self.add(&view.key.framework_id, one);
-        self.live.insert(view.key, place);
+        executor.pid = view.pid.filter(|pid| *pid > 1);
+        let index = self.add(&view.key.framework_id, executor);
+        self.live.insert(view.key, index);
     }
 
-    fn ended_executor(&mut self, done: &'a CompletedExecutor) {
-        let one = self.custom(&done.key, &done.info, &done.container_id);
-        self.add(&done.key.framework_id, one);
+    fn add_completed_executor(&mut self, completed: &'a CompletedExecutor) {
+        let executor = self.custom_executor(&completed.key, &completed.info, &completed.container_id);
+        self.add(&completed.key.framework_id, executor);
     }
 
-    fn task(&mut self, view: &TaskView<'a>) {
+    fn add_task(&mut self, view: &TaskView<'a>) {
         let stage = match () {
-            () if view.queued => Stage::Queued,
-            () if view.state.is_terminal() => Stage::Terminated,
-            () => Stage::Launched,
+            () if view.queued => TaskStage::Queued,
+            () if view.state.is_terminal() => TaskStage::Terminated,
+            () => TaskStage::Launched,
         };
-        let task = self.render(view.key, view.info, view.state, view.latest);
+        let task = self.render_task(view.key, view.info, view.state, view.latest);
         let Some(key) = view.executor else {
             let phase = match () {
-                () if view.state.is_terminal() && !view.live => Phase::Terminated,
-                () if view.state == v1::TaskState::TaskKilling => Phase::Terminating,
-                () if view.pid.is_none() => Phase::Registering,
-                () => Phase::Running,
+                () if view.state.is_terminal() && !view.live => ExecutorPhase::Terminated,
+                () if view.state == v1::TaskState::TaskKilling => ExecutorPhase::Terminating,
+                () if view.pid.is_none() => ExecutorPhase::Registering,
+                () => ExecutorPhase::Running,
             };
-            let mut one = self.command(view.key, view.info, view.container_id);
-            one.pid = view.pid.filter(|pid| *pid > 1 && phase != Phase::Terminated);
-            one.phase = phase;
-            one.tasks.push(Task { stage, task });
-            self.add(&view.key.framework_id, one);
+            let mut executor = self.command_executor(view.key, view.info, view.container_id);
+            executor.pid = view.pid.filter(|pid| *pid > 1 && phase != ExecutorPhase::Terminated);
+            executor.phase = phase;
+            executor.tasks.push(TaskSnapshot { stage, task });
+            self.add(&view.key.framework_id, executor);
             return;
         };
         // A rejected task never had a container, but it may have been meant for a running executor.
         let known = self.by_container.get(view.container_id).or_else(|| self.live.get(key)).copied();
-        let place = known.unwrap_or_else(|| self.forgotten(key, view.info, view.container_id));
-        self.push(place, Task { stage, task });
+        let index = known.unwrap_or_else(|| self.add_implied_executor(key, view.info, view.container_id));
+        self.push(index, TaskSnapshot { stage, task });
     }
 
-    fn completed_task(&mut self, done: &'a CompletedTask) {
-        let state = done.latest.as_ref().map_or(v1::TaskState::TaskLost, v1::TaskStatus::state);
-        let task = self.render(&done.key, &done.info, state, done.latest.as_ref());
-        let place = match &done.executor {
+    fn add_completed_task(&mut self, completed: &'a CompletedTask) {
+        let state = completed.latest.as_ref().map_or(v1::TaskState::TaskLost, v1::TaskStatus::state);
+        let task = self.render_task(&completed.key, &completed.info, state, completed.latest.as_ref());
+        let index = match &completed.executor {
             Some(key) => {
-                let known = self.by_container.get(&done.container_id).copied();
-                known.unwrap_or_else(|| self.forgotten(key, &done.info, &done.container_id))
+                let known = self.by_container.get(&completed.container_id).copied();
+                known.unwrap_or_else(|| {
+                    self.add_implied_executor(key, &completed.info, &completed.container_id)
+                })
             }
             None => {
-                let one = self.command(&done.key, &done.info, &done.container_id);
-                self.add(&done.key.framework_id, one)
+                let executor =
+                    self.command_executor(&completed.key, &completed.info, &completed.container_id);
+                self.add(&completed.key.framework_id, executor)
             }
         };
-        self.push(place, Task { stage: Stage::Completed, task });
+        self.push(index, TaskSnapshot { stage: TaskStage::Completed, task });
     }
 
-    fn push(&mut self, place: usize, task: Task) {
-        if let Some((_, executor)) = self.found.get_mut(place) {
+    fn push(&mut self, index: usize, task: TaskSnapshot) {
+        if let Some((_, executor)) = self.executors.get_mut(index) {
             executor.tasks.push(task);
         }
     }
 
     /// Adds an executor that is only known through its tasks.
-    fn forgotten(&mut self, key: &'a ExecutorKey, info: &v1::TaskInfo, container_id: &str) -> usize {
+    fn add_implied_executor(
+        &mut self,
+        key: &'a ExecutorKey,
+        info: &v1::TaskInfo,
+        container_id: &str,
+    ) -> usize {
         let info = info.executor.clone().unwrap_or_default();
-        let one = self.custom(key, &info, container_id);
-        self.add(&key.framework_id, one)
+        let executor = self.custom_executor(key, &info, container_id);
+        self.add(&key.framework_id, executor)
     }
 
     /// Returns a custom executor without its `data`, which may be large and is private to it.
-    fn custom(&self, key: &ExecutorKey, info: &v1::ExecutorInfo, container_id: &str) -> Executor {
+    fn custom_executor(
+        &self,
+        key: &ExecutorKey,
+        info: &v1::ExecutorInfo,
+        container_id: &str,
+    ) -> ExecutorSnapshot {
         let framework_id = v1::FrameworkId { value: Some(key.framework_id.clone()) };
         let info = v1::ExecutorInfo { data: None, framework_id: Some(framework_id), ..info.clone() };
         self.executor(&key.framework_id, &key.executor_id, info, container_id)
     }
 
     /// Returns the command executor of a command task. It has the task's ID and no other task.
-    fn command(&self, key: &TaskKey, info: &v1::TaskInfo, container_id: &str) -> Executor {
+    fn command_executor(&self, key: &TaskKey, info: &v1::TaskInfo, container_id: &str) -> ExecutorSnapshot {
         let info = v1::ExecutorInfo {
             executor_id: Some(v1::ExecutorId { value: Some(key.task_id.clone()) }),
             framework_id: Some(v1::FrameworkId { value: Some(key.framework_id.clone()) }),
@@ -136,23 +156,29 @@ impl<'a> Copy<'a> {
         self.executor(&key.framework_id, &key.task_id, info, container_id)
     }
 
-    fn executor(&self, framework: &str, id: &str, info: v1::ExecutorInfo, container_id: &str) -> Executor {
+    fn executor(
+        &self,
+        framework: &str,
+        id: &str,
+        info: v1::ExecutorInfo,
+        container_id: &str,
+    ) -> ExecutorSnapshot {
         let address = v1::network_info::IpAddress {
             protocol: Some(v1::network_info::Protocol::IPv4.into()),
             ip_address: Some(self.agent.config().ip.clone()),
         };
-        Executor {
+        ExecutorSnapshot {
             info,
             container_id: container_id.to_owned(),
             directory: self.layout.runs(self.agent.agent_id(), framework, id).join(container_id),
             pid: None,
-            phase: Phase::Terminated,
+            phase: ExecutorPhase::Terminated,
             network_infos: vec![v1::NetworkInfo { ip_addresses: vec![address], ..Default::default() }],
             tasks: Vec::new(),
         }
     }
 
-    fn render(
+    fn render_task(
         &self,
         key: &TaskKey,
         info: &v1::TaskInfo,
@@ -160,8 +186,8 @@ impl<'a> Copy<'a> {
         latest: Option<&v1::TaskStatus>,
     ) -> v1::Task {
         let executor = info.executor.as_ref();
-        let own = info.command.as_ref();
-        let command = own.or_else(|| executor.and_then(|executor| executor.command.as_ref()));
+        let task_command = info.command.as_ref();
+        let command = task_command.or_else(|| executor.and_then(|executor| executor.command.as_ref()));
         v1::Task {
             name: Some(info.name().to_owned()),
             task_id: Some(v1::TaskId { value: Some(key.task_id.clone()) }),
@@ -182,18 +208,18 @@ impl<'a> Copy<'a> {
         }
     }
 
-    fn into_known(self) -> Known {
+    fn finish(self) -> AgentSnapshot {
         let agent = self.agent;
         let (mut current, mut completed): (Executors<'_>, Executors<'_>) = Default::default();
-        for (framework_id, executor) in self.found {
-            let holds = |task: &Task| task.stage != Stage::Completed;
-            let is_current = executor.is_live() || executor.tasks.iter().any(holds);
-            let side = if is_current { &mut current } else { &mut completed };
-            side.entry(framework_id).or_default().push(executor);
+        for (framework_id, executor) in self.executors {
+            let is_active = |task: &TaskSnapshot| task.stage != TaskStage::Completed;
+            let is_current = executor.is_live() || executor.tasks.iter().any(is_active);
+            let list = if is_current { &mut current } else { &mut completed };
+            list.entry(framework_id).or_default().push(executor);
         }
         let mut framework = |info: &v1::FrameworkInfo| {
             let id = info.id.as_ref().and_then(|id| id.value.clone()).unwrap_or_default();
-            Framework {
+            FrameworkSnapshot {
                 executors: current.remove(id.as_str()).unwrap_or_default(),
                 completed_executors: completed.remove(id.as_str()).unwrap_or_default(),
                 info: info.clone(),
@@ -205,10 +231,10 @@ impl<'a> Copy<'a> {
         let mut info = agent.config().agent_info.clone();
         let id = Some(agent.agent_id()).filter(|id| !id.is_empty());
         info.id = id.map(|id| v1::AgentId { value: Some(id.to_owned()) });
-        Known {
+        AgentSnapshot {
             agent_id: agent.agent_id().to_owned(),
             registered: agent.is_registered(),
-            resources: total(&info.resources, agent.dynamic_resources()),
+            resources: total_resources(&info.resources, agent.dynamic_resources()),
             info,
             drain: agent.drain().copied(),
             frameworks,
@@ -217,14 +243,14 @@ impl<'a> Copy<'a> {
     }
 }
 
-type Executors<'a> = BTreeMap<&'a str, Vec<Executor>>;
+type Executors<'a> = BTreeMap<&'a str, Vec<ExecutorSnapshot>>;
 
 /// Returns the agent's total resources with reservations and volumes applied. Those on resources that the agent no
 /// longer has are left out.
-fn total(own: &[v1::Resource], made: &[v1::Resource]) -> Vec<v1::Resource> {
-    match Resources::from_proto(own) {
-        Ok(counted) if !made.is_empty() => apply_dynamic(&counted, made).0.to_proto(),
+fn total_resources(configured: &[v1::Resource], applied: &[v1::Resource]) -> Vec<v1::Resource> {
+    match Resources::from_proto(configured) {
+        Ok(counted) if !applied.is_empty() => apply_dynamic(&counted, applied).0.to_proto(),
         // Keep the configured form if nothing changed it.
-        Ok(_) | Err(_) => own.to_vec(),
+        Ok(_) | Err(_) => configured.to_vec(),
     }
 }

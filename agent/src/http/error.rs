@@ -8,13 +8,13 @@ use tepui_proto::wire::DecodeError;
 
 /// An error response.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     status: StatusCode,
     reason: String,
     header: Option<(HeaderName, HeaderValue)>,
 }
 
-impl Refusal {
+impl HttpError {
     pub(super) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
         Self { status, reason: reason.into(), header: None }
     }
@@ -29,22 +29,22 @@ impl Refusal {
 
     /// 503: the agent is stopping.
     pub(super) fn unavailable() -> Self {
-        Self::soon("the agent is stopping")
+        Self::retry_later("the agent is stopping")
     }
 
     /// 503: the agent has not finished recovery.
     pub(super) fn recovering() -> Self {
-        Self::soon("the agent is recovering the tasks of its earlier run")
+        Self::retry_later("the agent is recovering the tasks of its earlier run")
     }
 
     /// 503: the memory budget for request bodies is exhausted.
-    pub(super) fn crowded() -> Self {
-        Self::soon("too many large request bodies are in progress; retry later")
+    pub(super) fn overloaded() -> Self {
+        Self::retry_later("too many large request bodies are in progress; retry later")
     }
 
     /// 429: a limit has been reached.
-    pub(super) fn too_many(reason: &str) -> Self {
-        Self { status: StatusCode::TOO_MANY_REQUESTS, ..Self::soon(reason) }
+    pub(super) fn too_many_requests(reason: &str) -> Self {
+        Self { status: StatusCode::TOO_MANY_REQUESTS, ..Self::retry_later(reason) }
     }
 
     /// 401 with a challenge.
@@ -52,24 +52,24 @@ impl Refusal {
         Self { header: Some(challenge), ..Self::new(StatusCode::UNAUTHORIZED, reason) }
     }
 
-    fn soon(reason: &str) -> Self {
+    fn retry_later(reason: &str) -> Self {
         let header = Some((RETRY_AFTER, HeaderValue::from_static("1")));
         Self { header, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason) }
     }
 
-    pub(super) fn method(allowed: &'static str) -> Self {
+    pub(super) fn method_not_allowed(allowed: &'static str) -> Self {
         let header = Some((ALLOW, HeaderValue::from_static(allowed)));
         Self { header, ..Self::new(StatusCode::METHOD_NOT_ALLOWED, format!("expecting {allowed}")) }
     }
 }
 
-impl From<DecodeError> for Refusal {
+impl From<DecodeError> for HttpError {
     fn from(error: DecodeError) -> Self {
         Self::bad_request(error.to_string())
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::from(self.reason));
         *response.status_mut() = self.status;

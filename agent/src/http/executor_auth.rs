@@ -5,8 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 
-use super::error::Refusal;
-use crate::executor_tokens::{Claims, Tokens};
+use super::error::HttpError;
+use crate::executor_tokens::{Claims, TokenSigner};
 
 const REALM: &str = "mesos-agent-executor";
 const SCHEME: &str = "Bearer";
@@ -16,17 +16,20 @@ const SCHEME: &str = "Bearer";
 ///
 /// # Errors
 /// 401 with a challenge.
-pub(super) fn admit(tokens: Option<&Tokens>, headers: &HeaderMap) -> Result<Option<Claims>, Refusal> {
+pub(super) fn authenticate(
+    tokens: Option<&TokenSigner>,
+    headers: &HeaderMap,
+) -> Result<Option<Claims>, HttpError> {
     let Some(tokens) = tokens else { return Ok(None) };
-    let mut shown = headers.get_all(AUTHORIZATION).iter();
-    let (first, more) = (shown.next(), shown.next());
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let (first, more) = (values.next(), values.next());
     let Some(first) = first else {
-        return Err(refusal("authentication is required", &format!("{SCHEME} realm=\"{REALM}\"")));
+        return Err(unauthorized("authentication is required", &format!("{SCHEME} realm=\"{REALM}\"")));
     };
     let invalid = |reason: &str| {
         let challenge =
             format!("{SCHEME} realm=\"{REALM}\", error=\"invalid_token\", error_description=\"{reason}\"");
-        refusal(&format!("invalid token: {reason}"), &challenge)
+        unauthorized(&format!("invalid token: {reason}"), &challenge)
     };
     if more.is_some() {
         return Err(invalid("more than one Authorization header"));
@@ -36,13 +39,13 @@ pub(super) fn admit(tokens: Option<&Tokens>, headers: &HeaderMap) -> Result<Opti
         token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token.trim());
     let Some(token) = token else { return Err(invalid("expecting a Bearer token")) };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    tokens.check(token, now.as_secs_f64()).map(Some).map_err(invalid)
+    tokens.verify(token, now.as_secs_f64()).map(Some).map_err(invalid)
 }
 
-fn refusal(reason: &str, challenge: &str) -> Refusal {
+fn unauthorized(reason: &str, challenge: &str) -> HttpError {
     // The reasons are fixed strings that are valid in a header without escaping.
     let challenge = HeaderValue::from_str(challenge).unwrap_or(HeaderValue::from_static(SCHEME));
-    Refusal::unauthorized(reason, (WWW_AUTHENTICATE, challenge))
+    HttpError::unauthorized(reason, (WWW_AUTHENTICATE, challenge))
 }
 
 #[cfg(test)]
@@ -64,17 +67,17 @@ mod tests {
 
     #[test]
     fn the_challenge_gives_the_reason_for_a_rejection() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         std::fs::write(&path, "k").unwrap();
-        let tokens = Tokens::read(&path).unwrap();
+        let tokens = TokenSigner::read(&path).unwrap();
         let claims = Claims::new("f", "e", "c");
         let token = tokens.sign(&claims);
-        let admit = |values: &[&str]| super::admit(Some(&tokens), &headers(values));
-        for right in [format!("Bearer {token}"), format!("bearer  {token} ")] {
-            assert_eq!(admit(&[&right]).unwrap(), Some(claims.clone()));
+        let admit = |values: &[&str]| super::authenticate(Some(&tokens), &headers(values));
+        for valid in [format!("Bearer {token}"), format!("bearer  {token} ")] {
+            assert_eq!(admit(&[&valid]).unwrap(), Some(claims.clone()));
         }
-        let right = format!("Bearer {token}");
+        let valid = format!("Bearer {token}");
         for (values, challenge) in [
             (&[][..], r#"Bearer realm="mesos-agent-executor""#),
             (&["Basic eDp5"], "expecting a Bearer token"),
@@ -82,15 +85,15 @@ mod tests {
             (&[token.as_str()], "expecting a Bearer token"),
             (&["Bearer x"], r#"error="invalid_token", error_description="expecting three parts""#),
             (&["Bearer \u{fc}"], "expecting a Bearer token"),
-            (&[&right[..right.len() - 1]], "error_description"),
-            (&[&right, &right], "more than one"),
+            (&[&valid[..valid.len() - 1]], "error_description"),
+            (&[&valid, &valid], "more than one"),
         ] {
             let response = admit(values).unwrap_err().into_response();
             assert_eq!(response.status(), 401, "{values:?}");
-            let shown = response.headers()[WWW_AUTHENTICATE].to_str().unwrap();
-            assert!(shown.starts_with(r#"Bearer realm="mesos-agent-executor""#), "{shown}");
-            assert!(shown.contains(challenge), "{values:?}: {shown}");
+            let actual = response.headers()[WWW_AUTHENTICATE].to_str().unwrap();
+            assert!(actual.starts_with(r#"Bearer realm="mesos-agent-executor""#), "{actual}");
+            assert!(actual.contains(challenge), "{values:?}: {actual}");
         }
-        assert_eq!(super::admit(None, &headers(&["Bearer x"])).unwrap(), None);
+        assert_eq!(super::authenticate(None, &headers(&["Bearer x"])).unwrap(), None);
     }
 }

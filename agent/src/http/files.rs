@@ -13,67 +13,67 @@ use serde_json::{Map, Value, json};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
 
-use super::error::Refusal;
+use super::error::HttpError;
 use super::query::Query;
-use super::within::{self, Kind, Listed};
-use super::{Inner, json, known, places};
+use super::within::{self, DirListing, FileKind};
+use super::{AppState, json, known, places};
 
-pub(super) use super::within::{Entry, Part};
+pub(super) use super::within::{DirEntry, FileRange};
 
 /// Maximum length of one read: 16 pages, as in Mesos.
-pub(super) const READ_BYTES_MAX: u64 = 64 << 10;
+pub(super) const MAX_READ_BYTES: u64 = 64 << 10;
 /// Virtual path of the agent's log.
-pub(super) const LOG: &str = "/slave/log";
+pub(super) const LOG_PATH: &str = "/slave/log";
 
-pub(super) async fn read(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
+pub(super) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
     let path = query.required("path")?;
     let offset: i64 = query.number("offset")?.unwrap_or(-1);
     let length: i64 = query.number("length")?.unwrap_or(-1);
     let (-1.., -1..) = (offset, length) else {
         let name = if offset < -1 { "offset" } else { "length" };
-        return Err(Refusal::bad_request(format!("'{name}' is negative")));
+        return Err(HttpError::bad_request(format!("'{name}' is negative")));
     };
     // An offset of -1 requests only the size.
-    let wanted = u64::try_from(offset).ok();
-    let length = u64::try_from(length).unwrap_or(READ_BYTES_MAX).min(READ_BYTES_MAX);
-    let length = if wanted.is_some() { length } else { 0 };
-    let part = part(app, path, wanted.unwrap_or(0), length).await?;
+    let start = u64::try_from(offset).ok();
+    let length = u64::try_from(length).unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
+    let length = if start.is_some() { length } else { 0 };
+    let range = read_range(app, path, start.unwrap_or(0), length).await?;
     let value = json!({
-        "data": String::from_utf8_lossy(&part.data),
+        "data": String::from_utf8_lossy(&range.data),
         // An offset past the end is clamped to the size.
-        "offset": wanted.unwrap_or(part.size).min(part.size),
+        "offset": start.unwrap_or(range.size).min(range.size),
     });
     Ok(json(&value, query))
 }
 
-pub(super) async fn browse(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
+pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
     let path = query.required("path")?;
-    let Listed { entries, all } = listed(app, path).await?;
+    let DirListing { entries, is_complete } = list_dir(app, path).await?;
     let list: Vec<Value> = entries
         .into_iter()
-        .map(|Entry { path, metadata }| {
+        .map(|DirEntry { path, metadata }| {
             json!({
                 "path": path,
                 "size": metadata.len(),
                 "nlink": metadata.nlink(),
                 "mtime": metadata.mtime(),
-                "mode": mode_text(&metadata),
+                "mode": format_mode(&metadata),
                 "uid": metadata.uid().to_string(),
                 "gid": metadata.gid().to_string(),
             })
         })
         .collect();
     let mut response = json(&list.into(), query);
-    if !all {
+    if !is_complete {
         let value = HeaderValue::from_static("the directory has more entries than are listed");
         response.headers_mut().insert(HeaderName::from_static("tepui-warning"), value);
     }
     Ok(response)
 }
 
-pub(super) async fn download(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
-    let place = places::find(app, query.required("path")?).await?;
-    let opened = blocking(move || within::open(&place, Kind::File)).await?;
+pub(super) async fn download(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+    let target = places::resolve(app, query.required("path")?).await?;
+    let opened = run_blocking(move || within::open(&target, FileKind::File)).await?;
     let name = opened.path.file_name().and_then(|name| name.to_str()).unwrap_or("file");
     let name: String = name.chars().filter(|c| c.is_ascii_graphic() && !"\"\\".contains(*c)).collect();
     // Send only this length: the file may grow, and `Content-Length` is already fixed.
@@ -90,49 +90,54 @@ pub(super) async fn download(app: &Arc<Inner>, query: &Query) -> Result<Response
 }
 
 /// Handles `/files/debug`: the map of virtual paths to real paths.
-pub(super) async fn debug(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
-    let known = known::look(app).await?;
-    let mut shown = Map::new();
-    if let Some(path) = &app.facts.log_file {
-        shown.insert(LOG.to_owned(), json!(path.display().to_string()));
+pub(super) async fn debug(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+    let snapshot = known::take(app).await?;
+    let mut paths = Map::new();
+    if let Some(path) = &app.settings.log_file {
+        paths.insert(LOG_PATH.to_owned(), json!(path.display().to_string()));
     }
-    for (framework, executor) in known.executors().chain(known.completed_executors()) {
+    for (framework, executor) in snapshot.executors().chain(snapshot.completed_executors()) {
         let directory = json!(executor.directory.display().to_string());
         let runs = format!("/frameworks/{}/executors/{}/runs", framework.id, executor.id());
-        shown.insert(format!("{runs}/{}", executor.container_id), directory.clone());
+        paths.insert(format!("{runs}/{}", executor.container_id), directory.clone());
         if let Some(path) = directory.as_str() {
-            shown.insert(path.to_owned(), directory.clone());
+            paths.insert(path.to_owned(), directory.clone());
         }
     }
-    Ok(json(&shown.into(), query))
+    Ok(json(&paths.into(), query))
 }
 
 /// Reads a range of a file. The result is shorter or empty past the end.
-pub(super) async fn part(app: &Arc<Inner>, path: &str, offset: u64, length: u64) -> Result<Part, Refusal> {
-    let place = places::find(app, path).await?;
-    blocking(move || within::read(&place, offset, length)).await
+pub(super) async fn read_range(
+    app: &Arc<AppState>,
+    path: &str,
+    offset: u64,
+    length: u64,
+) -> Result<FileRange, HttpError> {
+    let target = places::resolve(app, path).await?;
+    run_blocking(move || within::read(&target, offset, length)).await
 }
 
 /// Lists a directory. Entry paths start with the path that the client gave.
-pub(super) async fn list(app: &Arc<Inner>, path: &str) -> Result<Vec<Entry>, Refusal> {
-    listed(app, path).await.map(|listed| listed.entries)
+pub(super) async fn list(app: &Arc<AppState>, path: &str) -> Result<Vec<DirEntry>, HttpError> {
+    list_dir(app, path).await.map(|listing| listing.entries)
 }
 
-async fn listed(app: &Arc<Inner>, path: &str) -> Result<Listed, Refusal> {
-    let place = places::find(app, path).await?;
+async fn list_dir(app: &Arc<AppState>, path: &str) -> Result<DirListing, HttpError> {
+    let target = places::resolve(app, path).await?;
     let name = path.to_owned();
-    blocking(move || within::list(&place, &name)).await
+    run_blocking(move || within::list(&target, &name)).await
 }
 
 /// Runs disk I/O on a blocking thread.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| Refusal::unavailable())?
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, HttpError> + Send + 'static,
+) -> Result<T, HttpError> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| HttpError::unavailable())?
 }
 
 /// Formats a file mode as `ls -l` does.
-fn mode_text(metadata: &Metadata) -> String {
+fn format_mode(metadata: &Metadata) -> String {
     let kind = metadata.file_type();
     let kind = match () {
         () if kind.is_dir() => 'd',
@@ -146,6 +151,6 @@ fn mode_text(metadata: &Metadata) -> String {
     let bits = metadata.mode();
     let letters = "rwxrwxrwx".chars().enumerate();
     std::iter::once(kind)
-        .chain(letters.map(|(place, letter)| if bits & (0o400 >> place) != 0 { letter } else { '-' }))
+        .chain(letters.map(|(index, letter)| if bits & (0o400 >> index) != 0 { letter } else { '-' }))
         .collect()
 }

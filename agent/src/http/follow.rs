@@ -8,97 +8,112 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 use super::container_calls::is_running;
-use super::error::Refusal;
-use super::files::blocking;
-use super::within::{self, Place};
-use super::{Inner, containers, sandbox_api};
-use crate::containerizer::{Lineage, Piece};
+use super::error::HttpError;
+use super::files::run_blocking;
+use super::within::{self, ConfinedPath};
+use super::{AppState, containers, sandbox_api};
+use crate::containerizer::{ContainerIdPath, OutputChunk};
 
-const PIECE_BYTES: u64 = 64 << 10;
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const CHUNK_BYTES: u64 = 64 << 10;
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval after recent output: a user may be typing and waiting for each echo.
-const LOOK_SOON: Duration = Duration::from_millis(20);
+const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long after the last output the short poll interval applies.
-const SOON: Duration = Duration::from_secs(2);
+const ACTIVE_WINDOW: Duration = Duration::from_secs(2);
 
 /// An output file and the offset read so far.
-struct Followed {
-    place: Place,
+struct FollowedFile {
+    path: ConfinedPath,
     offset: u64,
-    piece: fn(bytes::Bytes) -> Piece,
+    to_chunk: fn(bytes::Bytes) -> OutputChunk,
 }
 
 /// Returns a container's output from now on.
 ///
 /// # Errors
 /// 404 if the container is unknown.
-pub(super) async fn follow(app: &Arc<Inner>, id: Lineage) -> Result<mpsc::Receiver<Piece>, Refusal> {
+pub(super) async fn follow(
+    app: &Arc<AppState>,
+    id: ContainerIdPath,
+) -> Result<mpsc::Receiver<OutputChunk>, HttpError> {
     // Check whether it is running before reading its files, so that its last output is not missed.
-    let runs = is_running(app, &id).await?;
+    let running = is_running(app, &id).await?;
     let (root, sandbox) = sandboxes(app, &id).await?;
     let mut files = Vec::new();
-    for (name, piece) in [("stdout", Piece::Output as fn(_) -> _), ("stderr", Piece::Errors)] {
-        let place =
-            Place { root: root.clone(), wanted: PathBuf::from(&sandbox).join(name), volumes: Vec::new() };
-        let offset = read(&place, 0, 0).await.map_or(0, |part| part.size);
-        files.push(Followed { place, offset, piece });
+    for (name, to_chunk) in [("stdout", OutputChunk::Stdout as fn(_) -> _), ("stderr", OutputChunk::Stderr)] {
+        let path = ConfinedPath {
+            root: root.clone(),
+            requested: PathBuf::from(&sandbox).join(name),
+            volumes: Vec::new(),
+        };
+        let offset = read(&path, 0, 0).await.map_or(0, |range| range.size);
+        files.push(FollowedFile { path, offset, to_chunk });
     }
-    let (first, pieces) = mpsc::channel(1);
-    if runs {
+    let (sender, chunks) = mpsc::channel(1);
+    if running {
         let app = app.clone();
-        app.clone().tracker.spawn(async move { copy(&app, &id, files, &first).await });
+        app.clone().tracker.spawn(async move { forward_output(&app, &id, files, &sender).await });
     }
-    Ok(pieces)
+    Ok(chunks)
 }
 
 /// Returns the sandboxes of the top-level container and of this one.
 ///
 /// # Errors
 /// 404 if the container is unknown.
-pub(super) async fn sandboxes(app: &Arc<Inner>, id: &Lineage) -> Result<(PathBuf, PathBuf), Refusal> {
+pub(super) async fn sandboxes(
+    app: &Arc<AppState>,
+    id: &ContainerIdPath,
+) -> Result<(PathBuf, PathBuf), HttpError> {
     if let Some(found) = app.nested()?.sandboxes(id).await {
         return Ok(found);
     }
-    let (layout, wanted) = (app.facts.layout.clone(), id.clone());
-    let look = app.handle.look(move |agent| {
-        let task = containers::grouped(agent, &wanted)?;
+    let (layout, target) = (app.settings.layout.clone(), id.clone());
+    let lookup = app.handle.query(move |agent| {
+        let task = containers::find_group_task(agent, &target)?;
         let executor = task.executor?;
         let runs = layout.runs(agent.agent_id(), &executor.framework_id, &executor.executor_id);
         let sandbox = runs.join(task.container_id);
-        Some((sandbox.clone(), sandbox.join(sandbox_api::part(task.key, task.info))))
+        Some((sandbox.clone(), sandbox.join(sandbox_api::task_subdir(task.key, task.info))))
     });
-    let found = look.await.ok_or_else(Refusal::unavailable)?;
-    found.ok_or_else(|| Refusal::not_found(format!("container '{id}' cannot be found")))
+    let found = lookup.await.ok_or_else(HttpError::unavailable)?;
+    found.ok_or_else(|| HttpError::not_found(format!("container '{id}' cannot be found")))
 }
 
-async fn copy(app: &Arc<Inner>, id: &Lineage, mut files: Vec<Followed>, pieces: &mpsc::Sender<Piece>) {
-    let mut heard_at = Instant::now();
+async fn forward_output(
+    app: &Arc<AppState>,
+    id: &ContainerIdPath,
+    mut files: Vec<FollowedFile>,
+    chunks: &mpsc::Sender<OutputChunk>,
+) {
+    let mut last_output_at = Instant::now();
     loop {
-        let runs = is_running(app, id).await.unwrap_or(false);
+        let running = is_running(app, id).await.unwrap_or(false);
         for file in &mut files {
-            while let Ok(part) = read(&file.place, file.offset, PIECE_BYTES).await
-                && !part.data.is_empty()
+            while let Ok(range) = read(&file.path, file.offset, CHUNK_BYTES).await
+                && !range.data.is_empty()
             {
-                file.offset += part.data.len() as u64;
-                heard_at = Instant::now();
-                if pieces.send((file.piece)(part.data.into())).await.is_err() {
+                file.offset += range.data.len() as u64;
+                last_output_at = Instant::now();
+                if chunks.send((file.to_chunk)(range.data.into())).await.is_err() {
                     return;
                 }
             }
         }
-        if !runs {
+        if !running {
             return;
         }
-        let pause = if heard_at.elapsed() < SOON { LOOK_SOON } else { LOOK_AGAIN };
+        let interval =
+            if last_output_at.elapsed() < ACTIVE_WINDOW { ACTIVE_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = pieces.closed() => return,
+            () = tokio::time::sleep(interval) => {}
+            () = chunks.closed() => return,
             () = app.stop.cancelled() => return,
         }
     }
 }
 
-async fn read(place: &Place, offset: u64, length: u64) -> Result<within::Part, Refusal> {
-    let place = place.clone();
-    blocking(move || within::read(&place, offset, length)).await
+async fn read(path: &ConfinedPath, offset: u64, length: u64) -> Result<within::FileRange, HttpError> {
+    let path = path.clone();
+    run_blocking(move || within::read(&path, offset, length)).await
 }

@@ -13,7 +13,7 @@ use flate2::write::GzEncoder;
 use tepui_proto::plain;
 
 /// Returns whether the client accepts gzip.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(super) fn is_accepted(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     values.any(|value| plain::accepts_gzip(Some(value)))
 }

@@ -21,16 +21,16 @@ use super::{App, router};
 use crate::runtime::milliseconds;
 
 /// Pause after a failed `accept` (usually out of file descriptors), so that the loop does not spin.
-const REST: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Log rate limit, so that a connection flood does not flood the log.
 const LINES_PER_SECOND: u32 = 1;
 
 /// Serves requests until `stop` is cancelled. Requests in progress may then finish.
-pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop: CancellationToken) {
+pub(crate) async fn serve(listener: TcpListener, app: App, limits: Bounds, stop: CancellationToken) {
     let router = router(app);
-    let bounds = Bounds { connections: affordable(bounds.connections), ..bounds };
+    let limits = Bounds { connections: cap_connections(limits.connections), ..limits };
     let mut connections = JoinSet::new();
-    let (start, mut lines) = (Instant::now(), Lines::new(LINES_PER_SECOND));
+    let (start, mut log_limiter) = (Instant::now(), Lines::new(LINES_PER_SECOND));
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => break,
@@ -41,19 +41,19 @@ pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop:
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        if connections.len() >= bounds.connections {
+        if connections.len() >= limits.connections {
             let now_ms = milliseconds(start.elapsed());
-            let more = lines.left_out(now_ms).unwrap_or(0);
-            if lines.pass(now_ms) {
+            let more = log_limiter.left_out(now_ms).unwrap_or(0);
+            if log_limiter.pass(now_ms) {
                 tracing::warn!(open = connections.len(), more, "rejected a connection: too many are open");
             }
             continue;
         }
-        connections.spawn(connection(stream, router.clone(), bounds, stop.clone()));
+        connections.spawn(serve_connection(stream, router.clone(), limits, stop.clone()));
     }
     // Free the port for the next agent now, however long the last requests take.
     drop(listener);
@@ -61,12 +61,12 @@ pub(crate) async fn serve(listener: TcpListener, app: App, bounds: Bounds, stop:
 }
 
 /// Caps connections at half of the file descriptor limit, leaving the rest for tasks and the checkpoint.
-fn affordable(connections: usize) -> usize {
+fn cap_connections(connections: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 2).map_or(connections, |half| connections.min(half))
 }
 
-async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: CancellationToken) {
+async fn serve_connection(stream: TcpStream, router: Router, limits: Bounds, stop: CancellationToken) {
     // Events are small and must not be delayed by Nagle's algorithm.
     if stream.set_nodelay(true).is_err() {
         return;
@@ -75,17 +75,17 @@ async fn connection(stream: TcpStream, router: Router, bounds: Bounds, stop: Can
     // `Watch` distinguishes slow request headers from an idle connection; hyper's timer does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder.http2().timer(TokioTimer::new());
-    let watch = Watch::new(bounds);
+    let watch = Watch::new(limits);
     let service = watch.service(TowerToHyperService::new(router));
     let mut connection = pin!(builder.serve_connection(watch.stream(TokioIo::new(stream)), service));
-    let ended = tokio::select! {
-        ended = watch.over(connection.as_mut(), TokioTimer::new()) => ended,
+    let result = tokio::select! {
+        result = watch.over(connection.as_mut(), TokioTimer::new()) => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             Some(connection.await)
         }
     };
-    match ended {
+    match result {
         Some(Ok(())) => {}
         Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),
         None => tracing::trace!("closed a connection after a timeout"),

@@ -8,13 +8,13 @@ use axum::response::Response;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
 use tokio::task::JoinHandle;
 
-use super::error::Refusal;
-use super::{Inner, empty};
-use crate::LogLevel;
+use super::error::HttpError;
+use super::{AppState, empty};
+use crate::LogLevelSetter;
 
 /// The current log level and the task that reverts it.
-pub(super) struct Logging {
-    set: Option<LogLevel>,
+pub(super) struct LogLevelControl {
+    setter: Option<LogLevelSetter>,
     state: Mutex<State>,
 }
 
@@ -23,12 +23,12 @@ struct State {
     level: u32,
     /// Change counter, so that a revert only applies to the change that scheduled it.
     change: u64,
-    back: Option<JoinHandle<()>>,
+    revert_task: Option<JoinHandle<()>>,
 }
 
-impl Logging {
-    pub(super) fn new(set: Option<LogLevel>) -> Self {
-        Self { set, state: Mutex::default() }
+impl LogLevelControl {
+    pub(super) fn new(setter: Option<LogLevelSetter>) -> Self {
+        Self { setter, state: Mutex::default() }
     }
 
     pub(super) fn level(&self) -> u32 {
@@ -40,11 +40,11 @@ impl Logging {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_back(&self, change: u64) {
+    fn revert(&self, change: u64) {
         let mut state = self.state();
-        if let (true, Some(set)) = (state.change == change, &self.set) {
+        if let (true, Some(setter)) = (state.change == change, &self.setter) {
             state.level = 0;
-            set.set(0);
+            setter.set(0);
             tracing::info!("log level reverted");
         }
     }
@@ -54,30 +54,30 @@ impl Logging {
 ///
 /// # Errors
 /// 400 for an invalid call, 501 if the level cannot be changed.
-pub(super) fn set(app: &Arc<Inner>, call: Option<SetLoggingLevel>) -> Result<Response, Refusal> {
-    let call = call.ok_or_else(|| Refusal::bad_request("expecting 'set_logging_level' to be present"))?;
+pub(super) fn set(app: &Arc<AppState>, call: Option<SetLoggingLevel>) -> Result<Response, HttpError> {
+    let call = call.ok_or_else(|| HttpError::bad_request("expecting 'set_logging_level' to be present"))?;
     let nanoseconds = call.duration.and_then(|duration| duration.nanoseconds).unwrap_or_default();
     let duration = u64::try_from(nanoseconds)
         .map(Duration::from_nanos)
-        .map_err(|_| Refusal::bad_request("'set_logging_level.duration' is negative"))?;
-    let Some(set) = &app.logging.set else {
+        .map_err(|_| HttpError::bad_request("'set_logging_level.duration' is negative"))?;
+    let Some(setter) = &app.logging.setter else {
         let reason = "SET_LOGGING_LEVEL is not supported: the agent does not control this process' logger";
-        return Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, reason));
+        return Err(HttpError::new(StatusCode::NOT_IMPLEMENTED, reason));
     };
     let mut state = app.logging.state();
     state.level = call.level();
     state.change += 1;
-    set.set(state.level);
+    setter.set(state.level);
     tracing::info!(level = state.level, ?duration, "an operator changed the log level");
-    let (later, change) = (app.clone(), state.change);
-    let back = app.tracker.spawn(async move {
+    let (this, change) = (app.clone(), state.change);
+    let revert_task = app.tracker.spawn(async move {
         tokio::select! {
-            () = tokio::time::sleep(duration) => later.logging.set_back(change),
-            () = later.stop.cancelled() => {}
+            () = tokio::time::sleep(duration) => this.logging.revert(change),
+            () = this.stop.cancelled() => {}
         }
     });
-    if let Some(earlier) = state.back.replace(back) {
-        earlier.abort();
+    if let Some(previous) = state.revert_task.replace(revert_task) {
+        previous.abort();
     }
     Ok(empty(StatusCode::ACCEPTED))
 }

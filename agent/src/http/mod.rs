@@ -56,47 +56,47 @@ use tepui_proto::plain;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::bodies::Bodies;
-use self::error::Refusal;
-use self::logging::Logging;
+use self::bodies::BodyReader;
+use self::error::HttpError;
+use self::logging::LogLevelControl;
 use self::route::Route;
-use crate::LogLevel;
-use crate::containerizer::{NestedContainers, Sampler};
-use crate::executor_tokens::Tokens;
+use crate::LogLevelSetter;
+use crate::containerizer::{NestedContainers, UsageSampler};
+use crate::executor_tokens::TokenSigner;
 use crate::layout::Layout;
-use crate::runtime::{Handle, Observed};
+use crate::runtime::{AgentStats, LoopHandle};
 
 pub(crate) use self::listener::serve;
 
 /// Shared state of the handlers.
 #[derive(Clone)]
 pub(crate) struct App {
-    inner: Arc<Inner>,
+    inner: Arc<AppState>,
 }
 
 /// Settings that are fixed while the agent runs.
-pub(crate) struct Facts {
+pub(crate) struct HttpSettings {
     pub(crate) layout: Layout,
     /// The agent's advertised address.
     pub(crate) address: SocketAddr,
     pub(crate) flags: Vec<(String, String)>,
     pub(crate) origin: Origin,
     pub(crate) log_file: Option<PathBuf>,
-    pub(crate) log_level: Option<LogLevel>,
+    pub(crate) log_level: Option<LogLevelSetter>,
     pub(crate) gc_delay: Duration,
     /// Timeout for the first bytes of a request body.
     pub(crate) body_timeout: Duration,
     /// Verifies executor tokens, if authentication is enabled.
-    pub(crate) executor_tokens: Option<Tokens>,
+    pub(crate) executor_tokens: Option<TokenSigner>,
 }
 
-struct Inner {
-    facts: Facts,
-    handle: Handle,
-    observed: Arc<Observed>,
-    sampler: Sampler,
-    logging: Logging,
-    bodies: Bodies,
+struct AppState {
+    settings: HttpSettings,
+    handle: LoopHandle,
+    stats: Arc<AgentStats>,
+    sampler: UsageSampler,
+    logging: LogLevelControl,
+    body_reader: BodyReader,
     /// Set once recovery has finished.
     nested: OnceLock<Arc<NestedContainers>>,
     started_at: SystemTime,
@@ -108,21 +108,21 @@ struct Inner {
 
 impl App {
     pub(crate) fn new(
-        mut facts: Facts,
-        handle: Handle,
-        observed: Arc<Observed>,
+        mut settings: HttpSettings,
+        handle: LoopHandle,
+        stats: Arc<AgentStats>,
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let logging = Logging::new(facts.log_level.take());
-        let bodies = Bodies::new(facts.body_timeout);
-        let inner = Inner {
-            facts,
+        let logging = LogLevelControl::new(settings.log_level.take());
+        let body_reader = BodyReader::new(settings.body_timeout);
+        let inner = AppState {
+            settings,
             handle,
-            observed,
-            sampler: Sampler::default(),
+            stats,
+            sampler: UsageSampler::default(),
             logging,
-            bodies,
+            body_reader,
             nested: OnceLock::new(),
             started_at: SystemTime::now(),
             tracker,
@@ -132,15 +132,15 @@ impl App {
     }
 
     /// Enables the nested container calls.
-    pub(crate) fn offer(&self, nested: Arc<NestedContainers>) {
+    pub(crate) fn set_nested_containers(&self, nested: Arc<NestedContainers>) {
         // The server calls this only once.
         let _first = self.inner.nested.set(nested);
     }
 }
 
-impl Inner {
-    fn nested(&self) -> Result<&Arc<NestedContainers>, Refusal> {
-        self.nested.get().ok_or_else(Refusal::recovering)
+impl AppState {
+    fn nested(&self) -> Result<&Arc<NestedContainers>, HttpError> {
+        self.nested.get().ok_or_else(HttpError::recovering)
     }
 }
 
@@ -150,33 +150,35 @@ fn router(app: App) -> Router {
 }
 
 async fn dispatch(State(app): State<App>, request: Request) -> Response {
-    let wants_gzip = gzip::is_wanted(request.headers());
+    let wants_gzip = gzip::is_accepted(request.headers());
     match handle(&app.inner, request).await {
         Ok(response) if wants_gzip => gzip::compress(response).await,
         Ok(response) => response,
-        Err(refusal) => refusal.into_response(),
+        Err(error) => error.into_response(),
     }
 }
 
-async fn handle(app: &Arc<Inner>, request: Request) -> Result<Response, Refusal> {
+async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpError> {
     // Clients may or may not percent-encode the parentheses in `slave(1)`.
     let path = query::decoded_path(request.uri().path());
     let query = query::Query::new(request.uri().query());
-    let route = route::find(&path).ok_or_else(|| Refusal::not_found("no such endpoint"))?;
+    let route = route::find(&path).ok_or_else(|| HttpError::not_found("no such endpoint"))?;
     // As in Mesos, authenticate first, so that unauthenticated clients do not even learn whether the agent is
     // recovering.
     let claims = match route {
-        Route::Executor => executor_auth::admit(app.facts.executor_tokens.as_ref(), request.headers())?,
+        Route::Executor => {
+            executor_auth::authenticate(app.settings.executor_tokens.as_ref(), request.headers())?
+        }
         _ => None,
     };
     match route {
         Route::Health => return Ok(empty(StatusCode::OK)),
         Route::Version => return Ok(legacy::version(app, &query)),
-        _ if !app.observed.is_recovered() => return Err(Refusal::recovering()),
+        _ if !app.stats.is_recovered() => return Err(HttpError::recovering()),
         _ => {}
     }
     match route {
-        Route::Health | Route::Version => Err(Refusal::unavailable()),
+        Route::Health | Route::Version => Err(HttpError::unavailable()),
         Route::Operator => Box::pin(operator_api::handle(app, request)).await,
         Route::Executor => Box::pin(executor_api::handle(app, request, claims)).await,
         Route::State => legacy::state(app, &query).await,
@@ -204,7 +206,7 @@ fn empty(status: StatusCode) -> Response {
 }
 
 /// Returns a 200 response with this content type and body.
-fn answer(content_type: &'static str, body: impl Into<Bytes>) -> Response {
+fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Body::from(body.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
@@ -214,7 +216,7 @@ fn answer(content_type: &'static str, body: impl Into<Bytes>) -> Response {
 fn json(value: &serde_json::Value, query: &query::Query) -> Response {
     let bytes = tepui_proto::json::to_vec(value).unwrap_or_else(|_| b"{}".to_vec());
     match &query.callback {
-        Some(callback) => answer("text/javascript", plain::wrapped(callback, &bytes)),
-        None => answer("application/json", bytes),
+        Some(callback) => ok_response("text/javascript", plain::wrapped(callback, &bytes)),
+        None => ok_response("application/json", bytes),
     }
 }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use tepui_agent_core::Agent;
 use tepui_proto::v1::Resource;
 
-use super::Inner;
-use super::error::Refusal;
-use super::files::{LOG, blocking};
-use super::within::{Place, ShownVolume};
+use super::AppState;
+use super::error::HttpError;
+use super::files::{LOG_PATH, run_blocking};
+use super::within::{ConfinedPath, LinkedVolume};
 use crate::layout::Layout;
 use crate::volumes;
 
@@ -24,36 +24,36 @@ const LATEST: &str = "latest";
 ///
 /// # Errors
 /// 400 if it is empty, 404 if it does not resolve.
-pub(super) async fn find(app: &Arc<Inner>, path: &str) -> Result<Place, Refusal> {
+pub(super) async fn resolve(app: &Arc<AppState>, path: &str) -> Result<ConfinedPath, HttpError> {
     if path.is_empty() {
-        return Err(Refusal::bad_request("expecting 'path' not to be empty"));
+        return Err(HttpError::bad_request("expecting 'path' not to be empty"));
     }
-    if path.trim_end_matches('/') == LOG {
-        let log = app.facts.log_file.as_ref();
-        let log = log.ok_or_else(|| Refusal::not_found("this agent does not log to a file"))?;
-        return Ok(Place { root: log.clone(), wanted: log.clone(), volumes: Vec::new() });
+    if path.trim_end_matches('/') == LOG_PATH {
+        let log = app.settings.log_file.as_ref();
+        let log = log.ok_or_else(|| HttpError::not_found("this agent does not log to a file"))?;
+        return Ok(ConfinedPath { root: log.clone(), requested: log.clone(), volumes: Vec::new() });
     }
     let agent_id =
-        app.handle.look(|agent| agent.agent_id().to_owned()).await.ok_or_else(Refusal::unavailable)?;
-    let root = app.facts.layout.sandboxes();
-    let wanted = match path.strip_prefix("/frameworks/") {
+        app.handle.query(|agent| agent.agent_id().to_owned()).await.ok_or_else(HttpError::unavailable)?;
+    let root = app.settings.layout.sandboxes();
+    let path_on_host = match path.strip_prefix("/frameworks/") {
         // With an empty agent ID, the path would start at the directory of all agents.
-        Some(_) if agent_id.is_empty() => return Err(Refusal::not_found(format!("no such file: {path}"))),
+        Some(_) if agent_id.is_empty() => return Err(HttpError::not_found(format!("no such file: {path}"))),
         Some(rest) => root.join(agent_id).join("frameworks").join(rest.trim_start_matches('/')),
         None if path.starts_with('/') => PathBuf::from(path),
         // Reject relative paths, which would depend on the agent's working directory.
-        None => return Err(Refusal::not_found(format!("no such file: {path}"))),
+        None => return Err(HttpError::not_found(format!("no such file: {path}"))),
     };
-    let volumes = match sandbox_of(&root, &wanted) {
-        Some(sandbox) => shown_in(app, sandbox).await?,
+    let volumes = match sandbox_of(&root, &path_on_host) {
+        Some(sandbox) => linked_volumes(app, sandbox).await?,
         None => Vec::new(),
     };
-    Ok(Place { root, wanted, volumes })
+    Ok(ConfinedPath { root, requested: path_on_host, volumes })
 }
 
 /// Returns the sandbox that lexically contains a path, or `None` for a sandbox itself.
-fn sandbox_of(root: &Path, wanted: &Path) -> Option<PathBuf> {
-    let mut rest = wanted.strip_prefix(root).ok()?.components();
+fn sandbox_of(root: &Path, path_on_host: &Path) -> Option<PathBuf> {
+    let mut rest = path_on_host.strip_prefix(root).ok()?.components();
     let mut sandbox = root.to_owned();
     for _ in 0..SANDBOX_SEGMENTS {
         let Component::Normal(part) = rest.next()? else { return None };
@@ -63,35 +63,42 @@ fn sandbox_of(root: &Path, wanted: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the persistent volumes that the agent has linked into a sandbox.
-pub(super) async fn shown_in(app: &Arc<Inner>, sandbox: PathBuf) -> Result<Vec<ShownVolume>, Refusal> {
-    let named = sandbox.clone();
-    let container_id = blocking(move || {
-        let newest = if named.ends_with(LATEST) { fs::read_link(&named).ok() } else { Some(named) };
+pub(super) async fn linked_volumes(
+    app: &Arc<AppState>,
+    sandbox: PathBuf,
+) -> Result<Vec<LinkedVolume>, HttpError> {
+    let given = sandbox.clone();
+    let container_id = run_blocking(move || {
+        let newest = if given.ends_with(LATEST) { fs::read_link(&given).ok() } else { Some(given) };
         Ok(newest.and_then(|path| Some(path.file_name()?.to_str()?.to_owned())))
     });
     let Some(container_id) = container_id.await? else { return Ok(Vec::new()) };
-    let layout = app.facts.layout.clone();
-    let shown = app.handle.look(move |agent| volumes_of(&layout, agent, &container_id, &sandbox)).await;
-    shown.ok_or_else(Refusal::unavailable)
+    let layout = app.settings.layout.clone();
+    let linked = app.handle.query(move |agent| volumes_of(&layout, agent, &container_id, &sandbox)).await;
+    linked.ok_or_else(HttpError::unavailable)
 }
 
-fn volumes_of(layout: &Layout, agent: &Agent, container_id: &str, sandbox: &Path) -> Vec<ShownVolume> {
-    let mut shown = Vec::new();
-    let mut add = |resources: &[Resource]| {
-        // An invalid volume was never linked.
-        let mounts = resources.iter().filter_map(|one| volumes::mount(one).ok().flatten());
-        shown.extend(mounts.map(|mount| ShownVolume {
-            link: sandbox.join(mount.place),
-            folder: layout.volume(&mount.name),
-        }));
-    };
-    agent.executors().filter(|one| one.container_id == container_id).for_each(|one| add(&one.info.resources));
-    let ended = agent.completed_executors().filter(|one| one.container_id == container_id);
-    ended.for_each(|one| add(&one.info.resources));
-    agent.tasks().filter(|one| one.container_id == container_id).for_each(|one| add(&one.info.resources));
-    let done = agent.completed_tasks().filter(|one| one.container_id == container_id);
-    done.for_each(|one| add(&one.info.resources));
-    shown
+fn volumes_of(layout: &Layout, agent: &Agent, container_id: &str, sandbox: &Path) -> Vec<LinkedVolume> {
+    let mut linked = Vec::new();
+    let mut add =
+        |resources: &[Resource]| {
+            // An invalid volume was never linked.
+            let mounts = resources.iter().filter_map(|item| volumes::mount_of(item).ok().flatten());
+            linked.extend(mounts.map(|mount| LinkedVolume {
+                link: sandbox.join(mount.path),
+                dir: layout.volume(&mount.name),
+            }));
+        };
+    agent
+        .executors()
+        .filter(|item| item.container_id == container_id)
+        .for_each(|item| add(&item.info.resources));
+    let completed = agent.completed_executors().filter(|item| item.container_id == container_id);
+    completed.for_each(|item| add(&item.info.resources));
+    agent.tasks().filter(|item| item.container_id == container_id).for_each(|item| add(&item.info.resources));
+    let completed_tasks = agent.completed_tasks().filter(|item| item.container_id == container_id);
+    completed_tasks.for_each(|item| add(&item.info.resources));
+    linked
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use tepui_proto::process::{self, Page};
 use tepui_proto::v1::DurationInfo;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
 
-use super::error::Refusal;
+use super::error::HttpError;
 use super::query::Query;
-use super::{Inner, answer, empty, json, logging, metrics};
+use super::{AppState, empty, json, logging, metrics, ok_response};
 
 const TEXT: &str = "text/plain";
 
@@ -39,18 +39,18 @@ const PAGES: &[Page] = &[
 
 /// Handles `/system/stats.json`: the host's metrics under this endpoint's older names.
 pub(super) fn system(query: &Query) -> Response {
-    let mut numbers = BTreeMap::new();
-    metrics::host(&mut numbers);
-    let numbers: BTreeMap<String, f64> =
-        numbers.into_iter().map(|(name, number)| (process::system_name(&name), number)).collect();
-    json(&json!(numbers), query)
+    let mut values = BTreeMap::new();
+    metrics::add_host_metrics(&mut values);
+    let values: BTreeMap<String, f64> =
+        values.into_iter().map(|(name, number)| (process::system_name(&name), number)).collect();
+    json(&json!(values), query)
 }
 
 /// Handles `/logging/toggle`: returns the log level, or changes it temporarily if `level` and `duration` are given.
-pub(super) fn toggle(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusal> {
-    let wanted = process::toggle(query.get("level"), query.get("duration"));
-    let Some((level, duration)) = wanted.map_err(Refusal::bad_request)? else {
-        return Ok(answer(TEXT, format!("{}\n", app.logging.level())));
+pub(super) fn toggle(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+    let requested = process::toggle(query.get("level"), query.get("duration"));
+    let Some((level, duration)) = requested.map_err(HttpError::bad_request)? else {
+        return Ok(ok_response(TEXT, format!("{}\n", app.logging.level())));
     };
     let nanoseconds = i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
     let duration = Some(DurationInfo { nanoseconds: Some(nanoseconds) });
@@ -59,10 +59,10 @@ pub(super) fn toggle(app: &Arc<Inner>, query: &Query) -> Result<Response, Refusa
 }
 
 /// Handles `/help`: the help for all endpoints, for those of one process, or for one endpoint.
-pub(super) fn help(path: &str) -> Result<Response, Refusal> {
+pub(super) fn help(path: &str) -> Result<Response, HttpError> {
     let text = process::help(PAGES, "slave(1)", path)
-        .map_err(|name| Refusal::not_found(format!("there is no help for '{name}'")))?;
-    Ok(answer(TEXT, text))
+        .map_err(|name| HttpError::not_found(format!("there is no help for '{name}'")))?;
+    Ok(ok_response(TEXT, text))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use tepui_proto::plain;
 
-use super::error::Refusal;
+use super::error::HttpError;
 
 pub(super) struct Query {
     pairs: Vec<(String, String)>,
@@ -23,18 +23,18 @@ impl Query {
     }
 
     /// Returns a parameter, or 400 if it is missing or empty.
-    pub(super) fn required(&self, name: &str) -> Result<&str, Refusal> {
+    pub(super) fn required(&self, name: &str) -> Result<&str, HttpError> {
         self.get(name)
             .filter(|value| !value.is_empty())
-            .ok_or_else(|| Refusal::bad_request(format!("expecting '{name}' in the query")))
+            .ok_or_else(|| HttpError::bad_request(format!("expecting '{name}' in the query")))
     }
 
     /// Parses an optional numeric parameter. Returns 400 if it is not a number in range.
-    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
+    pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, HttpError> {
         let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
         text.parse()
             .map(Some)
-            .map_err(|_| Refusal::bad_request(format!("'{name}' is not a number in range: {text}")))
+            .map_err(|_| HttpError::bad_request(format!("'{name}' is not a number in range: {text}")))
     }
 }
 

@@ -8,16 +8,17 @@ use tepui_proto::v1;
 
 /// Returns amounts by resource name. The standard scalars are present even if they are zero.
 pub(super) fn resources(list: &[v1::Resource]) -> Value {
-    let (lent, list): (Vec<_>, Vec<_>) = list.iter().cloned().partition(|one| one.revocable.is_some());
-    let mut shown: Map<String, Value> =
+    let (revocable, list): (Vec<_>, Vec<_>) =
+        list.iter().cloned().partition(|resource| resource.revocable.is_some());
+    let mut fields: Map<String, Value> =
         ["cpus", "mem", "disk", "gpus"].map(|name| (name.to_owned(), json!(0.0))).into_iter().collect();
     // Invalid resources were rejected earlier.
     let all = Resources::from_proto(&list).unwrap_or_default();
     for (name, amount) in all.scalars() {
-        shown.insert(name.to_string(), json!(amount.to_f64()));
+        fields.insert(name.to_string(), json!(amount.to_f64()));
     }
-    for (name, amount) in Resources::from_proto(&lent).unwrap_or_default().scalars() {
-        shown.insert(format!("{name}_revocable"), json!(amount.to_f64()));
+    for (name, amount) in Resources::from_proto(&revocable).unwrap_or_default().scalars() {
+        fields.insert(format!("{name}_revocable"), json!(amount.to_f64()));
     }
     let mut sets: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for resource in &list {
@@ -26,21 +27,21 @@ pub(super) fn resources(list: &[v1::Resource]) -> Value {
         }
     }
     for (name, items) in sets {
-        shown.insert(name.to_owned(), json!(format!("{{{}}}", items.join(", "))));
+        fields.insert(name.to_owned(), json!(format!("{{{}}}", items.join(", "))));
     }
     for name in all.names() {
         let ranges = all.ranges(name);
         if !ranges.is_empty() {
             let text: Vec<String> = ranges.iter().map(|(begin, end)| format!("{begin}-{end}")).collect();
-            shown.insert(name.to_owned(), json!(format!("[{}]", text.join(", "))));
+            fields.insert(name.to_owned(), json!(format!("[{}]", text.join(", "))));
         }
     }
-    shown.into()
+    fields.into()
 }
 
 /// Splits the agent's resources by reservation role. Returns the amounts, and under names ending in `_full` the
 /// complete messages, with reservations in both the old and the refined format.
-pub(super) fn reserved_and_not(list: &[v1::Resource]) -> [(&'static str, Value); 4] {
+pub(super) fn split_by_reservation(list: &[v1::Resource]) -> [(&'static str, Value); 4] {
     let mut reserved: BTreeMap<&str, Vec<v1::Resource>> = BTreeMap::new();
     let mut unreserved = Vec::new();
     for resource in list {
@@ -51,14 +52,14 @@ pub(super) fn reserved_and_not(list: &[v1::Resource]) -> [(&'static str, Value);
     }
     let amounts: Map<String, Value> =
         reserved.iter().map(|(role, list)| ((*role).to_owned(), resources(list))).collect();
-    let whole = |list: &Vec<v1::Resource>| json!(list.iter().map(both_forms).collect::<Vec<_>>());
+    let full_form = |list: &Vec<v1::Resource>| json!(list.iter().map(both_forms).collect::<Vec<_>>());
     let all: Map<String, Value> =
-        reserved.iter().map(|(role, list)| ((*role).to_owned(), whole(list))).collect();
+        reserved.iter().map(|(role, list)| ((*role).to_owned(), full_form(list))).collect();
     [
         ("reserved_resources", amounts.into()),
         ("reserved_resources_full", all.into()),
         ("unreserved_resources", resources(&unreserved)),
-        ("unreserved_resources_full", whole(&unreserved)),
+        ("unreserved_resources_full", full_form(&unreserved)),
     ]
 }
 
@@ -75,7 +76,7 @@ pub(super) fn allocation_role(list: &[v1::Resource]) -> Option<&str> {
 
 /// Returns attributes by name. As in Mesos, the first of several with the same name is used.
 pub(super) fn attributes(list: &[v1::Attribute]) -> Value {
-    let mut shown = Map::new();
+    let mut fields = Map::new();
     for attribute in list {
         let value = match (&attribute.scalar, &attribute.text, &attribute.ranges) {
             (Some(scalar), _, _) => json!(scalar.value()),
@@ -87,14 +88,14 @@ pub(super) fn attributes(list: &[v1::Attribute]) -> Value {
             }
             (None, None, None) => Value::Null,
         };
-        shown.entry(attribute.name().to_owned()).or_insert(value);
+        fields.entry(attribute.name().to_owned()).or_insert(value);
     }
-    shown.into()
+    fields.into()
 }
 
 pub(super) fn task(task: &v1::Task) -> Value {
     let id = |id: Option<&str>| id.unwrap_or_default().to_owned();
-    let mut shown = json!({
+    let mut fields = json!({
         "id": id(task.task_id.as_ref().and_then(|id| id.value.as_deref())),
         "name": task.name(),
         "framework_id": id(task.framework_id.as_ref().and_then(|id| id.value.as_deref())),
@@ -105,30 +106,34 @@ pub(super) fn task(task: &v1::Task) -> Value {
         "role": allocation_role(&task.resources).unwrap_or("*"),
         "statuses": task.statuses.iter().map(status).collect::<Vec<_>>(),
     });
-    add(&mut shown, "user", task.user.as_ref().map(|user| json!(user)));
-    add(&mut shown, "labels", task.labels.as_ref().map(|labels| json!(labels.labels)));
-    add(&mut shown, "discovery", task.discovery.as_ref().map(|discovery| json!(discovery)));
-    add(&mut shown, "container", task.container.as_ref().map(|container| json!(container)));
-    add(&mut shown, "health_check", task.health_check.as_ref().map(|check| json!(check)));
-    add(
-        &mut shown,
+    add_field(&mut fields, "user", task.user.as_ref().map(|user| json!(user)));
+    add_field(&mut fields, "labels", task.labels.as_ref().map(|labels| json!(labels.labels)));
+    add_field(&mut fields, "discovery", task.discovery.as_ref().map(|discovery| json!(discovery)));
+    add_field(&mut fields, "container", task.container.as_ref().map(|container| json!(container)));
+    add_field(&mut fields, "health_check", task.health_check.as_ref().map(|check| json!(check)));
+    add_field(
+        &mut fields,
         "limits",
         Some(&task.limits).filter(|limits| !limits.is_empty()).map(|limits| json!(limits)),
     );
-    shown
+    fields
 }
 
 fn status(status: &v1::TaskStatus) -> Value {
-    let mut shown = json!({ "state": status.state().as_str_name(), "timestamp": status.timestamp() });
-    add(&mut shown, "labels", status.labels.as_ref().map(|labels| json!(labels.labels)));
-    add(&mut shown, "container_status", status.container_status.as_ref().map(|container| json!(container)));
-    add(&mut shown, "healthy", status.healthy.map(Value::from));
-    add(&mut shown, "message", status.message.as_ref().map(|message| json!(message)));
-    shown
+    let mut fields = json!({ "state": status.state().as_str_name(), "timestamp": status.timestamp() });
+    add_field(&mut fields, "labels", status.labels.as_ref().map(|labels| json!(labels.labels)));
+    add_field(
+        &mut fields,
+        "container_status",
+        status.container_status.as_ref().map(|container| json!(container)),
+    );
+    add_field(&mut fields, "healthy", status.healthy.map(Value::from));
+    add_field(&mut fields, "message", status.message.as_ref().map(|message| json!(message)));
+    fields
 }
 
 /// Adds a field to a JSON object if it has a value.
-pub(super) fn add(object: &mut Value, name: &str, value: Option<Value>) {
+pub(super) fn add_field(object: &mut Value, name: &str, value: Option<Value>) {
     if let (Some(object), Some(value)) = (object.as_object_mut(), value) {
         object.insert(name.to_owned(), value);
     }
@@ -152,14 +157,17 @@ mod unit {
             (&json!(3.0), &json!(3.0))
         );
         let split = Value::from(Map::from_iter(
-            reserved_and_not(&list).map(|(name, value)| (name.to_owned(), value)),
+            split_by_reservation(&list).map(|(name, value)| (name.to_owned(), value)),
         ));
         assert_eq!(split["reserved_resources"]["web"]["mem"], 28.0);
         assert_eq!(split["reserved_resources"].as_object().unwrap().len(), 1);
         assert_eq!(split["unreserved_resources"]["cpus"], 3.0);
         assert_eq!(split["unreserved_resources"]["ports"], "[1-2, 5-6]");
         let full = &split["reserved_resources_full"]["web"];
-        assert!(full.as_array().unwrap().iter().any(|one| one["scalar"]["value"] == 28.0), "{full}");
+        assert!(
+            full.as_array().unwrap().iter().any(|resource| resource["scalar"]["value"] == 28.0),
+            "{full}"
+        );
         assert_eq!(split["unreserved_resources_full"].as_array().unwrap().len(), 3);
     }
 

@@ -13,49 +13,49 @@ use std::path::PathBuf;
 
 use axum::http::StatusCode;
 
-use super::error::Refusal;
+use super::error::HttpError;
 
 /// Maximum number of directory entries to list.
-const ENTRIES_MAX: usize = 20_000;
+const MAX_ENTRIES: usize = 20_000;
 
 /// A requested path and the root that it must stay inside.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct ConfinedPath {
     pub(super) root: PathBuf,
-    pub(super) wanted: PathBuf,
+    pub(super) requested: PathBuf,
     /// The persistent volumes of the sandbox.
-    pub(super) volumes: Vec<ShownVolume>,
+    pub(super) volumes: Vec<LinkedVolume>,
 }
 
 /// A persistent volume that the agent has linked into a sandbox.
 #[derive(Clone, Debug)]
-pub(super) struct ShownVolume {
-    /// Path of the symlink, spelled as in `wanted`.
+pub(super) struct LinkedVolume {
+    /// Path of the symlink, spelled as in `requested`.
     pub(super) link: PathBuf,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
 }
 
-impl Place {
+impl ConfinedPath {
     /// Returns the root and the path to open. A volume is entered through its real directory, never through the sandbox
     /// entry, and only while the agent's symlink is still in place.
-    fn real(&self) -> (PathBuf, PathBuf) {
+    fn resolve(&self) -> (PathBuf, PathBuf) {
         let entered = self.volumes.iter().find_map(|volume| {
-            let rest = self.wanted.strip_prefix(&volume.link).ok()?;
-            let is_shown = fs::read_link(&volume.link).is_ok_and(|target| target == volume.folder);
-            is_shown.then(|| (volume.folder.clone(), volume.folder.join(rest)))
+            let rest = self.requested.strip_prefix(&volume.link).ok()?;
+            let is_linked = fs::read_link(&volume.link).is_ok_and(|target| target == volume.dir);
+            is_linked.then(|| (volume.dir.clone(), volume.dir.join(rest)))
         });
-        entered.unwrap_or_else(|| (self.root.clone(), self.wanted.clone()))
+        entered.unwrap_or_else(|| (self.root.clone(), self.requested.clone()))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     File,
-    Folder,
+    Directory,
 }
 
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenedFile {
     pub(super) file: File,
     /// The real path of the opened file.
     pub(super) path: PathBuf,
@@ -64,63 +64,63 @@ pub(super) struct Opened {
 
 /// A byte range of a file, with the file's size.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct FileRange {
     pub(super) size: u64,
     pub(super) data: Vec<u8>,
 }
 
 /// A directory entry.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct DirEntry {
     /// The directory's path as the client gave it, joined with the entry's name.
     pub(super) path: String,
     pub(super) metadata: Metadata,
 }
 
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct DirListing {
     /// Sorted by name.
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<DirEntry>,
     /// Whether the listing is complete.
-    pub(super) all: bool,
+    pub(super) is_complete: bool,
 }
 
 /// Opens a file or a directory.
 ///
 /// # Errors
 /// 404 if it does not exist or is outside the root, 400 if it has the wrong type, 403 if permission is denied.
-pub(super) fn open(place: &Place, kind: Kind) -> Result<Opened, Refusal> {
-    let shown = place.wanted.display();
-    let (root, wanted) = place.real();
-    let root = fs::canonicalize(root).map_err(|_| missing(place))?;
-    let real = fs::canonicalize(wanted).map_err(|error| refusal(place, &error))?;
+pub(super) fn open(target: &ConfinedPath, kind: FileKind) -> Result<OpenedFile, HttpError> {
+    let display_path = target.requested.display();
+    let (root, requested) = target.resolve();
+    let root = fs::canonicalize(root).map_err(|_| not_found(target))?;
+    let real = fs::canonicalize(requested).map_err(|error| to_http_error(target, &error))?;
     // Do not reveal whether a file exists outside the root.
     if !real.starts_with(&root) {
-        return Err(missing(place));
+        return Err(not_found(target));
     }
-    let wrong = || {
-        let what = if kind == Kind::File { "a file" } else { "a directory" };
-        Refusal::bad_request(format!("not {what}: {shown}"))
+    let wrong_kind = || {
+        let what = if kind == FileKind::File { "a file" } else { "a directory" };
+        HttpError::bad_request(format!("not {what}: {display_path}"))
     };
-    let fits = |metadata: &Metadata| match kind {
-        Kind::File => metadata.is_file(),
-        Kind::Folder => metadata.is_dir(),
+    let has_kind = |metadata: &Metadata| match kind {
+        FileKind::File => metadata.is_file(),
+        FileKind::Directory => metadata.is_dir(),
     };
     // Check the type first: opening a FIFO or a device can have side effects.
-    if !fits(&fs::metadata(&real).map_err(|error| refusal(place, &error))?) {
-        return Err(wrong());
+    if !has_kind(&fs::metadata(&real).map_err(|error| to_http_error(target, &error))?) {
+        return Err(wrong_kind());
     }
     // If a task swaps in a FIFO right now, opening must not wait for a writer.
     let flags = nix::fcntl::OFlag::O_NONBLOCK.bits();
     let file = OpenOptions::new().read(true).custom_flags(flags).open(&real);
-    let file = file.map_err(|error| refusal(place, &error))?;
-    let metadata = file.metadata().map_err(|error| refusal(place, &error))?;
+    let file = file.map_err(|error| to_http_error(target, &error))?;
+    let metadata = file.metadata().map_err(|error| to_http_error(target, &error))?;
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-    let path = path.map_err(|error| refusal(place, &error))?;
+    let path = path.map_err(|error| to_http_error(target, &error))?;
     match () {
-        () if !path.starts_with(&root) => Err(missing(place)),
-        () if !fits(&metadata) => Err(wrong()),
-        () => Ok(Opened { file, path, metadata }),
+        () if !path.starts_with(&root) => Err(not_found(target)),
+        () if !has_kind(&metadata) => Err(wrong_kind()),
+        () => Ok(OpenedFile { file, path, metadata }),
     }
 }
 
@@ -128,24 +128,24 @@ pub(super) fn open(place: &Place, kind: Kind) -> Result<Opened, Refusal> {
 ///
 /// # Errors
 /// Same as [`open`].
-pub(super) fn read(place: &Place, offset: u64, length: u64) -> Result<Part, Refusal> {
-    let Opened { mut file, metadata, .. } = open(place, Kind::File)?;
+pub(super) fn read(target: &ConfinedPath, offset: u64, length: u64) -> Result<FileRange, HttpError> {
+    let OpenedFile { mut file, metadata, .. } = open(target, FileKind::File)?;
     let size = metadata.len();
     let mut data = Vec::new();
     if offset < size && length > 0 {
-        let failed = |error: io::Error| refusal(place, &error);
+        let failed = |error: io::Error| to_http_error(target, &error);
         file.seek(SeekFrom::Start(offset)).map_err(failed)?;
         file.take(length).read_to_end(&mut data).map_err(failed)?;
     }
-    Ok(Part { size, data })
+    Ok(FileRange { size, data })
 }
 
 /// Returns the first offset with data at or after `offset`, skipping a hole left by trimming.
 ///
 /// # Errors
 /// Same as [`open`].
-pub(super) fn next_data(place: &Place, offset: u64) -> Result<u64, Refusal> {
-    let opened = open(place, Kind::File)?;
+pub(super) fn next_data(target: &ConfinedPath, offset: u64) -> Result<u64, HttpError> {
+    let opened = open(target, FileKind::File)?;
     // Seeking fails past the end of the file.
     Ok(rustix::fs::seek(&opened.file, rustix::fs::SeekFrom::Data(offset)).unwrap_or(offset))
 }
@@ -154,37 +154,38 @@ pub(super) fn next_data(place: &Place, offset: u64) -> Result<u64, Refusal> {
 ///
 /// # Errors
 /// Same as [`open`].
-pub(super) fn list(place: &Place, name: &str) -> Result<Listed, Refusal> {
-    let opened = open(place, Kind::Folder)?;
+pub(super) fn list(target: &ConfinedPath, name: &str) -> Result<DirListing, HttpError> {
+    let opened = open(target, FileKind::Directory)?;
     // List through the file descriptor, since the path may point elsewhere by now.
-    let folder = format!("/proc/self/fd/{}", opened.file.as_raw_fd());
+    let dir = format!("/proc/self/fd/{}", opened.file.as_raw_fd());
     let mut entries = Vec::new();
-    let mut all = true;
-    for entry in fs::read_dir(folder).map_err(|error| refusal(place, &error))? {
-        let entry = entry.map_err(|error| refusal(place, &error))?;
-        if entries.len() == ENTRIES_MAX {
-            all = false;
+    let mut is_complete = true;
+    for entry in fs::read_dir(dir).map_err(|error| to_http_error(target, &error))? {
+        let entry = entry.map_err(|error| to_http_error(target, &error))?;
+        if entries.len() == MAX_ENTRIES {
+            is_complete = false;
             break;
         }
         // The entry may have been deleted meanwhile.
         let Ok(metadata) = entry.metadata() else { continue };
         let path = format!("{}/{}", name.trim_end_matches('/'), entry.file_name().to_string_lossy());
-        entries.push(Entry { path, metadata });
+        entries.push(DirEntry { path, metadata });
     }
     entries.sort_by(|left, right| left.path.cmp(&right.path));
-    Ok(Listed { entries, all })
+    Ok(DirListing { entries, is_complete })
 }
 
-fn missing(place: &Place) -> Refusal {
-    Refusal::not_found(format!("no such file: {}", place.wanted.display()))
+fn not_found(target: &ConfinedPath) -> HttpError {
+    HttpError::not_found(format!("no such file: {}", target.requested.display()))
 }
 
-fn refusal(place: &Place, error: &io::Error) -> Refusal {
+fn to_http_error(target: &ConfinedPath, error: &io::Error) -> HttpError {
     match error.kind() {
-        io::ErrorKind::PermissionDenied => {
-            Refusal::new(StatusCode::FORBIDDEN, format!("not allowed to read {}", place.wanted.display()))
-        }
-        _ => missing(place),
+        io::ErrorKind::PermissionDenied => HttpError::new(
+            StatusCode::FORBIDDEN,
+            format!("not allowed to read {}", target.requested.display()),
+        ),
+        _ => not_found(target),
     }
 }
 
@@ -196,14 +197,14 @@ mod unit {
 
     use super::*;
 
-    fn status<T: std::fmt::Debug>(result: Result<T, Refusal>) -> u16 {
+    fn status<T: std::fmt::Debug>(result: Result<T, HttpError>) -> u16 {
         result.unwrap_err().into_response().status().as_u16()
     }
 
     #[test]
     fn no_path_opens_a_file_outside_the_root() {
-        let folder = tempfile::tempdir().unwrap();
-        let base = fs::canonicalize(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let base = fs::canonicalize(dir.path()).unwrap();
         let root = base.join("in");
         fs::create_dir_all(root.join("sub")).unwrap();
         // A sibling whose name has the root's name as a prefix.
@@ -214,9 +215,13 @@ mod unit {
         symlink("../in-not/secret", root.join("bad")).unwrap();
         symlink("/", root.join("slash")).unwrap();
         symlink("loop", root.join("loop")).unwrap();
-        let at = |wanted: &str| Place { root: root.clone(), wanted: root.join(wanted), volumes: Vec::new() };
+        let at = |requested: &str| ConfinedPath {
+            root: root.clone(),
+            requested: root.join(requested),
+            volumes: Vec::new(),
+        };
         for good in ["sub/file", "good", "sub/../good", "../in/good"] {
-            let opened = open(&at(good), Kind::File).unwrap();
+            let opened = open(&at(good), FileKind::File).unwrap();
             assert!(opened.path.starts_with(&root));
             assert_eq!(read(&at(good), 1, 3).unwrap().data, b"ell");
         }
@@ -230,44 +235,44 @@ mod unit {
             "sub/file/x",
             "a\0b",
         ] {
-            assert_eq!(status(open(&at(bad), Kind::File)), 404, "{bad}");
+            assert_eq!(status(open(&at(bad), FileKind::File)), 404, "{bad}");
         }
         for bad in ["..", "slash", "../in-not", "/"] {
             assert_eq!(status(list(&at(bad), "x")), 404, "{bad}");
         }
-        assert_eq!(status(open(&at("sub"), Kind::File)), 400);
+        assert_eq!(status(open(&at("sub"), FileKind::File)), 400);
         assert_eq!(status(list(&at("sub/file"), "x")), 400);
-        let listed = list(&at(""), "/virtual/").unwrap();
-        let names: Vec<&str> = listed.entries.iter().map(|entry| entry.path.as_str()).collect();
+        let listing = list(&at(""), "/virtual/").unwrap();
+        let names: Vec<&str> = listing.entries.iter().map(|entry| entry.path.as_str()).collect();
         assert_eq!(
             names,
             ["/virtual/bad", "/virtual/good", "/virtual/loop", "/virtual/slash", "/virtual/sub"]
         );
-        assert!(listed.all);
+        assert!(listing.is_complete);
     }
 
     #[test]
     fn a_read_stops_at_the_end_of_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("f"), "0123456789").unwrap();
-        let (root, wanted) = (folder.path().to_owned(), folder.path().join("f"));
-        let place = Place { root, wanted, volumes: Vec::new() };
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("f"), "0123456789").unwrap();
+        let (root, requested) = (dir.path().to_owned(), dir.path().join("f"));
+        let target = ConfinedPath { root, requested, volumes: Vec::new() };
         for (offset, length, expected) in
             [(0, 4, "0123"), (8, 100, "89"), (10, 1, ""), (u64::MAX, u64::MAX, ""), (3, 0, "")]
         {
-            let part = read(&place, offset, length).unwrap();
-            assert_eq!((part.size, part.data.as_slice()), (10, expected.as_bytes()), "{offset} {length}");
+            let range = read(&target, offset, length).unwrap();
+            assert_eq!((range.size, range.data.as_slice()), (10, expected.as_bytes()), "{offset} {length}");
         }
     }
 
     #[test]
     fn only_the_agents_symlinks_are_followed_and_only_into_their_volumes() {
-        let folder = tempfile::tempdir().unwrap();
-        let base = fs::canonicalize(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let base = fs::canonicalize(dir.path()).unwrap();
         let (root, mine, other) =
             (base.join("slaves/run"), base.join("volumes/mine"), base.join("volumes/other"));
-        for folder in [&root.join("deep"), &mine.join("sub"), &other] {
-            fs::create_dir_all(folder).unwrap();
+        for dir in [&root.join("deep"), &mine.join("sub"), &other] {
+            fs::create_dir_all(dir).unwrap();
         }
         fs::write(mine.join("sub/file"), "kept").unwrap();
         fs::write(other.join("secret"), "s").unwrap();
@@ -279,15 +284,18 @@ mod unit {
         symlink("/etc", mine.join("etc")).unwrap();
         symlink(&other, mine.join("other")).unwrap();
         let volumes = vec![
-            ShownVolume { link: root.join("deep/data"), folder: mine.clone() },
+            LinkedVolume { link: root.join("deep/data"), dir: mine.clone() },
             // Replaced by the task.
-            ShownVolume { link: root.join("stolen"), folder: mine.clone() },
+            LinkedVolume { link: root.join("stolen"), dir: mine.clone() },
         ];
-        let at =
-            |wanted: &str| Place { root: root.clone(), wanted: root.join(wanted), volumes: volumes.clone() };
+        let at = |requested: &str| ConfinedPath {
+            root: root.clone(),
+            requested: root.join(requested),
+            volumes: volumes.clone(),
+        };
         assert_eq!(read(&at("deep/data/sub/file"), 0, 9).unwrap().data, b"kept");
-        let listed = list(&at("deep/data"), "x").unwrap();
-        assert_eq!(listed.entries.len(), 3, "sub and the symlinks, which are listed but not followed");
+        let listing = list(&at("deep/data"), "x").unwrap();
+        assert_eq!(listing.entries.len(), 3, "sub and the symlinks, which are listed but not followed");
         for bad in [
             "stolen/secret",
             "alias/sub/file",
@@ -297,13 +305,13 @@ mod unit {
             "deep/data/../../slaves",
             "deep/data/none",
         ] {
-            assert_eq!(status(open(&at(bad), Kind::File)), 404, "{bad}");
+            assert_eq!(status(open(&at(bad), FileKind::File)), 404, "{bad}");
         }
         for bad in ["stolen", "alias", "deep/data/etc", "deep/data/other", "deep/data/.."] {
             assert_eq!(status(list(&at(bad), "x")), 404, "{bad}");
         }
         fs::remove_file(root.join("deep/data")).unwrap();
         symlink("/etc", root.join("deep/data")).unwrap();
-        assert_eq!(status(open(&at("deep/data/passwd"), Kind::File)), 404, "replaced by the task");
+        assert_eq!(status(open(&at("deep/data/passwd"), FileKind::File)), 404, "replaced by the task");
     }
 }

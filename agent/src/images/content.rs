@@ -11,15 +11,15 @@ use std::path::{Component, Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::Runtime;
+use super::RuntimeConfig;
 
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// Maximum nesting of image indexes. Anything deeper is treated as a cycle.
-const DEPTH_MAX: usize = 4;
+const MAX_INDEX_DEPTH: usize = 4;
 
 /// Location and tag of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Source {
+pub(super) struct ImageSource {
     /// An archive file or an OCI layout directory.
     pub(super) path: PathBuf,
     pub(super) tag: String,
@@ -56,51 +56,51 @@ struct Manifest {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerManifest {
     config: String,
     layers: Vec<String>,
 }
 
 #[derive(Deserialize)]
-struct Configuration {
-    config: Option<Runtime>,
-    rootfs: Layers,
+struct ImageConfig {
+    config: Option<RuntimeConfig>,
+    rootfs: Rootfs,
 }
 
 #[derive(Deserialize)]
-struct Layers {
+struct Rootfs {
     /// Digests of the uncompressed layers.
     diff_ids: Vec<String>,
 }
 
-impl Source {
+impl ImageSource {
     /// Calls `layer` for each layer in order, with its uncompressed digest, and returns the image's runtime
-    /// configuration. `home` is a scratch directory for extracting an archive.
+    /// configuration. `scratch` is a scratch directory for extracting an archive.
     ///
     /// # Errors
     /// A part of the image is missing or invalid.
     pub(super) fn open(
         &self,
-        home: &Path,
+        scratch: &Path,
         mut layer: impl FnMut(File, &str) -> io::Result<()>,
-    ) -> io::Result<Runtime> {
-        let archive = home.join("archive");
-        let folder = if self.path.is_dir() {
+    ) -> io::Result<RuntimeConfig> {
+        let archive = scratch.join("archive");
+        let dir = if self.path.is_dir() {
             &self.path
         } else {
             fs::create_dir_all(&archive)?;
             tar::Archive::new(io::BufReader::new(File::open(&self.path)?)).unpack(&archive)?;
             &archive
         };
-        let (config, layers) = parts(folder, &self.tag)?;
-        let config: Configuration = json(folder, &config)?;
+        let (config, layers) = find_blobs(dir, &self.tag)?;
+        let config: ImageConfig = read_json(dir, &config)?;
         if config.rootfs.diff_ids.len() != layers.len() {
             let reason =
                 format!("the image has {} layers but {} digests", layers.len(), config.rootfs.diff_ids.len());
             return Err(io::Error::other(reason));
         }
         for (path, digest) in layers.iter().zip(&config.rootfs.diff_ids) {
-            layer(File::open(below(folder, path)?)?, digest)?;
+            layer(File::open(resolve_inside(dir, path)?)?, digest)?;
         }
         if archive.exists() {
             fs::remove_dir_all(&archive)?;
@@ -110,70 +110,73 @@ impl Source {
 }
 
 /// Returns the paths of the configuration and of all layers.
-fn parts(folder: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
-    if folder.join("manifest.json").is_file() {
-        let saved: Vec<Saved> = json(folder, "manifest.json")?;
+fn find_blobs(dir: &Path, tag: &str) -> io::Result<(String, Vec<String>)> {
+    if dir.join("manifest.json").is_file() {
+        let saved: Vec<DockerManifest> = read_json(dir, "manifest.json")?;
         // An archive is named after its image, so it is expected to contain just one.
-        let one = saved.into_iter().next().ok_or_else(|| io::Error::other("manifest.json lists no image"))?;
-        return Ok((one.config, one.layers));
+        let manifest =
+            saved.into_iter().next().ok_or_else(|| io::Error::other("manifest.json lists no image"))?;
+        return Ok((manifest.config, manifest.layers));
     }
-    let index: Index = json(folder, "index.json")?;
-    let mut found = choose(&index, Some(tag))?;
-    for _depth in 0..DEPTH_MAX {
-        if !found.media_type.contains("index") && !found.media_type.contains("manifest.list") {
-            let manifest: Manifest = json(folder, &blob(&found.digest)?)?;
+    let index: Index = read_json(dir, "index.json")?;
+    let mut descriptor = select_manifest(&index, Some(tag))?;
+    for _depth in 0..MAX_INDEX_DEPTH {
+        if !descriptor.media_type.contains("index") && !descriptor.media_type.contains("manifest.list") {
+            let manifest: Manifest = read_json(dir, &blob_path(&descriptor.digest)?)?;
             let layers =
-                manifest.layers.iter().map(|layer| blob(&layer.digest)).collect::<io::Result<_>>()?;
-            return Ok((blob(&manifest.config.digest)?, layers));
+                manifest.layers.iter().map(|layer| blob_path(&layer.digest)).collect::<io::Result<_>>()?;
+            return Ok((blob_path(&manifest.config.digest)?, layers));
         }
-        found = choose(&json(folder, &blob(&found.digest)?)?, None)?;
+        descriptor = select_manifest(&read_json(dir, &blob_path(&descriptor.digest)?)?, None)?;
     }
     Err(io::Error::other("the image index does not resolve to a manifest"))
 }
 
 /// Returns the manifest with this tag for Linux on this CPU architecture.
-fn choose(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
-    let name = |one: &Descriptor| one.annotations.get(REF_NAME).cloned();
+fn select_manifest(index: &Index, tag: Option<&str>) -> io::Result<Descriptor> {
+    let name = |entry: &Descriptor| entry.annotations.get(REF_NAME).cloned();
     let tagged: Vec<&Descriptor> = match tag {
-        Some(tag) if index.manifests.iter().any(|one| name(one).is_some()) => {
-            let fits = |text: &str| text == tag || text.ends_with(&format!(":{tag}"));
-            index.manifests.iter().filter(|one| name(one).is_some_and(|text| fits(&text))).collect()
+        Some(tag) if index.manifests.iter().any(|entry| name(entry).is_some()) => {
+            let matches = |text: &str| text == tag || text.ends_with(&format!(":{tag}"));
+            index.manifests.iter().filter(|entry| name(entry).is_some_and(|text| matches(&text))).collect()
         }
         _ => index.manifests.iter().collect(),
     };
-    let own = match std::env::consts::ARCH {
+    let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let is_own = |one: &Platform| one.architecture == own && one.os.as_ref().is_none_or(|os| os == "linux");
-    let fits = |one: &&&Descriptor| one.platform.as_ref().is_none_or(is_own);
-    let found = tagged.iter().find(fits).copied().cloned();
-    found.ok_or_else(|| io::Error::other(format!("no manifest for tag '{}' and {own}", tag.unwrap_or("any"))))
+    let is_native =
+        |entry: &Platform| entry.architecture == arch && entry.os.as_ref().is_none_or(|os| os == "linux");
+    let matches = |entry: &&&Descriptor| entry.platform.as_ref().is_none_or(is_native);
+    let descriptor = tagged.iter().find(matches).copied().cloned();
+    descriptor
+        .ok_or_else(|| io::Error::other(format!("no manifest for tag '{}' and {arch}", tag.unwrap_or("any"))))
 }
 
-fn blob(digest: &str) -> io::Result<String> {
+fn blob_path(digest: &str) -> io::Result<String> {
     match digest.split_once(':') {
         Some((kind, value)) if !value.is_empty() => Ok(format!("blobs/{kind}/{value}")),
         _ => Err(io::Error::other(format!("'{digest}' is not a valid digest"))),
     }
 }
 
-fn json<T: DeserializeOwned>(folder: &Path, path: &str) -> io::Result<T> {
-    let explain = |error: &dyn std::fmt::Display| io::Error::other(format!("{path}: {error}"));
-    let bytes = fs::read(below(folder, path)?).map_err(|error| explain(&error))?;
-    serde_json::from_slice(&bytes).map_err(|error| explain(&error))
+fn read_json<T: DeserializeOwned>(dir: &Path, path: &str) -> io::Result<T> {
+    let with_context = |error: &dyn std::fmt::Display| io::Error::other(format!("{path}: {error}"));
+    let bytes = fs::read(resolve_inside(dir, path)?).map_err(|error| with_context(&error))?;
+    serde_json::from_slice(&bytes).map_err(|error| with_context(&error))
 }
 
 /// Resolves a path inside the image. Rejects paths that escape it.
-fn below(folder: &Path, path: &str) -> io::Result<PathBuf> {
+fn resolve_inside(dir: &Path, path: &str) -> io::Result<PathBuf> {
     if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(io::Error::other(format!("'{path}' is not inside the image")));
     }
-    let whole = fs::canonicalize(folder.join(path))
+    let resolved = fs::canonicalize(dir.join(path))
         .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
-    if whole.starts_with(fs::canonicalize(folder)?) {
-        Ok(whole)
+    if resolved.starts_with(fs::canonicalize(dir)?) {
+        Ok(resolved)
     } else {
         Err(io::Error::other(format!("'{path}' resolves to a path outside the image")))
     }
@@ -195,9 +198,9 @@ mod tests {
 
     impl Layout {
         fn new() -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            fs::create_dir_all(folder.path().join("blobs/sha256")).unwrap();
-            Self(folder)
+            let dir = tempfile::tempdir().unwrap();
+            fs::create_dir_all(dir.path().join("blobs/sha256")).unwrap();
+            Self(dir)
         }
 
         /// Stores a blob, and returns its descriptor.
@@ -228,9 +231,9 @@ mod tests {
 
     /// Returns each layer with its digest, and the command.
     fn open(path: &Path, tag: &str) -> Result<String, String> {
-        let (home, mut seen) = (tempfile::tempdir().unwrap(), Vec::new());
-        let source = Source { path: path.to_owned(), tag: tag.to_owned() };
-        let runtime = source.open(home.path(), |layer, digest| {
+        let (scratch, mut seen) = (tempfile::tempdir().unwrap(), Vec::new());
+        let source = ImageSource { path: path.to_owned(), tag: tag.to_owned() };
+        let runtime = source.open(scratch.path(), |layer, digest| {
             seen.push(format!("{digest}={}", io::read_to_string(layer)?));
             Ok(())
         });
@@ -261,8 +264,8 @@ mod tests {
     #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
     fn a_nested_index_resolves_to_the_image_for_this_platform() {
         let layout = Layout::new();
-        let own = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
-        let platforms = [("unknown", "unknown"), ("linux", "s390x"), ("windows", own), ("linux", own)];
+        let arch = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
+        let platforms = [("unknown", "unknown"), ("linux", "s390x"), ("windows", arch), ("linux", arch)];
         let images = platforms.map(|(os, architecture)| {
             let mut image = layout.image(&format!("{os}/{architecture}"));
             image["platform"] = json!({ "os": os, "architecture": architecture });
@@ -270,7 +273,7 @@ mod tests {
         });
         for kind in [INDEX, LIST] {
             let inner = tagged(layout.put(kind, json!({ "manifests": images })), "1");
-            assert_eq!(layout.open(&[inner], "1").unwrap(), format!("1=base 2=linux/{own} linux/{own}"));
+            assert_eq!(layout.open(&[inner], "1").unwrap(), format!("1=base 2=linux/{arch} linux/{arch}"));
         }
         assert!(layout.open(&images[..3], "1").unwrap_err().contains("no manifest"));
     }
@@ -282,7 +285,7 @@ mod tests {
         let blobs = layout.0.path().join("blobs/sha256");
         fs::write(blobs.join("loop"), json!({ "manifests": [named("sha256:loop")] }).to_string()).unwrap();
         std::os::unix::fs::symlink("/etc/passwd", blobs.join("link")).unwrap();
-        for (descriptor, words) in [
+        for (descriptor, expected) in [
             (named("sha256:loop"), "does not resolve to a manifest"),
             (named("sha256:link"), "resolves to a path outside the image"),
             (named("sha256:../../../other"), "not inside the image"),
@@ -292,7 +295,7 @@ mod tests {
             (layout.manifest("short", &["base"]), "1 layers but 2 digests"),
         ] {
             let error = layout.open(&[descriptor], "1").unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

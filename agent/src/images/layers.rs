@@ -13,17 +13,17 @@ use std::path::{Component, Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
-const REMOVED: &[u8] = b".wh.";
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
 /// Opaque whiteout: removes everything that lower layers have in this directory.
-const ALL_REMOVED: &[u8] = b".wh..wh..opq";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 
 /// A reader that hashes the bytes that pass through it.
-struct Hashing<R> {
+struct HashingReader<R> {
     inner: R,
     hash: Sha256,
 }
 
-impl<R: Read> Read for Hashing<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.hash.update(&buffer[..count]);
@@ -36,32 +36,32 @@ impl<R: Read> Read for Hashing<R> {
 /// # Errors
 /// The layer is corrupt, or an entry escapes the root.
 pub(super) fn apply(layer: File, digest: &str, root: &Path) -> io::Result<()> {
-    let mut packed = BufReader::new(layer);
-    let plain: Box<dyn Read> = match packed.fill_buf()? {
-        [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(packed)),
+    let mut compressed = BufReader::new(layer);
+    let reader: Box<dyn Read> = match compressed.fill_buf()? {
+        [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(compressed)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-            Box::new(ruzstd::decoding::StreamingDecoder::new(packed).map_err(io::Error::other)?)
+            Box::new(ruzstd::decoding::StreamingDecoder::new(compressed).map_err(io::Error::other)?)
         }
-        _ => Box::new(packed),
+        _ => Box::new(compressed),
     };
-    let mut plain = Hashing { inner: plain, hash: Sha256::new() };
-    unpack(&mut plain, root)?;
+    let mut reader = HashingReader { inner: reader, hash: Sha256::new() };
+    unpack(&mut reader, root)?;
     // Hash the padding after the end of the tar archive too.
-    io::copy(&mut plain, &mut io::sink())?;
-    let found: String = plain.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    if digest == format!("sha256:{found}") {
+    io::copy(&mut reader, &mut io::sink())?;
+    let actual: String = reader.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    if digest == format!("sha256:{actual}") {
         Ok(())
     } else {
-        Err(io::Error::other(format!("corrupt layer: its digest is sha256:{found}, expected {digest}")))
+        Err(io::Error::other(format!("corrupt layer: its digest is sha256:{actual}, expected {digest}")))
     }
 }
 
-fn unpack(plain: &mut impl Read, root: &Path) -> io::Result<()> {
-    let mut archive = tar::Archive::new(plain);
+fn unpack(reader: &mut impl Read, root: &Path) -> io::Result<()> {
+    let mut archive = tar::Archive::new(reader);
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
     archive.set_unpack_xattrs(true);
-    let mut own: BTreeSet<PathBuf> = BTreeSet::new();
+    let mut unpacked: BTreeSet<PathBuf> = BTreeSet::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path: PathBuf = entry
@@ -73,44 +73,44 @@ fn unpack(plain: &mut impl Read, root: &Path) -> io::Result<()> {
             return Err(io::Error::other(format!("'{}' escapes the image", path.display())));
         }
         let Some(name) = path.file_name().map(OsStr::as_bytes) else { continue };
-        let Some(parent) = parent_of(root, &path)? else {
+        let Some(parent) = resolve_parent(root, &path)? else {
             // The parent does not exist: a whiteout has nothing to remove, and `unpack_in` creates the directories for
             // any other entry.
-            if !name.starts_with(REMOVED) {
+            if !name.starts_with(WHITEOUT_PREFIX) {
                 entry.unpack_in(root)?;
-                own.insert(path);
+                unpacked.insert(path);
             }
             continue;
         };
-        if name == ALL_REMOVED {
-            let folder = path.parent().unwrap_or(Path::new(""));
-            for found in fs::read_dir(&parent)? {
-                let found = found?;
-                if !own.iter().any(|own| own.starts_with(folder.join(found.file_name()))) {
-                    remove(&found.path())?;
+        if name == OPAQUE_WHITEOUT {
+            let dir = path.parent().unwrap_or(Path::new(""));
+            for existing in fs::read_dir(&parent)? {
+                let existing = existing?;
+                if !unpacked.iter().any(|unpacked| unpacked.starts_with(dir.join(existing.file_name()))) {
+                    remove(&existing.path())?;
                 }
             }
-        } else if let Some(name) = name.strip_prefix(REMOVED) {
+        } else if let Some(name) = name.strip_prefix(WHITEOUT_PREFIX) {
             if matches!(name, b"" | b"." | b"..") {
                 return Err(io::Error::other(format!("'{}' is an invalid whiteout", path.display())));
             }
             remove(&parent.join(OsStr::from_bytes(name)))?;
         } else {
-            let there = parent.join(OsStr::from_bytes(name));
-            let is_folder = fs::symlink_metadata(&there).is_ok_and(|found| found.is_dir());
+            let target = parent.join(OsStr::from_bytes(name));
+            let is_dir = fs::symlink_metadata(&target).is_ok_and(|existing| existing.is_dir());
             // A hard link cannot be created over an existing file.
-            if !is_folder || entry.header().entry_type() != EntryType::Directory {
-                remove(&there)?;
+            if !is_dir || entry.header().entry_type() != EntryType::Directory {
+                remove(&target)?;
             }
             entry.unpack_in(root)?;
-            own.insert(path);
+            unpacked.insert(path);
         }
     }
     Ok(())
 }
 
 /// Returns the resolved parent directory of a path, if it exists. Fails if it is outside the root.
-fn parent_of(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
+fn resolve_parent(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let parent = match fs::canonicalize(root.join(path.parent().unwrap_or(Path::new("")))) {
         Ok(parent) => parent,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -125,7 +125,7 @@ fn parent_of(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
 
 fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -154,25 +154,25 @@ mod tests {
     }
 
     fn tree(root: &Path) -> Vec<String> {
-        let mut found = Vec::new();
-        let mut open = vec![root.to_owned()];
-        while let Some(folder) = open.pop() {
-            for entry in fs::read_dir(folder).unwrap() {
+        let mut paths = Vec::new();
+        let mut pending = vec![root.to_owned()];
+        while let Some(dir) = pending.pop() {
+            for entry in fs::read_dir(dir).unwrap() {
                 let path = entry.unwrap().path();
-                found.push(path.strip_prefix(root).unwrap().display().to_string());
+                paths.push(path.strip_prefix(root).unwrap().display().to_string());
                 if fs::symlink_metadata(&path).unwrap().is_dir() {
-                    open.push(path);
+                    pending.push(path);
                 }
             }
         }
-        found.sort();
-        found
+        paths.sort();
+        paths
     }
 
     #[test]
     fn a_layer_removes_replaces_and_adds() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
         unpack(
             &mut &layer(&[
                 ("a/", ""),
@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn nothing_is_removed_outside_the_root() {
-        let folder = tempfile::tempdir().unwrap();
-        let (root, outside) = (folder.path().join("root"), folder.path().join("outside"));
+        let dir = tempfile::tempdir().unwrap();
+        let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
         fs::create_dir_all(&root).unwrap();
         fs::create_dir_all(&outside).unwrap();
         fs::write(outside.join("kept"), "").unwrap();

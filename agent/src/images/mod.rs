@@ -24,25 +24,25 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
-use crate::containerizer::with_inner;
+use crate::containerizer::with_descendants;
 use crate::gc;
 use crate::layout::Layout;
 use crate::supervise::records;
-use content::Source;
+use content::ImageSource;
 
 /// Error message for an agent without an image directory.
-pub(crate) const MISSING: &str = "this agent has no image directory; start it with --image-dir";
+pub(crate) const NO_IMAGE_DIR: &str = "this agent has no image directory; start it with --image-dir";
 /// Longer than unpacking any image takes.
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Minimum time to keep an image after its last use, however full the disk is: its container may still be waiting to
 /// launch.
-const AGE_MIN: Duration = Duration::from_secs(10 * 60);
+const MIN_RETENTION: Duration = Duration::from_secs(10 * 60);
 
 /// Runtime configuration of an image: environment, command and working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Runtime {
+pub(crate) struct RuntimeConfig {
     /// Entries of the form `NAME=value`.
     pub(crate) env: Option<Vec<String>>,
     pub(crate) entrypoint: Option<Vec<String>>,
@@ -50,7 +50,7 @@ pub(crate) struct Runtime {
     pub(crate) working_dir: Option<String>,
 }
 
-impl Runtime {
+impl RuntimeConfig {
     /// Returns the image's environment variables.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (String, String)> {
         let variables = self.env.iter().flatten().filter_map(|text| text.split_once('='));
@@ -62,21 +62,21 @@ impl Runtime {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Image {
     pub(crate) root: PathBuf,
-    pub(crate) runtime: Runtime,
+    pub(crate) runtime: RuntimeConfig,
 }
 
 /// The image store of an agent. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Images {
-    folder: PathBuf,
+pub(crate) struct ImageStore {
+    dir: PathBuf,
     layout: Layout,
     /// Only one image is unpacked at a time, since several would only compete for the disk.
     unpacking: Arc<Mutex<()>>,
 }
 
-impl Images {
-    pub(crate) fn new(folder: PathBuf, layout: Layout) -> Self {
-        Self { folder, layout, unpacking: Arc::default() }
+impl ImageStore {
+    pub(crate) fn new(dir: PathBuf, layout: Layout) -> Self {
+        Self { dir, layout, unpacking: Arc::default() }
     }
 
     /// Returns an image, unpacking it if necessary.
@@ -84,34 +84,34 @@ impl Images {
     /// # Errors
     /// The image does not exist, is corrupt, or took too long to unpack. The message names the image and the reason.
     pub(crate) async fn get(&self, name: &str) -> Result<Image, String> {
-        let got = tokio::time::timeout(UNPACK_TIMEOUT, self.unpacked(name)).await;
-        got.unwrap_or_else(|_| Err(format!("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")))
+        let result = tokio::time::timeout(UNPACK_TIMEOUT, self.get_serialized(name)).await;
+        result.unwrap_or_else(|_| Err(format!("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")))
     }
 
     /// Removes images that no container uses and that were last used more than `delay` ago. Does nothing while an image
     /// is being unpacked. Blocking.
     pub(crate) fn sweep(&self, delay: Duration) {
-        if let Ok(_alone) = self.unpacking.try_lock() {
-            sweep(&self.layout, delay.max(AGE_MIN));
+        if let Ok(_guard) = self.unpacking.try_lock() {
+            sweep(&self.layout, delay.max(MIN_RETENTION));
         }
     }
 
-    async fn unpacked(&self, name: &str) -> Result<Image, String> {
+    async fn get_serialized(&self, name: &str) -> Result<Image, String> {
         // Held until the blocking work is done, even if the caller stops waiting.
-        let alone = self.unpacking.clone().lock_owned().await;
-        let (folder, layout, image) = (self.folder.clone(), self.layout.clone(), name.to_owned());
+        let guard = self.unpacking.clone().lock_owned().await;
+        let (dir, layout, image) = (self.dir.clone(), self.layout.clone(), name.to_owned());
         let work = move || {
-            let _alone = alone;
-            get(&folder, &layout, &image)
+            let _guard = guard;
+            get(&dir, &layout, &image)
         };
-        let got = tokio::task::spawn_blocking(work).await;
-        let got = got.map_err(|_| "the agent is stopping".to_owned())?;
-        got.map_err(|error| format!("image '{name}': {}", whole(&error)))
+        let result = tokio::task::spawn_blocking(work).await;
+        let result = result.map_err(|_| "the agent is stopping".to_owned())?;
+        result.map_err(|error| format!("image '{name}': {}", format_error_chain(&error)))
     }
 }
 
 /// Formats an error with its chain of causes, since libraries often put only the context in the top-level message.
-fn whole(error: &io::Error) -> String {
+fn format_error_chain(error: &io::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.get_ref().and_then(|inner| inner.source());
     while let Some(error) = cause {
@@ -122,87 +122,86 @@ fn whole(error: &io::Error) -> String {
 }
 
 /// Returns an image, unpacking it if necessary. Blocking.
-fn get(folder: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
-    let source = find(folder, name)?;
+fn get(dir: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
+    let source = find_source(dir, name)?;
     let store = layout.images();
-    let home = store.join(key(&source)?);
-    if !home.exists() {
+    let image_dir = store.join(cache_key(&source)?);
+    if !image_dir.exists() {
         // Images contain setuid programs, which must not be reachable from outside a container.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
-        let draft = store.join(format!("draft-{}", uuid::Uuid::new_v4()));
-        let made = unpack(&source, &draft).and_then(|()| fs::rename(&draft, &home));
-        if let Err(error) = made {
-            let _best = fs::remove_dir_all(&draft);
+        let temp = store.join(format!("draft-{}", uuid::Uuid::new_v4()));
+        let result = unpack(&source, &temp).and_then(|()| fs::rename(&temp, &image_dir));
+        if let Err(error) = result {
+            let _ignored = fs::remove_dir_all(&temp);
             return Err(error);
         }
         tracing::info!(name, source = %source.path.display(), "image unpacked");
     }
     // Mark it as recently used.
-    gc::restart_age(&home);
-    let runtime = serde_json::from_slice(&fs::read(home.join("config"))?)?;
-    Ok(Image { root: home.join("root"), runtime })
+    gc::reset_age(&image_dir);
+    let runtime = serde_json::from_slice(&fs::read(image_dir.join("config"))?)?;
+    Ok(Image { root: image_dir.join("root"), runtime })
 }
 
-fn unpack(source: &Source, home: &Path) -> io::Result<()> {
-    let root = home.join("root");
+fn unpack(source: &ImageSource, image_dir: &Path) -> io::Result<()> {
+    let root = image_dir.join("root");
     fs::create_dir_all(&root)?;
-    let runtime = source.open(home, |layer, digest| layers::apply(layer, digest, &root))?;
-    fs::write(home.join("config"), serde_json::to_vec(&runtime)?)
+    let runtime = source.open(image_dir, |layer, digest| layers::apply(layer, digest, &root))?;
+    fs::write(image_dir.join("config"), serde_json::to_vec(&runtime)?)
 }
 
 /// Finds the archive or layout for an image name.
-fn find(folder: &Path, name: &str) -> io::Result<Source> {
+fn find_source(dir: &Path, name: &str) -> io::Result<ImageSource> {
     let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     if name.is_empty() || !is_inside {
         return Err(io::Error::other("invalid image name"));
     }
     // A colon before the last slash separates a registry's port.
     let after_slash = name.rfind('/').map_or(0, |slash| slash + 1);
-    let (plain, tag) = match name[after_slash..].rfind(':') {
+    let (repository, tag) = match name[after_slash..].rfind(':') {
         Some(colon) => (&name[..after_slash + colon], &name[after_slash + colon + 1..]),
         None => (name, "latest"),
     };
-    for archive in [format!("{name}.tar"), format!("{plain}:{tag}.tar")] {
-        let path = folder.join(archive);
+    for archive in [format!("{name}.tar"), format!("{repository}:{tag}.tar")] {
+        let path = dir.join(archive);
         if path.is_file() {
-            return Ok(Source { path, tag: tag.to_owned() });
+            return Ok(ImageSource { path, tag: tag.to_owned() });
         }
     }
-    for layout in [name, plain] {
-        let path = folder.join(layout);
+    for layout in [name, repository] {
+        let path = dir.join(layout);
         if path.join("index.json").is_file() {
-            return Ok(Source { path, tag: tag.to_owned() });
+            return Ok(ImageSource { path, tag: tag.to_owned() });
         }
     }
-    let folder = folder.display();
-    Err(io::Error::other(format!("found neither {folder}/{name}.tar nor {folder}/{plain}/index.json")))
+    let dir = dir.display();
+    Err(io::Error::other(format!("found neither {dir}/{name}.tar nor {dir}/{repository}/index.json")))
 }
 
 /// Returns a cache key that changes whenever the source does.
-fn key(source: &Source) -> io::Result<String> {
+fn cache_key(source: &ImageSource) -> io::Result<String> {
     let file = if source.path.is_dir() { source.path.join("index.json") } else { source.path.clone() };
-    let found = fs::metadata(&file)?;
+    let metadata = fs::metadata(&file)?;
     let stamp = format!(
         "{}\n{}\n{}\n{}\n{}",
         file.display(),
         source.tag,
-        found.len(),
-        found.mtime(),
-        found.mtime_nsec()
+        metadata.len(),
+        metadata.mtime(),
+        metadata.mtime_nsec()
     );
     let digest = Sha256::digest(stamp.as_bytes());
     Ok(digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Returns the root directories of the images that containers use. Blocking.
-fn used(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
+fn images_in_use(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
     let mut used = BTreeSet::new();
     for entry in fs::read_dir(layout.containers())? {
-        for folder in with_inner(entry?.path()) {
-            match records::read_spec(&folder) {
-                Ok(spec) => {
-                    used.extend(spec.view.and_then(|view| view.root).map(|root| PathBuf::from(root.image)))
-                }
+        for dir in with_descendants(entry?.path()) {
+            match records::read_spec(&dir) {
+                Ok(spec) => used
+                    .extend(spec.namespaces.and_then(|view| view.root).map(|root| PathBuf::from(root.image))),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -217,20 +216,20 @@ fn sweep(layout: &Layout, delay: Duration) {
     if unpacked.is_empty() {
         return;
     }
-    let used = match used(layout) {
+    let used = match images_in_use(layout) {
         Ok(used) => used,
         Err(error) => return tracing::warn!(%error, "failed to list the images in use; keeping all"),
     };
     for entry in unpacked {
         let path = entry.path();
-        let modified = entry.metadata().and_then(|found| found.modified());
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
         let age = modified.ok().and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-        let is_draft = entry.file_name().to_string_lossy().starts_with("draft-");
-        if is_draft || (age > delay && !used.contains(&path.join("root"))) {
+        let is_temp = entry.file_name().to_string_lossy().starts_with("draft-");
+        if is_temp || (age > delay && !used.contains(&path.join("root"))) {
             tracing::info!(path = %path.display(), "removing an unused image");
             // Rename first, so that a partly deleted image is never mistaken for a complete one.
-            let draft = layout.images().join(format!("draft-{}", uuid::Uuid::new_v4()));
-            if let Err(error) = fs::rename(&path, &draft).and_then(|()| fs::remove_dir_all(&draft)) {
+            let temp = layout.images().join(format!("draft-{}", uuid::Uuid::new_v4()));
+            if let Err(error) = fs::rename(&path, &temp).and_then(|()| fs::remove_dir_all(&temp)) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove an image");
             }
         }
@@ -243,17 +242,17 @@ mod tests {
 
     #[test]
     fn names_resolve_only_to_archives_and_layouts_in_the_image_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
         for path in ["alpine:3.20.tar", "plain:latest.tar", "host:5000/team/app:1.tar"] {
-            fs::create_dir_all(folder.join(path).parent().unwrap()).unwrap();
-            fs::write(folder.join(path), "").unwrap();
+            fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
+            fs::write(dir.join(path), "").unwrap();
         }
-        fs::create_dir_all(folder.join("oci/tool")).unwrap();
-        fs::write(folder.join("oci/tool/index.json"), "{}").unwrap();
+        fs::create_dir_all(dir.join("oci/tool")).unwrap();
+        fs::write(dir.join("oci/tool/index.json"), "{}").unwrap();
         let found = |name: &str| {
-            find(folder, name)
-                .map(|source| (source.path.strip_prefix(folder).unwrap().display().to_string(), source.tag))
+            find_source(dir, name)
+                .map(|source| (source.path.strip_prefix(dir).unwrap().display().to_string(), source.tag))
                 .map_err(|error| error.to_string())
         };
         let good = |path: &str, tag: &str| Ok((path.to_owned(), tag.to_owned()));

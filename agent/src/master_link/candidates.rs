@@ -1,14 +1,14 @@
 //! Chooses the master to try next: round-robin over the known addresses, with priority for the last redirect.
 
 /// Master addresses in the order in which they are tried.
-pub(crate) struct Candidates {
+pub(crate) struct MasterCandidates {
     addresses: Vec<String>,
     next: usize,
     /// A redirect target that is not in the list. It is tried once before the list continues.
     hint: Option<String>,
 }
 
-impl Candidates {
+impl MasterCandidates {
     /// Starts at the first address. The list must not be empty.
     pub(crate) fn new(addresses: Vec<String>) -> Self {
         Self { addresses, next: 0, hint: None }
@@ -30,7 +30,7 @@ impl Candidates {
     }
 
     /// Makes the reported leader the next master to try.
-    pub(crate) fn point_to(&mut self, address: String) {
+    pub(crate) fn prefer(&mut self, address: String) {
         match self.addresses.iter().position(|known| *known == address) {
             Some(index) => {
                 self.next = index;
@@ -64,16 +64,16 @@ mod tests {
 
     #[test]
     fn the_list_wraps_around_and_a_redirect_comes_first() {
-        let mut candidates = Candidates::new(vec!["a:1".to_owned(), "b:2".to_owned()]);
+        let mut candidates = MasterCandidates::new(vec!["a:1".to_owned(), "b:2".to_owned()]);
         assert_eq!(candidates.current(), "a:1");
         assert!(!candidates.advance());
         assert_eq!(candidates.current(), "b:2");
-        candidates.point_to("c:3".to_owned());
+        candidates.prefer("c:3".to_owned());
         assert_eq!(candidates.current(), "c:3");
         assert!(!candidates.advance());
         assert_eq!(candidates.current(), "b:2");
         assert!(candidates.advance());
-        candidates.point_to("b:2".to_owned());
+        candidates.prefer("b:2".to_owned());
         assert_eq!(candidates.current(), "b:2");
     }
 

@@ -5,7 +5,7 @@
 //! the leader; it does not manage the link.
 //!
 //! ```text
-//! flags, checkpoint, masters ─► Scouts ─► one task per master ─GET /tepui/v1/masters─► News ─► Sight ─► the link
+//! flags, checkpoint, masters ─► LeaderDetector ─► one task per master ─GET /tepui/v1/masters─► LeaderView ─► link
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,16 +26,16 @@ use tokio_util::sync::CancellationToken;
 const PATH: &str = "/tepui/v1/masters";
 /// Initial and maximum backoff for an unresponsive master. The wait ends early if another master names it as the
 /// leader.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Retry delay for a master that does not have this endpoint.
-const PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Masters resend their update periodically, so one that is silent for this long is considered gone.
-const SILENCE: Duration = Duration::from_secs(60);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-const RECORD_BYTES_MAX: usize = 1 << 20;
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RECORD_BYTES: usize = 1 << 20;
 /// Maximum number of masters to watch; more than any cluster has.
-const SCOUTS_MAX: usize = 64;
+const MAX_WATCHED_MASTERS: usize = 64;
 
 /// A master that reports itself as the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,48 +44,48 @@ pub(crate) struct Leader {
     pub(crate) address: String,
     pub(crate) epoch: u64,
     /// Period over which agents should spread their reconnects.
-    pub(crate) spread: Duration,
+    pub(crate) reconnect_spread: Duration,
 }
 
 /// The current view of the masters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sight {
+pub(crate) struct LeaderView {
     pub(crate) leader: Option<Leader>,
     /// Number of masters with an open stream.
-    pub(crate) open: usize,
+    pub(crate) open_streams: usize,
 }
 
 /// A master's address and an update from it, or `None` when its stream ends.
-type Heard = (String, Option<News>);
+type MasterUpdate = (String, Option<News>);
 
 /// Watches all masters for leader updates.
-pub(crate) struct Scouts {
+pub(crate) struct LeaderDetector {
     client: Client,
-    heard: mpsc::Sender<Heard>,
-    inbox: mpsc::Receiver<Heard>,
-    sight: watch::Sender<Sight>,
+    updates: mpsc::Sender<MasterUpdate>,
+    inbox: mpsc::Receiver<MasterUpdate>,
+    view: watch::Sender<LeaderView>,
     addresses: watch::Receiver<Vec<String>>,
-    scouts: BTreeMap<String, Scout>,
+    watchers: BTreeMap<String, MasterWatcher>,
     tasks: JoinSet<()>,
 }
 
-struct Scout {
+struct MasterWatcher {
     /// Cuts the backoff before the next attempt short.
-    poke: Arc<Notify>,
+    wake: Arc<Notify>,
     stop: CancellationToken,
     /// The latest update, while the stream is open.
-    news: Option<News>,
+    latest: Option<News>,
 }
 
-impl Scouts {
+impl LeaderDetector {
     pub(crate) fn new(
         client: Client,
         addresses: watch::Receiver<Vec<String>>,
-    ) -> (Self, watch::Receiver<Sight>) {
-        let (heard, inbox) = mpsc::channel(64);
-        let (sight, seen) = watch::channel(Sight::default());
-        let (scouts, tasks) = (BTreeMap::new(), JoinSet::new());
-        (Self { client, heard, inbox, sight, addresses, scouts, tasks }, seen)
+    ) -> (Self, watch::Receiver<LeaderView>) {
+        let (updates, inbox) = mpsc::channel(64);
+        let (view, receiver) = watch::channel(LeaderView::default());
+        let (watchers, tasks) = (BTreeMap::new(), JoinSet::new());
+        (Self { client, updates, inbox, view, addresses, watchers, tasks }, receiver)
     }
 
     /// Watches the masters until `stop` is cancelled.
@@ -94,98 +94,109 @@ impl Scouts {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Ok(()) = self.addresses.changed() => self.follow_list(),
-                Some((address, news)) = self.inbox.recv() => self.take(address, news),
+                Ok(()) = self.addresses.changed() => self.sync_addresses(),
+                Some((address, update)) = self.inbox.recv() => self.on_update(address, update),
                 Some(_ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {}
             }
         }
     }
 
-    fn follow_list(&mut self) {
+    fn sync_addresses(&mut self) {
         let list = self.addresses.borrow_and_update().clone();
-        self.scouts.retain(|address, scout| {
-            let stays = list.contains(address);
-            if !stays {
-                scout.stop.cancel();
+        self.watchers.retain(|address, watcher| {
+            let keep = list.contains(address);
+            if !keep {
+                watcher.stop.cancel();
             }
-            stays
+            keep
         });
         for address in list {
-            self.listen_at(address);
+            self.start_watcher(address);
         }
         self.publish();
     }
 
-    fn listen_at(&mut self, address: String) {
-        if self.scouts.contains_key(&address) || self.scouts.len() >= SCOUTS_MAX {
+    fn start_watcher(&mut self, address: String) {
+        if self.watchers.contains_key(&address) || self.watchers.len() >= MAX_WATCHED_MASTERS {
             return;
         }
-        let (poke, stop) = (Arc::new(Notify::new()), CancellationToken::new());
-        let task = listen(self.client.clone(), address.clone(), self.heard.clone(), poke.clone());
-        let ends = stop.clone();
+        let (wake, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+        let task = watch_master(self.client.clone(), address.clone(), self.updates.clone(), wake.clone());
+        let cancel = stop.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = task => {}
-                () = ends.cancelled() => {}
+                () = cancel.cancelled() => {}
             }
         });
-        self.scouts.insert(address, Scout { poke, stop, news: None });
+        self.watchers.insert(address, MasterWatcher { wake, stop, latest: None });
     }
 
-    fn take(&mut self, address: String, news: Option<News>) {
-        let Some(scout) = self.scouts.get_mut(&address) else { return };
-        scout.news.clone_from(&news);
-        if let Some(leader) = news.filter(|news| !news.serving()).and_then(|news| news.leader) {
+    fn on_update(&mut self, address: String, update: Option<News>) {
+        let Some(watcher) = self.watchers.get_mut(&address) else { return };
+        watcher.latest.clone_from(&update);
+        if let Some(leader) = update.filter(|update| !update.serving()).and_then(|update| update.leader) {
             // A claim about another master does not count, but it is a reason to contact that master.
-            match self.scouts.get(&leader) {
-                Some(scout) if scout.news.is_none() => scout.poke.notify_one(),
+            match self.watchers.get(&leader) {
+                Some(watcher) if watcher.latest.is_none() => watcher.wake.notify_one(),
                 Some(_) => {}
-                None => self.listen_at(leader),
+                None => self.start_watcher(leader),
             }
         }
         self.publish();
     }
 
     fn publish(&self) {
-        let said = self.scouts.iter().filter_map(|(address, scout)| Some((address, scout.news.as_ref()?)));
-        let open = said.clone().count();
-        let leading = said.filter(|(_, news)| news.serving()).max_by_key(|(_, news)| news.epoch());
-        let leader = leading.map(|(address, news)| Leader {
+        let latest =
+            self.watchers.iter().filter_map(|(address, watcher)| Some((address, watcher.latest.as_ref()?)));
+        let open_streams = latest.clone().count();
+        let leading = latest.filter(|(_, update)| update.serving()).max_by_key(|(_, update)| update.epoch());
+        let leader = leading.map(|(address, update)| Leader {
             address: address.clone(),
-            epoch: news.epoch(),
-            spread: Duration::from_millis(news.spread_ms().into()),
+            epoch: update.epoch(),
+            reconnect_spread: Duration::from_millis(update.spread_ms().into()),
         });
-        let sight = Sight { leader, open };
-        self.sight.send_if_modified(|seen| {
-            let changed = *seen != sight;
-            *seen = sight;
+        let view = LeaderView { leader, open_streams };
+        self.view.send_if_modified(|current| {
+            let changed = *current != view;
+            *current = view;
             changed
         });
     }
 }
 
 /// Watches one master, reconnecting with backoff.
-async fn listen(client: Client, address: String, heard: mpsc::Sender<Heard>, poke: Arc<Notify>) {
-    let mut pause = PAUSE_MIN;
+async fn watch_master(
+    client: Client,
+    address: String,
+    updates: mpsc::Sender<MasterUpdate>,
+    wake: Arc<Notify>,
+) {
+    let mut backoff = MIN_BACKOFF;
     loop {
-        let known = attempt(&client, &address, &heard, &mut pause).await;
-        if heard.send((address.clone(), None)).await.is_err() {
+        let is_supported = read_stream(&client, &address, &updates, &mut backoff).await;
+        if updates.send((address.clone(), None)).await.is_err() {
             return;
         }
-        let longest = if known { pause } else { PAUSE_UNKNOWN };
-        let wait = longest.mul_f64(rand::rng().random_range(0.5..1.0));
+        let max_delay = if is_supported { backoff } else { UNSUPPORTED_RETRY_DELAY };
+        let wait = max_delay.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            () = poke.notified(), if known => pause = PAUSE_MIN,
+            () = wake.notified(), if is_supported => backoff = MIN_BACKOFF,
         }
-        pause = pause.saturating_mul(2).min(PAUSE_MAX);
+        backoff = backoff.saturating_mul(2).min(MAX_BACKOFF);
     }
 }
 
 /// Reads one stream until it ends. Returns `false` only if the master does not have the endpoint.
-async fn attempt(client: &Client, address: &str, heard: &mpsc::Sender<Heard>, pause: &mut Duration) -> bool {
+async fn read_stream(
+    client: &Client,
+    address: &str,
+    updates: &mpsc::Sender<MasterUpdate>,
+    backoff: &mut Duration,
+) -> bool {
     let request = client.get(format!("http://{address}{PATH}")).header(ACCEPT, MediaType::Protobuf.as_str());
-    let Ok(Ok(mut response)) = tokio::time::timeout(ANSWER_TIMEOUT, request.send()).await else {
+    let Ok(Ok(mut response)) = tokio::time::timeout(RESPONSE_TIMEOUT, request.send()).await else {
         return true;
     };
     match response.status() {
@@ -193,8 +204,8 @@ async fn attempt(client: &Client, address: &str, heard: &mpsc::Sender<Heard>, pa
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => return false,
         _ => return true,
     }
-    let mut decoder = Decoder::new(RECORD_BYTES_MAX);
-    while let Ok(Ok(Some(chunk))) = tokio::time::timeout(SILENCE, response.chunk()).await {
+    let mut decoder = Decoder::new(MAX_RECORD_BYTES);
+    while let Ok(Ok(Some(chunk))) = tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {
         decoder.push(&chunk);
         loop {
             let record = match decoder.next_record() {
@@ -202,9 +213,9 @@ async fn attempt(client: &Client, address: &str, heard: &mpsc::Sender<Heard>, pa
                 Ok(None) => break,
                 Err(_) => return true,
             };
-            let Ok(news) = wire::decode::<News>(MediaType::Protobuf, &record) else { return true };
-            *pause = PAUSE_MIN;
-            if heard.send((address.to_owned(), Some(news))).await.is_err() {
+            let Ok(update) = wire::decode::<News>(MediaType::Protobuf, &record) else { return true };
+            *backoff = MIN_BACKOFF;
+            if updates.send((address.to_owned(), Some(update))).await.is_err() {
                 return true;
             }
         }
@@ -216,51 +227,53 @@ async fn attempt(client: &Client, address: &str, heard: &mpsc::Sender<Heard>, pa
 mod tests {
     use super::*;
 
-    fn scouts(addresses: &[&str]) -> (Scouts, watch::Receiver<Sight>, watch::Sender<Vec<String>>) {
+    fn new_detector(
+        addresses: &[&str],
+    ) -> (LeaderDetector, watch::Receiver<LeaderView>, watch::Sender<Vec<String>>) {
         // Another test may have installed it already.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let list = addresses.iter().map(|one| (*one).to_owned()).collect();
+        let list = addresses.iter().map(|address| (*address).to_owned()).collect();
         let (sender, receiver) = watch::channel(list);
-        let (mut scouts, sight) = Scouts::new(Client::new(), receiver);
-        scouts.follow_list();
-        (scouts, sight, sender)
+        let (mut detector, view) = LeaderDetector::new(Client::new(), receiver);
+        detector.sync_addresses();
+        (detector, view, sender)
     }
 
     fn serving(epoch: u64) -> Option<News> {
         Some(News { serving: Some(true), epoch: Some(epoch), ..News::default() })
     }
 
-    fn led_by(sight: &watch::Receiver<Sight>) -> Option<(String, u64)> {
-        sight.borrow().leader.as_ref().map(|leader| (leader.address.clone(), leader.epoch))
+    fn led_by(view: &watch::Receiver<LeaderView>) -> Option<(String, u64)> {
+        view.borrow().leader.as_ref().map(|leader| (leader.address.clone(), leader.epoch))
     }
 
     #[tokio::test]
     async fn only_a_masters_own_claim_counts_and_the_highest_epoch_wins() {
-        let (mut scouts, sight, _list) = scouts(&["127.0.0.1:1", "127.0.0.1:2"]);
-        let hearsay = News { leader: Some("127.0.0.1:2".to_owned()), ..News::default() };
-        scouts.take("127.0.0.1:1".to_owned(), Some(hearsay));
-        assert_eq!((led_by(&sight), sight.borrow().open), (None, 1));
-        scouts.take("127.0.0.1:2".to_owned(), serving(4));
-        assert_eq!(led_by(&sight), Some(("127.0.0.1:2".to_owned(), 4)));
-        scouts.take("127.0.0.1:1".to_owned(), serving(5));
-        assert_eq!(led_by(&sight), Some(("127.0.0.1:1".to_owned(), 5)));
-        scouts.take("127.0.0.1:1".to_owned(), None);
-        assert_eq!(led_by(&sight), Some(("127.0.0.1:2".to_owned(), 4)));
-        scouts.take("127.0.0.1:2".to_owned(), Some(News::default()));
-        assert_eq!(led_by(&sight), None);
+        let (mut detector, view, _list) = new_detector(&["127.0.0.1:1", "127.0.0.1:2"]);
+        let second_hand = News { leader: Some("127.0.0.1:2".to_owned()), ..News::default() };
+        detector.on_update("127.0.0.1:1".to_owned(), Some(second_hand));
+        assert_eq!((led_by(&view), view.borrow().open_streams), (None, 1));
+        detector.on_update("127.0.0.1:2".to_owned(), serving(4));
+        assert_eq!(led_by(&view), Some(("127.0.0.1:2".to_owned(), 4)));
+        detector.on_update("127.0.0.1:1".to_owned(), serving(5));
+        assert_eq!(led_by(&view), Some(("127.0.0.1:1".to_owned(), 5)));
+        detector.on_update("127.0.0.1:1".to_owned(), None);
+        assert_eq!(led_by(&view), Some(("127.0.0.1:2".to_owned(), 4)));
+        detector.on_update("127.0.0.1:2".to_owned(), Some(News::default()));
+        assert_eq!(led_by(&view), None);
     }
 
     #[tokio::test]
     async fn a_reported_leader_is_watched_and_masters_off_the_list_are_dropped() {
-        let (mut scouts, _sight, list) = scouts(&["127.0.0.1:1"]);
-        let hearsay = News { leader: Some("127.0.0.1:3".to_owned()), ..News::default() };
-        scouts.take("127.0.0.1:1".to_owned(), Some(hearsay));
-        let listening = |scouts: &Scouts| scouts.scouts.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(listening(&scouts), ["127.0.0.1:1", "127.0.0.1:3"]);
+        let (mut detector, _view, list) = new_detector(&["127.0.0.1:1"]);
+        let second_hand = News { leader: Some("127.0.0.1:3".to_owned()), ..News::default() };
+        detector.on_update("127.0.0.1:1".to_owned(), Some(second_hand));
+        let listening = |detector: &LeaderDetector| detector.watchers.keys().cloned().collect::<Vec<_>>();
+        assert_eq!(listening(&detector), ["127.0.0.1:1", "127.0.0.1:3"]);
         list.send_replace(vec!["127.0.0.1:3".to_owned(), "127.0.0.1:4".to_owned()]);
-        scouts.follow_list();
-        assert_eq!(listening(&scouts), ["127.0.0.1:3", "127.0.0.1:4"]);
-        scouts.take("127.0.0.1:1".to_owned(), serving(9));
-        assert!(scouts.sight.borrow().leader.is_none(), "a removed master must be ignored");
+        detector.sync_addresses();
+        assert_eq!(listening(&detector), ["127.0.0.1:3", "127.0.0.1:4"]);
+        detector.on_update("127.0.0.1:1".to_owned(), serving(9));
+        assert!(detector.view.borrow().leader.is_none(), "a removed master must be ignored");
     }
 }

@@ -20,45 +20,45 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::candidates::Candidates;
-use self::leaders::{Leader, Scouts, Sight};
-use self::session::{Ended, Session};
+use self::candidates::MasterCandidates;
+use self::leaders::{Leader, LeaderDetector, LeaderView};
+use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
-use crate::runtime::{Handle, Observed};
+use crate::runtime::{AgentStats, LoopHandle};
 use crate::{Error, Secret};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 flow control window. A launch can be large and would need many round trips with the default window.
 const WINDOW_BYTES: u32 = 4 << 20;
 /// Retry interval while masters are reachable but none is the leader.
-const LEADERLESS: Duration = Duration::from_secs(3);
+const LEADERLESS_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(crate) struct MasterLink {
     client: reqwest::Client,
     /// Master addresses from the configuration.
-    given: Vec<String>,
+    configured: Vec<String>,
     /// Master addresses as last reported by a master.
-    told: watch::Receiver<Vec<String>>,
-    candidates: Candidates,
+    reported: watch::Receiver<Vec<String>>,
+    candidates: MasterCandidates,
     secret: Option<Secret>,
     timers: Timers,
-    handle: Handle,
-    observed: Arc<Observed>,
-    tasks_max: usize,
+    handle: LoopHandle,
+    stats: Arc<AgentStats>,
+    max_tasks: usize,
 }
 
 impl MasterLink {
-    /// Creates the link. `tasks_max` is the maximum number of tasks on the agent, and `told` tracks the master
+    /// Creates the link. `max_tasks` is the maximum number of tasks on the agent, and `reported` tracks the master
     /// addresses that masters report.
     ///
     /// # Errors
     /// The HTTP client cannot be created, or no masters are configured.
     pub(crate) fn new(
         config: &Config,
-        tasks_max: usize,
-        handle: Handle,
-        observed: Arc<Observed>,
-        told: watch::Receiver<Vec<String>>,
+        max_tasks: usize,
+        handle: LoopHandle,
+        stats: Arc<AgentStats>,
+        reported: watch::Receiver<Vec<String>>,
     ) -> Result<Self, Error> {
         if config.masters.is_empty() {
             return Err(Error::Config("no masters are configured".to_owned()));
@@ -76,48 +76,48 @@ impl MasterLink {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .build()?;
-        let candidates = Candidates::new(union(&config.masters, &told.borrow()));
+        let candidates = MasterCandidates::new(merge_addresses(&config.masters, &reported.borrow()));
         Ok(Self {
             client,
-            given: config.masters.clone(),
-            told,
+            configured: config.masters.clone(),
+            reported,
             candidates,
             secret: config.secret.clone(),
             timers: config.timers.clone(),
             handle,
-            observed,
-            tasks_max,
+            stats,
+            max_tasks,
         })
     }
 
     /// Maintains the link until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let (addresses, list) = watch::channel(union(&self.given, &self.told.borrow()));
-        let (scouts, sight) = Scouts::new(self.client.clone(), list);
-        let (mut told, given) = (self.told.clone(), self.given.clone());
+        let (addresses, list) = watch::channel(merge_addresses(&self.configured, &self.reported.borrow()));
+        let (detector, view) = LeaderDetector::new(self.client.clone(), list);
+        let (mut reported, configured) = (self.reported.clone(), self.configured.clone());
         let follow = async {
-            while told.changed().await.is_ok() {
-                addresses.send_replace(union(&given, &told.borrow_and_update()));
+            while reported.changed().await.is_ok() {
+                addresses.send_replace(merge_addresses(&configured, &reported.borrow_and_update()));
             }
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = scouts.run(stop.clone()) => {}
+            () = detector.run(stop.clone()) => {}
             () = follow => {}
-            () = self.keep(sight, stop) => {}
+            () = self.maintain(view, stop) => {}
         }
     }
 
-    async fn keep(mut self, mut sight: watch::Receiver<Sight>, stop: CancellationToken) {
-        let mut pause = self.timers.reconnect_min;
+    async fn maintain(mut self, mut view: watch::Receiver<LeaderView>, stop: CancellationToken) {
+        let mut backoff = self.timers.reconnect_min;
         let mut attempt = 0;
         // The highest epoch seen on any link so far.
-        let mut served = 0;
+        let mut seen_epoch = 0;
         let mut last_failure = String::new();
         loop {
-            self.candidates.replace(union(&self.given, &self.told.borrow()));
-            if let Some(leader) = sight.borrow_and_update().leader.clone() {
-                self.candidates.point_to(leader.address);
+            self.candidates.replace(merge_addresses(&self.configured, &self.reported.borrow()));
+            if let Some(leader) = view.borrow_and_update().leader.clone() {
+                self.candidates.prefer(leader.address);
             }
             attempt += 1;
             let session = Session {
@@ -125,30 +125,30 @@ impl MasterLink {
                 secret: self.secret.as_ref(),
                 timers: &self.timers,
                 handle: &self.handle,
-                observed: &self.observed,
+                stats: &self.stats,
                 attempt,
-                tasks_max: self.tasks_max,
-                sight: sight.clone(),
+                max_tasks: self.max_tasks,
+                view: view.clone(),
                 epoch: AtomicU64::new(0),
-                together: AtomicU32::new(0),
+                max_batch_calls: AtomicU32::new(0),
             };
             let address = self.candidates.current().to_owned();
-            let ended = tokio::select! {
-                ended = session.run(&mut self.candidates) => ended,
+            let outcome = tokio::select! {
+                outcome = session.run(&mut self.candidates) => outcome,
                 () = stop.cancelled() => return,
             };
             // An agent that is always pointed to the leader never wraps around its list, so back off in this case too.
-            let leader_said_no = matches!(ended, Ended::Failed { .. })
-                && sight.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
-            match ended {
-                Ended::AgentStops => return,
-                Ended::Served { reason, epoch } => {
+            let leader_rejected = matches!(outcome, SessionOutcome::Failed { .. })
+                && view.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
+            match outcome {
+                SessionOutcome::AgentStopping => return,
+                SessionOutcome::Served { reason, epoch } => {
                     tracing::info!(reason, "the link to the master ended");
-                    served = served.max(epoch);
-                    pause = self.timers.reconnect_min;
+                    seen_epoch = seen_epoch.max(epoch);
+                    backoff = self.timers.reconnect_min;
                     last_failure.clear();
                 }
-                Ended::Failed { reason } => {
+                SessionOutcome::Failed { reason } => {
                     // Log a repeated failure only once. Most failures are transient, but a 403 is not.
                     if reason == last_failure {
                         tracing::debug!(address, reason, "failed to register");
@@ -160,11 +160,11 @@ impl MasterLink {
                     last_failure = reason;
                 }
             }
-            if self.candidates.advance() || leader_said_no {
-                pause = pause.saturating_mul(2).min(self.timers.reconnect_max);
+            if self.candidates.advance() || leader_rejected {
+                backoff = backoff.saturating_mul(2).min(self.timers.reconnect_max);
             }
             tokio::select! {
-                () = wait(&mut sight, served, pause) => {}
+                () = wait_before_retry(&mut view, seen_epoch, backoff) => {}
                 () = stop.cancelled() => return,
             }
         }
@@ -173,41 +173,44 @@ impl MasterLink {
 
 /// Waits until a new leader is reported or the backoff expires. Both delays have jitter, so that agents that lost the
 /// same master do not all reconnect at once.
-async fn wait(sight: &mut watch::Receiver<Sight>, served: u64, pause: Duration) {
-    let is_new = |leader: &Leader| leader.epoch > served;
-    let pause = match &*sight.borrow() {
-        Sight { leader: None, open } if *open > 0 => LEADERLESS.max(pause),
-        _ => pause,
+async fn wait_before_retry(view: &mut watch::Receiver<LeaderView>, seen_epoch: u64, backoff: Duration) {
+    let is_new = |leader: &Leader| leader.epoch > seen_epoch;
+    let backoff = match &*view.borrow() {
+        LeaderView { leader: None, open_streams } if *open_streams > 0 => {
+            LEADERLESS_RETRY_INTERVAL.max(backoff)
+        }
+        _ => backoff,
     };
-    let patience = tokio::time::sleep(draw(pause));
-    let news = async {
+    let sleep = tokio::time::sleep(jitter(backoff));
+    let new_leader = async {
         // The failed attempt already knew the current leader, unless the value has changed since.
-        let mut known = sight.has_changed().unwrap_or(false);
+        let mut has_changed = view.has_changed().unwrap_or(false);
         loop {
-            let leader = sight.borrow_and_update().leader.clone().filter(|leader| known && is_new(leader));
+            let leader =
+                view.borrow_and_update().leader.clone().filter(|leader| has_changed && is_new(leader));
             if let Some(leader) = leader {
                 return leader;
             }
-            known = true;
-            if sight.changed().await.is_err() {
+            has_changed = true;
+            if view.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
     };
     tokio::select! {
-        () = patience => {}
-        leader = news => tokio::time::sleep(draw(leader.spread)).await,
+        () = sleep => {}
+        leader = new_leader => tokio::time::sleep(jitter(leader.reconnect_spread)).await,
     }
 }
 
-fn draw(longest: Duration) -> Duration {
-    rand::rng().random_range(Duration::ZERO..=longest)
+fn jitter(max: Duration) -> Duration {
+    rand::rng().random_range(Duration::ZERO..=max)
 }
 
 /// Merges the address lists. Reported addresses come first; the configured ones help if those are stale.
-fn union(given: &[String], told: &[String]) -> Vec<String> {
+fn merge_addresses(configured: &[String], reported: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
-    for address in told.iter().chain(given) {
+    for address in reported.iter().chain(configured) {
         if !all.contains(address) {
             all.push(address.clone());
         }
@@ -219,38 +222,38 @@ fn union(given: &[String], told: &[String]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn led(epoch: u64) -> Sight {
-        let leader = Leader { address: "a:1".to_owned(), epoch, spread: Duration::ZERO };
-        Sight { leader: Some(leader), open: 1 }
+    fn view_with_leader(epoch: u64) -> LeaderView {
+        let leader = Leader { address: "a:1".to_owned(), epoch, reconnect_spread: Duration::ZERO };
+        LeaderView { leader: Some(leader), open_streams: 1 }
     }
 
     #[tokio::test]
     async fn a_new_leader_ends_the_backoff_and_a_known_one_does_not() {
         let hour = Duration::from_secs(3_600);
-        let (sender, mut sight) = watch::channel(led(4));
-        sight.mark_unchanged();
+        let (sender, mut view) = watch::channel(view_with_leader(4));
+        view.mark_unchanged();
         let both = async {
-            tokio::join!(wait(&mut sight, 4, hour), async {
-                sender.send_replace(Sight { leader: None, open: 1 });
+            tokio::join!(wait_before_retry(&mut view, 4, hour), async {
+                sender.send_replace(LeaderView { leader: None, open_streams: 1 });
                 tokio::task::yield_now().await;
-                sender.send_replace(led(5));
+                sender.send_replace(view_with_leader(5));
             })
         };
         tokio::time::timeout(Duration::from_secs(20), both).await.expect("the new leader ends the backoff");
         // An update that arrived during the attempt ends the wait immediately.
-        sender.send_replace(led(6));
-        let waited = wait(&mut sight, 5, hour);
+        sender.send_replace(view_with_leader(6));
+        let waited = wait_before_retry(&mut view, 5, hour);
         tokio::time::timeout(Duration::from_secs(20), waited).await.expect("the new leader is already known");
         // The failed attempt already knew this leader, so only the backoff ends the wait.
-        sender.send_replace(led(6));
-        sight.mark_unchanged();
-        let waited = wait(&mut sight, 5, hour);
+        sender.send_replace(view_with_leader(6));
+        view.mark_unchanged();
+        let waited = wait_before_retry(&mut view, 5, hour);
         assert!(tokio::time::timeout(Duration::from_millis(50), waited).await.is_err());
     }
 
     #[test]
     fn reported_addresses_come_before_configured_ones() {
-        let list = |one: &[&str]| one.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
-        assert_eq!(union(&list(&["a", "b"]), &list(&["c", "b"])), ["c", "b", "a"]);
+        let list = |items: &[&str]| items.iter().map(|items| (*items).to_owned()).collect::<Vec<_>>();
+        assert_eq!(merge_addresses(&list(&["a", "b"]), &list(&["c", "b"])), ["c", "b", "a"]);
     }
 }

@@ -13,51 +13,51 @@ use tepui_proto::tepui::agent_link::{Call, Event, call};
 use tepui_proto::wire;
 use tokio::sync::{mpsc, watch};
 
-use super::candidates::{Candidates, address_of};
-use super::leaders::{Leader, Sight};
+use super::candidates::{MasterCandidates, address_of};
+use super::leaders::{Leader, LeaderView};
 use crate::Secret;
 use crate::config::Timers;
-use crate::runtime::{Handle, LinkNews, Observed, Outgoing};
+use crate::runtime::{AgentStats, LinkEvent, LoopHandle, OutgoingCall};
 
 const PATH: &str = "/tepui/v1/agent";
-const STREAM_ID: &str = "tepui-agent-stream-id";
-const SECRET: &str = "tepui-cluster-secret";
+const STREAM_ID_HEADER: &str = "tepui-agent-stream-id";
+const SECRET_HEADER: &str = "tepui-cluster-secret";
 /// Queue capacity for calls other than status updates, mostly responses to pings and launches.
-const OTHER_CALLS: usize = 4096;
+const OTHER_CALLS_CAPACITY: usize = 4096;
 /// Queue capacity for status updates, per task that the agent may hold: the task's own update and a response about
 /// another task, each twice in case a retry is due before the first attempt is sent.
 const UPDATES_PER_TASK: usize = 4;
 /// A launch can carry 50 MB or more of executor data.
-const RECORD_BYTES_MAX: usize = 128 << 20;
-const REDIRECTS_MAX: usize = 4;
+const MAX_RECORD_BYTES: usize = 128 << 20;
+const MAX_REDIRECTS: usize = 4;
 /// Maximum total size of the calls in a batched request.
-const TOGETHER_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// After this long, a pending registration is abandoned if another master is known to be the leader.
-const OPEN_PATIENCE: Duration = Duration::from_secs(1);
+const OPEN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Marks a failure that retrying will not fix, when it appears in the reason.
 pub(super) const FORBIDDEN: &str = "403";
 /// Maximum length of a rejection's text that is kept.
-const REASON_BYTES: usize = 300;
+const MAX_REASON_CHARS: usize = 300;
 
 pub(super) struct Session<'a> {
     pub(super) client: &'a reqwest::Client,
     pub(super) secret: Option<&'a Secret>,
     pub(super) timers: &'a Timers,
-    pub(super) handle: &'a Handle,
-    pub(super) observed: &'a Observed,
+    pub(super) handle: &'a LoopHandle,
+    pub(super) stats: &'a AgentStats,
     pub(super) attempt: u64,
     /// Maximum number of tasks on the agent.
-    pub(super) tasks_max: usize,
+    pub(super) max_tasks: usize,
     /// The leader as reported by the masters.
-    pub(super) sight: watch::Receiver<Sight>,
+    pub(super) view: watch::Receiver<LeaderView>,
     /// Highest epoch seen on this link; 0 before the first event.
     pub(super) epoch: std::sync::atomic::AtomicU64,
     /// Maximum number of calls that the master accepts per request; 0 until it has reported one.
-    pub(super) together: std::sync::atomic::AtomicU32,
+    pub(super) max_batch_calls: std::sync::atomic::AtomicU32,
 }
 
 /// How a session ended.
-pub(super) enum Ended {
+pub(super) enum SessionOutcome {
     /// The stream was opened and delivered at least one event.
     Served {
         reason: String,
@@ -67,10 +67,10 @@ pub(super) enum Ended {
     Failed {
         reason: String,
     },
-    AgentStops,
+    AgentStopping,
 }
 
-struct Stream {
+struct EventStream {
     url: String,
     id: String,
     response: Response,
@@ -78,59 +78,59 @@ struct Stream {
 
 impl Session<'_> {
     /// Registers with the current candidate and runs until the stream ends or the attempt fails.
-    pub(super) async fn run(self, candidates: &mut Candidates) -> Ended {
-        let (sender, mut calls) = mpsc::channel(calls_max(self.tasks_max));
-        if !self.handle.link(self.attempt, LinkNews::Open { calls: sender }).await {
-            return Ended::AgentStops;
+    pub(super) async fn run(self, candidates: &mut MasterCandidates) -> SessionOutcome {
+        let (sender, mut calls) = mpsc::channel(queue_capacity(self.max_tasks));
+        if !self.handle.send_link_event(self.attempt, LinkEvent::Open { calls: sender }).await {
+            return SessionOutcome::AgentStopping;
         }
-        let here = candidates.current().to_owned();
+        let address = candidates.current().to_owned();
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
-            leader = self.outranked_later(&here) => Err(format!("{leader} is the new leader")),
+            leader = self.wait_for_new_leader_delayed(&address) => Err(format!("{leader} is the new leader")),
         };
-        let ended = match opened {
+        let outcome = match opened {
             Ok(stream) => {
-                let here = candidates.current().to_owned();
-                self.observed.set_master(Some(here.clone()));
+                let address = candidates.current().to_owned();
+                self.stats.set_master(Some(address.clone()));
                 let reason = tokio::select! {
                     reason = self.serve(stream, &mut calls) => reason,
-                    leader = self.outranked(&here) => format!("{leader} is the new leader"),
+                    leader = self.wait_for_new_leader(&address) => format!("{leader} is the new leader"),
                 };
-                self.observed.set_master(None);
+                self.stats.set_master(None);
                 match self.epoch.load(Ordering::Relaxed) {
                     // This is how a master rejects an agent, and it will do so again.
-                    0 => Ended::Failed {
+                    0 => SessionOutcome::Failed {
                         reason: format!(
                             "{reason} before any event; if it rejected this agent, see the master's log"
                         ),
                     },
-                    epoch => Ended::Served { reason, epoch },
+                    epoch => SessionOutcome::Served { reason, epoch },
                 }
             }
-            Err(reason) => Ended::Failed { reason },
+            Err(reason) => SessionOutcome::Failed { reason },
         };
-        self.handle.link(self.attempt, LinkNews::Closed).await;
-        ended
+        self.handle.send_link_event(self.attempt, LinkEvent::Closed).await;
+        outcome
     }
 
-    /// Like `outranked`, after a delay: the registration may be about to succeed, possibly at a redirect target.
-    async fn outranked_later(&self, here: &str) -> String {
-        tokio::time::sleep(OPEN_PATIENCE).await;
-        self.outranked(here).await
+    /// Like `wait_for_new_leader`, after a delay: the registration may be about to succeed, possibly at a redirect target.
+    async fn wait_for_new_leader_delayed(&self, address: &str) -> String {
+        tokio::time::sleep(OPEN_GRACE_PERIOD).await;
+        self.wait_for_new_leader(address).await
     }
 
     /// Waits until another master leads with a higher epoch than this link has seen, and returns its address. This is
     /// needed because a frozen or partitioned leader never closes the stream.
-    async fn outranked(&self, here: &str) -> String {
-        let mut sight = self.sight.clone();
+    async fn wait_for_new_leader(&self, address: &str) -> String {
+        let mut view = self.view.clone();
         let is_higher =
-            |leader: &Leader| leader.address != here && leader.epoch > self.epoch.load(Ordering::Relaxed);
+            |leader: &Leader| leader.address != address && leader.epoch > self.epoch.load(Ordering::Relaxed);
         loop {
-            let leader = sight.borrow_and_update().leader.clone().filter(is_higher);
+            let leader = view.borrow_and_update().leader.clone().filter(is_higher);
             if let Some(leader) = leader {
                 return leader.address;
             }
-            if sight.changed().await.is_err() {
+            if view.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
@@ -138,20 +138,20 @@ impl Session<'_> {
 
     async fn open(
         &self,
-        candidates: &mut Candidates,
-        calls: &mut mpsc::Receiver<Outgoing>,
-    ) -> Result<Stream, String> {
+        candidates: &mut MasterCandidates,
+        calls: &mut mpsc::Receiver<OutgoingCall>,
+    ) -> Result<EventStream, String> {
         let register = calls.recv().await.ok_or("the agent is not ready to register")?;
         let body = Bytes::from(register.call.encode_to_vec());
-        for _ in 0..REDIRECTS_MAX {
+        for _ in 0..MAX_REDIRECTS {
             let address = candidates.current().to_owned();
             let url = format!("http://{address}{PATH}");
             let response = self.post(&url, None, body.clone(), self.timers.register_timeout).await?;
             match response.status() {
                 StatusCode::OK => {
-                    let id = response.headers().get(STREAM_ID).and_then(|value| value.to_str().ok());
+                    let id = response.headers().get(STREAM_ID_HEADER).and_then(|value| value.to_str().ok());
                     let id = id.ok_or("the response has no stream ID header")?.to_owned();
-                    return Ok(Stream { url, id, response });
+                    return Ok(EventStream { url, id, response });
                 }
                 StatusCode::TEMPORARY_REDIRECT => {
                     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
@@ -159,29 +159,29 @@ impl Session<'_> {
                     if leader == address {
                         return Err("a master redirects to itself".to_owned());
                     }
-                    candidates.point_to(leader.to_owned());
+                    candidates.prefer(leader.to_owned());
                 }
                 StatusCode::BAD_REQUEST if register.call.r#type() == call::Type::Attach => {
-                    self.handle.link(self.attempt, LinkNews::AttachRefused).await;
-                    return Err(refusal(response).await);
+                    self.handle.send_link_event(self.attempt, LinkEvent::ReregisterRejected).await;
+                    return Err(rejection_reason(response).await);
                 }
-                _ => return Err(refusal(response).await),
+                _ => return Err(rejection_reason(response).await),
             }
         }
         Err("too many redirects".to_owned())
     }
 
     /// Receives events and sends calls until either direction ends. Returns the reason.
-    async fn serve(&self, stream: Stream, calls: &mut mpsc::Receiver<Outgoing>) -> String {
-        let Stream { url, id, mut response } = stream;
+    async fn serve(&self, stream: EventStream, calls: &mut mpsc::Receiver<OutgoingCall>) -> String {
+        let EventStream { url, id, mut response } = stream;
         tokio::select! {
-            reason = self.read(&mut response) => reason,
-            reason = self.write(&url, &id, calls) => reason,
+            reason = self.read_events(&mut response) => reason,
+            reason = self.write_calls(&url, &id, calls) => reason,
         }
     }
 
-    async fn read(&self, response: &mut Response) -> String {
-        let mut decoder = Decoder::new(RECORD_BYTES_MAX);
+    async fn read_events(&self, response: &mut Response) -> String {
+        let mut decoder = Decoder::new(MAX_RECORD_BYTES);
         loop {
             match response.chunk().await {
                 Ok(Some(chunk)) => decoder.push(&chunk),
@@ -200,9 +200,9 @@ impl Session<'_> {
                 };
                 self.epoch.fetch_max(event.epoch(), Ordering::Relaxed);
                 if let Some(registered) = &event.registered {
-                    self.together.store(registered.calls_together(), Ordering::Relaxed);
+                    self.max_batch_calls.store(registered.calls_together(), Ordering::Relaxed);
                 }
-                if !self.handle.link(self.attempt, LinkNews::Event(Box::new(event))).await {
+                if !self.handle.send_link_event(self.attempt, LinkEvent::Received(Box::new(event))).await {
                     return "the agent is stopping".to_owned();
                 }
             }
@@ -211,7 +211,12 @@ impl Session<'_> {
 
     /// Sends one request at a time, so that the master sees calls in order. Calls that are already queued are batched
     /// into the request.
-    async fn write(&self, url: &str, stream_id: &str, calls: &mut mpsc::Receiver<Outgoing>) -> String {
+    async fn write_calls(
+        &self,
+        url: &str,
+        stream_id: &str,
+        calls: &mut mpsc::Receiver<OutgoingCall>,
+    ) -> String {
         let mut held = None;
         loop {
             let first = match held.take() {
@@ -222,28 +227,32 @@ impl Session<'_> {
                 },
             };
             // Hold the message budget of each call until it has been delivered.
-            let Outgoing { mut call, _room } = first;
-            let mut rooms = vec![_room];
-            let most = self.together.load(Ordering::Relaxed) as usize;
+            let OutgoingCall { mut call, _permit } = first;
+            let mut permits = vec![_permit];
+            let max_calls = self.max_batch_calls.load(Ordering::Relaxed) as usize;
             let mut bytes = call.encoded_len();
-            while travels(&call) && rooms.len() < most {
+            while is_batchable(&call) && permits.len() < max_calls {
                 let Ok(next) = calls.try_recv() else { break };
                 bytes += next.call.encoded_len();
-                if !travels(&next.call) || bytes > TOGETHER_BYTES {
+                if !is_batchable(&next.call) || bytes > MAX_BATCH_BYTES {
                     held = Some(next);
                     break;
                 }
                 call.more.push(next.call);
-                rooms.push(next._room);
+                permits.push(next._permit);
             }
             let body = Bytes::from(call.encode_to_vec());
             match self.post(url, Some(stream_id), body, self.timers.call_timeout).await {
                 Ok(response) if response.status() == StatusCode::ACCEPTED => {
-                    if !self.handle.link(self.attempt, LinkNews::Taken(Box::new(call))).await {
+                    if !self
+                        .handle
+                        .send_link_event(self.attempt, LinkEvent::CallAccepted(Box::new(call)))
+                        .await
+                    {
                         return "the agent is stopping".to_owned();
                     }
                 }
-                Ok(response) => return refusal(response).await,
+                Ok(response) => return rejection_reason(response).await,
                 Err(reason) => return reason,
             }
         }
@@ -258,10 +267,10 @@ impl Session<'_> {
     ) -> Result<Response, String> {
         let mut request = self.client.post(url).header(CONTENT_TYPE, MediaType::Protobuf.as_str());
         if let Some(secret) = self.secret {
-            request = request.header(SECRET, secret.expose());
+            request = request.header(SECRET_HEADER, secret.expose());
         }
         if let Some(stream_id) = stream_id {
-            request = request.header(STREAM_ID, stream_id);
+            request = request.header(STREAM_ID_HEADER, stream_id);
         }
         match tokio::time::timeout(timeout, request.body(body).send()).await {
             Ok(Ok(response)) => Ok(response),
@@ -272,22 +281,22 @@ impl Session<'_> {
 }
 
 /// Returns whether a call may be batched with others.
-fn travels(call: &Call) -> bool {
+fn is_batchable(call: &Call) -> bool {
     !matches!(call.r#type(), call::Type::Register | call::Type::Attach | call::Type::Tell)
 }
 
 /// Returns the capacity of the call queue; the link is dropped when it is full. A registration is followed by an update
 /// for every task at once. If those did not fit, every registration would end in a dropped link.
-fn calls_max(tasks_max: usize) -> usize {
-    let calls = tasks_max.saturating_mul(UPDATES_PER_TASK).saturating_add(OTHER_CALLS);
+fn queue_capacity(max_tasks: usize) -> usize {
+    let calls = max_tasks.saturating_mul(UPDATES_PER_TASK).saturating_add(OTHER_CALLS_CAPACITY);
     calls.min(tokio::sync::Semaphore::MAX_PERMITS)
 }
 
-async fn refusal(response: Response) -> String {
+async fn rejection_reason(response: Response) -> String {
     let status = response.status();
     let text = tokio::time::timeout(Duration::from_secs(1), response.text()).await;
     let text = text.ok().and_then(Result::ok).unwrap_or_default();
-    format!("rejected with {status}: {}", text.chars().take(REASON_BYTES).collect::<String>())
+    format!("rejected with {status}: {}", text.chars().take(MAX_REASON_CHARS).collect::<String>())
 }
 
 /// Formats an HTTP error with its chain of causes, since the top-level message says little.
@@ -337,7 +346,7 @@ mod tests {
     fn the_call_queue_fits_all_updates_of_a_registration_and_one_retry() {
         let config = Config::new(v1::AgentInfo::default(), "10.0.0.1", [0; 32]);
         let mut agent = full_agent(&config);
-        let (sender, _calls) = mpsc::channel(calls_max(config.max_tasks));
+        let (sender, _calls) = mpsc::channel(queue_capacity(config.max_tasks));
         let registered = event::Registered {
             agent_id: Some(v1::AgentId { value: Some("a".to_owned()) }),
             ping_interval_ms: Some(3_600_000),

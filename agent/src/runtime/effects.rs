@@ -5,24 +5,24 @@ use tepui_proto::tepui::agent_link::Call;
 use tokio::sync::mpsc::error::TrySendError;
 
 use super::EventLoop;
-use super::handle::Outgoing;
-use super::observed::Count;
-use crate::containerizer::Owner;
+use super::handle::OutgoingCall;
+use super::observed::Counter;
+use crate::containerizer::ContainerOwner;
 use crate::fail_point;
 
 /// Minimum budget that a framework message takes, so that the number of queued messages is bounded too.
-const MESSAGE_KIB_MIN: usize = 64;
+const MIN_MESSAGE_KIB: usize = 64;
 
 impl EventLoop {
-    pub(super) fn carry_out(&mut self, effect: Effect) {
-        self.observed.see_effect(&effect);
+    pub(super) fn perform(&mut self, effect: Effect) {
+        self.stats.record_effect(&effect);
         match effect {
-            Effect::Checkpoint { id, record } => self.journal.gather(id, record),
+            Effect::Checkpoint { id, record } => self.journal.buffer(id, record),
             Effect::Send(call) => {
                 let is_update = call.update.is_some();
                 self.send(*call);
                 if is_update {
-                    fail_point::pass("update-sent");
+                    fail_point::hit("update-sent");
                 }
             }
             Effect::Reconnect { reason } => {
@@ -34,68 +34,69 @@ impl EventLoop {
                 self.masters.send_replace(masters);
             }
             Effect::Launch(launch) => {
-                fail_point::pass("launch-begins");
+                fail_point::hit("launch-begins");
                 self.containers.launch(*launch);
             }
-            Effect::CancelLaunch { container_id } => self.containers.give_up(&container_id),
-            Effect::Probe(probe) => self.containers.probe(*probe),
-            Effect::Resize { executor, limits: allowance } => self.containers.resize(&executor, &allowance),
+            Effect::CancelLaunch { container_id } => self.containers.cancel_launch(&container_id),
+            Effect::Probe(probe) => self.containers.run_check(*probe),
+            Effect::Resize { executor, limits } => self.containers.resize(&executor, &limits),
             Effect::Kill { task, grace_ms } => {
-                fail_point::pass("kill-begins");
-                self.containers.kill(&Owner::Task(task), grace_ms);
+                fail_point::hit("kill-begins");
+                self.containers.kill(&ContainerOwner::Task(task), grace_ms);
             }
-            Effect::Volumes { destroy, create } => self.containers.volumes(&destroy, &create),
+            Effect::Volumes { destroy, create } => self.containers.update_volumes(&destroy, &create),
             Effect::LaunchExecutor(launch) => {
-                fail_point::pass("executor-begins");
+                fail_point::hit("executor-begins");
                 self.containers.launch(*launch);
             }
             Effect::KillExecutor { executor, grace_ms } => {
-                self.containers.kill(&Owner::Executor(executor), grace_ms);
+                self.containers.kill(&ContainerOwner::Executor(executor), grace_ms);
             }
-            Effect::ExposeVolumes(show) => self.containers.show_volumes(*show),
+            Effect::ExposeVolumes(request) => self.containers.expose_volumes(*request),
             Effect::ExecutorForgotten { executor, container_id } => {
                 tracing::debug!(%executor, container_id, "executor forgotten");
                 self.containers.forget(container_id);
-                fail_point::pass("executor-forgotten");
+                fail_point::hit("executor-forgotten");
             }
             Effect::ToExecutor { connection, event } => {
                 self.executors.push(connection, &event);
-                fail_point::pass("executor-told");
+                fail_point::hit("executor-told");
             }
             Effect::CloseExecutor { connection } => self.executors.close(connection),
             Effect::Forgotten { task, container_id } => {
                 tracing::debug!(%task, container_id, "task forgotten");
                 self.containers.forget(container_id);
-                fail_point::pass("task-forgotten");
+                fail_point::hit("task-forgotten");
             }
             Effect::WakeAt { mono_ms } => self.set_wake(mono_ms),
-            Effect::Shutdown { message } => self.leaving = Some(message),
-            Effect::Log(note) => {
-                self.observed.see_note(&note);
-                self.notes.write(&note, self.clock.now().mono_ms);
+            Effect::Shutdown { message } => self.shutdown_message = Some(message),
+            Effect::Log(entry) => {
+                self.stats.record_event(&entry);
+                self.logger.write(&entry, self.clock.now().mono_ms);
             }
         }
     }
 
     fn send(&mut self, call: Call) {
         let Some(calls) = &self.calls else { return };
-        let room = match &call.message {
+        let permit = match &call.message {
             None => None,
             Some(message) => {
                 // Executors can send faster than the master accepts. Drop best-effort messages rather than lose the
                 // link.
-                let kib = message.data().len().div_ceil(1024).max(MESSAGE_KIB_MIN);
-                let room = u32::try_from(kib).ok();
-                let room = room.and_then(|kib| self.message_room.clone().try_acquire_many_owned(kib).ok());
-                if room.is_none() {
-                    self.observed.add(Count::DroppedMessages, 1);
+                let kib = message.data().len().div_ceil(1024).max(MIN_MESSAGE_KIB);
+                let permit = u32::try_from(kib).ok();
+                let permit =
+                    permit.and_then(|kib| self.message_budget.clone().try_acquire_many_owned(kib).ok());
+                if permit.is_none() {
+                    self.stats.add(Counter::DroppedMessages, 1);
                     return;
                 }
-                self.observed.add(Count::Messages, 1);
-                room
+                self.stats.add(Counter::Messages, 1);
+                permit
             }
         };
-        match calls.try_send(Outgoing { call, _room: room }) {
+        match calls.try_send(OutgoingCall { call, _permit: permit }) {
             Ok(()) => return,
             // Disconnect from a master that cannot keep up. The next registration sends it the full state.
             Err(TrySendError::Full(_)) => {

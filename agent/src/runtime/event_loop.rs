@@ -10,25 +10,25 @@ use tokio_util::sync::CancellationToken;
 
 use super::ExecutorStreams;
 use super::clock::Clock;
-use super::handle::{LinkNews, Message, Outgoing};
-use super::notes::Notes;
-use super::observed::Observed;
+use super::handle::{LinkEvent, LoopMessage, OutgoingCall};
+use super::notes::EventLogger;
+use super::observed::AgentStats;
 use crate::Error;
 use crate::checkpoint::Journal;
 use crate::containerizer::Containerizer;
 use crate::fail_point;
 
 /// Memory budget for executor messages that are queued for the master.
-const MESSAGE_ROOM_KIB: usize = 64 << 10;
+const MESSAGE_BUDGET_KIB: usize = 64 << 10;
 
 /// The components that the event loop is built from.
-pub(crate) struct Parts {
+pub(crate) struct EventLoopParts {
     pub(crate) agent: Agent,
-    pub(crate) messages: mpsc::Receiver<Message>,
+    pub(crate) messages: mpsc::Receiver<LoopMessage>,
     pub(crate) journal: Journal,
     pub(crate) durable: watch::Receiver<u64>,
     pub(crate) containers: Containerizer,
-    pub(crate) observed: Arc<Observed>,
+    pub(crate) stats: Arc<AgentStats>,
     pub(crate) executors: ExecutorStreams,
     /// Master addresses as last reported by a master.
     pub(crate) masters: watch::Sender<Vec<String>>,
@@ -39,48 +39,48 @@ pub(crate) struct EventLoop {
     pub(super) agent: Agent,
     pub(super) journal: Journal,
     pub(super) containers: Containerizer,
-    pub(super) observed: Arc<Observed>,
+    pub(super) stats: Arc<AgentStats>,
     pub(super) executors: ExecutorStreams,
     pub(super) masters: watch::Sender<Vec<String>>,
-    messages: mpsc::Receiver<Message>,
+    messages: mpsc::Receiver<LoopMessage>,
     durable: watch::Receiver<u64>,
     stop: CancellationToken,
     pub(super) clock: Clock,
-    pub(super) notes: Notes,
+    pub(super) logger: EventLogger,
     pub(super) wake_at: Option<Instant>,
     /// Number of the link's latest attempt; `calls` is its call queue while it lasts.
     attempt: u64,
-    pub(super) calls: Option<mpsc::Sender<Outgoing>>,
+    pub(super) calls: Option<mpsc::Sender<OutgoingCall>>,
     /// Remaining budget for executor messages queued for the master, in KiB.
-    pub(super) message_room: Arc<Semaphore>,
+    pub(super) message_budget: Arc<Semaphore>,
     /// The link was dropped on this side and the core has not been notified yet.
     pub(super) link_lost: bool,
     /// Set when the core requests a shutdown, with its message.
-    pub(super) leaving: Option<String>,
+    pub(super) shutdown_message: Option<String>,
 }
 
 impl EventLoop {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { agent, messages, journal, durable, containers, executors, masters, observed, stop } =
+    pub(crate) fn new(parts: EventLoopParts) -> Self {
+        let EventLoopParts { agent, messages, journal, durable, containers, executors, masters, stats, stop } =
             parts;
         Self {
             agent,
             journal,
             containers,
-            observed,
+            stats,
             executors,
             masters,
             messages,
             durable,
             stop,
             clock: Clock::start(),
-            notes: Notes::new(),
+            logger: EventLogger::new(),
             wake_at: None,
             attempt: 0,
             calls: None,
-            message_room: Arc::new(Semaphore::new(MESSAGE_ROOM_KIB)),
+            message_budget: Arc::new(Semaphore::new(MESSAGE_BUDGET_KIB)),
             link_lost: false,
-            leaving: None,
+            shutdown_message: None,
         }
     }
 
@@ -88,13 +88,13 @@ impl EventLoop {
     ///
     /// # Errors
     /// The checkpoint can no longer be written.
-    pub(crate) async fn run(mut self, first: Vec<Input>) -> Result<Option<String>, Error> {
-        for input in first {
+    pub(crate) async fn run(mut self, initial: Vec<Input>) -> Result<Option<String>, Error> {
+        for input in initial {
             self.handle(input).await?;
         }
-        fail_point::pass("recovery-handled");
-        self.observed.set_recovered();
-        while self.leaving.is_none() {
+        fail_point::hit("recovery-handled");
+        self.stats.set_recovered();
+        while self.shutdown_message.is_none() {
             let wake_at = self.wake_at;
             let wake = async move {
                 match wake_at {
@@ -105,12 +105,12 @@ impl EventLoop {
             tokio::select! {
                 () = self.stop.cancelled() => return Ok(None),
                 changed = self.durable.changed() => {
-                    changed.map_err(|_| Error::Ended("journal"))?;
+                    changed.map_err(|_| Error::ComponentStopped("journal"))?;
                     let id = *self.durable.borrow_and_update();
                     self.handle(Input::Checkpointed { id }).await?;
                 }
                 message = self.messages.recv() => match message {
-                    Some(message) => self.take(message).await?,
+                    Some(message) => self.on_message(message).await?,
                     None => return Ok(None),
                 },
                 () = wake => {
@@ -119,36 +119,38 @@ impl EventLoop {
                 }
             }
         }
-        Ok(self.leaving)
+        Ok(self.shutdown_message)
     }
 
-    async fn take(&mut self, message: Message) -> Result<(), Error> {
+    async fn on_message(&mut self, message: LoopMessage) -> Result<(), Error> {
         match message {
-            Message::Input(input) => {
-                fail_point::pass_input(&input);
+            LoopMessage::Input(input) => {
+                fail_point::hit_for_input(&input);
                 self.handle(input).await
             }
-            Message::Look(look) => {
-                look(&self.agent);
+            LoopMessage::Query(query) => {
+                query(&self.agent);
                 Ok(())
             }
-            Message::Link { attempt, news: LinkNews::Open { calls } } => {
+            LoopMessage::Link { attempt, event: LinkEvent::Open { calls } } => {
                 self.attempt = attempt;
                 self.calls = Some(calls);
-                fail_point::pass("master-reached");
+                fail_point::hit("master-reached");
                 self.handle(Input::LinkUp).await
             }
             // The attempt has been abandoned or superseded.
-            Message::Link { attempt, .. } if attempt != self.attempt || self.calls.is_none() => Ok(()),
-            Message::Link { news: LinkNews::Event(event), .. } => {
-                fail_point::pass_event(&event);
+            LoopMessage::Link { attempt, .. } if attempt != self.attempt || self.calls.is_none() => Ok(()),
+            LoopMessage::Link { event: LinkEvent::Received(event), .. } => {
+                fail_point::hit_for_event(&event);
                 self.handle(Input::MasterEvent(event)).await
             }
-            Message::Link { news: LinkNews::Taken(call), .. } => self.handle(Input::CallAccepted(call)).await,
-            Message::Link { news: LinkNews::AttachRefused, .. } => {
+            LoopMessage::Link { event: LinkEvent::CallAccepted(call), .. } => {
+                self.handle(Input::CallAccepted(call)).await
+            }
+            LoopMessage::Link { event: LinkEvent::ReregisterRejected, .. } => {
                 self.handle(Input::ReregisterRejected).await
             }
-            Message::Link { news: LinkNews::Closed, .. } => {
+            LoopMessage::Link { event: LinkEvent::Closed, .. } => {
                 self.calls = None;
                 self.handle(Input::LinkDown).await
             }
@@ -158,16 +160,16 @@ impl EventLoop {
     async fn handle(&mut self, input: Input) -> Result<(), Error> {
         let mut next = Some(input);
         while let Some(input) = next.take() {
-            self.observed.see_input(&input);
+            self.stats.record_input(&input);
             let mut effects: Vec<Effect> = Vec::new();
             self.agent.handle(self.clock.now(), input, &mut effects);
             for effect in effects {
-                self.carry_out(effect);
+                self.perform(effect);
             }
-            if !self.journal.hand_over().await {
-                return Err(Error::Ended("journal"));
+            if !self.journal.submit().await {
+                return Err(Error::ComponentStopped("journal"));
             }
-            self.notes.catch_up(self.clock.now().mono_ms);
+            self.logger.log_suppressed(self.clock.now().mono_ms);
             next = std::mem::take(&mut self.link_lost).then_some(Input::LinkDown);
         }
         Ok(())

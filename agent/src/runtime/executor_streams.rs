@@ -16,70 +16,70 @@ use tepui_proto::{MediaType, wire};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::Handle;
+use super::LoopHandle;
 
 /// Queue limits per executor. A launch can carry 50 MB of executor data.
-const RECORDS_MAX: usize = 16_384;
-const BYTES_MAX: usize = 512 << 20;
+const MAX_QUEUED_RECORDS: usize = 16_384;
+const MAX_QUEUED_BYTES: usize = 512 << 20;
 
 /// Shared table of all executor streams.
 #[derive(Clone)]
 pub(crate) struct ExecutorStreams {
-    table: Arc<Mutex<Table>>,
+    table: Arc<Mutex<StreamTable>>,
     /// Each stream sends its ID here once, so the number of streams bounds the queue.
-    gone: mpsc::UnboundedSender<u64>,
+    closed: mpsc::UnboundedSender<u64>,
 }
 
 #[derive(Default)]
-struct Table {
-    last: u64,
-    open: BTreeMap<u64, Outlet>,
+struct StreamTable {
+    last_id: u64,
+    open: BTreeMap<u64, EventSender>,
     owners: BTreeMap<u64, ExecutorKey>,
 }
 
-struct Outlet {
+struct EventSender {
     records: mpsc::Sender<Bytes>,
-    waiting: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
     media: MediaType,
 }
 
 /// The reading end of a stream, with one record per item. Dropping it reports that the executor disconnected.
-pub(crate) struct Inlet {
+pub(crate) struct EventReceiver {
     id: u64,
     records: mpsc::Receiver<Bytes>,
-    waiting: Arc<AtomicUsize>,
-    gone: mpsc::UnboundedSender<u64>,
+    queued_bytes: Arc<AtomicUsize>,
+    closed: mpsc::UnboundedSender<u64>,
 }
 
 impl ExecutorStreams {
     /// Returns an empty table and a receiver for the IDs of streams that have ended.
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<u64>) {
-        let (gone, ended) = mpsc::unbounded_channel();
-        (Self { table: Arc::default(), gone }, ended)
+        let (closed, ended) = mpsc::unbounded_channel();
+        (Self { table: Arc::default(), closed }, ended)
     }
 
     /// Opens a stream whose events are encoded as `media`.
-    pub(crate) fn open(&self, executor: ExecutorKey, media: MediaType) -> (u64, Inlet) {
-        let (sender, records) = mpsc::channel(RECORDS_MAX);
-        let waiting = Arc::new(AtomicUsize::new(0));
+    pub(crate) fn open(&self, executor: ExecutorKey, media: MediaType) -> (u64, EventReceiver) {
+        let (sender, records) = mpsc::channel(MAX_QUEUED_RECORDS);
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
         let mut table = self.table();
-        table.last += 1;
-        let id = table.last;
-        table.open.insert(id, Outlet { records: sender, waiting: waiting.clone(), media });
+        table.last_id += 1;
+        let id = table.last_id;
+        table.open.insert(id, EventSender { records: sender, queued_bytes: queued_bytes.clone(), media });
         table.owners.insert(id, executor);
-        (id, Inlet { id, records, waiting, gone: self.gone.clone() })
+        (id, EventReceiver { id, records, queued_bytes, closed: self.closed.clone() })
     }
 
     /// Queues an event. If the queue is full, closes the stream, which is reported like any other disconnect.
     pub(crate) fn push(&self, id: u64, event: &Event) {
         let mut table = self.table();
-        let Some(outlet) = table.open.get(&id) else { return };
-        let record = wire::encode_record(outlet.media, event);
+        let Some(sender) = table.open.get(&id) else { return };
+        let record = wire::encode_record(sender.media, event);
         // An event above the byte limit is allowed if the queue is empty.
-        let (bytes, waiting) = (record.len(), outlet.waiting.load(Ordering::Relaxed));
-        let fits = waiting == 0 || waiting.saturating_add(bytes) <= BYTES_MAX;
-        outlet.waiting.fetch_add(bytes, Ordering::Relaxed);
-        if !fits || outlet.records.try_send(record).is_err() {
+        let (bytes, queued_bytes) = (record.len(), sender.queued_bytes.load(Ordering::Relaxed));
+        let fits = queued_bytes == 0 || queued_bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES;
+        sender.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if !fits || sender.records.try_send(record).is_err() {
             tracing::warn!(connection = id, "disconnecting an executor that does not read its events");
             table.open.remove(&id);
         }
@@ -94,7 +94,7 @@ impl ExecutorStreams {
     pub(crate) async fn watch(
         self,
         mut ended: mpsc::UnboundedReceiver<u64>,
-        handle: Handle,
+        handle: LoopHandle,
         stop: CancellationToken,
     ) {
         loop {
@@ -109,34 +109,34 @@ impl ExecutorStreams {
                 table.owners.remove(&id)
             };
             if let Some(executor) = executor {
-                handle.input(Input::ExecutorDisconnected { executor, connection: id }).await;
+                handle.send_input(Input::ExecutorDisconnected { executor, connection: id }).await;
             }
         }
         self.table().open.clear();
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, StreamTable> {
         // Nothing panics while the lock is held, and the table would be consistent even then.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Stream for Inlet {
+impl Stream for EventReceiver {
     type Item = Result<Bytes, Infallible>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.records.poll_recv(context).map(|record| {
             let record = record?;
-            self.waiting.fetch_sub(record.len(), Ordering::Relaxed);
+            self.queued_bytes.fetch_sub(record.len(), Ordering::Relaxed);
             Some(Ok(record))
         })
     }
 }
 
-impl Drop for Inlet {
+impl Drop for EventReceiver {
     fn drop(&mut self) {
         // The receiver is only gone when the agent is stopping.
-        let _unheard = self.gone.send(self.id);
+        let _ignored = self.closed.send(self.id);
     }
 }
 
@@ -154,25 +154,25 @@ mod tests {
     #[tokio::test]
     async fn queued_events_are_delivered_before_the_stream_closes() {
         let (streams, mut ended) = ExecutorStreams::new();
-        let (id, mut inlet) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
+        let (id, mut receiver) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
         streams.push(id, &event());
         streams.close(id);
         streams.push(id, &event());
-        assert_eq!(inlet.next().await.unwrap().unwrap(), &b"19\n{\"type\":\"SHUTDOWN\"}"[..]);
-        assert!(inlet.next().await.is_none());
-        drop(inlet);
+        assert_eq!(receiver.next().await.unwrap().unwrap(), &b"19\n{\"type\":\"SHUTDOWN\"}"[..]);
+        assert!(receiver.next().await.is_none());
+        drop(receiver);
         assert_eq!(ended.recv().await, Some(id));
     }
 
     #[test]
     fn an_executor_that_does_not_read_is_disconnected() {
         let (streams, mut ended) = ExecutorStreams::new();
-        let (id, inlet) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
-        for _ in 0..=RECORDS_MAX {
+        let (id, receiver) = streams.open(ExecutorKey::new("f", "e"), MediaType::Json);
+        for _ in 0..=MAX_QUEUED_RECORDS {
             streams.push(id, &event());
         }
         assert!(streams.table().open.is_empty());
-        drop(inlet);
+        drop(receiver);
         assert_eq!(ended.try_recv(), Ok(id));
     }
 }

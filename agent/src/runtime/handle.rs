@@ -7,58 +7,58 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use super::ExecutorStreams;
 
 /// Capacity of the event loop's queue.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// A message to the event loop.
-pub(crate) enum Message {
+pub(crate) enum LoopMessage {
     Input(Input),
     /// An event on the master link. It is dropped unless it is from the latest attempt.
     Link {
         attempt: u64,
-        news: LinkNews,
+        event: LinkEvent,
     },
-    Look(Box<dyn FnOnce(&Agent) + Send>),
+    Query(Box<dyn FnOnce(&Agent) + Send>),
 }
 
 /// A call queued for the master. An executor message also holds its share of the message budget.
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingCall {
     pub(crate) call: Call,
-    pub(crate) _room: Option<OwnedSemaphorePermit>,
+    pub(crate) _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// An event on the master link.
-pub(crate) enum LinkNews {
+pub(crate) enum LinkEvent {
     /// A new attempt has started. Calls go into this queue, and the first must be REGISTER or ATTACH.
     Open {
-        calls: mpsc::Sender<Outgoing>,
+        calls: mpsc::Sender<OutgoingCall>,
     },
-    Event(Box<Event>),
+    Received(Box<Event>),
     /// The master has accepted this call and any calls batched with it.
-    Taken(Box<Call>),
+    CallAccepted(Box<Call>),
     /// The master rejected re-registration by ATTACH.
-    AttachRefused,
+    ReregisterRejected,
     Closed,
 }
 
 /// Cloneable handle to the event loop.
 #[derive(Clone)]
-pub(crate) struct Handle {
-    messages: mpsc::Sender<Message>,
+pub(crate) struct LoopHandle {
+    messages: mpsc::Sender<LoopMessage>,
     executors: ExecutorStreams,
 }
 
 /// The receiving ends of a handle's queues. The creator of the handle must drain them.
-pub(crate) struct Queues {
-    pub(crate) messages: mpsc::Receiver<Message>,
+pub(crate) struct LoopReceivers {
+    pub(crate) messages: mpsc::Receiver<LoopMessage>,
     /// IDs of executor streams that have ended.
     pub(crate) ended_streams: mpsc::UnboundedReceiver<u64>,
 }
 
-impl Handle {
-    pub(crate) fn new() -> (Self, Queues) {
-        let (messages, receiver) = mpsc::channel(QUEUE);
+impl LoopHandle {
+    pub(crate) fn new() -> (Self, LoopReceivers) {
+        let (messages, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (executors, ended_streams) = ExecutorStreams::new();
-        (Self { messages, executors }, Queues { messages: receiver, ended_streams })
+        (Self { messages, executors }, LoopReceivers { messages: receiver, ended_streams })
     }
 
     /// Returns the executor event streams.
@@ -67,31 +67,31 @@ impl Handle {
     }
 
     /// Sends an input to the core. It is dropped if the agent is stopping.
-    pub(crate) async fn input(&self, input: Input) {
-        self.send(Message::Input(input)).await;
+    pub(crate) async fn send_input(&self, input: Input) {
+        self.send(LoopMessage::Input(input)).await;
     }
 
     /// Sends a link event. Returns `false` if the agent is stopping.
-    pub(crate) async fn link(&self, attempt: u64, news: LinkNews) -> bool {
-        self.send(Message::Link { attempt, news }).await
+    pub(crate) async fn send_link_event(&self, attempt: u64, event: LinkEvent) -> bool {
+        self.send(LoopMessage::Link { attempt, event }).await
     }
 
-    /// Runs `look` on the core and returns its result, or `None` if the agent is stopping. It runs in the event loop
+    /// Runs `read` on the core and returns its result, or `None` if the agent is stopping. It runs in the event loop
     /// and must be quick.
-    pub(crate) async fn look<T: Send + 'static>(
+    pub(crate) async fn query<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Agent) -> T + Send + 'static,
+        read: impl FnOnce(&Agent) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
-        let message = Message::Look(Box::new(move |agent: &Agent| {
+        let message = LoopMessage::Query(Box::new(move |agent: &Agent| {
             // The caller may have stopped waiting.
-            let _unheard = sender.send(look(agent));
+            let _ignored = sender.send(read(agent));
         }));
         self.send(message).await;
         receiver.await.ok()
     }
 
-    async fn send(&self, message: Message) -> bool {
+    async fn send(&self, message: LoopMessage) -> bool {
         self.messages.send(message).await.is_ok()
     }
 }

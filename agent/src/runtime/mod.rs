@@ -9,7 +9,7 @@ mod notes;
 mod observed;
 
 pub(crate) use clock::milliseconds;
-pub(crate) use event_loop::{EventLoop, Parts};
+pub(crate) use event_loop::{EventLoop, EventLoopParts};
 pub(crate) use executor_streams::ExecutorStreams;
-pub(crate) use handle::{Handle, LinkNews, Outgoing, Queues};
-pub(crate) use observed::{Count, Observed};
+pub(crate) use handle::{LinkEvent, LoopHandle, LoopReceivers, OutgoingCall};
+pub(crate) use observed::{AgentStats, Counter};

@@ -1,4 +1,4 @@
-//! Logs the core's notes. Notes that executors and frameworks can trigger at any rate are limited to a few lines per
+//! Logs the core's events. Those that executors and frameworks can trigger at any rate are limited to a few lines per
 //! second, plus a count of those suppressed, so that they cannot flood the log.
 
 use tepui_agent_core::LogEvent;
@@ -7,26 +7,26 @@ use tepui_proto::lines::Lines;
 /// Enough to identify the source of a flood.
 const LINES_PER_SECOND: u32 = 10;
 
-pub(super) struct Notes {
+pub(super) struct EventLogger {
     updates: Lines,
     messages: Lines,
 }
 
-impl Notes {
+impl EventLogger {
     pub(super) fn new() -> Self {
         Self { updates: Lines::new(LINES_PER_SECOND), messages: Lines::new(LINES_PER_SECOND) }
     }
 
-    /// Logs a note, unless its kind is over the rate limit.
-    pub(super) fn write(&mut self, note: &LogEvent, now_ms: u64) {
-        self.catch_up(now_ms);
-        if self.lines(note).is_none_or(|lines| lines.pass(now_ms)) {
-            log(note);
+    /// Logs an event, unless its kind is over the rate limit.
+    pub(super) fn write(&mut self, event: &LogEvent, now_ms: u64) {
+        self.log_suppressed(now_ms);
+        if self.rate_limiter(event).is_none_or(|limiter| limiter.pass(now_ms)) {
+            log(event);
         }
     }
 
-    /// Logs how many notes were suppressed in a second that has ended.
-    pub(super) fn catch_up(&mut self, now_ms: u64) {
+    /// Logs how many events were suppressed in a second that has ended.
+    pub(super) fn log_suppressed(&mut self, now_ms: u64) {
         if let Some(more) = self.updates.left_out(now_ms) {
             tracing::warn!(
                 more,
@@ -38,9 +38,9 @@ impl Notes {
         }
     }
 
-    /// Returns the rate limiter for a note. Only notes that peers can trigger at any rate have one.
-    fn lines(&mut self, note: &LogEvent) -> Option<&mut Lines> {
-        match note {
+    /// Returns the rate limiter for an event. Only events that peers can trigger at any rate have one.
+    fn rate_limiter(&mut self, event: &LogEvent) -> Option<&mut Lines> {
+        match event {
             LogEvent::UpdateRejected { .. } => Some(&mut self.updates),
             LogEvent::MessageDropped { .. } => Some(&mut self.messages),
             _ => None,
@@ -48,14 +48,14 @@ impl Notes {
     }
 }
 
-fn log(note: &LogEvent) {
-    match note {
+fn log(event: &LogEvent) {
+    match event {
         LogEvent::TaskState { task, state } => {
             tracing::info!(%task, state = state.as_str_name(), "task state")
         }
         LogEvent::TaskAccepted { task, launch_seq } => tracing::debug!(%task, launch_seq, "task accepted"),
-        note if note.is_warning() => tracing::warn!("{note}"),
-        note => tracing::info!("{note}"),
+        event if event.is_warning() => tracing::warn!("{event}"),
+        event => tracing::info!("{event}"),
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
         let writer = log.clone();
         let subscriber =
             tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
-        let refused = LogEvent::UpdateRejected {
+        let rejected = LogEvent::UpdateRejected {
             executor: ExecutorKey::new("f", "e"),
             task_id: "stranger".to_owned(),
             state: TaskState::TaskRunning,
@@ -98,18 +98,18 @@ mod tests {
             LogEvent::MessageDropped { framework_id: "f".to_owned(), executor_id: "chatterbox".to_owned() };
         let state = LogEvent::TaskState { task: TaskKey::new("f", "quiet"), state: TaskState::TaskFinished };
         tracing::subscriber::with_default(subscriber, || {
-            let mut notes = Notes::new();
+            let mut logger = EventLogger::new();
             for _ in 0..10_000 {
-                notes.write(&refused, 5_000);
-                notes.write(&dropped, 5_000);
+                logger.write(&rejected, 5_000);
+                logger.write(&dropped, 5_000);
             }
-            notes.write(&state, 5_001);
-            notes.catch_up(5_999);
-            notes.catch_up(6_000);
-            notes.catch_up(6_001);
+            logger.write(&state, 5_001);
+            logger.log_suppressed(5_999);
+            logger.log_suppressed(6_000);
+            logger.log_suppressed(6_001);
         });
         let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-        let count = |wanted: &str| text.lines().filter(|line| line.contains(wanted)).count();
+        let count = |expected: &str| text.lines().filter(|line| line.contains(expected)).count();
         assert_eq!((count("stranger"), count("chatterbox"), count("quiet")), (10, 10, 1), "{text}");
         assert_eq!(count("more=9990"), 2, "{text}");
     }

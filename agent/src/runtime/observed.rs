@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 /// Counters since the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Count {
+pub(crate) enum Counter {
     TasksFinished,
     TasksFailed,
     TasksKilled,
@@ -30,10 +30,10 @@ pub(crate) enum Count {
     LaunchErrors,
     ExecutorsTerminated,
     SandboxesRemoved,
-    SandboxesStuck,
+    SandboxRemovalsFailed,
 }
 
-impl Count {
+impl Counter {
     /// All counters, in index order.
     pub(crate) const ALL: [Self; 15] = [
         Self::TasksFinished,
@@ -50,10 +50,10 @@ impl Count {
         Self::LaunchErrors,
         Self::ExecutorsTerminated,
         Self::SandboxesRemoved,
-        Self::SandboxesStuck,
+        Self::SandboxRemovalsFailed,
     ];
 
-    fn of_end(state: TaskState) -> Option<Self> {
+    fn for_terminal_state(state: TaskState) -> Option<Self> {
         match state {
             TaskState::TaskFinished => Some(Self::TasksFinished),
             TaskState::TaskFailed => Some(Self::TasksFailed),
@@ -68,8 +68,8 @@ impl Count {
 }
 
 /// Counters and status shared by all components of an agent.
-pub(crate) struct Observed {
-    counts: [AtomicU64; Count::ALL.len()],
+pub(crate) struct AgentStats {
+    counts: [AtomicU64; Counter::ALL.len()],
     recovered: AtomicBool,
     recovery_ms: AtomicU64,
     started: Instant,
@@ -78,7 +78,7 @@ pub(crate) struct Observed {
     changes: watch::Sender<u64>,
 }
 
-impl Observed {
+impl AgentStats {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             counts: Default::default(),
@@ -94,12 +94,12 @@ impl Observed {
         self.started.elapsed()
     }
 
-    pub(crate) fn count(&self, what: Count) -> u64 {
-        self.counts[what as usize].load(Ordering::Relaxed)
+    pub(crate) fn count(&self, counter: Counter) -> u64 {
+        self.counts[counter as usize].load(Ordering::Relaxed)
     }
 
-    pub(crate) fn add(&self, what: Count, number: u64) {
-        self.counts[what as usize].fetch_add(number, Ordering::Relaxed);
+    pub(crate) fn add(&self, counter: Counter, number: u64) {
+        self.counts[counter as usize].fetch_add(number, Ordering::Relaxed);
     }
 
     /// Marks recovery as finished, so that endpoints can serve requests about tasks.
@@ -113,7 +113,7 @@ impl Observed {
     }
 
     /// Returns how long recovery took.
-    pub(crate) fn recovery(&self) -> Duration {
+    pub(crate) fn recovery_time(&self) -> Duration {
         Duration::from_millis(self.recovery_ms.load(Ordering::Relaxed))
     }
 
@@ -131,41 +131,41 @@ impl Observed {
         self.changes.subscribe()
     }
 
-    pub(super) fn see_input(&self, input: &Input) {
+    pub(super) fn record_input(&self, input: &Input) {
         match input {
             Input::LaunchFailed { .. } | Input::ExecutorLaunchFailed { .. } => {
-                self.add(Count::LaunchErrors, 1)
+                self.add(Counter::LaunchErrors, 1)
             }
-            Input::Exited { .. } | Input::ExecutorExited { .. } => self.add(Count::ExecutorsTerminated, 1),
+            Input::Exited { .. } | Input::ExecutorExited { .. } => self.add(Counter::ExecutorsTerminated, 1),
             _ => {}
         }
     }
 
-    pub(super) fn see_effect(&self, effect: &Effect) {
+    pub(super) fn record_effect(&self, effect: &Effect) {
         // Messages to the master are counted where they are queued or dropped.
         if let Effect::ToExecutor { event, .. } = effect
             && event.message.is_some()
         {
-            self.add(Count::Messages, 1);
+            self.add(Counter::Messages, 1);
         }
     }
 
-    fn announce(&self) {
+    fn notify_watchers(&self) {
         self.changes.send_modify(|number| *number = number.wrapping_add(1));
     }
 
-    pub(super) fn see_note(&self, note: &LogEvent) {
-        match note {
+    pub(super) fn record_event(&self, event: &LogEvent) {
+        match event {
             LogEvent::TaskState { state, .. } => {
-                self.add(Count::StatusUpdates, 1);
-                if let Some(count) = Count::of_end(*state) {
+                self.add(Counter::StatusUpdates, 1);
+                if let Some(count) = Counter::for_terminal_state(*state) {
                     self.add(count, 1);
                 }
-                self.announce();
+                self.notify_watchers();
             }
-            LogEvent::ExecutorState { .. } => self.announce(),
-            LogEvent::UpdateRejected { .. } => self.add(Count::InvalidUpdates, 1),
-            LogEvent::MessageDropped { .. } => self.add(Count::DroppedMessages, 1),
+            LogEvent::ExecutorState { .. } => self.notify_watchers(),
+            LogEvent::UpdateRejected { .. } => self.add(Counter::InvalidUpdates, 1),
+            LogEvent::MessageDropped { .. } => self.add(Counter::DroppedMessages, 1),
             _ => {}
         }
     }
@@ -179,25 +179,25 @@ mod tests {
 
     #[test]
     fn every_counter_has_its_own_index() {
-        for (place, count) in Count::ALL.into_iter().enumerate() {
-            assert_eq!(count as usize, place);
+        for (index, count) in Counter::ALL.into_iter().enumerate() {
+            assert_eq!(count as usize, index);
         }
     }
 
     #[test]
     fn terminal_task_states_are_counted_and_notify_watchers() {
-        let observed = Observed::new();
-        let mut changes = observed.changes();
-        let note = |state| LogEvent::TaskState { task: TaskKey::new("f", "t"), state };
-        observed.see_note(&note(TaskState::TaskRunning));
-        observed.see_note(&note(TaskState::TaskFailed));
+        let stats = AgentStats::new();
+        let mut changes = stats.changes();
+        let event = |state| LogEvent::TaskState { task: TaskKey::new("f", "t"), state };
+        stats.record_event(&event(TaskState::TaskRunning));
+        stats.record_event(&event(TaskState::TaskFailed));
         assert!(changes.has_changed().unwrap());
         changes.mark_unchanged();
-        assert_eq!(observed.count(Count::TasksFailed), 1);
-        assert_eq!(observed.count(Count::TasksFinished), 0);
-        assert_eq!(observed.count(Count::StatusUpdates), 2);
-        observed.see_input(&Input::LaunchFailed { task: TaskKey::new("f", "t"), message: String::new() });
-        assert_eq!(observed.count(Count::LaunchErrors), 1);
+        assert_eq!(stats.count(Counter::TasksFailed), 1);
+        assert_eq!(stats.count(Counter::TasksFinished), 0);
+        assert_eq!(stats.count(Counter::StatusUpdates), 2);
+        stats.record_input(&Input::LaunchFailed { task: TaskKey::new("f", "t"), message: String::new() });
+        assert_eq!(stats.count(Counter::LaunchErrors), 1);
         assert!(!changes.has_changed().unwrap());
     }
 }

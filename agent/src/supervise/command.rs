@@ -11,50 +11,52 @@ use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, signal, sigprocma
 use nix::unistd::{Pid, chdir, setsid};
 use rustix::process::ioctl_tiocsctty;
 
-use super::confinement::Ready;
-use super::records::{self, Spec};
-use super::streams::Ends;
+use super::confinement::PreparedConfinement;
+use super::records::{self, ContainerSpec};
+use super::streams::StdioFiles;
 use super::vfork;
-use super::view::{self, Joined, Voice};
+use super::view::{self, OpenNamespaces, StatusPipe};
 
 /// Which namespaces the command runs in.
-enum Way {
+enum NamespaceMode {
     /// Those of the shim.
-    None,
-    New(view::Ready),
+    Inherited,
+    New(view::NamespaceSetup),
     /// Those of the parent container.
-    Joined(Joined),
+    Joined(OpenNamespaces),
 }
 
-impl Way {
-    fn of(spec: &Spec) -> io::Result<Self> {
-        match (&spec.view, &spec.outer) {
-            (None, _) => Ok(Self::None),
-            (Some(view), None) => view.ready().map(Self::New),
-            (Some(view), Some(_)) if view.around.is_some() => view.ready().map(Self::New),
-            (Some(view), Some(outer)) => {
-                let started = records::read_started(Path::new(outer))?;
+impl NamespaceMode {
+    fn for_spec(spec: &ContainerSpec) -> io::Result<Self> {
+        match (&spec.namespaces, &spec.parent_dir) {
+            (None, _) => Ok(Self::Inherited),
+            (Some(namespaces), None) => namespaces.prepare().map(Self::New),
+            (Some(namespaces), Some(_)) if namespaces.top_sandbox.is_some() => {
+                namespaces.prepare().map(Self::New)
+            }
+            (Some(namespaces), Some(parent_dir)) => {
+                let started = records::read_started(Path::new(parent_dir))?;
                 let gone = || io::Error::other("the parent container is not running");
-                view.join(started.ok_or_else(gone)?.pid).map(Self::Joined)
+                namespaces.join(started.ok_or_else(gone)?.pid).map(Self::Joined)
             }
         }
     }
 
     /// Selects the PID namespace of the next child. Returns the previous namespace, for restoring it.
-    fn set_out(&self) -> io::Result<Option<File>> {
+    fn switch_pid_namespace(&self) -> io::Result<Option<File>> {
         match self {
-            Self::None => Ok(None),
-            Self::New(view) => view.unshare_processes(),
-            Self::Joined(joined) => joined.join_processes(),
+            Self::Inherited => Ok(None),
+            Self::New(namespaces) => namespaces.unshare_pid_namespace(),
+            Self::Joined(joined) => joined.join_pid_namespace(),
         }
     }
 
     /// Enters the namespaces. Runs between fork and exec.
-    fn go(&self, folder: &CStr) -> io::Result<()> {
+    fn enter(&self, dir: &CStr) -> io::Result<()> {
         match self {
-            Self::None => Ok(()),
-            Self::New(view) => view.enter(),
-            Self::Joined(joined) => joined.enter().and_then(|()| Ok(chdir(folder)?)),
+            Self::Inherited => Ok(()),
+            Self::New(namespaces) => namespaces.enter(),
+            Self::Joined(joined) => joined.enter().and_then(|()| Ok(chdir(dir)?)),
         }
     }
 }
@@ -64,33 +66,34 @@ impl Way {
 ///
 /// # Errors
 /// The command was not started.
-pub(super) fn start(spec: &Spec, ends: Ends) -> io::Result<(Pid, Option<Voice>)> {
-    let at_start =
+pub(super) fn start(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
+    let describe_error =
         |error: &io::Error| format!("failed to start {} in {}: {error}", spec.program, spec.sandbox);
-    if vfork::suits(spec) {
-        let pid =
-            vfork::start(spec, &ends).map_err(|error| io::Error::new(error.kind(), at_start(&error)))?;
+    if vfork::is_supported(spec) {
+        let pid = vfork::start(spec, &streams)
+            .map_err(|error| io::Error::new(error.kind(), describe_error(&error)))?;
         return Ok((pid, None));
     }
-    let way = Way::of(spec)?;
-    let mut voice = if let Way::New(view) = &way { Some(view.voice()?) } else { None };
-    let aside = way.set_out()?;
-    let mut command = command(spec, ends, way)?;
+    let mode = NamespaceMode::for_spec(spec)?;
+    let mut status_pipe =
+        if let NamespaceMode::New(namespaces) = &mode { Some(namespaces.status_pipe()?) } else { None };
+    let previous = mode.switch_pid_namespace()?;
+    let mut command = build_command(spec, streams, mode)?;
     let started = command.spawn();
-    view::back(aside)?;
+    view::restore_pid_namespace(previous)?;
     // From here on, only the child holds the write end of the status pipe.
     drop(command);
     let child = started.map_err(|error| {
-        let reason = match voice.as_mut().and_then(Voice::failure) {
+        let reason = match status_pipe.as_mut().and_then(StatusPipe::failed_step) {
             Some(step) => format!("failed to {step}: {error}"),
-            None => at_start(&error),
+            None => describe_error(&error),
         };
         io::Error::new(error.kind(), reason)
     })?;
-    Ok((Pid::from_raw(child.id().cast_signed()), voice))
+    Ok((Pid::from_raw(child.id().cast_signed()), status_pipe))
 }
 
-fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
+fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode) -> io::Result<Command> {
     let mut command = Command::new(&spec.program);
     if let Some(name) = &spec.name {
         command.arg0(name);
@@ -98,15 +101,15 @@ fn command(spec: &Spec, ends: Ends, way: Way) -> io::Result<Command> {
     command
         .args(&spec.arguments)
         .envs(spec.environment.iter().map(|(name, value)| (name, value)))
-        .stdin(ends.input)
-        .stdout(ends.output)
-        .stderr(ends.errors);
-    if ends.terminal.is_none() {
+        .stdin(streams.input)
+        .stdout(streams.output)
+        .stderr(streams.errors);
+    if streams.terminal.is_none() {
         // Not with a terminal: a session leader gets its own process group anyway.
         command.process_group(0);
     }
-    let folder = CString::new(spec.view.as_ref().map_or("", |view| &view.folder))?;
-    confine(&mut command, spec.confinement.ready()?, ends.terminal, way, folder);
+    let dir = CString::new(spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir))?;
+    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir);
     Ok(command)
 }
 
@@ -121,20 +124,26 @@ pub(super) fn reset_signals() -> io::Result<()> {
 }
 
 #[expect(unsafe_code, reason = "only the child, between fork and exec, can confine itself")]
-fn confine(command: &mut Command, confinement: Ready, terminal: Option<File>, way: Way, folder: CString) {
-    let take_on = move || {
+fn confine(
+    command: &mut Command,
+    confinement: PreparedConfinement,
+    terminal: Option<File>,
+    mode: NamespaceMode,
+    dir: CString,
+) {
+    let setup = move || {
         reset_signals()?;
         if let Some(terminal) = &terminal {
             setsid()?;
             ioctl_tiocsctty(terminal)?;
         }
-        way.go(&folder)?;
-        confinement.take_on()
+        mode.enter(&dir)?;
+        confinement.apply()
     };
     // SAFETY: between fork and exec the child only makes system calls with prepared data and converts error numbers. It
     // does not allocate or take locks. The libc calls that change the user synchronize with other threads, but the
     // child has none.
-    unsafe { command.pre_exec(take_on) };
+    unsafe { command.pre_exec(setup) };
 }
 
 /// Restores the default signal dispositions of this process, and so of the commands that it and its children start.
@@ -143,7 +152,7 @@ fn confine(command: &mut Command, confinement: Ready, terminal: Option<File>, wa
 /// # Errors
 /// A system call fails.
 #[expect(unsafe_code, reason = "signal dispositions are process-wide")]
-pub(super) fn heed_signals() -> io::Result<()> {
+pub(super) fn restore_default_signals() -> io::Result<()> {
     for number in Signal::iterator() {
         // SIGKILL and SIGSTOP cannot be changed. SIGPIPE would kill this process on its first write after the agent has
         // exited.

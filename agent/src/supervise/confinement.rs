@@ -14,14 +14,15 @@ use nix::unistd::{
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use serde::{Deserialize, Serialize};
 
-use super::records::Groups;
+use super::records::CgroupPaths;
 use super::view;
 
 /// Confinement settings, as stored in a container's spec.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Confinement {
     #[serde(default)]
-    pub(crate) groups: Groups,
+    #[serde(rename = "groups")]
+    pub(crate) cgroups: CgroupPaths,
     /// `None` keeps the agent's user.
     #[serde(default)]
     pub(crate) user: Option<User>,
@@ -29,7 +30,8 @@ pub(crate) struct Confinement {
     pub(crate) rlimits: Vec<Rlimit>,
     /// Capabilities to drop from the bounding set, as a bit mask.
     #[serde(default)]
-    pub(crate) without: u64,
+    #[serde(rename = "without")]
+    pub(crate) dropped_capabilities: u64,
     /// Directories to make read-only, as paths seen by the parent container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) read_only: Vec<String>,
@@ -53,11 +55,11 @@ pub(crate) struct Rlimit {
 }
 
 /// A confinement with everything opened and resolved, so that applying it does not allocate.
-pub(super) struct Ready {
+pub(super) struct PreparedConfinement {
     /// Open control files. Writing `0` to one moves the writer into that cgroup.
-    groups: Vec<File>,
+    cgroups: Vec<File>,
     rlimits: Vec<(Resource, u64, u64)>,
-    without: u64,
+    dropped_capabilities: u64,
     read_only: Vec<CString>,
     user: Option<(Uid, Gid, Vec<Gid>)>,
 }
@@ -67,24 +69,24 @@ impl Confinement {
     ///
     /// # Errors
     /// A cgroup no longer exists, or an rlimit has an unknown type.
-    pub(super) fn ready(&self) -> io::Result<Ready> {
-        let open = |folder: &String| {
-            let open = |file| File::options().write(true).open(Path::new(folder).join(file));
+    pub(super) fn prepare(&self) -> io::Result<PreparedConfinement> {
+        let open = |dir: &String| {
+            let open = |file| File::options().write(true).open(Path::new(dir).join(file));
             // `tasks` exists only in cgroup v1. Moving a process' only thread through it blocks no other process,
             // whereas a write to `cgroup.procs` blocks every fork and exit on the host.
             let opened = open("tasks").or_else(|_| open("cgroup.procs"));
             opened.map_err(|error| {
-                io::Error::new(error.kind(), format!("failed to open cgroup {folder}: {error}"))
+                io::Error::new(error.kind(), format!("failed to open cgroup {dir}: {error}"))
             })
         };
         let rlimit = |limit: &Rlimit| {
             let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
-            Ok((resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
+            Ok((rlimit_resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
         };
-        Ok(Ready {
-            groups: self.groups.enter.iter().map(open).collect::<io::Result<_>>()?,
+        Ok(PreparedConfinement {
+            cgroups: self.cgroups.enter.iter().map(open).collect::<io::Result<_>>()?,
             rlimits: self.rlimits.iter().map(rlimit).collect::<io::Result<_>>()?,
-            without: self.without,
+            dropped_capabilities: self.dropped_capabilities,
             read_only: self
                 .read_only
                 .iter()
@@ -104,20 +106,20 @@ impl Confinement {
     /// `work` fails, or this process cannot restore its own user and must not continue.
     pub(super) fn as_user<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let Some(user) = &self.user else { return work() };
-        let own = (geteuid(), getegid(), getgroups()?);
+        let original = (geteuid(), getegid(), getgroups()?);
         let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups)?;
         setegid(Gid::from_raw(user.gid))?;
         seteuid(Uid::from_raw(user.uid))?;
-        let done = work();
-        seteuid(own.0)?;
-        setegid(own.1)?;
-        setgroups(&own.2)?;
-        done
+        let result = work();
+        seteuid(original.0)?;
+        setegid(original.1)?;
+        setgroups(&original.2)?;
+        result
     }
 
     /// Changes the owner of a file that the agent created to the command's user.
-    pub(crate) fn give(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn chown(&self, path: &Path) -> io::Result<()> {
         match &self.user {
             Some(user) => std::os::unix::fs::lchown(path, Some(user.uid), Some(user.gid)),
             None => Ok(()),
@@ -125,19 +127,19 @@ impl Confinement {
     }
 }
 
-impl Ready {
+impl PreparedConfinement {
     /// Applies the confinement. Makes only system calls, so it can run between fork and exec. Only for single-threaded
     /// processes.
-    pub(super) fn take_on(&self) -> io::Result<()> {
-        for group in &self.groups {
-            write(group.as_fd(), b"0")?;
+    pub(super) fn apply(&self) -> io::Result<()> {
+        for cgroup in &self.cgroups {
+            write(cgroup.as_fd(), b"0")?;
         }
-        view::protect(&self.read_only)?;
+        view::make_read_only(&self.read_only)?;
         for (resource, soft, hard) in &self.rlimits {
             setrlimit(*resource, *soft, *hard)?;
         }
         for number in 0..u64::BITS {
-            if self.without & (1 << number) != 0 {
+            if self.dropped_capabilities & (1 << number) != 0 {
                 remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << number))?;
             }
         }
@@ -150,7 +152,7 @@ impl Ready {
     }
 }
 
-fn resource(kind: i32) -> Option<Resource> {
+fn rlimit_resource(kind: i32) -> Option<Resource> {
     use tepui_proto::v1::r_limit_info::r_limit::Type;
     Some(match Type::try_from(kind).ok()? {
         Type::Unknown => return None,
@@ -203,8 +205,8 @@ mod tests {
 
     #[test]
     fn every_rlimit_type_maps_to_a_resource() {
-        assert!((1..=16).all(|kind| resource(kind).is_some()));
-        assert_eq!((resource(0), resource(17)), (None, None));
-        assert_eq!(resource(10), Some(Resource::RLIMIT_NOFILE));
+        assert!((1..=16).all(|kind| rlimit_resource(kind).is_some()));
+        assert_eq!((rlimit_resource(0), rlimit_resource(17)), (None, None));
+        assert_eq!(rlimit_resource(10), Some(Resource::RLIMIT_NOFILE));
     }
 }

@@ -14,22 +14,22 @@ const STDERR: i32 = 2;
 ///
 /// # Errors
 /// The file descriptors cannot be listed, or the flag cannot be set on one.
-pub(super) fn keep_from_children() -> io::Result<()> {
+pub(super) fn set_cloexec_on_all() -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let name = entry?.file_name();
-        let Some(number) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-        if number > STDERR {
-            mark(number)?;
+        let Some(fd) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
+        if fd > STDERR {
+            set_cloexec(fd)?;
         }
     }
     Ok(())
 }
 
 #[expect(unsafe_code, reason = "inherited file descriptors have no owner to borrow them from")]
-fn mark(number: i32) -> io::Result<()> {
+fn set_cloexec(fd: i32) -> io::Result<()> {
     // SAFETY: the number was just read from `/proc/self/fd`, whose own descriptor is still open because it is being
     // read. This is the only thread, so the descriptor cannot be closed during the single call that borrows it.
-    let file = unsafe { BorrowedFd::borrow_raw(number) };
+    let file = unsafe { BorrowedFd::borrow_raw(fd) };
     fcntl(file, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
     Ok(())
 }

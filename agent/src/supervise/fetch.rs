@@ -16,23 +16,23 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::confinement::Confinement;
-use super::unpack::{Packing, unpack};
+use super::unpack::{ArchiveFormat, unpack};
 
 /// Maximum size of an encoded job.
-const JOB_BYTES: u32 = 64 << 20;
-const EXECUTABLE: u32 = 0o755;
-const PIECE_BYTES: usize = 64 << 10;
+const MAX_JOB_BYTES: u32 = 64 << 20;
+const EXECUTABLE_MODE: u32 = 0o755;
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// Suffix of the error message when a file exceeds [`Job::bytes_max`]. The agent matches this text, and the helper may
+/// Suffix of the error message when a file exceeds [`FetchJob::bytes_max`]. The agent matches this text, and the helper may
 /// be of another version, so it must not change.
 pub(crate) const TOO_LARGE: &str = "it is larger than the task's disk";
 
 /// All files to fetch for one command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct FetchJob {
     pub(crate) confinement: Confinement,
     pub(crate) sandbox: String,
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<FetchItem>,
     /// A download is aborted if it receives no data for this long.
     pub(crate) stall_ms: u64,
     /// Maximum size of a file, so that it fits into the sandbox.
@@ -41,13 +41,15 @@ pub(crate) struct Job {
 
 /// One file to fetch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Item {
+pub(crate) struct FetchItem {
     /// The URI as the framework gave it.
-    pub(crate) asked: String,
+    #[serde(rename = "asked")]
+    pub(crate) uri: String,
     /// An HTTP(S) URL or a path.
     pub(crate) source: String,
     /// The file name whose extension determines the archive format.
-    pub(crate) packed_as: String,
+    #[serde(rename = "packed_as")]
+    pub(crate) archive_name: String,
     /// Destination, relative to the sandbox.
     pub(crate) target: String,
     /// Expected checksum, in lowercase hexadecimal.
@@ -59,75 +61,80 @@ pub(crate) struct Item {
 }
 
 pub(super) fn run() -> i32 {
-    match work() {
+    match run_job() {
         Ok(()) => 0,
         Err(reason) => {
-            let _not_heard = writeln!(io::stdout(), "{reason}");
+            let _ignored = writeln!(io::stdout(), "{reason}");
             1
         }
     }
 }
 
-fn work() -> Result<(), String> {
+fn run_job() -> Result<(), String> {
     let job = read_job().map_err(|error| format!("failed to read the fetch job: {error}"))?;
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
     std::env::set_current_dir(&job.sandbox)
         .map_err(|error| format!("failed to enter {}: {error}", job.sandbox))?;
-    let confined = job.confinement.ready().and_then(|ready| ready.take_on());
+    let confined = job.confinement.prepare().and_then(|prepared| prepared.apply());
     confined.map_err(|error| format!("failed to confine the fetcher: {error}"))?;
     // Nothing more is sent on stdin, so EOF means that the agent has exited.
     std::thread::spawn(|| {
         let _closed = io::copy(&mut io::stdin().lock(), &mut io::sink());
         std::process::exit(1);
     });
-    let stall = Duration::from_millis(job.stall_ms);
+    let stall_timeout = Duration::from_millis(job.stall_ms);
     job.items.iter().try_for_each(|item| {
-        fetch(item, stall, job.bytes_max)
-            .map_err(|reason| format!("failed to fetch {}: {reason}", item.asked))
+        fetch(item, stall_timeout, job.bytes_max)
+            .map_err(|reason| format!("failed to fetch {}: {reason}", item.uri))
     })
 }
 
-fn read_job() -> io::Result<Job> {
+fn read_job() -> io::Result<FetchJob> {
     let mut input = io::stdin().lock();
     let mut length = [0; 4];
     input.read_exact(&mut length)?;
-    let length = u32::from_be_bytes(length).min(JOB_BYTES);
+    let length = u32::from_be_bytes(length).min(MAX_JOB_BYTES);
     let mut text = Vec::new();
     input.by_ref().take(length.into()).read_to_end(&mut text)?;
     Ok(serde_json::from_slice(&text)?)
 }
 
-fn fetch(item: &Item, stall: Duration, bytes_max: Option<u64>) -> Result<(), String> {
+fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> Result<(), String> {
     let target = PathBuf::from(&item.target);
-    let packing = Packing::of(&item.packed_as).filter(|_| item.extract && !item.executable);
-    let here = Path::new(".");
-    if let Some(packing) = packing.as_ref().filter(|_| item.cached) {
-        return unpack(Path::new(&item.source), packing, here)
+    let archive_format =
+        ArchiveFormat::from_name(&item.archive_name).filter(|_| item.extract && !item.executable);
+    let sandbox = Path::new(".");
+    if let Some(archive_format) = archive_format.as_ref().filter(|_| item.cached) {
+        return unpack(Path::new(&item.source), archive_format, sandbox)
             .map_err(|error| format!("failed to unpack it: {error}"));
     }
-    if let Some(folder) = target.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        fs::create_dir_all(folder)
-            .map_err(|error| format!("failed to create {}: {error}", folder.display()))?;
+    if let Some(dir) = target.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        fs::create_dir_all(dir).map_err(|error| format!("failed to create {}: {error}", dir.display()))?;
     }
-    let digest = copy(&item.source, &target, stall, bytes_max)?;
+    let digest = copy(&item.source, &target, stall_timeout, max_bytes)?;
     // A cached copy was verified when it was downloaded.
-    if let Some(wanted) = item.sha256.as_ref().filter(|wanted| !item.cached && **wanted != digest) {
-        return Err(format!("its SHA-256 is {digest}, expected {wanted}"));
+    if let Some(expected) = item.sha256.as_ref().filter(|expected| !item.cached && **expected != digest) {
+        return Err(format!("its SHA-256 is {digest}, expected {expected}"));
     }
     if item.executable {
-        fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE))
+        fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE_MODE))
             .map_err(|error| error.to_string())?;
     }
-    match packing {
-        Some(packing) => {
-            unpack(&target, &packing, here).map_err(|error| format!("failed to unpack it: {error}"))
+    match archive_format {
+        Some(archive_format) => {
+            unpack(&target, &archive_format, sandbox).map_err(|error| format!("failed to unpack it: {error}"))
         }
         None => Ok(()),
     }
 }
 
 /// Copies or downloads `source` to `target` and returns its SHA-256.
-fn copy(source: &str, target: &Path, stall: Duration, bytes_max: Option<u64>) -> Result<String, String> {
+fn copy(
+    source: &str,
+    target: &Path,
+    stall_timeout: Duration,
+    max_bytes: Option<u64>,
+) -> Result<String, String> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -135,11 +142,11 @@ fn copy(source: &str, target: &Path, stall: Duration, bytes_max: Option<u64>) ->
         .open(target)
         .map_err(|error| format!("failed to write {}: {error}", target.display()))?;
     let mut digest = Sha256::new();
-    let mut room = bytes_max.unwrap_or(u64::MAX);
-    let mut put = |piece: &[u8]| {
-        room = room.checked_sub(piece.len() as u64).ok_or(TOO_LARGE)?;
-        digest.update(piece);
-        file.write_all(piece).map_err(|error| format!("failed to write {}: {error}", target.display()))
+    let mut remaining = max_bytes.unwrap_or(u64::MAX);
+    let mut write_chunk = |chunk: &[u8]| {
+        remaining = remaining.checked_sub(chunk.len() as u64).ok_or(TOO_LARGE)?;
+        digest.update(chunk);
+        file.write_all(chunk).map_err(|error| format!("failed to write {}: {error}", target.display()))
     };
     if source.starts_with('/') {
         // Open without blocking and accept only regular files: a FIFO may never deliver data, and a device may never
@@ -149,27 +156,27 @@ fn copy(source: &str, target: &Path, stall: Duration, bytes_max: Option<u64>) ->
         if !from.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err("not a regular file".to_owned());
         }
-        let mut piece = vec![0; PIECE_BYTES];
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            match from.read(&mut piece).map_err(|error| error.to_string())? {
+            match from.read(&mut chunk).map_err(|error| error.to_string())? {
                 0 => break,
-                length => put(&piece[..length])?,
+                length => write_chunk(&chunk[..length])?,
             }
         }
     } else {
-        download(source, stall, put)?;
+        download(source, stall_timeout, write_chunk)?;
     }
     Ok(digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 fn download(
     address: &str,
-    stall: Duration,
-    mut put: impl FnMut(&[u8]) -> Result<(), String>,
+    stall_timeout: Duration,
+    mut write_chunk: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     // Fails only if a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
-    let explain = |error: reqwest::Error| {
+    let describe = |error: reqwest::Error| {
         let mut text = error.to_string();
         let mut cause = std::error::Error::source(&error);
         while let Some(error) = cause {
@@ -180,16 +187,17 @@ fn download(
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())?.block_on(async {
-        let builder = || reqwest::Client::builder().connect_timeout(stall).read_timeout(stall);
+        let builder =
+            || reqwest::Client::builder().connect_timeout(stall_timeout).read_timeout(stall_timeout);
         // A host without CA certificates trusts no server but can still use plain HTTP.
-        let client = builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(explain)?;
-        let response = client.get(address).send().await.map_err(explain)?;
+        let client = builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(describe)?;
+        let response = client.get(address).send().await.map_err(describe)?;
         if !response.status().is_success() {
             return Err(format!("the server responded with {}", response.status()));
         }
-        let mut pieces = response.bytes_stream();
-        while let Some(piece) = pieces.next().await {
-            put(&piece.map_err(explain)?)?;
+        let mut chunks = response.bytes_stream();
+        while let Some(chunk) = chunks.next().await {
+            write_chunk(&chunk.map_err(describe)?)?;
         }
         Ok(())
     })

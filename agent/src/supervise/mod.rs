@@ -8,7 +8,7 @@
 //! ```
 //! The shim waits for the command and kills everything that the command started. It is synchronous and uses no network.
 //! The lock and the records in its runtime directory guarantee that a command never starts twice. It runs one command
-//! at a time; after a short one that left no processes, it may briefly wait for another (`next.rs`).
+//! at a time; after a short one that left no processes, it may briefly wait for another (`reuse.rs`).
 
 mod command;
 pub(crate) mod confinement;
@@ -30,21 +30,19 @@ pub(crate) mod view;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-pub(crate) use run::kill_group;
+pub(crate) use run::kill_cgroup;
 
 /// Runs the shim for the container whose runtime directory is the only argument, or one of the helper processes:
 /// `fetch`, `nursery` (the zygote) and `enter <dir>`. Returns the process' exit code.
 ///
 /// The binary calls this, and nothing else, for its hidden subcommand `supervise`.
-pub fn supervise_main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
+pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
     match (arguments.next(), arguments.next()) {
         (Some(fetch), None) if fetch == "fetch" => fetch::run(),
         (Some(name), None) if name == nursery::NAME => nursery::run(),
-        (Some(enter), Some(folder)) if enter == "enter" => enter::run(&PathBuf::from(folder)),
-        (Some(folder), None) => {
-            std::path::absolute(folder).map_or(run::FAILED, |folder| run::run(&folder, None))
-        }
+        (Some(enter), Some(dir)) if enter == "enter" => enter::run(&PathBuf::from(dir)),
+        (Some(dir), None) => std::path::absolute(dir).map_or(run::FAILED, |dir| run::run(&dir, None)),
         _ => run::USAGE,
     }
 }

@@ -15,42 +15,42 @@ use nix::unistd::mkfifo;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::OFlags;
 
-const PIPE: &str = "next";
+const FIFO_NAME: &str = "next";
 /// The maximum atomic pipe write (`PIPE_BUF`); no path is longer.
-const PATH_BYTES: usize = 4096;
+const MAX_PATH_BYTES: usize = 4096;
 
 /// How long an idle shim waits for another command.
-pub(crate) const WAIT: Duration = Duration::from_secs(2);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The read end of the FIFO. It stays valid when the runtime directory is renamed for another container.
-pub(super) struct Next(File);
+pub(super) struct ReuseListener(File);
 
-impl Next {
+impl ReuseListener {
     /// Creates and opens the FIFO.
     ///
     /// # Errors
     /// Any I/O error.
-    pub(super) fn listen(folder: &Path) -> io::Result<Self> {
+    pub(super) fn listen(dir: &Path) -> io::Result<Self> {
         // Replace an existing FIFO: a shim that the agent has lost track of may still be reading it.
-        let _none = fs::remove_file(folder.join(PIPE));
-        mkfifo(&folder.join(PIPE), Mode::S_IRUSR | Mode::S_IWUSR)?;
+        let _none = fs::remove_file(dir.join(FIFO_NAME));
+        mkfifo(&dir.join(FIFO_NAME), Mode::S_IRUSR | Mode::S_IWUSR)?;
         // Open for writing too, or it would report EOF after the first message.
-        open(folder, OFlags::RDWR).map(Self)
+        open(dir, OFlags::RDWR).map(Self)
     }
 
     /// Returns the runtime directory of the next container. Returns `None` on timeout, if the agent has exited, or on a
     /// termination signal.
     pub(super) fn wait(&mut self, signals: &SignalFd) -> Option<PathBuf> {
-        let (input, deadline) = (io::stdin(), Instant::now() + WAIT);
+        let (input, deadline) = (io::stdin(), Instant::now() + IDLE_TIMEOUT);
         loop {
-            let left = Timespec::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
+            let remaining = Timespec::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
             let mut ready = [
                 PollFd::new(&input, PollFlags::empty()),
                 PollFd::new(signals, PollFlags::IN),
                 PollFd::new(&self.0, PollFlags::IN),
             ];
-            poll(&mut ready, Some(&left)).ok()?;
-            match ready.map(|one| !one.revents().is_empty()) {
+            poll(&mut ready, Some(&remaining)).ok()?;
+            match ready.map(|fd| !fd.revents().is_empty()) {
                 [true, _, _] => return None,
                 // Handle signals first: one that was meant for the last command must not kill the next.
                 [_, true, _] => {
@@ -59,7 +59,7 @@ impl Next {
                     }
                 }
                 [_, _, true] => {
-                    let mut path = vec![0; PATH_BYTES];
+                    let mut path = vec![0; MAX_PATH_BYTES];
                     let length = self.0.read(&mut path).ok()?;
                     path.truncate(length);
                     return Some(OsString::from_vec(path).into());
@@ -75,13 +75,13 @@ impl Next {
 ///
 /// # Errors
 /// No shim is waiting there.
-pub(crate) fn tell(folder: &Path) -> io::Result<()> {
-    open(folder, OFlags::WRONLY)?.write_all(folder.as_os_str().as_bytes())
+pub(crate) fn notify(dir: &Path) -> io::Result<()> {
+    open(dir, OFlags::WRONLY)?.write_all(dir.as_os_str().as_bytes())
 }
 
-fn open(folder: &Path, how: OFlags) -> io::Result<File> {
-    let flags = how | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(folder.join(PIPE), flags, rustix::fs::Mode::empty())?.into())
+fn open(dir: &Path, access: OFlags) -> io::Result<File> {
+    let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(dir.join(FIFO_NAME), flags, rustix::fs::Mode::empty())?.into())
 }
 
 #[cfg(test)]
@@ -90,14 +90,14 @@ mod tests {
 
     #[test]
     fn only_the_latest_listener_receives_the_message() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(tell(folder.path()).is_err());
-        let mut lost = Next::listen(folder.path()).unwrap();
-        let mut next = Next::listen(folder.path()).unwrap();
-        tell(folder.path()).unwrap();
-        let mut heard = [0; PATH_BYTES];
-        assert!(lost.0.read(&mut heard).is_err());
-        let length = next.0.read(&mut heard).unwrap();
-        assert_eq!(&heard[..length], folder.path().as_os_str().as_bytes());
+        let dir = tempfile::tempdir().unwrap();
+        assert!(notify(dir.path()).is_err());
+        let mut lost = ReuseListener::listen(dir.path()).unwrap();
+        let mut latest = ReuseListener::listen(dir.path()).unwrap();
+        notify(dir.path()).unwrap();
+        let mut received = [0; MAX_PATH_BYTES];
+        assert!(lost.0.read(&mut received).is_err());
+        let length = latest.0.read(&mut received).unwrap();
+        assert_eq!(&received[..length], dir.path().as_os_str().as_bytes());
     }
 }

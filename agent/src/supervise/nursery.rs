@@ -29,55 +29,56 @@ use super::{command, descriptors, run};
 
 /// A request to fork a shim for a container.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Request {
+pub(crate) struct ForkRequest {
     pub(crate) id: u64,
-    pub(crate) folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub(crate) dir: PathBuf,
 }
 
 /// The zygote's subcommand and process name.
 pub(crate) const NAME: &str = "nursery";
 
-/// The agent's ping; `PRESENT` is the response.
-pub(crate) const ROLL_CALL: &[u8] = b"\n";
-pub(crate) const PRESENT: &str = "present";
+/// The agent's ping; `PONG` is the response.
+pub(crate) const PING: &[u8] = b"\n";
+pub(crate) const PONG: &str = "present";
 
 /// Forks shims until the agent exits. Returns the zygote's exit code; a forked shim exits without returning.
 pub(super) fn run() -> i32 {
     match serve() {
-        Ok(Some(Request { id, folder })) => leave(run::run(&folder, Some(id))),
+        Ok(Some(ForkRequest { id, dir })) => exit_immediately(run::run(&dir, Some(id))),
         Ok(None) => 0,
         Err(error) => {
-            let _not_heard = writeln!(io::stderr(), "{NAME}: {error}");
+            let _ignored = writeln!(io::stderr(), "{NAME}: {error}");
             1
         }
     }
 }
 
 /// Returns a request in the forked child that must handle it, and `None` in the zygote once the agent has exited.
-fn serve() -> io::Result<Option<Request>> {
+fn serve() -> io::Result<Option<ForkRequest>> {
     // Signals to the agent's process group must not reach the shims, which outlive it.
-    let _already_apart = setsid();
+    let _already_leader = setsid();
     // Done once here for all shims.
-    descriptors::keep_from_children()?;
-    command::heed_signals()?;
+    descriptors::set_cloexec_on_all()?;
+    command::restore_default_signals()?;
     // The first checksum in a process detects CPU features, which is slow in a virtual machine.
     std::hint::black_box(crc32c::crc32c(NAME.as_bytes()));
     let name = std::ffi::CString::new(NAME)?;
     prctl::set_name(&name)?;
-    let mut children_end = SigSet::empty();
-    children_end.add(Signal::SIGCHLD);
-    children_end.thread_block()?;
-    let signals = SignalFd::with_flags(&children_end, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let mut heard = Vec::new();
+    let mut sigchld = SigSet::empty();
+    sigchld.add(Signal::SIGCHLD);
+    sigchld.thread_block()?;
+    let signals = SignalFd::with_flags(&sigchld, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let mut buffer = Vec::new();
     let mut children: BTreeMap<i32, u64> = BTreeMap::new();
     loop {
         let input = io::stdin();
         let mut ready = [PollFd::new(&input, PollFlags::IN), PollFd::new(&signals, PollFlags::IN)];
         match poll(&mut ready, None) {
             Err(rustix::io::Errno::INTR) => continue,
-            done => done?,
+            result => result?,
         };
-        let [input_ready, signal_ready] = ready.map(|one| !one.revents().is_empty());
+        let [input_ready, signal_ready] = ready.map(|fd| !fd.revents().is_empty());
         if signal_ready {
             while signals.read_signal()?.is_some() {}
             reap(&mut children)?;
@@ -85,29 +86,29 @@ fn serve() -> io::Result<Option<Request>> {
         if !input_ready {
             continue;
         }
-        let mut piece = [0; 4096];
+        let mut chunk = [0; 4096];
         // Read unbuffered: a child must not inherit part of another request in the stdin buffer.
-        let count = rustix::io::read(&input, &mut piece)?;
+        let count = rustix::io::read(&input, &mut chunk)?;
         if count == 0 {
             return Ok(None);
         }
-        heard.extend_from_slice(&piece[..count]);
-        while let Some(end) = heard.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = heard.drain(..=end).collect();
-            if line == ROLL_CALL {
-                say(PRESENT)?;
+        buffer.extend_from_slice(&chunk[..count]);
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = buffer.drain(..=end).collect();
+            if line == PING {
+                write_line(PONG)?;
                 continue;
             }
-            let request: Request = serde_json::from_slice(&line)?;
+            let request: ForkRequest = serde_json::from_slice(&line)?;
             let id = request.id;
-            match begin() {
+            match fork_shim() {
                 Ok(None) => return Ok(Some(request)),
                 Ok(Some(pid)) => {
                     children.insert(pid, id);
-                    say(&format!("{id} forked {pid}"))?;
+                    write_line(&format!("{id} forked {pid}"))?;
                 }
                 // Forking can fail temporarily, so only this request fails.
-                Err(error) => say(&format!("{id} failed cannot fork a shim: {error}\n{id} ended"))?,
+                Err(error) => write_line(&format!("{id} failed cannot fork a shim: {error}\n{id} ended"))?,
             }
         }
     }
@@ -115,7 +116,7 @@ fn serve() -> io::Result<Option<Request>> {
 
 /// Forks. Returns the child's PID in the parent and `None` in the child.
 #[expect(unsafe_code, reason = "continuing in a child process without exec requires fork")]
-fn begin() -> io::Result<Option<i32>> {
+fn fork_shim() -> io::Result<Option<i32>> {
     // SAFETY: this process is single-threaded, so the child cannot inherit a lock held by another thread.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => Ok(Some(child.as_raw())),
@@ -128,7 +129,7 @@ fn begin() -> io::Result<Option<i32>> {
 
 /// Exits a forked process without running the exit handlers, which belong to the parent.
 #[expect(unsafe_code, reason = "no safe function exits without running exit handlers")]
-fn leave(code: i32) -> ! {
+fn exit_immediately(code: i32) -> ! {
     // SAFETY: no output is buffered, since every line is flushed immediately.
     unsafe { libc::_exit(code) }
 }
@@ -136,14 +137,14 @@ fn leave(code: i32) -> ! {
 fn reap(children: &mut BTreeMap<i32, u64>) -> io::Result<()> {
     while let Ok(Some((pid, _))) = wait(WaitOptions::NOHANG) {
         if let Some(id) = children.remove(&pid.as_raw_pid()) {
-            say(&format!("{id} ended"))?;
+            write_line(&format!("{id} ended"))?;
         }
     }
     Ok(())
 }
 
 /// Writes a line with a single `write`, so that the lines of several processes do not interleave.
-fn say(line: &str) -> io::Result<()> {
+fn write_line(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(format!("{line}\n").as_bytes())?;
     out.flush()

@@ -11,8 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
-use super::records::{Earlier, Started};
-use crate::containerizer::read_short;
+use super::records::{PriorUsage, StartRecord};
+use crate::containerizer::read_small_file;
 
 /// Environment variable that marks all processes of a container, even those that changed their process group or
 /// session.
@@ -20,13 +20,13 @@ pub(crate) const CONTAINER_VARIABLE: &str = "TEPUI_CONTAINER_ID";
 
 /// Time that a shim may need beyond the kill grace period: it may be waiting for an uninterruptible process or a busy
 /// disk.
-pub(crate) const OVERDUE: Duration = Duration::from_secs(60);
+pub(crate) const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same allowance for a shim that is stopped (SIGSTOP) and so makes no progress.
-pub(crate) const STOPPED_OVERDUE: Duration = Duration::from_secs(10);
+pub(crate) const STOPPED_SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fields of `/proc/<pid>/stat`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stat {
+pub(crate) struct ProcessStat {
     pub(crate) pid: i32,
     pub(crate) parent: i32,
     pub(crate) session: i32,
@@ -45,12 +45,12 @@ pub(crate) struct Stat {
 }
 
 /// Returns the status of a process, or `None` if it does not exist.
-pub(crate) fn stat(pid: i32) -> Option<Stat> {
-    let text = read_short(Path::new(&format!("/proc/{pid}/stat"))).ok()?;
+pub(crate) fn stat(pid: i32) -> Option<ProcessStat> {
+    let text = read_small_file(Path::new(&format!("/proc/{pid}/stat"))).ok()?;
     // The name is in parentheses and may contain any character, including parentheses.
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_whitespace().collect();
-    let number = |place: usize| fields.get(place).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-    Some(Stat {
+    let number = |index: usize| fields.get(index).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+    Some(ProcessStat {
         pid,
         zombie: matches!(*fields.first()?, "Z" | "X"),
         stopped: matches!(*fields.first()?, "T" | "t"),
@@ -65,7 +65,7 @@ pub(crate) fn stat(pid: i32) -> Option<Stat> {
 }
 
 /// Returns all processes that are visible to this one.
-pub(crate) fn all() -> Vec<Stat> {
+pub(crate) fn all() -> Vec<ProcessStat> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries
         .filter_map(Result::ok)
@@ -76,69 +76,69 @@ pub(crate) fn all() -> Vec<Stat> {
 
 /// Returns all descendants of `root`, except zombies.
 pub(crate) fn descendants(root: i32) -> Vec<i32> {
-    Family::look().descendants(root)
+    ProcessTree::scan().descendants(root)
 }
 
 /// A snapshot of the process tree, indexed by parent.
-pub(crate) struct Family(BTreeMap<i32, Vec<Stat>>);
+pub(crate) struct ProcessTree(BTreeMap<i32, Vec<ProcessStat>>);
 
-impl Family {
-    pub(crate) fn look() -> Self {
-        let mut children: BTreeMap<i32, Vec<Stat>> = BTreeMap::new();
-        for found in all() {
-            children.entry(found.parent).or_default().push(found);
+impl ProcessTree {
+    pub(crate) fn scan() -> Self {
+        let mut children: BTreeMap<i32, Vec<ProcessStat>> = BTreeMap::new();
+        for process in all() {
+            children.entry(process.parent).or_default().push(process);
         }
         Self(children)
     }
 
     /// Returns all descendants of `root`, except zombies.
     pub(crate) fn descendants(&self, root: i32) -> Vec<i32> {
-        let mut found = Vec::new();
-        let mut open = vec![root];
-        while let Some(parent) = open.pop() {
+        let mut pids = Vec::new();
+        let mut pending = vec![root];
+        while let Some(parent) = pending.pop() {
             // If PIDs were reused during the scan, the root may appear to be its own descendant.
             for child in self.0.get(&parent).into_iter().flatten().filter(|child| child.pid != root) {
-                open.push(child.pid);
+                pending.push(child.pid);
                 if !child.zombie {
-                    found.push(child.pid);
+                    pids.push(child.pid);
                 }
             }
         }
-        found
+        pids
     }
 }
 
 /// Returns the processes that a shim left behind: those in its session and those with its container's marker variable.
-pub(crate) fn leftovers(container_id: &str, started: Option<Started>) -> Vec<i32> {
-    let mark = format!("{CONTAINER_VARIABLE}={container_id}");
-    let own = std::process::id().cast_signed();
+pub(crate) fn leftovers(container_id: &str, started: Option<StartRecord>) -> Vec<i32> {
+    let marker = format!("{CONTAINER_VARIABLE}={container_id}");
+    let own_pid = std::process::id().cast_signed();
     all()
         .into_iter()
-        .filter(|found| found.pid != own && !found.zombie)
-        .filter(|found| {
+        .filter(|process| process.pid != own_pid && !process.zombie)
+        .filter(|process| {
             let in_session = started.is_some_and(|started| {
-                found.session == started.pid && found.start_time >= started.start_time
+                process.session == started.pid && process.start_time >= started.start_time
             });
-            in_session || has_variable(found.pid, &mark)
+            in_session || has_variable(process.pid, &marker)
         })
-        .map(|found| found.pid)
+        .map(|process| process.pid)
         .collect()
 }
 
-fn has_variable(pid: i32, mark: &str) -> bool {
+fn has_variable(pid: i32, marker: &str) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
+    environment.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes())
 }
 
 /// Returns whether this exact process is still running.
-pub(crate) fn is_alive(started: Started) -> bool {
-    stat(started.pid).is_some_and(|found| found.start_time == started.start_time && !found.zombie)
+pub(crate) fn is_alive(started: StartRecord) -> bool {
+    stat(started.pid).is_some_and(|process| process.start_time == started.start_time && !process.zombie)
 }
 
 /// Returns the time since the shim took on its current command, in milliseconds.
-pub(crate) fn age_ms(started: Started) -> u64 {
-    let began_ms = started.start_time.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
-    since_boot_ms().saturating_sub(started.earlier.map_or(began_ms, |earlier| earlier.until_ms))
+pub(crate) fn age_ms(started: StartRecord) -> u64 {
+    let start_ms = started.start_time.saturating_mul(1000) / rustix::param::clock_ticks_per_second().max(1);
+    since_boot_ms().saturating_sub(started.earlier.map_or(start_ms, |prior| prior.until_ms))
 }
 
 /// Returns the host's uptime in milliseconds.
@@ -148,13 +148,13 @@ pub(crate) fn since_boot_ms() -> u64 {
 }
 
 /// Returns the current time since boot and the CPU time used so far by this process and its reaped children.
-pub(super) fn so_far() -> Earlier {
-    let mut all = Earlier { until_ms: since_boot_ms(), ..Earlier::default() };
+pub(super) fn usage_so_far() -> PriorUsage {
+    let mut total = PriorUsage { until_ms: since_boot_ms(), ..PriorUsage::default() };
     for usage in [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().flat_map(getrusage) {
-        all.user_ms += usage.user_time().num_milliseconds().unsigned_abs();
-        all.system_ms += usage.system_time().num_milliseconds().unsigned_abs();
+        total.user_ms += usage.user_time().num_milliseconds().unsigned_abs();
+        total.system_ms += usage.system_time().num_milliseconds().unsigned_abs();
     }
-    all
+    total
 }
 
 /// Sends a signal. It is not an error if the process has already exited.
@@ -171,18 +171,18 @@ mod tests {
 
     #[test]
     fn a_process_sees_itself_and_its_children() {
-        let own = std::process::id().cast_signed();
-        let me = stat(own).unwrap();
-        let started = Started { pid: own, start_time: me.start_time, earlier: None };
-        assert!(is_alive(started) && !is_alive(Started { start_time: me.start_time + 1, ..started }));
+        let own_pid = std::process::id().cast_signed();
+        let me = stat(own_pid).unwrap();
+        let started = StartRecord { pid: own_pid, start_time: me.start_time, earlier: None };
+        assert!(is_alive(started) && !is_alive(StartRecord { start_time: me.start_time + 1, ..started }));
         assert!(age_ms(started) < 3_600_000);
         // The age of a reused shim counts from its current command.
-        let earlier = so_far();
-        let age_ms = age_ms(Started { start_time: 0, earlier: Some(earlier), ..started });
-        assert!(age_ms <= since_boot_ms() - earlier.until_ms);
+        let prior = usage_so_far();
+        let age_ms = age_ms(StartRecord { start_time: 0, earlier: Some(prior), ..started });
+        assert!(age_ms <= since_boot_ms() - prior.until_ms);
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = child.id().cast_signed();
-        assert!(descendants(own).contains(&pid));
+        assert!(descendants(own_pid).contains(&pid));
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(stat(pid).is_none());

@@ -11,24 +11,24 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::confinement::Confinement;
-use super::streams::Streams;
-use super::view::View;
+use super::streams::StdioMode;
+use super::view::NamespaceSpec;
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 const SPEC: &str = "spec";
 const LOCK: &str = "lock";
 const STARTED: &str = "started";
-const STARTED_DRAFT: &str = "started.new";
+const STARTED_TEMP: &str = "started.new";
 const KILL: &str = "kill";
 const EXIT: &str = "exit";
-const EXIT_DRAFT: &str = "exit.new";
+const EXIT_TEMP: &str = "exit.new";
 /// Space reserved for an exit record; enough for all but the longest messages.
 const EXIT_BYTES: usize = 2048;
 
 /// Specification of the command to run. The agent writes it before starting the shim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Spec {
+pub(crate) struct ContainerSpec {
     pub(crate) container_id: String,
     /// The working directory. Output is appended to `stdout` and `stderr` in it.
     pub(crate) sandbox: String,
@@ -49,34 +49,37 @@ pub(crate) struct Spec {
     pub(crate) disk_bytes: Option<u64>,
     /// Namespaces and mounts of the command; `None` uses the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) view: Option<View>,
+    #[serde(rename = "view")]
+    pub(crate) namespaces: Option<NamespaceSpec>,
     /// Standard streams of the command; `None` uses `/dev/null` and the two files in the sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) streams: Option<Streams>,
+    pub(crate) streams: Option<StdioMode>,
     /// Runtime directory of the parent container. This container terminates with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) outer: Option<String>,
+    #[serde(rename = "outer")]
+    pub(crate) parent_dir: Option<String>,
     /// The agent may have another command for the shim afterwards.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) stays: bool,
+    #[serde(rename = "stays")]
+    pub(crate) reuse_shim: bool,
 }
 
-impl Spec {
+impl ContainerSpec {
     /// Returns whether the shim needs no threads or namespaces for this command, so that its state is unchanged
     /// afterwards.
     pub(crate) fn is_plain(&self) -> bool {
-        self.view.is_none() && self.streams.is_none() && self.outer.is_none()
+        self.namespaces.is_none() && self.streams.is_none() && self.parent_dir.is_none()
     }
 }
 
 /// The cgroup paths of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Groups {
+pub(crate) struct CgroupPaths {
     /// The cgroups that the command joins.
     #[serde(default)]
     pub(crate) enter: Vec<String>,
     #[serde(default)]
-    pub(crate) memory: Option<MemoryGroup>,
+    pub(crate) memory: Option<MemoryCgroup>,
     /// The v2 cgroup, with or without controllers. All its processes can be killed at once.
     #[serde(default)]
     pub(crate) unified: Option<String>,
@@ -87,15 +90,16 @@ pub(crate) struct Groups {
 
 /// The memory cgroup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemoryGroup {
-    pub(crate) folder: String,
+pub(crate) struct MemoryCgroup {
+    #[serde(rename = "folder")]
+    pub(crate) dir: String,
     /// Whether it is a v2 cgroup.
     pub(crate) unified: bool,
 }
 
 /// A resource limit that a container exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Excess {
+pub(crate) struct ExceededLimitRecord {
     /// An unallocated port that it listened on. If `None`, it exceeded its disk or memory limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) port: Option<u16>,
@@ -107,18 +111,18 @@ pub(crate) struct Excess {
 
 /// Identity of the shim, which writes this record before starting the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Started {
+pub(crate) struct StartRecord {
     pub(crate) pid: i32,
     /// In clock ticks since boot. Distinguishes the shim from a later process with the same PID.
     pub(crate) start_time: u64,
     /// Set if the shim has run other commands before this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) earlier: Option<Earlier>,
+    pub(crate) earlier: Option<PriorUsage>,
 }
 
 /// The part of a shim's lifetime and CPU time that belongs to earlier commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Earlier {
+pub(crate) struct PriorUsage {
     /// When the current command took over, in milliseconds since boot.
     pub(crate) until_ms: u64,
     /// CPU time of the shim and its earlier commands.
@@ -128,11 +132,12 @@ pub(crate) struct Earlier {
 
 /// A request to kill the command. The agent writes it before sending SIGTERM to the shim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Kill {
+pub(crate) struct KillRecord {
     pub(crate) grace_ms: u64,
     /// The exceeded limit, if that is why the agent kills the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) excess: Option<Excess>,
+    #[serde(rename = "excess")]
+    pub(crate) exceeded: Option<ExceededLimitRecord>,
 }
 
 /// How a container terminated. No command is started in a directory that has this record.
@@ -141,30 +146,35 @@ pub(crate) enum ExitRecord {
     /// The command exited; `status` is its raw wait status.
     Ended {
         status: i32,
-        kill_asked: bool,
+        #[serde(rename = "kill_asked")]
+        kill_requested: bool,
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        excess: Option<Excess>,
+        #[serde(rename = "excess")]
+        exceeded: Option<ExceededLimitRecord>,
     },
     NotStarted {
         message: String,
         /// Written by a recovering agent that found no shim here, so the command may still be started in another
         /// container.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        left: bool,
+        #[serde(rename = "left")]
+        abandoned: bool,
     },
     /// The exit was not observed. No process of the command is left.
-    Unseen { message: String },
+    #[serde(rename = "Unseen")]
+    Unobserved { message: String },
 }
 
 #[derive(Serialize, Deserialize)]
-struct Sealed<'a> {
+struct Envelope<'a> {
     format: u32,
     /// Checksum of the body as written. Older versions neither write nor check it.
     crc32c: Option<u32>,
     /// Name of the directory that the record was written in. After a power loss, a reused directory may again contain
     /// the records of its previous container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    of: Option<String>,
+    #[serde(rename = "of")]
+    dir_name: Option<String>,
     #[serde(borrow)]
     body: &'a RawValue,
 }
@@ -175,14 +185,14 @@ struct FormatOnly {
     format: u32,
 }
 
-fn encode<T: Serialize>(folder: Option<&Path>, body: &T) -> io::Result<Vec<u8>> {
+fn encode<T: Serialize>(dir: Option<&Path>, body: &T) -> io::Result<Vec<u8>> {
     let body = serde_json::value::to_raw_value(body)?;
-    let (crc32c, of) = (Some(checksum(&body)), folder.and_then(name_of).map(str::to_owned));
-    Ok(serde_json::to_vec(&Sealed { format: FORMAT, crc32c, of, body: &body })?)
+    let (crc32c, name) = (Some(checksum(&body)), dir.and_then(dir_name).map(str::to_owned));
+    Ok(serde_json::to_vec(&Envelope { format: FORMAT_VERSION, crc32c, dir_name: name, body: &body })?)
 }
 
-fn name_of(folder: &Path) -> Option<&str> {
-    folder.file_name()?.to_str()
+fn dir_name(dir: &Path) -> Option<&str> {
+    dir.file_name()?.to_str()
 }
 
 fn checksum(body: &RawValue) -> u32 {
@@ -211,55 +221,57 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         Err(error) => return Err(error),
     };
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
-    let sealed = serde_json::from_slice::<Sealed>(&bytes);
-    let format = match &sealed {
-        Ok(sealed) => sealed.format,
+    let envelope = serde_json::from_slice::<Envelope>(&bytes);
+    let format = match &envelope {
+        Ok(envelope) => envelope.format,
         Err(_) => {
             serde_json::from_slice::<FormatOnly>(&bytes).map_err(|error| invalid(error.to_string()))?.format
         }
     };
-    if format != FORMAT {
+    if format != FORMAT_VERSION {
         let file = path.display();
-        return Err(invalid(format!("{file} is of format {format}, this build reads format {FORMAT}")));
+        return Err(invalid(format!(
+            "{file} is of format {format}, this build reads format {FORMAT_VERSION}"
+        )));
     }
-    let sealed = sealed.map_err(|error| invalid(error.to_string()))?;
-    if sealed.of.is_some_and(|of| path.parent().and_then(name_of) != Some(&of)) {
+    let envelope = envelope.map_err(|error| invalid(error.to_string()))?;
+    if envelope.dir_name.is_some_and(|name| path.parent().and_then(dir_name) != Some(&name)) {
         return Ok(None);
     }
-    if sealed.crc32c.is_some_and(|written| written != checksum(sealed.body)) {
+    if envelope.crc32c.is_some_and(|written| written != checksum(envelope.body)) {
         return Err(invalid(format!("{} is corrupt: checksum mismatch", path.display())));
     }
-    serde_json::from_str(sealed.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
+    serde_json::from_str(envelope.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
 }
 
-pub(crate) fn write_spec(folder: &Path, spec: &Spec) -> io::Result<()> {
-    write(&folder.join(SPEC), spec)
+pub(crate) fn write_spec(dir: &Path, spec: &ContainerSpec) -> io::Result<()> {
+    write(&dir.join(SPEC), spec)
 }
 
-pub(crate) fn read_spec(folder: &Path) -> io::Result<Spec> {
-    read(&folder.join(SPEC))?
+pub(crate) fn read_spec(dir: &Path) -> io::Result<ContainerSpec> {
+    read(&dir.join(SPEC))?
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the container has no spec file"))
 }
 
 /// Writes the record atomically but not durably. If a power loss drops it, the process is gone too.
-pub(crate) fn write_started(folder: &Path, started: Started) -> io::Result<()> {
-    let draft = folder.join(STARTED_DRAFT);
-    write(&draft, &started)?;
-    fs::rename(draft, folder.join(STARTED))
+pub(crate) fn write_started(dir: &Path, started: StartRecord) -> io::Result<()> {
+    let temp = dir.join(STARTED_TEMP);
+    write(&temp, &started)?;
+    fs::rename(temp, dir.join(STARTED))
 }
 
-pub(crate) fn read_started(folder: &Path) -> io::Result<Option<Started>> {
-    read(&folder.join(STARTED))
+pub(crate) fn read_started(dir: &Path) -> io::Result<Option<StartRecord>> {
+    read(&dir.join(STARTED))
 }
 
-pub(crate) fn write_kill(folder: &Path, kill: Kill) -> io::Result<()> {
-    let draft = folder.join("kill.new");
-    write(&draft, &kill)?;
-    fs::rename(draft, folder.join(KILL))
+pub(crate) fn write_kill(dir: &Path, kill: KillRecord) -> io::Result<()> {
+    let temp = dir.join("kill.new");
+    write(&temp, &kill)?;
+    fs::rename(temp, dir.join(KILL))
 }
 
-pub(crate) fn read_kill(folder: &Path) -> io::Result<Option<Kill>> {
-    read(&folder.join(KILL))
+pub(crate) fn read_kill(dir: &Path) -> io::Result<Option<KillRecord>> {
+    read(&dir.join(KILL))
 }
 
 /// Reserves space for the exit record in the lock file, so that it can be written even if the command fills the disk.
@@ -269,27 +281,27 @@ pub(crate) fn reserve_exit(lock: &File) -> io::Result<()> {
 
 /// Writes the exit record atomically but not durably: a power loss may drop or tear it. An fsync would cost more than a
 /// short command does.
-pub(crate) fn write_exit(folder: &Path, exit: &ExitRecord) -> io::Result<()> {
-    write_reserved_exit(folder, &open_lock(folder)?, exit)
+pub(crate) fn write_exit(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
+    write_reserved_exit(dir, &open_lock(dir)?, exit)
 }
 
 /// Like `write_exit`, for a caller that has the lock file open. Writes the record into the space reserved there, then
 /// hard-links the file as `exit`.
-pub(crate) fn write_reserved_exit(folder: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
-    let mut bytes = encode(Some(folder), exit)?;
+pub(crate) fn write_reserved_exit(dir: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
+    let mut bytes = encode(Some(dir), exit)?;
     // Overwrite anything left by a writer that died before linking. Trailing spaces are ignored by the parser.
     bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
     replace(lock, &bytes)?;
-    fs::hard_link(folder.join(LOCK), folder.join(EXIT)).or_else(|_| {
+    fs::hard_link(dir.join(LOCK), dir.join(EXIT)).or_else(|_| {
         // A torn record from a power loss has that name, or the file system does not support hard links.
-        let draft = folder.join(EXIT_DRAFT);
-        write(&draft, exit)?;
-        fs::rename(draft, folder.join(EXIT))
+        let temp = dir.join(EXIT_TEMP);
+        write(&temp, exit)?;
+        fs::rename(temp, dir.join(EXIT))
     })
 }
 
-pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
-    read(&folder.join(EXIT))
+pub(crate) fn read_exit(dir: &Path) -> io::Result<Option<ExitRecord>> {
+    read(&dir.join(EXIT))
 }
 
 /// Turns the runtime directory of a terminated container into that of a new one. It avoids creating or freeing inodes,
@@ -297,8 +309,8 @@ pub(crate) fn read_exit(folder: &Path) -> io::Result<Option<ExitRecord>> {
 ///
 /// # Errors
 /// Any I/O error. The directory then keeps its old name.
-pub(crate) fn pass_on(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from.join(STARTED), from.join(STARTED_DRAFT))?;
+pub(crate) fn transfer(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from.join(STARTED), from.join(STARTED_TEMP))?;
     fs::remove_file(from.join(EXIT))?;
     fs::rename(from, to)
 }
@@ -307,20 +319,20 @@ pub(crate) fn pass_on(from: &Path, to: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Any I/O error, except that the directory does not exist.
-pub(crate) fn remove(folder: &Path) -> io::Result<()> {
-    remove_spec(folder)?;
-    unless_missing(fs::remove_dir_all(folder))
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    remove_spec(dir)?;
+    ignore_not_found(fs::remove_dir_all(dir))
 }
 
 /// Removes the spec, so that a late shim finds nothing to start.
 ///
 /// # Errors
 /// Any I/O error, except that the spec does not exist.
-pub(crate) fn remove_spec(folder: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_file(folder.join(SPEC)))
+pub(crate) fn remove_spec(dir: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(dir.join(SPEC)))
 }
 
-fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
@@ -328,8 +340,8 @@ fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
 ///
 /// # Errors
 /// Any I/O error.
-pub(crate) fn await_end(folder: &Path) -> io::Result<()> {
-    File::open(folder.join(LOCK))?.lock_shared()
+pub(crate) fn wait_for_unlock(dir: &Path) -> io::Result<()> {
+    File::open(dir.join(LOCK))?.lock_shared()
 }
 
 /// Locks the runtime directory, or returns `None` if a live shim holds the lock. The kernel releases the lock when the
@@ -337,8 +349,8 @@ pub(crate) fn await_end(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Any I/O error.
-pub(crate) fn try_lock(folder: &Path) -> io::Result<Option<File>> {
-    let file = open_lock(folder)?;
+pub(crate) fn try_lock(dir: &Path) -> io::Result<Option<File>> {
+    let file = open_lock(dir)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
@@ -346,8 +358,8 @@ pub(crate) fn try_lock(folder: &Path) -> io::Result<Option<File>> {
     }
 }
 
-fn open_lock(folder: &Path) -> io::Result<File> {
-    File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))
+fn open_lock(dir: &Path) -> io::Result<File> {
+    File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))
 }
 
 #[cfg(test)]
@@ -356,34 +368,35 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_an_unknown_format_is_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        assert_eq!(read_exit(folder).unwrap(), None);
-        let exit = ExitRecord::Ended { status: 9, kill_asked: true, excess: None };
-        write_exit(folder, &exit).unwrap();
-        assert_eq!(read_exit(folder).unwrap(), Some(exit));
-        fs::write(folder.join(EXIT), r#"{"format":5,"anything":1}"#).unwrap();
-        assert!(read_exit(folder).unwrap_err().to_string().contains("format 5"));
-        fs::write(folder.join(EXIT), "garbage").unwrap();
-        assert!(read_exit(folder).is_err());
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        assert_eq!(read_exit(dir).unwrap(), None);
+        let exit = ExitRecord::Ended { status: 9, kill_requested: true, exceeded: None };
+        write_exit(dir, &exit).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(exit));
+        fs::write(dir.join(EXIT), r#"{"format":5,"anything":1}"#).unwrap();
+        assert!(read_exit(dir).unwrap_err().to_string().contains("format 5"));
+        fs::write(dir.join(EXIT), "garbage").unwrap();
+        assert!(read_exit(dir).is_err());
     }
 
     #[test]
     fn a_flipped_bit_in_the_exit_status_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(EXIT);
-        write_exit(folder.path(), &ExitRecord::Ended { status: 1, kill_asked: false, excess: None }).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(EXIT);
+        write_exit(dir.path(), &ExitRecord::Ended { status: 1, kill_requested: false, exceeded: None })
+            .unwrap();
         fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""status":1"#, r#""status":0"#))
             .unwrap();
-        assert!(read_exit(folder.path()).unwrap_err().to_string().contains("checksum"));
+        assert!(read_exit(dir.path()).unwrap_err().to_string().contains("checksum"));
     }
 
     /// Records as the first version wrote them. A shim outlives its agent and may be of an older or a newer version.
     #[test]
     fn records_of_the_first_build_are_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        let put = |file: &str, text: &str| fs::write(folder.join(file), text).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let put = |file: &str, text: &str| fs::write(dir.join(file), text).unwrap();
         put(
             SPEC,
             r#"{"format":1,"body":{"container_id":"c","sandbox":"/s","program":"sh","name":"t","arguments":["-c","true"],"environment":[["A","1"]],"grace_ms":3000}}"#,
@@ -391,7 +404,7 @@ mod tests {
         put(STARTED, r#"{"format":1,"body":{"pid":7,"start_time":99}}"#);
         put(KILL, r#"{"format":1,"body":{"grace_ms":5}}"#);
         put(EXIT, r#"{"format":1,"body":{"Ended":{"status":256,"kill_asked":false}}}"#);
-        let spec = Spec {
+        let spec = ContainerSpec {
             container_id: "c".to_owned(),
             sandbox: "/s".to_owned(),
             program: "sh".to_owned(),
@@ -402,76 +415,76 @@ mod tests {
             ends_with_agent: false,
             confinement: Confinement::default(),
             disk_bytes: None,
-            view: None,
+            namespaces: None,
             streams: None,
-            outer: None,
-            stays: false,
+            parent_dir: None,
+            reuse_shim: false,
         };
-        assert_eq!(read_spec(folder).unwrap(), spec);
-        assert_eq!(read_started(folder).unwrap(), Some(Started { pid: 7, start_time: 99, earlier: None }));
-        assert_eq!(read_kill(folder).unwrap(), Some(Kill { grace_ms: 5, excess: None }));
-        let ended = ExitRecord::Ended { status: 256, kill_asked: false, excess: None };
-        assert_eq!(read_exit(folder).unwrap(), Some(ended));
+        assert_eq!(read_spec(dir).unwrap(), spec);
+        assert_eq!(read_started(dir).unwrap(), Some(StartRecord { pid: 7, start_time: 99, earlier: None }));
+        assert_eq!(read_kill(dir).unwrap(), Some(KillRecord { grace_ms: 5, exceeded: None }));
+        let ended = ExitRecord::Ended { status: 256, kill_requested: false, exceeded: None };
+        assert_eq!(read_exit(dir).unwrap(), Some(ended));
     }
 
     #[test]
     fn a_record_of_a_newer_format_is_rejected_and_left_unchanged() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(EXIT);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(EXIT);
         let newer = r#"{"format":2,"body":{"Vanished":{}}}"#;
         fs::write(&path, newer).unwrap();
-        let error = read_exit(folder.path()).unwrap_err().to_string();
+        let error = read_exit(dir.path()).unwrap_err().to_string();
         assert_eq!(error, format!("{} is of format 2, this build reads format 1", path.display()));
         assert_eq!(fs::read_to_string(&path).unwrap(), newer);
     }
 
     #[test]
     fn an_exit_record_overwrites_any_previous_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        let lock = try_lock(folder).unwrap().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let lock = try_lock(dir).unwrap().unwrap();
         reserve_exit(&lock).unwrap();
         // Left by a shim that was killed before it linked the record.
         lock.write_all_at(&[b'x'; 2 * EXIT_BYTES], 0).unwrap();
-        assert_eq!(read_exit(folder).unwrap(), None);
-        let ended = ExitRecord::Ended { status: 0, kill_asked: false, excess: None };
-        write_reserved_exit(folder, &lock, &ended).unwrap();
-        assert_eq!(read_exit(folder).unwrap(), Some(ended));
-        assert!(try_lock(folder).unwrap().is_none(), "the lock must still be held");
+        assert_eq!(read_exit(dir).unwrap(), None);
+        let ended = ExitRecord::Ended { status: 0, kill_requested: false, exceeded: None };
+        write_reserved_exit(dir, &lock, &ended).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(ended));
+        assert!(try_lock(dir).unwrap().is_none(), "the lock must still be held");
         // A second record replaces the first, as it would a torn one.
-        let long = ExitRecord::Unseen { message: "m".repeat(3 * EXIT_BYTES) };
-        write_exit(folder, &long).unwrap();
-        assert_eq!(read_exit(folder).unwrap(), Some(long));
+        let long = ExitRecord::Unobserved { message: "m".repeat(3 * EXIT_BYTES) };
+        write_exit(dir, &long).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(long));
     }
 
     #[test]
     fn the_directory_lock_is_exclusive() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = try_lock(folder.path()).unwrap();
-        assert!(held.is_some());
-        assert!(try_lock(folder.path()).unwrap().is_none());
-        drop(held);
-        assert!(try_lock(folder.path()).unwrap().is_some());
+        let dir = tempfile::tempdir().unwrap();
+        let lock = try_lock(dir.path()).unwrap();
+        assert!(lock.is_some());
+        assert!(try_lock(dir.path()).unwrap().is_none());
+        drop(lock);
+        assert!(try_lock(dir.path()).unwrap().is_some());
     }
 
     #[test]
     fn a_reused_directory_shows_no_old_records_even_after_a_power_loss() {
-        let all = tempfile::tempdir().unwrap();
-        let [first, second, third] = ["1", "2", "3"].map(|name| all.path().join(name));
-        let run = |folder: &Path, pid| {
-            let started = Started { pid, start_time: 1, earlier: None };
-            write_started(folder, started).unwrap();
-            assert_eq!(read_started(folder).unwrap(), Some(started));
-            write_exit(folder, &ExitRecord::Ended { status: 0, kill_asked: false, excess: None }).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let [first, second, third] = ["1", "2", "3"].map(|name| root.path().join(name));
+        let run = |dir: &Path, pid| {
+            let started = StartRecord { pid, start_time: 1, earlier: None };
+            write_started(dir, started).unwrap();
+            assert_eq!(read_started(dir).unwrap(), Some(started));
+            write_exit(dir, &ExitRecord::Ended { status: 0, kill_requested: false, exceeded: None }).unwrap();
         };
-        let said = |folder: &Path| (read_started(folder).unwrap(), read_exit(folder).unwrap());
+        let read_records = |dir: &Path| (read_started(dir).unwrap(), read_exit(dir).unwrap());
         fs::create_dir(&first).unwrap();
         run(&first, 1_000_000);
-        pass_on(&first, &second).unwrap();
-        assert_eq!(said(&second), (None, None));
+        transfer(&first, &second).unwrap();
+        assert_eq!(read_records(&second), (None, None));
         run(&second, 2);
         // Simulates a power loss in which only the rename reached the disk.
         fs::rename(&second, &third).unwrap();
-        assert_eq!(said(&third), (None, None));
+        assert_eq!(read_records(&third), (None, None));
     }
 }

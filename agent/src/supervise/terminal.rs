@@ -24,30 +24,30 @@ use serde::{Deserialize, Serialize};
 use tepui_proto::v1;
 
 /// Name of the input FIFO in a container's runtime directory.
-pub(crate) const PIPE: &str = "typed";
+pub(crate) const INPUT_FIFO: &str = "typed";
 /// Frame header: one byte for the type and two for the payload length.
-const HEAD_BYTES: usize = 3;
+const HEADER_BYTES: usize = 3;
 /// Maximum input per frame. Pipe writes are atomic up to 4,096 bytes, so a killed agent never leaves a partial frame.
-pub(crate) const TYPED_BYTES_MAX: usize = 4096 - HEAD_BYTES;
-const TYPED: u8 = 0;
-const RESIZED: u8 = 1;
+pub(crate) const MAX_INPUT_BYTES: usize = 4096 - HEADER_BYTES;
+const INPUT_FRAME: u8 = 0;
+const RESIZE_FRAME: u8 = 1;
 
-const PIECE_BYTES: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 const STACK_BYTES: usize = 64 << 10;
 /// How long a process outside the container that has the terminal open can delay the task's exit.
-const PARTING: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Window size in characters; 0 if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Size {
+pub(crate) struct TerminalSize {
     pub(crate) rows: u16,
     pub(crate) columns: u16,
 }
 
-impl Size {
+impl TerminalSize {
     pub(crate) fn new(size: &v1::tty_info::WindowSize) -> Self {
-        let short = |cells: Option<u32>| u16::try_from(cells.unwrap_or_default()).unwrap_or(u16::MAX);
-        Self { rows: short(size.rows), columns: short(size.columns) }
+        let saturate = |cells: Option<u32>| u16::try_from(cells.unwrap_or_default()).unwrap_or(u16::MAX);
+        Self { rows: saturate(size.rows), columns: saturate(size.columns) }
     }
 
     pub(crate) fn of(info: &v1::TtyInfo) -> Self {
@@ -58,7 +58,7 @@ impl Size {
     ///
     /// # Errors
     /// Any I/O error.
-    pub(crate) fn give(self, terminal: impl AsFd) -> io::Result<()> {
+    pub(crate) fn apply(self, terminal: impl AsFd) -> io::Result<()> {
         let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
         Ok(tcsetwinsize(terminal, size)?)
     }
@@ -68,11 +68,11 @@ impl Size {
 ///
 /// # Errors
 /// Any I/O error.
-pub(crate) fn open(size: Size) -> io::Result<(OwnedFd, String)> {
+pub(crate) fn open(size: TerminalSize) -> io::Result<(OwnedFd, String)> {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&terminal)?;
     unlockpt(&terminal)?;
-    size.give(&terminal)?;
+    size.apply(&terminal)?;
     let path = ptsname(&terminal, Vec::new())?;
     Ok((terminal, path.into_string().map_err(io::Error::other)?))
 }
@@ -88,17 +88,19 @@ pub(super) fn command_end(path: &str) -> io::Result<File> {
 
 /// A frame from the agent to the shim of a task with a terminal.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Told<'a> {
-    /// Input, at most [`TYPED_BYTES_MAX`] bytes.
-    Typed(&'a [u8]),
-    Resized(Size),
+pub(crate) enum TerminalFrame<'a> {
+    /// Input, at most [`MAX_INPUT_BYTES`] bytes.
+    Input(&'a [u8]),
+    Resize(TerminalSize),
 }
 
-impl<'a> Told<'a> {
-    pub(crate) fn frame(&self) -> Vec<u8> {
+impl<'a> TerminalFrame<'a> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
-            Self::Typed(data) => (TYPED, data.to_vec()),
-            Self::Resized(size) => (RESIZED, [size.rows.to_le_bytes(), size.columns.to_le_bytes()].concat()),
+            Self::Input(data) => (INPUT_FRAME, data.to_vec()),
+            Self::Resize(size) => {
+                (RESIZE_FRAME, [size.rows.to_le_bytes(), size.columns.to_le_bytes()].concat())
+            }
         };
         let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
         let mut frame = vec![kind];
@@ -109,23 +111,23 @@ impl<'a> Told<'a> {
 
     /// Decodes the first frame and returns it with its length, or `None` if it is incomplete. A frame type of a newer
     /// version decodes to an inner `None`.
-    fn first(heard: &'a [u8]) -> Option<(Option<Self>, usize)> {
-        let (&[kind, low, high], rest) = heard.split_first_chunk::<HEAD_BYTES>()?;
+    fn decode(buffer: &'a [u8]) -> Option<(Option<Self>, usize)> {
+        let (&[kind, low, high], rest) = buffer.split_first_chunk::<HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([low, high]));
-        let told = match (kind, rest.get(..length)?) {
-            (TYPED, data) => Some(Self::Typed(data)),
-            (RESIZED, &[row, rows, column, columns]) => Some(Self::Resized(Size {
+        let frame = match (kind, rest.get(..length)?) {
+            (INPUT_FRAME, data) => Some(Self::Input(data)),
+            (RESIZE_FRAME, &[row, rows, column, columns]) => Some(Self::Resize(TerminalSize {
                 rows: u16::from_le_bytes([row, rows]),
                 columns: u16::from_le_bytes([column, columns]),
             })),
             _ => None,
         };
-        Some((told, HEAD_BYTES + length))
+        Some((frame, HEADER_BYTES + length))
     }
 }
 
 /// The master end of a terminal, held by the shim.
-pub(super) struct Held {
+pub(super) struct TerminalMaster {
     terminal: File,
     /// Kept open, so that output is still read if the command closes and reopens its terminal.
     command_end: File,
@@ -136,21 +138,21 @@ pub(super) struct Held {
 }
 
 /// Signals that all output of the command has been copied.
-pub(super) struct Silence {
-    over: mpsc::Receiver<()>,
+pub(super) struct OutputDrain {
+    done: mpsc::Receiver<()>,
     command_end: File,
 }
 
-impl Held {
+impl TerminalMaster {
     /// Opens a terminal and creates its input FIFO in the runtime directory. Also returns the path of the command's
     /// end.
     ///
     /// # Errors
     /// Any I/O error.
-    pub(super) fn new(folder: &Path, size: Size, output: File) -> io::Result<(Self, String)> {
+    pub(super) fn new(dir: &Path, size: TerminalSize, output: File) -> io::Result<(Self, String)> {
         let (terminal, path) = open(size)?;
         let command_end = command_end(&path)?;
-        let name = folder.join(PIPE);
+        let name = dir.join(INPUT_FIFO);
         mkfifo(&name, Mode::S_IRUSR | Mode::S_IWUSR)?;
         // Open for writing too, so that the shim sees no EOF when an agent closes its end.
         let pipe = OpenOptions::new().read(true).write(true).open(name)?;
@@ -161,35 +163,35 @@ impl Held {
     ///
     /// # Errors
     /// A thread cannot be spawned.
-    pub(super) fn serve(self) -> io::Result<Silence> {
+    pub(super) fn serve(self) -> io::Result<OutputDrain> {
         let Self { terminal, command_end, pipe, output } = self;
-        let typed = terminal.try_clone()?;
-        let (speaks, over) = mpsc::channel::<()>();
-        let write_down = move || {
-            write_down(terminal, output);
-            drop(speaks);
+        let input = terminal.try_clone()?;
+        let (done_sender, done) = mpsc::channel::<()>();
+        let copy = move || {
+            copy_output(terminal, output);
+            drop(done_sender);
         };
-        thread::Builder::new().stack_size(STACK_BYTES).spawn(write_down)?;
-        thread::Builder::new().stack_size(STACK_BYTES).spawn(move || pass_on(pipe, typed))?;
-        Ok(Silence { over, command_end })
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(copy)?;
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(move || forward_input(pipe, input))?;
+        Ok(OutputDrain { done, command_end })
     }
 }
 
-impl Silence {
+impl OutputDrain {
     /// Waits until all output of the command is in its file. Call this after the command has exited.
     pub(super) fn wait(self) {
         drop(self.command_end);
-        let _over = self.over.recv_timeout(PARTING);
+        let _over = self.done.recv_timeout(DRAIN_TIMEOUT);
     }
 }
 
-fn write_down(mut terminal: File, mut output: File) {
-    let mut piece = vec![0; PIECE_BYTES];
+fn copy_output(mut terminal: File, mut output: File) {
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        match terminal.read(&mut piece) {
+        match terminal.read(&mut chunk) {
             // If the disk is full, the output is dropped. The task cannot be notified and is not blocked.
             Ok(count @ 1..) => {
-                let _full = output.write_all(&piece[..count]);
+                let _full = output.write_all(&chunk[..count]);
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             // The other end is closed everywhere.
@@ -198,24 +200,24 @@ fn write_down(mut terminal: File, mut output: File) {
     }
 }
 
-fn pass_on(mut pipe: File, mut terminal: File) {
-    let (mut heard, mut piece) = (Vec::new(), vec![0; PIECE_BYTES]);
+fn forward_input(mut pipe: File, mut terminal: File) {
+    let (mut buffer, mut chunk) = (Vec::new(), vec![0; CHUNK_BYTES]);
     loop {
-        match pipe.read(&mut piece) {
-            Ok(count @ 1..) => heard.extend_from_slice(&piece[..count]),
+        match pipe.read(&mut chunk) {
+            Ok(count @ 1..) => buffer.extend_from_slice(&chunk[..count]),
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Ok(0) | Err(_) => return,
         }
-        while let Some((told, length)) = Told::first(&heard) {
-            let done = match told {
-                Some(Told::Typed(data)) => terminal.write_all(data),
-                Some(Told::Resized(size)) => size.give(&terminal),
+        while let Some((frame, length)) = TerminalFrame::decode(&buffer) {
+            let result = match frame {
+                Some(TerminalFrame::Input(data)) => terminal.write_all(data),
+                Some(TerminalFrame::Resize(size)) => size.apply(&terminal),
                 None => Ok(()),
             };
-            if done.is_err() {
+            if result.is_err() {
                 return;
             }
-            heard.drain(..length);
+            buffer.drain(..length);
         }
     }
 }
@@ -226,41 +228,42 @@ mod tests {
 
     #[test]
     fn only_complete_frames_are_decoded_and_unknown_types_are_skipped() {
-        let size = Size { rows: 50, columns: 300 };
-        let mut heard = Told::Typed(b"ls\n").frame();
-        heard.extend([9, 2, 0, 1, 1]);
-        heard.extend(Told::Resized(size).frame());
-        assert_eq!(Told::first(&heard[..5]), None);
-        let mut found = Vec::new();
-        let mut rest = &heard[..];
-        while let Some((told, length)) = Told::first(rest) {
-            found.push(told);
+        let size = TerminalSize { rows: 50, columns: 300 };
+        let mut buffer = TerminalFrame::Input(b"ls\n").encode();
+        buffer.extend([9, 2, 0, 1, 1]);
+        buffer.extend(TerminalFrame::Resize(size).encode());
+        assert_eq!(TerminalFrame::decode(&buffer[..5]), None);
+        let mut frames = Vec::new();
+        let mut rest = &buffer[..];
+        while let Some((frame, length)) = TerminalFrame::decode(rest) {
+            frames.push(frame);
             rest = &rest[length..];
         }
-        assert_eq!(found, [Some(Told::Typed(b"ls\n")), None, Some(Told::Resized(size))]);
+        assert_eq!(frames, [Some(TerminalFrame::Input(b"ls\n")), None, Some(TerminalFrame::Resize(size))]);
         assert!(rest.is_empty());
-        assert_eq!(Told::Typed(&[0; TYPED_BYTES_MAX]).frame().len(), 4096);
+        assert_eq!(TerminalFrame::Input(&[0; MAX_INPUT_BYTES]).encode().len(), 4096);
     }
 
     #[test]
     fn input_reaches_the_command_and_output_reaches_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("stdout");
-        let (held, end) = Held::new(folder.path(), Size::default(), File::create(&path).unwrap()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("stdout");
+        let (master, end) =
+            TerminalMaster::new(dir.path(), TerminalSize::default(), File::create(&path).unwrap()).unwrap();
         let mut command = command_end(&end).unwrap();
-        let silence = held.serve().unwrap();
-        let mut agent = OpenOptions::new().write(true).open(folder.path().join(PIPE)).unwrap();
-        agent.write_all(&Told::Typed(b"word\n").frame()).unwrap();
+        let drain = master.serve().unwrap();
+        let mut agent = OpenOptions::new().write(true).open(dir.path().join(INPUT_FIFO)).unwrap();
+        agent.write_all(&TerminalFrame::Input(b"word\n").encode()).unwrap();
         drop(agent);
         let mut line = [0; 5];
         command.read_exact(&mut line).unwrap();
         assert_eq!(&line, b"word\n");
         command.write_all(b"heard").unwrap();
         drop(command);
-        let still_listens = Err(mpsc::RecvTimeoutError::Timeout);
-        assert_eq!(silence.over.recv_timeout(Duration::from_millis(100)), still_listens);
+        let still_copying = Err(mpsc::RecvTimeoutError::Timeout);
+        assert_eq!(drain.done.recv_timeout(Duration::from_millis(100)), still_copying);
         command_end(&end).unwrap().write_all(b" again").unwrap();
-        silence.wait();
+        drain.wait();
         // A terminal echoes input and translates `\n` to `\r\n`.
         assert_eq!(std::fs::read_to_string(path).unwrap(), "word\r\nheard again");
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// Archive format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Packing {
+pub(super) enum ArchiveFormat {
     Tar(Compression),
     Zip,
     /// A single compressed file, with the name to extract it to.
@@ -24,7 +24,7 @@ pub(super) enum Compression {
 }
 
 /// The tar extensions that Mesos' fetcher supports, plus Zstandard.
-const TARS: [(&str, Compression); 9] = [
+const TAR_EXTENSIONS: [(&str, Compression); 9] = [
     (".tar", Compression::None),
     (".tar.gz", Compression::Gzip),
     (".tgz", Compression::Gzip),
@@ -36,10 +36,11 @@ const TARS: [(&str, Compression); 9] = [
     (".tzst", Compression::Zstd),
 ];
 
-impl Packing {
+impl ArchiveFormat {
     /// Returns the format for a file name, or `None` if it is not an archive.
-    pub(super) fn of(name: &str) -> Option<Self> {
-        if let Some((_, compression)) = TARS.iter().find(|(ending, _)| name.ends_with(ending)) {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        if let Some((_, compression)) = TAR_EXTENSIONS.iter().find(|(extension, _)| name.ends_with(extension))
+        {
             return Some(Self::Tar(*compression));
         }
         if name.ends_with(".zip") {
@@ -53,17 +54,17 @@ impl Packing {
 ///
 /// # Errors
 /// The archive is corrupt, or its contents cannot be written.
-pub(super) fn unpack(path: &Path, packing: &Packing, folder: &Path) -> io::Result<()> {
+pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Result<()> {
     let file = File::open(path)?;
-    match packing {
-        Packing::Zip => zip::ZipArchive::new(file)?.extract(folder)?,
-        Packing::Gzip(name) => {
-            let mut plain = flate2::read::MultiGzDecoder::new(file);
-            io::copy(&mut plain, &mut File::create(folder.join(name))?)?;
+    match format {
+        ArchiveFormat::Zip => zip::ZipArchive::new(file)?.extract(dir)?,
+        ArchiveFormat::Gzip(name) => {
+            let mut reader = flate2::read::MultiGzDecoder::new(file);
+            io::copy(&mut reader, &mut File::create(dir.join(name))?)?;
         }
-        Packing::Tar(compression) => {
+        ArchiveFormat::Tar(compression) => {
             let file = BufReader::new(file);
-            let plain: Box<dyn Read> = match compression {
+            let reader: Box<dyn Read> = match compression {
                 Compression::None => Box::new(file),
                 Compression::Gzip => Box::new(flate2::read::MultiGzDecoder::new(file)),
                 Compression::Bzip2 => Box::new(bzip2::read::MultiBzDecoder::new(file)),
@@ -72,9 +73,9 @@ pub(super) fn unpack(path: &Path, packing: &Packing, folder: &Path) -> io::Resul
                     Box::new(ruzstd::decoding::StreamingDecoder::new(file).map_err(io::Error::other)?)
                 }
             };
-            let mut archive = tar::Archive::new(plain);
+            let mut archive = tar::Archive::new(reader);
             archive.set_preserve_permissions(true);
-            archive.unpack(folder)?;
+            archive.unpack(dir)?;
         }
     }
     Ok(())
@@ -89,24 +90,24 @@ mod tests {
 
     #[test]
     fn the_extension_selects_the_format() {
-        assert_eq!(Packing::of("a.tar.gz"), Some(Packing::Tar(Compression::Gzip)));
-        assert_eq!(Packing::of("a.txz"), Some(Packing::Tar(Compression::Xz)));
-        assert_eq!(Packing::of("a/b.gz"), Some(Packing::Gzip("a/b".into())));
-        assert_eq!((Packing::of("a.jar"), Packing::of(".gz")), (None, None));
+        assert_eq!(ArchiveFormat::from_name("a.tar.gz"), Some(ArchiveFormat::Tar(Compression::Gzip)));
+        assert_eq!(ArchiveFormat::from_name("a.txz"), Some(ArchiveFormat::Tar(Compression::Xz)));
+        assert_eq!(ArchiveFormat::from_name("a/b.gz"), Some(ArchiveFormat::Gzip("a/b".into())));
+        assert_eq!((ArchiveFormat::from_name("a.jar"), ArchiveFormat::from_name(".gz")), (None, None));
     }
 
     /// Archives created by the tools installed on this host can be extracted.
     #[test]
     fn archives_of_other_programs_are_unpacked() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        fs::create_dir(folder.join("in")).unwrap();
-        fs::write(folder.join("in/file"), "content").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::create_dir(dir.join("in")).unwrap();
+        fs::write(dir.join("in/file"), "content").unwrap();
         let make = |line: &str| {
-            let status = Command::new("sh").arg("-c").arg(line).current_dir(folder).status().unwrap();
+            let status = Command::new("sh").arg("-c").arg(line).current_dir(dir).status().unwrap();
             status.success()
         };
-        let packers = [
+        let archivers = [
             ("a.tar", "tar cf a.tar in"),
             ("a.tar.gz", "tar cf - in | gzip > a.tar.gz"),
             ("a.tar.bz2", "command -v bzip2 && tar cf - in | bzip2 > a.tar.bz2"),
@@ -115,27 +116,27 @@ mod tests {
             ("a.zip", "command -v zip && zip -r a.zip in"),
             ("a.zip", "command -v python3 && python3 -m zipfile -c a.zip in/"),
         ];
-        for (name, line) in packers {
+        for (name, line) in archivers {
             if !make(line) {
                 println!("skipped: {line}");
                 continue;
             }
-            let out = folder.join(format!("out-{name}"));
-            let _there = fs::create_dir(&out);
-            unpack(&folder.join(name), &Packing::of(name).unwrap(), &out).unwrap();
+            let out = dir.join(format!("out-{name}"));
+            let _exists = fs::create_dir(&out);
+            unpack(&dir.join(name), &ArchiveFormat::from_name(name).unwrap(), &out).unwrap();
             assert_eq!(fs::read_to_string(out.join("in/file")).unwrap(), "content", "{name}");
         }
         assert!(make("gzip -c in/file > one.gz"));
-        unpack(&folder.join("one.gz"), &Packing::of("one.gz").unwrap(), folder).unwrap();
-        assert_eq!(fs::read_to_string(folder.join("one")).unwrap(), "content");
-        fs::write(folder.join("bad.zip"), "no archive").unwrap();
-        assert!(unpack(&folder.join("bad.zip"), &Packing::Zip, folder).is_err());
+        unpack(&dir.join("one.gz"), &ArchiveFormat::from_name("one.gz").unwrap(), dir).unwrap();
+        assert_eq!(fs::read_to_string(dir.join("one")).unwrap(), "content");
+        fs::write(dir.join("bad.zip"), "no archive").unwrap();
+        assert!(unpack(&dir.join("bad.zip"), &ArchiveFormat::Zip, dir).is_err());
     }
 
     #[test]
     fn entries_cannot_escape_the_target_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let inside = folder.path().join("inside");
+        let dir = tempfile::tempdir().unwrap();
+        let inside = dir.path().join("inside");
         fs::create_dir(&inside).unwrap();
         let mut header = tar::Header::new_gnu();
         header.set_size(1);
@@ -145,8 +146,8 @@ mod tests {
         header.set_cksum();
         let mut builder = tar::Builder::new(Vec::new());
         builder.append(&header, &b"x"[..]).unwrap();
-        fs::write(folder.path().join("a.tar"), builder.into_inner().unwrap()).unwrap();
-        let _refused = unpack(&folder.path().join("a.tar"), &Packing::Tar(Compression::None), &inside);
-        assert!(!folder.path().join("outside").exists());
+        fs::write(dir.path().join("a.tar"), builder.into_inner().unwrap()).unwrap();
+        let _rejected = unpack(&dir.path().join("a.tar"), &ArchiveFormat::Tar(Compression::None), &inside);
+        assert!(!dir.path().join("outside").exists());
     }
 }

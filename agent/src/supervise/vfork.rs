@@ -16,59 +16,60 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout, setpgid};
 
 use super::command::reset_signals;
-use super::records::Spec;
-use super::streams::Ends;
+use super::records::ContainerSpec;
+use super::streams::StdioFiles;
 
 /// Stack size of the child, excluding its arguments, which libc copies onto the stack for a script without `#!`.
 const STACK_BYTES: usize = 32 << 10;
 
 /// This process' environment, which never changes: each variable's name and its `NAME=value` string.
-static INHERITED: LazyLock<Vec<(OsString, CString)>> = LazyLock::new(|| {
-    let whole = |(name, value): (OsString, OsString)| {
-        variable(name.as_bytes(), value.as_bytes()).ok().map(|whole| (name, whole))
+static INHERITED_ENVIRONMENT: LazyLock<Vec<(OsString, CString)>> = LazyLock::new(|| {
+    let entry = |(name, value): (OsString, OsString)| {
+        variable(name.as_bytes(), value.as_bytes()).ok().map(|entry| (name, entry))
     };
-    std::env::vars_os().filter_map(whole).collect()
+    std::env::vars_os().filter_map(entry).collect()
 });
 
 /// Returns whether a command can be started this way: the shim must be single-threaded, and the program must not need a
 /// lookup in the command's own `PATH`.
-pub(super) fn suits(spec: &Spec) -> bool {
+pub(super) fn is_supported(spec: &ContainerSpec) -> bool {
     spec.is_plain() && spec.program.contains('/')
 }
 
-/// Starts a command for which [`suits`] is true.
+/// Starts a command for which [`is_supported`] is true.
 ///
 /// # Errors
 /// The command was not started.
 #[expect(unsafe_code, reason = "no safe function runs a child in the parent's address space")]
-pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
-    let confinement = spec.confinement.ready()?;
+pub(super) fn start(spec: &ContainerSpec, streams: &StdioFiles) -> io::Result<Pid> {
+    let confinement = spec.confinement.prepare()?;
     let program = CString::new(spec.program.as_str())?;
-    let words = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
-    let arguments = words.map(|word| CString::new(word.as_str())).collect::<Result<Vec<_>, _>>()?;
+    let argv = [spec.name.as_ref().unwrap_or(&spec.program)].into_iter().chain(&spec.arguments);
+    let arguments = argv.map(|argument| CString::new(argument.as_str())).collect::<Result<Vec<_>, _>>()?;
     // A later variable overrides an earlier one of the same name.
-    let wanted: BTreeMap<&[u8], &[u8]> =
+    let requested: BTreeMap<&[u8], &[u8]> =
         spec.environment.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
-    let own = wanted.iter().map(|(name, value)| variable(name, value)).collect::<io::Result<Vec<_>>>()?;
-    let inherited = INHERITED.iter().filter(|(name, _)| !wanted.contains_key(name.as_bytes()));
-    let environment = pointers(inherited.map(|(_, whole)| whole).chain(&own));
+    let variables =
+        requested.iter().map(|(name, value)| variable(name, value)).collect::<io::Result<Vec<_>>>()?;
+    let inherited = INHERITED_ENVIRONMENT.iter().filter(|(name, _)| !requested.contains_key(name.as_bytes()));
+    let environment = pointers(inherited.map(|(_, entry)| entry).chain(&variables));
     let arguments = pointers(arguments.iter());
     let failure = AtomicI32::new(0);
-    let become_program = || -> io::Result<()> {
-        dup2_stdin(&ends.input)?;
-        dup2_stdout(&ends.output)?;
-        dup2_stderr(&ends.errors)?;
+    let exec = || -> io::Result<()> {
+        dup2_stdin(&streams.input)?;
+        dup2_stdout(&streams.output)?;
+        dup2_stderr(&streams.errors)?;
         setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
         reset_signals()?;
-        confinement.take_on()?;
+        confinement.apply()?;
         // SAFETY: all strings are NUL-terminated and both arrays end with a null pointer. They live until `clone` has
         // returned.
         unsafe { libc::execvpe(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
         Err(io::Error::last_os_error())
     };
     let child = || {
-        let number = become_program().err().and_then(|error| error.raw_os_error());
-        failure.store(number.unwrap_or(libc::EINVAL), Ordering::Relaxed);
+        let errno = exec().err().and_then(|error| error.raw_os_error());
+        failure.store(errno.unwrap_or(libc::EINVAL), Ordering::Relaxed);
         1
     };
     let mut stack = vec![0; STACK_BYTES + size_of_val(arguments.as_slice())];
@@ -79,9 +80,9 @@ pub(super) fn start(spec: &Spec, ends: &Ends) -> io::Result<Pid> {
     let pid = unsafe { clone(Box::new(child), &mut stack, flags, Some(libc::SIGCHLD)) }?;
     match failure.load(Ordering::Relaxed) {
         0 => Ok(pid),
-        number => {
-            let _collected = waitpid(pid, None);
-            Err(io::Error::from_raw_os_error(number))
+        errno => {
+            let _reaped = waitpid(pid, None);
+            Err(io::Error::from_raw_os_error(errno))
         }
     }
 }

@@ -7,13 +7,13 @@ use v1::TaskState as State;
 use v1::task_status::Reason;
 
 use crate::master::{Master, shell};
-use crate::rig::Rig;
+use crate::rig::TestAgent;
 
 fn command(line: &str) -> v1::CommandInfo {
     v1::CommandInfo { value: Some(line.to_owned()), ..Default::default() }
 }
 
-fn quick() -> v1::HealthCheck {
+fn fast_health_check() -> v1::HealthCheck {
     v1::HealthCheck {
         delay_seconds: Some(0.0),
         interval_seconds: Some(0.05),
@@ -27,11 +27,12 @@ fn quick() -> v1::HealthCheck {
 #[tokio::test]
 async fn a_check_command_runs_inside_the_container() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let mut task = shell("t", "sleep 1000");
     // The check sees the task's sandbox and environment.
-    task.health_check = Some(v1::HealthCheck { command: Some(command("test -e $MESOS_TASK_ID")), ..quick() });
+    task.health_check =
+        Some(v1::HealthCheck { command: Some(command("test -e $MESOS_TASK_ID")), ..fast_health_check() });
     let status = v1::check_info::Command { command: Some(command("exit $(cat code)")) };
     let check = v1::CheckInfo {
         command: Some(status),
@@ -43,7 +44,7 @@ async fn a_check_command_runs_inside_the_container() {
     task.health_check.as_mut().unwrap().consecutive_failures = Some(1_000_000);
     master.run(task, 1).await;
     master.update("t", State::TaskRunning).await;
-    let seen = async |healthy: bool, code: i32| {
+    let wait_for_status = async |healthy: bool, code: i32| {
         loop {
             let status = master.update_of("t").await;
             let check = status.check_status.as_ref().and_then(|check| check.command.as_ref()?.exit_code);
@@ -52,12 +53,12 @@ async fn a_check_command_runs_inside_the_container() {
             }
         }
     };
-    fs::write(rig.sandbox("t").join("code"), "7").unwrap();
-    assert_eq!(seen(false, 7).await.state(), State::TaskRunning);
-    fs::write(rig.sandbox("t").join("t"), "").unwrap();
-    seen(true, 7).await;
-    fs::write(rig.sandbox("t").join("code"), "8").unwrap();
-    assert_eq!(seen(true, 8).await.reason(), Reason::TaskCheckStatusUpdated);
+    fs::write(agent.sandbox("t").join("code"), "7").unwrap();
+    assert_eq!(wait_for_status(false, 7).await.state(), State::TaskRunning);
+    fs::write(agent.sandbox("t").join("t"), "").unwrap();
+    wait_for_status(true, 7).await;
+    fs::write(agent.sandbox("t").join("code"), "8").unwrap();
+    assert_eq!(wait_for_status(true, 8).await.reason(), Reason::TaskCheckStatusUpdated);
     master.kill("t", 0).await;
     let killed = master.update("t", State::TaskKilled).await;
     assert_eq!(killed.healthy, Some(true));
@@ -67,7 +68,7 @@ async fn a_check_command_runs_inside_the_container() {
 async fn a_task_that_fails_its_health_check_is_killed() {
     let port = u32::from(tepui_testkit::reserve_port());
     let master = Master::start().await;
-    let _rig = Rig::start(&master).await;
+    let _agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let http = v1::health_check::HttpCheckInfo {
         port: Some(port),
@@ -75,11 +76,14 @@ async fn a_task_that_fails_its_health_check_is_killed() {
         ..Default::default()
     };
     let tcp = v1::health_check::TcpCheckInfo { port: Some(port), ..Default::default() };
-    let hangs =
-        v1::HealthCheck { command: Some(command("sleep 1000")), timeout_seconds: Some(0.05), ..quick() };
+    let hangs = v1::HealthCheck {
+        command: Some(command("sleep 1000")),
+        timeout_seconds: Some(0.05),
+        ..fast_health_check()
+    };
     let checks = [
-        v1::HealthCheck { http: Some(http), ..quick() },
-        v1::HealthCheck { tcp: Some(tcp), ..quick() },
+        v1::HealthCheck { http: Some(http), ..fast_health_check() },
+        v1::HealthCheck { tcp: Some(tcp), ..fast_health_check() },
         hangs,
     ];
     for (launch_seq, check) in (1..).zip(checks) {

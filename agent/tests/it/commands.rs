@@ -8,13 +8,13 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::task_status::Reason;
 
-use crate::master::{Master, PATIENCE, shell};
-use crate::rig::{Rig, wait_for};
+use crate::master::{Master, TEST_TIMEOUT, shell};
+use crate::rig::{TestAgent, wait_for};
 
 #[tokio::test]
 async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     let register = master.registration(1).await;
     let info = register.agent_info.unwrap();
     assert_eq!(info.attributes.len(), 2);
@@ -47,7 +47,7 @@ async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {
     let finished = master.update("t1", State::TaskFinished).await;
     assert_eq!(finished.message(), "command exited with status 0");
 
-    let sandbox = fs::canonicalize(rig.sandbox("t1")).unwrap();
+    let sandbox = fs::canonicalize(agent.sandbox("t1")).unwrap();
     assert!(sandbox.ends_with(&container_id));
     let out = fs::read_to_string(sandbox.join("stdout")).unwrap();
     let mut lines = out.lines();
@@ -64,8 +64,8 @@ async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {
         "TEPUI_BIN=/bin/true".to_owned(),
         format!("MESOS_SANDBOX={}", sandbox.display()),
         format!("MESOS_DIRECTORY={}", sandbox.display()),
-        format!("MESOS_AGENT_ENDPOINT={}", rig.address),
-        format!("MESOS_SLAVE_PID=slave(1)@{}", rig.address),
+        format!("MESOS_AGENT_ENDPOINT={}", agent.address),
+        format!("MESOS_SLAVE_PID=slave(1)@{}", agent.address),
         "MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD=5secs".to_owned(),
         "MESOS_HTTP_COMMAND_EXECUTOR=0".to_owned(),
         "MESOS_RECOVERY_TIMEOUT=15mins".to_owned(),
@@ -73,19 +73,19 @@ async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {
         "MESOS_ALLOCATION_ROLE=etl".to_owned(),
         "LIBPROCESS_IP=127.0.0.1".to_owned(),
         "LIBPROCESS_PORT=0".to_owned(),
-        format!("TEPUI_WORK_DIR={}", rig.work_dir().display()),
+        format!("TEPUI_WORK_DIR={}", agent.work_dir().display()),
     ];
     for variable in expected {
         assert_eq!(out.lines().filter(|line| **line == variable).count(), 1, "{variable}\n{out}");
     }
-    wait_for("the container to be forgotten", || (rig.containers() == 0).then_some(())).await;
-    assert!(rig.processes().is_empty());
+    wait_for("the container to be forgotten", || (agent.containers() == 0).then_some(())).await;
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
 async fn the_arguments_are_the_whole_of_argv() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let mut task = shell("t1", "/bin/sh");
     let command = task.command.as_mut().unwrap();
@@ -95,13 +95,13 @@ async fn the_arguments_are_the_whole_of_argv() {
     command.arguments.push("second word".to_owned());
     master.run(task, 1).await;
     master.update("t1", State::TaskFinished).await;
-    assert_eq!(fs::read_to_string(rig.sandbox("t1").join("stdout")).unwrap(), "$HOME second word\n");
+    assert_eq!(fs::read_to_string(agent.sandbox("t1").join("stdout")).unwrap(), "$HOME second word\n");
 }
 
 #[tokio::test]
 async fn failures_are_reported_with_their_reason() {
     let master = Master::start().await;
-    let _rig = Rig::start(&master).await;
+    let _agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("exits", "exit 3"), 1).await;
     assert_eq!(master.update("exits", State::TaskFailed).await.message(), "command exited with status 3");
@@ -128,7 +128,7 @@ async fn failures_are_reported_with_their_reason() {
 #[tokio::test]
 async fn death_by_a_real_time_signal_is_reported() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     // The first and last real-time signal, by number because not every shell knows their names.
     for (seq, signal) in [(1, 34), (2, 64)] {
@@ -137,51 +137,52 @@ async fn death_by_a_real_time_signal_is_reported() {
         let died = master.update(&task, State::TaskFailed).await;
         assert_eq!(died.message(), format!("command terminated with signal {signal}"));
     }
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
 async fn the_age_of_a_sandbox_begins_with_the_end_of_its_command() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t1", "touch -d @1000 stdout stderr ."), 1).await;
     master.update("t1", State::TaskFinished).await;
-    assert!(fs::metadata(rig.sandbox("t1")).unwrap().modified().unwrap().elapsed().unwrap() < PATIENCE);
-    assert!(fs::metadata(rig.sandbox("t1").join("stdout")).unwrap().modified().unwrap() < old());
+    assert!(fs::metadata(agent.sandbox("t1")).unwrap().modified().unwrap().elapsed().unwrap() < TEST_TIMEOUT);
+    assert!(fs::metadata(agent.sandbox("t1").join("stdout")).unwrap().modified().unwrap() < cutoff_time());
 }
 
 /// Returns a time after the mtimes that the tests set, but before the test run.
-fn old() -> SystemTime {
+fn cutoff_time() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(2000)
 }
 
 #[tokio::test]
 async fn leftover_processes_are_killed_when_a_command_exits() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     // One child stays in the process group, and another starts its own session.
     master.run(shell("t1", "sleep 1000 & setsid sleep 1000 & sleep 0.1; exit 0"), 1).await;
     master.update("t1", State::TaskFinished).await;
-    assert!(rig.processes().is_empty(), "no process is left when the terminal update is sent");
+    assert!(agent.processes().is_empty(), "no process is left when the terminal update is sent");
 }
 
 #[tokio::test]
 async fn many_concurrent_commands_all_finish() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     for number in 1..=30 {
         master.run(shell(&format!("t{number}"), "echo $MESOS_TASK_ID"), number).await;
     }
     wait_for("all to be forgotten", || {
-        let sandboxes = (1..=30).filter(|number| rig.sandbox(&format!("t{number}")).join("stdout").exists());
-        (sandboxes.count() == 30 && rig.containers() == 0).then_some(())
+        let sandboxes =
+            (1..=30).filter(|number| agent.sandbox(&format!("t{number}")).join("stdout").exists());
+        (sandboxes.count() == 30 && agent.containers() == 0).then_some(())
     })
     .await;
     for number in 1..=30 {
-        let out = fs::read_to_string(rig.sandbox(&format!("t{number}")).join("stdout")).unwrap();
+        let out = fs::read_to_string(agent.sandbox(&format!("t{number}")).join("stdout")).unwrap();
         assert_eq!(out, format!("t{number}\n"));
     }
 }

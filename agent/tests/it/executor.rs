@@ -9,7 +9,7 @@ use tepui_proto::v1;
 use v1::executor::{Call, Event, call, event};
 use v1::task_status::Source;
 
-use crate::master::{PATIENCE, framework};
+use crate::master::{TEST_TIMEOUT, framework};
 
 /// Returns a task for a custom executor whose process runs the shell command `line`.
 pub(crate) fn task(task: &str, executor: &str, line: &str) -> v1::TaskInfo {
@@ -29,19 +29,19 @@ pub(crate) fn task(task: &str, executor: &str, line: &str) -> v1::TaskInfo {
     }
 }
 
-pub(crate) struct Executor {
+pub(crate) struct MockExecutor {
     url: String,
     id: String,
     client: reqwest::Client,
     response: Option<reqwest::Response>,
     decoder: Decoder,
-    waiting: VecDeque<Event>,
-    uuids: u8,
+    pending: VecDeque<Event>,
+    last_uuid: u8,
     /// Bearer token sent with every call.
     pub(crate) token: Option<String>,
 }
 
-impl Executor {
+impl MockExecutor {
     pub(crate) fn new(address: &str, id: &str) -> Self {
         Self {
             url: format!("http://{address}/api/v1/executor"),
@@ -49,8 +49,8 @@ impl Executor {
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
             response: None,
             decoder: Decoder::new(128 << 20),
-            waiting: VecDeque::new(),
-            uuids: 0,
+            pending: VecDeque::new(),
+            last_uuid: 0,
             token: None,
         }
     }
@@ -100,31 +100,31 @@ impl Executor {
                 tokio::time::sleep(std::time::Duration::from_millis(5)).await;
             }
         };
-        let response = tokio::time::timeout(PATIENCE, opening)
+        let response = tokio::time::timeout(TEST_TIMEOUT, opening)
             .await
             .expect("the agent should know the executor in time");
         assert_eq!(response.headers()["content-type"], "application/x-protobuf");
         assert!(!response.headers().contains_key("mesos-stream-id"));
         self.response = Some(response);
         self.decoder = Decoder::new(128 << 20);
-        self.waiting.clear();
+        self.pending.clear();
     }
 
     /// Returns the next event, or `None` at the end of the stream.
     pub(crate) async fn event(&mut self) -> Option<Event> {
         let reading = async {
             loop {
-                if let Some(event) = self.waiting.pop_front() {
+                if let Some(event) = self.pending.pop_front() {
                     return Some(event);
                 }
                 let chunk = self.response.as_mut().unwrap().chunk().await.ok().flatten()?;
                 self.decoder.push(&chunk);
                 while let Some(record) = self.decoder.next_record().unwrap() {
-                    self.waiting.push_back(Event::decode(record).unwrap());
+                    self.pending.push_back(Event::decode(record).unwrap());
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, reading).await.expect("the agent should send an event in time")
+        tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the agent should send an event in time")
     }
 
     /// Returns the next event, which must be of this type.
@@ -135,12 +135,12 @@ impl Executor {
     }
 
     pub(crate) fn status(&mut self, task: &str, state: v1::TaskState) -> v1::TaskStatus {
-        self.uuids = self.uuids.wrapping_add(1);
+        self.last_uuid = self.last_uuid.wrapping_add(1);
         v1::TaskStatus {
             task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
             state: Some(state.into()),
             source: Some(Source::Executor.into()),
-            uuid: Some(Bytes::copy_from_slice(&[self.uuids; 16])),
+            uuid: Some(Bytes::copy_from_slice(&[self.last_uuid; 16])),
             data: Some(Bytes::from_static(b"data of the status")),
             ..Default::default()
         }

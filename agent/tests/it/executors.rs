@@ -10,12 +10,13 @@ use v1::TaskState as State;
 use v1::executor::{call, event};
 use v1::task_status::{Reason, Source};
 
-use crate::executor::{Executor, task};
+use crate::executor::{MockExecutor, task};
 use crate::master::{Master, framework};
-use crate::rig::{Rig, lines, wait_for};
+use crate::rig::{TestAgent, wait_for, wait_for_lines};
 
 /// Runs until the file `go` exists or it is killed.
-const LINGER: &str = "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
+const WAIT_SCRIPT: &str =
+    "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
 
 fn executor_id(executor: &str) -> Option<v1::ExecutorId> {
     Some(v1::ExecutorId { value: Some(executor.to_owned()) })
@@ -24,17 +25,17 @@ fn executor_id(executor: &str) -> Option<v1::ExecutorId> {
 #[tokio::test]
 async fn an_executor_runs_tasks_and_its_exit_is_reported() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let wanted = task("t1", "e", LINGER);
-    master.run(wanted.clone(), 1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    let info = task("t1", "e", WAIT_SCRIPT);
+    master.run(info.clone(), 1).await;
+    let mut executor = MockExecutor::new(&agent.address, "e");
     let subscribed = executor.subscribe(call::Subscribe::default()).await;
-    assert_eq!(subscribed.executor_info, wanted.executor, "unchanged, including its data");
+    assert_eq!(subscribed.executor_info, info.executor, "unchanged, including its data");
     assert_eq!(subscribed.framework_info.unwrap().id, framework().id);
     assert_eq!(subscribed.agent_info.unwrap().id.unwrap().value(), "master-S0");
     let launched = executor.next(event::Type::Launch).await.launch.unwrap();
-    assert_eq!(launched.task.as_ref(), Some(&wanted));
+    assert_eq!(launched.task.as_ref(), Some(&info));
 
     executor.report("t1", State::TaskRunning).await;
     let running = master.update("t1", State::TaskRunning).await;
@@ -46,30 +47,30 @@ async fn an_executor_runs_tasks_and_its_exit_is_reported() {
     assert_eq!(container.network_infos.len(), 1);
 
     // A second task of the same executor uses the same process.
-    master.run(task("t2", "e", LINGER), 2).await;
+    master.run(task("t2", "e", WAIT_SCRIPT), 2).await;
     executor.next(event::Type::Launch).await;
     executor.report("t2", State::TaskRunning).await;
     executor.report("t2", State::TaskFinished).await;
     master.update("t2", State::TaskFinished).await;
 
     // The executor and t1 are still running. Now let the executor exit.
-    fs::write(rig.sandbox("e").join("go"), "").unwrap();
+    fs::write(agent.sandbox("e").join("go"), "").unwrap();
     let failed = master.update("t1", State::TaskFailed).await;
     assert_eq!((failed.source(), failed.reason()), (Source::Agent, Reason::ExecutorTerminated));
     assert_eq!(failed.executor_id, executor_id("e"));
     let exited = master.call(link_call::Type::ExecutorExited).await.executor_exited.unwrap();
     assert_eq!((exited.status(), exited.executor_id), (3 << 8, executor_id("e")));
     assert!(executor.event().await.is_none(), "its stream ends");
-    wait_for("the container to be forgotten", || (rig.containers() == 0).then_some(())).await;
+    wait_for("the container to be forgotten", || (agent.containers() == 0).then_some(())).await;
 
-    let environment = fs::read_to_string(rig.sandbox("e").join("env.txt")).unwrap();
-    let sandbox = fs::canonicalize(rig.sandbox("e")).unwrap();
+    let environment = fs::read_to_string(agent.sandbox("e").join("env.txt")).unwrap();
+    let sandbox = fs::canonicalize(agent.sandbox("e")).unwrap();
     let expected = [
         "MESOS_FRAMEWORK_ID=fw".to_owned(),
         "MESOS_EXECUTOR_ID=e".to_owned(),
         "MESOS_SLAVE_ID=master-S0".to_owned(),
-        format!("MESOS_SLAVE_PID=slave(1)@{}", rig.address),
-        format!("MESOS_AGENT_ENDPOINT={}", rig.address),
+        format!("MESOS_SLAVE_PID=slave(1)@{}", agent.address),
+        format!("MESOS_AGENT_ENDPOINT={}", agent.address),
         format!("MESOS_SANDBOX={}", sandbox.display()),
         format!("MESOS_DIRECTORY={}", sandbox.display()),
         "MESOS_CHECKPOINT=1".to_owned(),
@@ -87,16 +88,16 @@ async fn an_executor_runs_tasks_and_its_exit_is_reported() {
             "{variable}\n{environment}"
         );
     }
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
 async fn messages_kills_and_shutdown_reach_an_executor() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(task("t1", "e", "trap '' TERM; while :; do sleep 0.1; done"), 1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    let mut executor = MockExecutor::new(&agent.address, "e");
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
 
@@ -122,14 +123,14 @@ async fn messages_kills_and_shutdown_reach_an_executor() {
     master.update("t1", State::TaskKilled).await;
 
     // An executor without tasks runs until it is shut down. One that ignores the shutdown is killed.
-    let mut wanted = task("t2", "quick", "trap '' TERM; echo > deaf; while :; do sleep 0.1; done");
+    let mut info = task("t2", "quick", "trap '' TERM; echo > deaf; while :; do sleep 0.1; done");
     let period = v1::DurationInfo { nanoseconds: Some(50_000_000) };
-    wanted.executor.as_mut().unwrap().shutdown_grace_period = Some(period);
-    master.run(wanted, 2).await;
-    let mut quick = Executor::new(&rig.address, "quick");
+    info.executor.as_mut().unwrap().shutdown_grace_period = Some(period);
+    master.run(info, 2).await;
+    let mut quick = MockExecutor::new(&agent.address, "quick");
     quick.subscribe(call::Subscribe::default()).await;
     quick.next(event::Type::Launch).await;
-    lines(&rig.sandbox("quick").join("deaf")).await;
+    wait_for_lines(&agent.sandbox("quick").join("deaf")).await;
     let shutdown =
         link_event::ShutdownExecutor { framework_id: framework().id, executor_id: executor_id("quick") };
     master.send(link_event::Type::ShutdownExecutor, |event| event.shutdown_executor = Some(shutdown)).await;
@@ -144,19 +145,19 @@ async fn messages_kills_and_shutdown_reach_an_executor() {
 #[tokio::test]
 async fn an_executor_that_never_subscribes_is_destroyed() {
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.timers.executor_registration_timeout = Duration::from_millis(300);
     })
     .await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
     let failed = master.update("t1", State::TaskFailed).await;
     assert_eq!(failed.reason(), Reason::ExecutorRegistrationTimeout);
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
     // An executor that cannot be started at all.
-    let mut wanted = task("t2", "none", "/no/such/program");
-    wanted.executor.as_mut().unwrap().command.as_mut().unwrap().shell = Some(false);
-    master.run(wanted, 2).await;
+    let mut info = task("t2", "none", "/no/such/program");
+    info.executor.as_mut().unwrap().command.as_mut().unwrap().shell = Some(false);
+    master.run(info, 2).await;
     let failed = master.update("t2", State::TaskFailed).await;
     assert_eq!(failed.reason(), Reason::ContainerLaunchFailed);
 }
@@ -164,9 +165,9 @@ async fn an_executor_that_never_subscribes_is_destroyed() {
 #[tokio::test]
 async fn calls_are_validated_in_the_order_of_the_protocol() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    let mut executor = MockExecutor::new(&agent.address, "e");
     let message = executor.call(call::Type::Message);
     assert_eq!(executor.post(&message).await, 400, "missing message field");
     let update = executor.status("t1", State::TaskRunning);
@@ -175,10 +176,10 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
         ..executor.call(call::Type::Update)
     };
     assert_eq!(executor.post(&update).await, 400, "unknown framework");
-    master.run(task("t1", "e", LINGER), 1).await;
-    lines(&rig.sandbox("e").join("started")).await;
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    wait_for_lines(&agent.sandbox("e").join("started")).await;
     assert_eq!(executor.post(&update).await, 403, "not subscribed");
-    let mut other = Executor::new(&rig.address, "other");
+    let mut other = MockExecutor::new(&agent.address, "other");
     assert_eq!(other.post(&other.call(call::Type::Subscribe)).await, 400, "unknown executor");
     let update = other.status("t1", State::TaskStaging);
     let update = v1::executor::Call {
@@ -187,12 +188,12 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
     };
     assert_eq!(other.post(&update).await, 400, "STAGING");
 
-    let url = format!("http://{}/slave(1)/api/v1/executor", rig.address);
-    assert_eq!(rig.client.get(&url).send().await.unwrap().status(), 405);
-    assert_eq!(rig.client.post(&url).body("{}").send().await.unwrap().status(), 400, "no content type");
+    let url = format!("http://{}/slave(1)/api/v1/executor", agent.address);
+    assert_eq!(agent.client.get(&url).send().await.unwrap().status(), 405);
+    assert_eq!(agent.client.post(&url).body("{}").send().await.unwrap().status(), 400, "no content type");
     let json = |accept: &'static str, body: String| {
         let request =
-            rig.client.post(&url).header("content-type", "application/json").header("accept", accept);
+            agent.client.post(&url).header("content-type", "application/json").header("accept", accept);
         request.body(body).send()
     };
     assert_eq!(json("*/*", "{".to_owned()).await.unwrap().status(), 400);
@@ -200,10 +201,10 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
         r#"{"type":"SUBSCRIBE","framework_id":{"value":"fw"},"executor_id":{"value":"e"}}"#.to_owned();
     assert_eq!(json("text/html", subscribe.clone()).await.unwrap().status(), 406);
     // The call is validated before `Accept`, and `Accept` before the framework and executor IDs.
-    let nameless = r#"{"type":"SUBSCRIBE","framework_id":{"value":"fw"}}"#.to_owned();
-    assert_eq!(json("text/html", nameless).await.unwrap().status(), 400);
-    let stranger = subscribe.replace("\"fw\"", "\"nobody\"");
-    assert_eq!(json("text/html", stranger).await.unwrap().status(), 406);
+    let without_id = r#"{"type":"SUBSCRIBE","framework_id":{"value":"fw"}}"#.to_owned();
+    assert_eq!(json("text/html", without_id).await.unwrap().status(), 400);
+    let unknown_framework = subscribe.replace("\"fw\"", "\"nobody\"");
+    assert_eq!(json("text/html", unknown_framework).await.unwrap().status(), 406);
     let heartbeat =
         r#"{"type":"HEARTBEAT","framework_id":{"value":"x"},"executor_id":{"value":"y"}}"#.to_owned();
     assert_eq!(
@@ -211,7 +212,7 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
         202,
         "a heartbeat is accepted from any executor and with any Accept header"
     );
-    let plain = rig.client.post(&url).header("content-type", "text/plain").body("x").send();
+    let plain = agent.client.post(&url).header("content-type", "text/plain").body("x").send();
     assert_eq!(plain.await.unwrap().status(), 415);
     // Omit the `subscribe` field, as one client does. The default response encoding is JSON.
     let response = json("*/*", subscribe).await.unwrap();
@@ -222,7 +223,7 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
 
     // A second subscription closes the first stream.
     executor.subscribe(call::Subscribe::default()).await;
-    let rest = tokio::time::timeout(crate::master::PATIENCE, response.text()).await.unwrap().unwrap();
+    let rest = tokio::time::timeout(crate::master::TEST_TIMEOUT, response.text()).await.unwrap().unwrap();
     assert!(rest.contains("\"type\":\"LAUNCH\""), "{rest}");
     // Some clients compare IDs field by field with their own.
     let mut decoder = tepui_proto::recordio::Decoder::new(1 << 20);
@@ -240,27 +241,27 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
 #[tokio::test]
 async fn a_checkpointing_executor_survives_its_agent() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    let mut executor = MockExecutor::new(&agent.address, "e");
     let subscribed = executor.subscribe(call::Subscribe::default()).await;
     let launched = executor.next(event::Type::Launch).await.launch.unwrap().task.unwrap();
     executor.report("t1", State::TaskRunning).await;
     master.update("t1", State::TaskRunning).await;
-    lines(&rig.sandbox("e").join("started")).await;
-    rig.all_started().await;
-    rig.stop_agent().await;
+    wait_for_lines(&agent.sandbox("e").join("started")).await;
+    agent.wait_for_containers().await;
+    agent.stop_agent().await;
     assert!(executor.event().await.is_none());
-    let processes = rig.processes();
+    let processes = agent.processes();
     assert!(!processes.is_empty(), "stopping the agent stops no executor");
 
-    rig.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_secs(15)).await;
+    agent.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_secs(15)).await;
     let registered = master.registration(2).await;
-    assert!(processes.iter().any(|pid| rig.processes().contains(pid)), "the same processes still run");
+    assert!(processes.iter().any(|pid| agent.processes().contains(pid)), "the same processes still run");
     assert_eq!((registered.tasks.len(), registered.executors.len()), (1, 1));
     assert!(registered.executors[0].executor.as_ref().unwrap().data.is_none());
-    let mut again = Executor::new(&rig.address, "e");
+    let mut again = MockExecutor::new(&agent.address, "e");
     let early = again.status("t1", State::TaskFinished);
     let early = v1::executor::Call {
         update: Some(call::Update { status: Some(early) }),
@@ -268,7 +269,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
     };
     assert_eq!(again.post(&early).await, 503, "it has not subscribed to the new agent");
     // Until all executors have resubscribed, other calls from unknown executors get a retryable status.
-    let other = Executor::new(&rig.address, "other");
+    let other = MockExecutor::new(&agent.address, "other");
     let message = call::Message { data: Some(Bytes::from_static(b"x")) };
     let unknown = v1::executor::Call { message: Some(message), ..other.call(call::Type::Message) };
     assert_eq!(other.post(&unknown).await, 503);
@@ -285,7 +286,7 @@ async fn a_checkpointing_executor_survives_its_agent() {
     assert_eq!(other.post(&unknown).await, 400, "all executors have resubscribed");
     assert_eq!(master.update("t1", State::TaskFinished).await.uuid(), &[200; 16][..]);
     again.next(event::Type::Acknowledged).await;
-    fs::write(rig.sandbox("e").join("go"), "").unwrap();
+    fs::write(agent.sandbox("e").join("go"), "").unwrap();
     let exited = master.call(link_call::Type::ExecutorExited).await.executor_exited.unwrap();
     assert_eq!(exited.status(), 3 << 8);
 }
@@ -293,43 +294,44 @@ async fn a_checkpointing_executor_survives_its_agent() {
 #[tokio::test]
 async fn tasks_of_an_executor_that_does_not_resubscribe_are_lost() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    let mut executor = MockExecutor::new(&agent.address, "e");
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
     executor.report("t1", State::TaskRunning).await;
     master.update("t1", State::TaskRunning).await;
-    rig.all_started().await;
-    rig.stop_agent().await;
-    rig.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_millis(200))
+    agent.wait_for_containers().await;
+    agent.stop_agent().await;
+    agent
+        .start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_millis(200))
         .await;
     let lost = master.update("t1", State::TaskLost).await;
     assert_eq!(lost.reason(), Reason::ExecutorReregistrationTimeout);
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
 async fn an_executor_without_checkpointing_terminates_with_its_agent() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let run = link_event::RunTask {
         framework: Some(v1::FrameworkInfo { checkpoint: Some(false), ..framework() }),
-        task: Some(task("t1", "e", LINGER)),
+        task: Some(task("t1", "e", WAIT_SCRIPT)),
         launch_seq: Some(1),
         task_group: None,
     };
     master.send(link_event::Type::RunTask, |event| event.run_task = Some(Box::new(run))).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    let mut executor = MockExecutor::new(&agent.address, "e");
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
     executor.report("t1", State::TaskRunning).await;
-    rig.all_started().await;
-    rig.stop_agent().await;
-    wait_for("the end of the executor", || rig.processes().is_empty().then_some(())).await;
-    rig.start_agent(|_| {}).await;
+    agent.wait_for_containers().await;
+    agent.stop_agent().await;
+    wait_for("the end of the executor", || agent.processes().is_empty().then_some(())).await;
+    agent.start_agent(|_| {}).await;
     let registered = master.registration(2).await;
     assert!(registered.tasks.is_empty() && registered.executors.is_empty(), "{registered:?}");
 }
@@ -338,25 +340,25 @@ async fn an_executor_without_checkpointing_terminates_with_its_agent() {
 #[tokio::test]
 async fn fifty_megabytes_of_executor_data_are_delivered_unchanged() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let mut wanted = task("t1", "e", LINGER);
+    let mut info = task("t1", "e", WAIT_SCRIPT);
     let data: Vec<u8> = (0..50_usize << 20).map(|at| (at % 251) as u8).collect();
     let data = Bytes::from(data);
-    wanted.executor.as_mut().unwrap().data = Some(data.clone());
-    master.run(wanted, 1).await;
-    let mut executor = Executor::new(&rig.address, "e");
+    info.executor.as_mut().unwrap().data = Some(data.clone());
+    master.run(info, 1).await;
+    let mut executor = MockExecutor::new(&agent.address, "e");
     let subscribed = executor.subscribe(call::Subscribe::default()).await;
     // Use `assert!`, so that a failure does not print the data.
     assert!(subscribed.executor_info.unwrap().data() == data);
     let launched = executor.next(event::Type::Launch).await.launch.unwrap().task.unwrap();
     assert!(launched.executor.as_ref().unwrap().data() == data);
     executor.report("t1", State::TaskRunning).await;
-    rig.all_started().await;
-    rig.stop_agent().await;
-    rig.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_secs(15)).await;
+    agent.wait_for_containers().await;
+    agent.stop_agent().await;
+    agent.start_agent(|config| config.timers.executor_reregistration_timeout = Duration::from_secs(15)).await;
     master.registration(2).await;
-    let mut again = Executor::new(&rig.address, "e");
+    let mut again = MockExecutor::new(&agent.address, "e");
     let known = call::Subscribe { unacknowledged_tasks: vec![launched], ..Default::default() };
     assert!(again.subscribe(known).await.executor_info.unwrap().data() == data);
     let mut finished = again.status("t1", State::TaskFinished);

@@ -11,33 +11,33 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::executor::{Call, call, event};
 
-use crate::executor::{Executor, task};
-use crate::master::{Master, PATIENCE, shell};
-use crate::rig::{Rig, lines};
+use crate::executor::{MockExecutor, task};
+use crate::master::{Master, TEST_TIMEOUT, shell};
+use crate::rig::{TestAgent, wait_for_lines};
 
-const LINGER: &str = "echo started > started; while :; do sleep 0.05; done";
+const WAIT_SCRIPT: &str = "echo started > started; while :; do sleep 0.05; done";
 
 /// Starts an agent with a short body timeout and a subscribed executor.
-async fn with_executor(id: &str) -> (Master, Rig, Executor) {
+async fn with_executor(id: &str) -> (Master, TestAgent, MockExecutor) {
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.timers.body_timeout = Duration::from_millis(300);
     })
     .await;
     master.registration(1).await;
-    master.run(task("t1", id, LINGER), 1).await;
-    let mut executor = Executor::new(&rig.address, id);
+    master.run(task("t1", id, WAIT_SCRIPT), 1).await;
+    let mut executor = MockExecutor::new(&agent.address, id);
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
-    (master, rig, executor)
+    (master, agent, executor)
 }
 
 /// Sends raw bytes and returns the response status, or 0 if the connection closes without a response.
-fn raw(address: &str, bytes: &[u8]) -> u16 {
+fn send_raw(address: &str, bytes: &[u8]) -> u16 {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     // The agent may close the connection mid-write.
-    let _cut = stream.write_all(bytes);
+    let _ignored = stream.write_all(bytes);
     let mut head = [0; 12];
     match stream.read_exact(&mut head) {
         Ok(()) => std::str::from_utf8(&head[9..]).unwrap().parse().unwrap(),
@@ -52,17 +52,17 @@ fn raw(address: &str, bytes: &[u8]) -> u16 {
     }
 }
 
-async fn raw_in_thread(address: &str, bytes: Vec<u8>) -> u16 {
+async fn send_raw_in_thread(address: &str, bytes: Vec<u8>) -> u16 {
     let address = address.to_owned();
-    tokio::task::spawn_blocking(move || raw(&address, &bytes)).await.unwrap()
+    tokio::task::spawn_blocking(move || send_raw(&address, &bytes)).await.unwrap()
 }
 
 #[tokio::test]
 async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
-    let (master, rig, executor) = with_executor("e").await;
+    let (master, agent, executor) = with_executor("e").await;
     // This ID exists in the framework, but it is a command task.
     master.run(shell("cmd", "echo up; sleep 1000"), 2).await;
-    lines(&rig.sandbox("cmd").join("stdout")).await;
+    wait_for_lines(&agent.sandbox("cmd").join("stdout")).await;
     let ids = |framework: &str, id: &str, kind| Call {
         framework_id: Some(v1::FrameworkId { value: Some(framework.to_owned()) }),
         executor_id: Some(v1::ExecutorId { value: Some(id.to_owned()) }),
@@ -100,7 +100,7 @@ async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
     assert_eq!(executor.post(&update(&status)).await, 202);
     status.task_id = Some(v1::TaskId { value: Some("../../etc".to_owned()) });
     assert_eq!(executor.post(&update(&status)).await, 202);
-    let tasks = rig.get_json("/metrics/snapshot").await;
+    let tasks = agent.get_json("/metrics/snapshot").await;
     assert_eq!(
         (&tasks["slave/tasks_failed"], &tasks["slave/tasks_running"]),
         (&0.0.into(), &1.0.into()),
@@ -110,42 +110,42 @@ async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
 
 #[tokio::test]
 async fn oversized_slow_and_malformed_bodies_are_rejected() {
-    let (_master, rig, mut executor) = with_executor("e").await;
+    let (_master, agent, mut executor) = with_executor("e").await;
     for path in ["/api/v1/executor", "/api/v1"] {
         let head = |length: usize| {
-            let host = &rig.address;
+            let host = &agent.address;
             format!("POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n")
                 .into_bytes()
         };
-        assert_eq!(raw_in_thread(&rig.address, head(10)).await, 408, "{path}: no body");
+        assert_eq!(send_raw_in_thread(&agent.address, head(10)).await, 408, "{path}: no body");
         assert_eq!(
-            raw_in_thread(&rig.address, [head(10), b"{".to_vec()].concat()).await,
+            send_raw_in_thread(&agent.address, [head(10), b"{".to_vec()].concat()).await,
             408,
             "{path}: partial body"
         );
         let mut nested = b"[".repeat(100_000);
         assert_eq!(
-            raw_in_thread(&rig.address, [head(nested.len()), nested.clone()].concat()).await,
+            send_raw_in_thread(&agent.address, [head(nested.len()), nested.clone()].concat()).await,
             400,
             "{path}"
         );
         nested = [b"{\"type\":".repeat(50_000), b"1".to_vec()].concat();
         assert_eq!(
-            raw_in_thread(&rig.address, [head(nested.len()), nested.clone()].concat()).await,
+            send_raw_in_thread(&agent.address, [head(nested.len()), nested.clone()].concat()).await,
             400,
             "{path}"
         );
         let chunked = format!(
             "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n"
         );
-        let broken = raw_in_thread(&rig.address, chunked.into_bytes()).await;
+        let broken = send_raw_in_thread(&agent.address, chunked.into_bytes()).await;
         assert!([0, 400].contains(&broken), "{path}: {broken}");
     }
     let too_long = vec![b' '; (1 << 20) + 1];
-    let request = rig.client.post(format!("http://{}/api/v1", rig.address));
+    let request = agent.client.post(format!("http://{}/api/v1", agent.address));
     let response = request.header("content-type", "application/json").body(too_long).send().await.unwrap();
     assert_eq!(response.status(), 413);
-    let request = rig.client.post(format!("http://{}/api/v1", rig.address));
+    let request = agent.client.post(format!("http://{}/api/v1", agent.address));
     let request = request.header("content-type", "application/recordio");
     let request = request.header("message-content-type", "application/json");
     for (body, expected) in [
@@ -162,22 +162,22 @@ async fn oversized_slow_and_malformed_bodies_are_rejected() {
     }
     let head = "x: y\r\n".repeat(10_000);
     let head = format!("GET /state HTTP/1.1\r\nhost: x\r\n{head}\r\n").into_bytes();
-    let refused = raw_in_thread(&rig.address, head).await;
-    assert!([0, 400, 431].contains(&refused), "{refused}");
+    let status = send_raw_in_thread(&agent.address, head).await;
+    assert!([0, 400, 431].contains(&status), "{status}");
     // Other clients are served as before.
     executor.report("t1", State::TaskRunning).await;
 }
 
 #[tokio::test]
 async fn an_executor_cannot_break_the_link_to_the_master() {
-    let (master, rig, mut executor) = with_executor("e").await;
-    let refused = |update: v1::TaskStatus, executor: &Executor| Call {
+    let (master, agent, mut executor) = with_executor("e").await;
+    let update_call = |update: v1::TaskStatus, executor: &MockExecutor| Call {
         update: Some(call::Update { status: Some(update) }),
         ..executor.call(call::Type::Update)
     };
     let mut status = executor.status("t1", State::TaskRunning);
     status.data = Some(vec![0; 5 << 20].into());
-    assert_eq!(executor.post(&refused(status, &executor)).await, 400, "longer than schedulers can read");
+    assert_eq!(executor.post(&update_call(status, &executor)).await, 400, "longer than schedulers can read");
     let data = Some(Bytes::from(vec![0; 20 << 20]));
     let message = Call { message: Some(call::Message { data }), ..executor.call(call::Type::Message) };
     assert_eq!(executor.post(&message).await, 400);
@@ -194,8 +194,8 @@ async fn an_executor_cannot_break_the_link_to_the_master() {
     master.close_stream();
     let registered = master.registration(2).await;
     assert!(registered.encoded_len() < 10_000, "{}", registered.encoded_len());
-    let told = registered.tasks[0].latest_status.as_ref().unwrap();
-    assert_eq!((told.state(), told.data.clone()), (State::TaskRunning, None));
+    let reported = registered.tasks[0].latest_status.as_ref().unwrap();
+    assert_eq!((reported.state(), reported.data.clone()), (State::TaskRunning, None));
 
     // If the scheduler acknowledges nothing, updates are limited, but the terminal update is still accepted.
     master.hold_acknowledgements();
@@ -207,15 +207,19 @@ async fn an_executor_cannot_break_the_link_to_the_master() {
         status.uuid = Some(Bytes::copy_from_slice(&uuid));
         status.data = None;
         statuses.push(status.clone());
-        match executor.post(&refused(status, &executor)).await {
+        match executor.post(&update_call(status, &executor)).await {
             202 => assert!(statuses.len() <= 1_010, "updates are not limited"),
             other => break other,
         }
     };
     assert_eq!((busy, statuses.len()), (429, 1_001));
-    assert_eq!(executor.post(&refused(statuses[0].clone(), &executor)).await, 202, "a duplicate is accepted");
+    assert_eq!(
+        executor.post(&update_call(statuses[0].clone(), &executor)).await,
+        202,
+        "a duplicate is accepted"
+    );
     let finished = executor.status("t1", State::TaskFinished);
-    assert_eq!(executor.post(&refused(finished, &executor)).await, 202);
+    assert_eq!(executor.post(&update_call(finished, &executor)).await, 202);
     // Messages that cannot be delivered are dropped without other effects.
     let small = Call {
         message: Some(call::Message { data: Some(vec![1; 1 << 20].into()) }),
@@ -226,17 +230,20 @@ async fn an_executor_cannot_break_the_link_to_the_master() {
     }
     master.call(link_call::Type::Message).await;
     assert_eq!(master.registrations().len(), 2, "the link was not dropped");
-    assert_eq!(rig.get("/health").await.0, 200);
+    assert_eq!(agent.get("/health").await.0, 200);
 }
 
 #[tokio::test]
 async fn paths_cannot_escape_the_sandboxes() {
-    let (_master, rig, _executor) = with_executor("e").await;
-    lines(&rig.sandbox("e").join("started")).await;
+    let (_master, agent, _executor) = with_executor("e").await;
+    wait_for_lines(&agent.sandbox("e").join("started")).await;
     let run = "/frameworks/fw/executors/e/runs/latest";
-    assert_eq!(rig.get_json(&format!("/files/read?path={run}/started&offset=0")).await["data"], "started\n");
-    let work_dir = rig.work_dir();
-    for place in [
+    assert_eq!(
+        agent.get_json(&format!("/files/read?path={run}/started&offset=0")).await["data"],
+        "started\n"
+    );
+    let work_dir = agent.work_dir();
+    for target in [
         format!("{run}/../../../../../../../../etc/passwd"),
         format!("{run}/%2e%2e/%2e%2e/%2e%2e/%2e%2e/%2e%2e/%2e%2e/%2e%2e/%2e%2e/etc/passwd"),
         format!("{run}/%252e%252e/passwd"),
@@ -256,16 +263,16 @@ async fn paths_cannot_escape_the_sandboxes() {
         format!("{run}/{}", "a/".repeat(3_000)),
     ] {
         for endpoint in ["read?offset=0&path=", "browse?path=", "download?path="] {
-            let (status, _, body) = rig.get(&format!("/files/{endpoint}{place}")).await;
+            let (status, _, body) = agent.get(&format!("/files/{endpoint}{target}")).await;
             let text = String::from_utf8_lossy(&body);
-            assert!([400, 404].contains(&status), "{endpoint}{place:.80}: {status} {text:.200}");
+            assert!([400, 404].contains(&status), "{endpoint}{target:.80}: {status} {text:.200}");
         }
-        let path = format!("/tepui/v1/sandbox?framework_id=fw&task_id=t1&path={place}");
-        let (status, _, body) = rig.get(&path).await;
+        let path = format!("/tepui/v1/sandbox?framework_id=fw&task_id=t1&path={target}");
+        let (status, _, body) = agent.get(&path).await;
         assert!([400, 404].contains(&status), "{path:.120}: {}", String::from_utf8_lossy(&body));
     }
     for name in ["framework_id=..&task_id=t1", "framework_id=fw&task_id=..", "framework_id=fw&task_id=a%2fb"]
     {
-        assert_eq!(rig.get(&format!("/tepui/v1/sandbox?{name}")).await.0, 400, "{name}");
+        assert_eq!(agent.get(&format!("/tepui/v1/sandbox?{name}")).await.0, 400, "{name}");
     }
 }

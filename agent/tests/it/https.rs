@@ -13,20 +13,20 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tepui_proto::v1::TaskState as State;
 
-use crate::fetching::{ANSWER, uri, with};
+use crate::fetching::{RAW_RESPONSE, uri, with_uris};
 use crate::isolation::skipped;
 use crate::master::{Master, shell};
-use crate::rig::{Rig, lines, supervise_after};
+use crate::rig::{TestAgent, wait_for_lines, wrap_shim_command};
 
 /// Returns a key and a self-signed certificate for this IP address, as PEM.
 fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {
-    let words = format!(
+    let arguments = format!(
         "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN={name} \
          -addext subjectAltName=IP:{ip} -addext basicConstraints=CA:FALSE"
     );
-    let made = Command::new("openssl").args(words.split(' ')).output().ok()?;
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    Some(made.stdout)
+    let output = Command::new("openssl").args(arguments.split(' ')).output().ok()?;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Some(output.stdout)
 }
 
 /// Serves one request for a file and returns its URL.
@@ -40,7 +40,7 @@ fn serve(identity: &[u8]) -> String {
     std::thread::spawn(move || {
         let mut stream = StreamOwned::new(connection, listener.accept().unwrap().0);
         if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
-            stream.write_all(ANSWER).and_then(|()| stream.flush()).unwrap();
+            stream.write_all(RAW_RESPONSE).and_then(|()| stream.flush()).unwrap();
         }
     });
     address
@@ -58,16 +58,18 @@ async fn files_are_fetched_only_from_servers_with_trusted_certificates() {
     fs::set_permissions(&trusted, Permissions::from_mode(0o644)).unwrap();
     let line = format!("export SSL_CERT_FILE={} NO_PROXY=127.0.0.1", trusted.path().display());
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| supervise_after(config, &line)).await;
+    let agent =
+        TestAgent::start_with(vec![master.address.clone()], |config| wrap_shim_command(config, &line)).await;
     master.registration(1).await;
-    master.run(with(shell("good", "cat file"), vec![uri(serve(&good))]), 1).await;
+    master.run(with_uris(shell("good", "cat file"), vec![uri(serve(&good))]), 1).await;
     master.update("good", State::TaskFinished).await;
-    assert_eq!(lines(&rig.sandbox("good").join("stdout")).await, "hello\n");
+    assert_eq!(wait_for_lines(&agent.sandbox("good").join("stdout")).await, "hello\n");
 
-    for (launch_seq, identity, words) in [(2, unknown, "UnknownIssuer"), (3, other, "not valid for name")] {
+    for (launch_seq, identity, expected) in [(2, unknown, "UnknownIssuer"), (3, other, "not valid for name")]
+    {
         let id = format!("t{launch_seq}");
-        master.run(with(shell(&id, "true"), vec![uri(serve(&identity))]), launch_seq).await;
+        master.run(with_uris(shell(&id, "true"), vec![uri(serve(&identity))]), launch_seq).await;
         let failed = master.update(&id, State::TaskFailed).await;
-        assert!(failed.message().contains(words), "{failed:?}");
+        assert!(failed.message().contains(expected), "{failed:?}");
     }
 }

@@ -9,30 +9,31 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tepui_agent::{Finding, Fitness, examine};
+use tepui_agent::{Finding, FindingStatus, check_host};
 use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::r_limit_info::{RLimit, r_limit::Type as RLimitType};
 use v1::task_status::Reason;
 
 use crate::master::{Master, shell};
-use crate::rig::{Rig, lines, wait_for};
-use crate::trouble::runs;
+use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::trouble::is_running;
 
 /// Returns the directory under which agents create the cgroups of one controller, in either cgroup version. `limits` is
 /// the name of the `tepui doctor` check.
-pub(crate) fn place_of(limits: &str) -> Option<PathBuf> {
+pub(crate) fn cgroup_root(limits: &str) -> Option<PathBuf> {
     // Examine once: two concurrent checks in one process would remove each other's cgroups.
     static HOST: LazyLock<Vec<Finding>> =
-        LazyLock::new(|| examine(&std::env::temp_dir().join("tepui-isolation")));
-    let found = HOST.iter().find(|one| one.what == limits && one.fitness == Fitness::Good)?;
-    let (_, own) = found.found.split_once(", ")?;
-    Path::new(own).parent().map(Path::to_path_buf)
+        LazyLock::new(|| check_host(&std::env::temp_dir().join("tepui-isolation")));
+    let found =
+        HOST.iter().find(|finding| finding.name == limits && finding.status == FindingStatus::Passed)?;
+    let (_, path) = found.detail.split_once(", ")?;
+    Path::new(path).parent().map(Path::to_path_buf)
 }
 
 /// Returns whether this kind of limit is available. If not, prints that the test is skipped.
-pub(crate) fn has(limits: &str) -> bool {
-    let found = is_root() && place_of(limits).is_some();
+pub(crate) fn has_limits(limits: &str) -> bool {
+    let found = is_root() && cgroup_root(limits).is_some();
     if !found {
         assert!(std::env::var_os("TEPUI_CGROUPS_REQUIRED").is_none(), "root and {limits} are required");
         skipped(&format!("needs root and {limits}"));
@@ -41,15 +42,15 @@ pub(crate) fn has(limits: &str) -> bool {
 }
 
 #[expect(clippy::print_stdout, reason = "a test's output")]
-pub(crate) fn skipped(why: &str) {
-    println!("skipped: {why}");
+pub(crate) fn skipped(reason: &str) {
+    println!("skipped: {reason}");
 }
 
 fn is_root() -> bool {
     nix::unistd::Uid::effective().is_root()
 }
 
-pub(crate) fn sized(task: v1::TaskInfo, name: &str, value: f64) -> v1::TaskInfo {
+pub(crate) fn with_resource(task: v1::TaskInfo, name: &str, value: f64) -> v1::TaskInfo {
     let resource = v1::Resource {
         name: Some(name.to_owned()),
         r#type: Some(v1::value::Type::Scalar.into()),
@@ -60,15 +61,15 @@ pub(crate) fn sized(task: v1::TaskInfo, name: &str, value: f64) -> v1::TaskInfo 
 }
 
 /// Returns the memory cgroups of this agent's containers.
-fn groups(rig: &Rig) -> Vec<String> {
-    let root = place_of("memory limits").unwrap();
-    let containers: Vec<String> = fs::read_dir(rig.work_dir().join("meta/containers"))
+fn container_cgroups(agent: &TestAgent) -> Vec<String> {
+    let root = cgroup_root("memory limits").unwrap();
+    let containers: Vec<String> = fs::read_dir(agent.work_dir().join("meta/containers"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     let agents = fs::read_dir(root).into_iter().flatten().filter_map(Result::ok);
     let all =
-        agents.flat_map(|agent| fs::read_dir(agent.path()).into_iter().flatten().filter_map(Result::ok));
+        agents.flat_map(|entry| fs::read_dir(entry.path()).into_iter().flatten().filter_map(Result::ok));
     all.filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| containers.contains(name))
         .collect()
@@ -76,17 +77,17 @@ fn groups(rig: &Rig) -> Vec<String> {
 
 #[tokio::test]
 async fn exceeding_the_memory_limit_kills_the_whole_container_and_no_other() {
-    if !has("memory limits") {
+    if !has_limits("memory limits") {
         return;
     }
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("calm", "echo up; sleep 1000"), 1).await;
     master.update("calm", State::TaskRunning).await;
     // The shell itself stays small and would keep running, as would a child that left its session.
     let line = "setsid sleep 1000 & head -c 300000000 /dev/zero | tail; sleep 1000";
-    master.run(sized(shell("greedy", line), "mem", 16.0), 2).await;
+    master.run(with_resource(shell("greedy", line), "mem", 16.0), 2).await;
     let failed = loop {
         let status = master.update_of("greedy").await;
         if status.state().is_terminal() {
@@ -101,15 +102,15 @@ async fn exceeding_the_memory_limit_kills_the_whole_container_and_no_other() {
     let limitation = &failed.limitation.as_ref().unwrap().resources[0];
     assert_eq!(limitation.name(), "mem");
     assert!(limitation.scalar.as_ref().unwrap().value() > 30.0, "{failed:?}");
-    wait_for("one cgroup", || (groups(&rig).len() == 1).then_some(())).await;
+    wait_for("one cgroup", || (container_cgroups(&agent).len() == 1).then_some(())).await;
     master.kill("calm", 0).await;
     master.update("calm", State::TaskKilled).await;
-    wait_for("no process", || rig.processes().is_empty().then_some(())).await;
+    wait_for("no process", || agent.processes().is_empty().then_some(())).await;
 }
 
 #[tokio::test]
 async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
-    if !has("cpu limits") {
+    if !has_limits("cpu limits") {
         return;
     }
     // A command gets 0.1 CPUs more than it requests. The quota is small enough to be reached even on a busy host.
@@ -117,16 +118,17 @@ async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
         [(false, 1.9, "2048 -1 100000", "79 max 100000"), (true, 0.01, "112 11000 100000", "5 11000 100000")]
     {
         let master = Master::start().await;
-        let _rig =
-            Rig::start_with(vec![master.address.clone()], |config| config.isolation.bounds.hard_cpus = hard)
-                .await;
+        let _agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+            config.isolation.cgroup_options.enable_cfs = hard
+        })
+        .await;
         master.registration(1).await;
-        master.run(sized(shell("busy", "while :; do :; done"), "cpus", cpus), 1).await;
+        master.run(with_resource(shell("busy", "while :; do :; done"), "cpus", cpus), 1).await;
         let running = master.update("busy", State::TaskRunning).await;
         let container = running.container_status.unwrap().container_id.unwrap();
-        let agents = fs::read_dir(place_of("cpu limits").unwrap()).unwrap().flatten();
+        let agents = fs::read_dir(cgroup_root("cpu limits").unwrap()).unwrap().flatten();
         let group =
-            agents.map(|agent| agent.path().join(container.value())).find(|group| group.exists()).unwrap();
+            agents.map(|entry| entry.path().join(container.value())).find(|group| group.exists()).unwrap();
         let read = |file: &str| fs::read_to_string(group.join(file)).unwrap().trim().to_owned();
         if group.join("cgroup.controllers").exists() {
             assert_eq!(["cpu.weight", "cpu.max"].map(read).join(" "), version_2);
@@ -153,47 +155,48 @@ async fn a_busy_task_has_its_share_and_is_throttled_only_by_a_hard_quota() {
 
 #[tokio::test]
 async fn a_fork_bomb_fills_its_container_only_and_is_killed_at_once() {
-    if !has("process limits") {
+    if !has_limits("process limits") {
         return;
     }
     let master = Master::start().await;
-    let rig =
-        Rig::start_with(vec![master.address.clone()], |config| config.isolation.bounds.pids_max = 40).await;
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+        config.isolation.cgroup_options.max_pids = 40
+    })
+    .await;
     master.registration(1).await;
     // Each process forks endlessly, into new process groups and sessions.
-    let bomb = rig.work_dir().join("bomb");
+    let bomb = agent.work_dir().join("bomb");
     fs::write(&bomb, "while :; do setsid sh \"$0\" & sleep 0.01; done\n").unwrap();
     master.run(shell("bomb", &format!("sh {} & sleep 1000", bomb.display())), 1).await;
     master.update("bomb", State::TaskRunning).await;
-    let complaints = rig.sandbox("bomb").join("stderr");
-    wait_for("a full container", || fs::read_to_string(&complaints).ok()?.contains("fork").then_some(()))
-        .await;
-    assert!(rig.processes().len() <= 41, "40 plus the shim");
+    let stderr = agent.sandbox("bomb").join("stderr");
+    wait_for("a full container", || fs::read_to_string(&stderr).ok()?.contains("fork").then_some(())).await;
+    assert!(agent.processes().len() <= 41, "40 plus the shim");
     master.run(shell("other", "true"), 2).await;
     master.update("other", State::TaskFinished).await;
     master.kill("bomb", 0).await;
     master.update("bomb", State::TaskKilled).await;
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 }
 
 /// The shim is gone, and the process has neither the task's session nor its environment.
 #[tokio::test]
 async fn a_detached_process_is_found_through_its_cgroup() {
-    if !has("process limits") {
+    if !has_limits("process limits") {
         return;
     }
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let own = format!("98764.{}", std::process::id());
-    master.run(shell("t", &format!("setsid env -i sh -c 'exec sleep {own}' & wait")), 1).await;
+    let marker = format!("98764.{}", std::process::id());
+    master.run(shell("t", &format!("setsid env -i sh -c 'exec sleep {marker}' & wait")), 1).await;
     let running = master.update("t", State::TaskRunning).await;
-    wait_for("the detached process", || runs(&own).then_some(())).await;
-    let supervisor = running.container_status.unwrap().executor_pid.unwrap().cast_signed();
-    kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
+    wait_for("the detached process", || is_running(&marker).then_some(())).await;
+    let shim = running.container_status.unwrap().executor_pid.unwrap().cast_signed();
+    kill(Pid::from_raw(shim), Signal::SIGKILL).unwrap();
     master.update("t", State::TaskFailed).await;
-    wait_for("its exit", || (!runs(&own)).then_some(())).await;
-    assert!(rig.processes().is_empty());
+    wait_for("its exit", || (!is_running(&marker)).then_some(())).await;
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
@@ -203,7 +206,7 @@ async fn a_command_runs_as_its_user_with_its_limits() {
         return;
     }
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.isolation.bounding_capabilities = Some("CHOWN,SETUID,SETGID".to_owned());
     })
     .await;
@@ -221,14 +224,14 @@ async fn a_command_runs_as_its_user_with_its_limits() {
     let group = fs::read_to_string("/etc/group").unwrap();
     let group = group.lines().find_map(|line| line.split_once(":x:65534:")).unwrap().0;
     let expected = format!("nobody\n{group}\n99\nmore\nCapBnd:\t00000000000000c1\n");
-    assert_eq!(lines(&rig.sandbox("t").join("stdout")).await, expected);
-    assert_eq!(fs::metadata(rig.sandbox("t").join("own")).unwrap().uid(), 65534);
+    assert_eq!(wait_for_lines(&agent.sandbox("t").join("stdout")).await, expected);
+    assert_eq!(fs::metadata(agent.sandbox("t").join("own")).unwrap().uid(), 65534);
 
     let mut task = shell("root", "id -un");
     task.command.as_mut().unwrap().user = Some("root".to_owned());
     master.run(task, 2).await;
     master.update("root", State::TaskFinished).await;
-    assert_eq!(lines(&rig.sandbox("root").join("stdout")).await, "root\n");
+    assert_eq!(wait_for_lines(&agent.sandbox("root").join("stdout")).await, "root\n");
 
     let mut task = shell("x", "true");
     task.command.as_mut().unwrap().user = Some("no such user".to_owned());
@@ -241,37 +244,39 @@ async fn a_command_runs_as_its_user_with_its_limits() {
 
 #[tokio::test]
 async fn cgroups_survive_an_agent_restart_and_are_removed_with_their_task() {
-    if !has("memory limits") {
+    if !has_limits("memory limits") {
         return;
     }
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t", "sleep 1000"), 1).await;
     master.update("t", State::TaskRunning).await;
-    let groups_of = groups(&rig);
-    assert_eq!(groups_of.len(), 1);
-    rig.stop_agent().await;
-    rig.start_agent(|_| {}).await;
+    let before = container_cgroups(&agent);
+    assert_eq!(before.len(), 1);
+    agent.stop_agent().await;
+    agent.start_agent(|_| {}).await;
     master.registration(2).await;
-    assert_eq!(groups(&rig), groups_of, "the task still has its limits");
+    assert_eq!(container_cgroups(&agent), before, "the task still has its limits");
     master.kill("t", 0).await;
     master.update("t", State::TaskKilled).await;
-    wait_for("no cgroup", || groups(&rig).is_empty().then_some(())).await;
+    wait_for("no cgroup", || container_cgroups(&agent).is_empty().then_some(())).await;
 }
 
 #[tokio::test]
 async fn a_task_that_exceeds_its_disk_quota_is_killed() {
     let master = Master::start().await;
-    let _rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let _agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.isolation.enforce_disk = true;
-        config.timers.disk_watch = std::time::Duration::from_millis(50);
+        config.timers.disk_watch_interval = std::time::Duration::from_millis(50);
     })
     .await;
     master.registration(1).await;
     let line = "trap '' TERM; head -c 3000000 /dev/zero > big; while :; do sleep 1; done";
-    master.run(sized(shell("big", line), "disk", 2.0), 1).await;
-    master.run(sized(shell("small", "head -c 3000000 /dev/zero > big; sleep 1000"), "disk", 10.0), 2).await;
+    master.run(with_resource(shell("big", line), "disk", 2.0), 1).await;
+    master
+        .run(with_resource(shell("small", "head -c 3000000 /dev/zero > big; sleep 1000"), "disk", 10.0), 2)
+        .await;
     let failed = loop {
         let status = master.update_of("big").await;
         if status.state().is_terminal() {
@@ -285,7 +290,7 @@ async fn a_task_that_exceeds_its_disk_quota_is_killed() {
     );
     assert_eq!(failed.limitation.as_ref().unwrap().resources[0].name(), "disk");
     let line = "exec 3> hidden; rm hidden; head -c 3000000 /dev/zero >&3; sleep 1000";
-    master.run(sized(shell("hidden", line), "disk", 2.0), 3).await;
+    master.run(with_resource(shell("hidden", line), "disk", 2.0), 3).await;
     assert_eq!(master.update("hidden", State::TaskFailed).await.reason(), Reason::ContainerLimitationDisk);
     master.kill("small", 0).await;
     let killed = master.update("small", State::TaskKilled).await;
@@ -295,15 +300,15 @@ async fn a_task_that_exceeds_its_disk_quota_is_killed() {
 #[tokio::test]
 async fn a_deleted_sandbox_or_endless_output_does_not_affect_other_tasks() {
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
-        config.isolation.output_bytes_max = Some(1 << 20);
-        config.timers.output_watch = Duration::from_millis(20);
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+        config.isolation.max_output_bytes = Some(1 << 20);
+        config.timers.output_watch_interval = Duration::from_millis(20);
     })
     .await;
     master.registration(1).await;
     master.run(shell("loud", "exec yes"), 1).await;
     master.update("loud", State::TaskRunning).await;
-    let written = rig.sandbox("loud").join("stdout");
+    let written = agent.sandbox("loud").join("stdout");
     wait_for("long output that uses little disk space", || {
         let found = fs::metadata(&written).ok()?;
         (found.len() > 64 << 20 && found.blocks() * 512 < found.len() / 2).then_some(())
@@ -329,7 +334,7 @@ async fn a_deleted_sandbox_or_endless_output_does_not_affect_other_tasks() {
     .await;
     master.kill("loud", 0).await;
     master.update("loud", State::TaskKilled).await;
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 }
 
 #[tokio::test]
@@ -338,13 +343,14 @@ async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
         skipped("needs python3");
         return;
     }
-    let [own, of_task, strange, stranger] = [(); 4].map(|()| tepui_testkit::reserve_port());
+    let [allocated, of_task, foreign, executor_foreign] = [(); 4].map(|()| tepui_testkit::reserve_port());
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
-        let ports = [own, of_task, strange, stranger].map(|port| format!("{port}-{port}")).join(",");
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+        let ports =
+            [allocated, of_task, foreign, executor_foreign].map(|port| format!("{port}-{port}")).join(",");
         config.resources = Some(format!("cpus:4;mem:1024;disk:1024;ports:[{ports}]"));
-        config.isolation.set("network/ports").unwrap();
-        config.timers.ports_watch = Duration::from_millis(50);
+        config.isolation.set_isolators("network/ports").unwrap();
+        config.timers.ports_watch_interval = Duration::from_millis(50);
     })
     .await;
     master.registration(1).await;
@@ -358,15 +364,15 @@ async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
         let resources = tepui_proto::resources::Resources::parse(&format!("ports:[{port}-{port}]")).unwrap();
         v1::TaskInfo { resources: resources.to_proto(), ..task }
     };
-    master.run(with(own, shell("good", &listen(own))), 1).await;
+    master.run(with(allocated, shell("good", &listen(allocated))), 1).await;
     master.run(with(of_task, crate::executor::task("served", "fair", &listen(of_task))), 2).await;
     for sandbox in ["good", "fair"] {
-        let said = rig.sandbox(sandbox).join("stdout");
-        wait_for("a listener", || fs::read_to_string(&said).ok().filter(|text| text.contains('1'))).await;
+        let stdout = agent.sandbox(sandbox).join("stdout");
+        wait_for("a listener", || fs::read_to_string(&stdout).ok().filter(|text| text.contains('1'))).await;
     }
     let bad = [
-        (shell("bad", &listen(strange)), strange),
-        (crate::executor::task("worse", "e", &listen(stranger)), stranger),
+        (shell("bad", &listen(foreign)), foreign),
+        (crate::executor::task("worse", "e", &listen(executor_foreign)), executor_foreign),
     ];
     for ((task, port), launch_seq) in bad.into_iter().zip(3..) {
         let id = task.task_id.clone().unwrap();
@@ -376,7 +382,7 @@ async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
         let limitation = &ended.limitation.as_ref().unwrap().resources[0];
         assert_eq!(limitation.ranges.as_ref().unwrap().range[0].begin(), u64::from(port));
     }
-    for port in [own, of_task] {
+    for port in [allocated, of_task] {
         std::net::TcpStream::connect(("127.0.0.1", port)).expect("the owner of the port should keep running");
     }
     master.kill("good", 0).await;

@@ -4,27 +4,27 @@ use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState as State;
 
 use crate::master::{Master, framework, shell};
-use crate::rig::{Rig, lines, wait_for};
+use crate::rig::{TestAgent, wait_for, wait_for_lines};
 
 #[tokio::test]
 async fn a_command_can_handle_sigterm_within_the_grace_period() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let line = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.05; done";
     master.run(shell("t1", line), 1).await;
     master.update("t1", State::TaskRunning).await;
-    lines(&rig.sandbox("t1").join("stdout")).await;
+    wait_for_lines(&agent.sandbox("t1").join("stdout")).await;
     master.kill("t1", 60_000).await;
     let killed = master.update("t1", State::TaskKilled).await;
     assert_eq!(killed.message(), "command exited with status 0");
-    assert_eq!(lines(&rig.sandbox("t1").join("stdout")).await, "ready\nbye\n");
+    assert_eq!(wait_for_lines(&agent.sandbox("t1").join("stdout")).await, "ready\nbye\n");
 }
 
 #[tokio::test]
 async fn a_command_without_a_handler_terminates_on_sigterm() {
     let master = Master::start().await;
-    let _rig = Rig::start(&master).await;
+    let _agent = TestAgent::start(&master).await;
     master.registration(1).await;
     // `exec` replaces the shell, so the program receives the signal directly.
     master.run(shell("t1", "exec sleep 1000"), 1).await;
@@ -37,7 +37,7 @@ async fn a_command_without_a_handler_terminates_on_sigterm() {
 #[tokio::test]
 async fn a_command_that_ignores_sigterm_is_killed_with_all_its_descendants() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     // A child in the process group, a grandchild, and a child in its own session. All ignore SIGTERM.
     let line = "trap '' TERM; \
@@ -46,22 +46,22 @@ async fn a_command_that_ignores_sigterm_is_killed_with_all_its_descendants() {
         echo ready; while :; do sleep 1000; done";
     master.run(shell("t1", line), 1).await;
     master.update("t1", State::TaskRunning).await;
-    lines(&rig.sandbox("t1").join("stdout")).await;
-    wait_for("all the processes", || (rig.processes().len() >= 7).then_some(())).await;
+    wait_for_lines(&agent.sandbox("t1").join("stdout")).await;
+    wait_for("all the processes", || (agent.processes().len() >= 7).then_some(())).await;
     master.kill("t1", 200).await;
     let killed = master.update("t1", State::TaskKilled).await;
     assert_eq!(killed.message(), "command terminated with signal SIGKILL");
-    assert!(rig.processes().is_empty(), "{:?}", rig.processes());
+    assert!(agent.processes().is_empty(), "{:?}", agent.processes());
 }
 
 #[tokio::test]
 async fn a_shorter_grace_period_overrides_a_longer_one() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t1", "trap '' TERM; echo ready; while :; do sleep 1000; done"), 1).await;
     master.update("t1", State::TaskRunning).await;
-    lines(&rig.sandbox("t1").join("stdout")).await;
+    wait_for_lines(&agent.sandbox("t1").join("stdout")).await;
     master.kill("t1", 3_600_000).await;
     master.kill("t1", 50).await;
     master.update("t1", State::TaskKilled).await;
@@ -70,24 +70,26 @@ async fn a_shorter_grace_period_overrides_a_longer_one() {
 #[tokio::test]
 async fn removing_a_framework_kills_its_tasks() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t1", "sleep 1000"), 1).await;
     master.update("t1", State::TaskRunning).await;
     master.send(event::Type::ShutdownFramework, |event| event.shutdown_framework = framework().id).await;
     master.update("t1", State::TaskKilled).await;
-    wait_for("nothing to be left", || (rig.processes().is_empty() && rig.containers() == 0).then_some(()))
-        .await;
+    wait_for("nothing to be left", || {
+        (agent.processes().is_empty() && agent.containers() == 0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn an_agent_that_is_told_to_shut_down_kills_its_tasks_first() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t1", "sleep 1000"), 1).await;
     master.update("t1", State::TaskRunning).await;
     master.send(event::Type::Shutdown, |_| {}).await;
-    rig.left().await;
-    assert!(rig.processes().is_empty());
+    agent.wait_for_exit().await;
+    assert!(agent.processes().is_empty());
 }

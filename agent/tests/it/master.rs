@@ -21,7 +21,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running mock master. Stops when dropped.
 pub(crate) struct Master {
@@ -31,11 +31,11 @@ pub(crate) struct Master {
 }
 
 struct Shared {
-    state: Mutex<Inner>,
+    state: Mutex<MasterState>,
     changed: Notify,
 }
 
-struct Inner {
+struct MasterState {
     cluster_id: String,
     epoch: u64,
     registrations: Vec<call::Register>,
@@ -48,27 +48,27 @@ struct Inner {
     /// Redirect all requests to this address.
     redirect: Option<String>,
     /// Source of leader updates. Without it, that endpoint returns 404.
-    news: Option<watch::Sender<News>>,
-    attachments: Vec<call::Attach>,
+    leader_updates: Option<watch::Sender<News>>,
+    reregistrations: Vec<call::Attach>,
     /// Master addresses to report at registration.
     masters: Vec<String>,
     /// Accept ATTACH without requesting the full state.
-    believes: bool,
+    accepts_digest: bool,
     /// Maximum number of calls per request; 0 announces no batching.
-    together: u32,
+    max_batch_calls: u32,
     /// Close each stream before its first event.
-    refuses: bool,
+    rejects: bool,
     /// Block requests on a stream.
-    waits: bool,
+    blocked: bool,
     /// Number of calls in each request on a stream.
-    sizes: Vec<usize>,
+    batch_sizes: Vec<usize>,
 }
 
 impl Master {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let inner = Inner {
+        let state = MasterState {
             cluster_id: "cluster".to_owned(),
             epoch: 1,
             registrations: Vec::new(),
@@ -78,16 +78,16 @@ impl Master {
             calls: VecDeque::new(),
             acknowledge: true,
             redirect: None,
-            news: None,
-            attachments: Vec::new(),
+            leader_updates: None,
+            reregistrations: Vec::new(),
             masters: Vec::new(),
-            believes: false,
-            together: 0,
-            refuses: false,
-            waits: false,
-            sizes: Vec::new(),
+            accepts_digest: false,
+            max_batch_calls: 0,
+            rejects: false,
+            blocked: false,
+            batch_sizes: Vec::new(),
         };
-        let shared = Arc::new(Shared { state: Mutex::new(inner), changed: Notify::new() });
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() });
         let router = Router::new().fallback(handle).with_state(shared.clone());
         let serving = {
             let runtime = tokio::runtime::Handle::current();
@@ -96,7 +96,7 @@ impl Master {
         Self { address, shared, serving }
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, Inner> {
+    fn state(&self) -> std::sync::MutexGuard<'_, MasterState> {
         // A second panic while a failed test unwinds would abort all other tests.
         self.shared.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
@@ -122,51 +122,51 @@ impl Master {
     }
 
     /// Publishes a leader update.
-    pub(crate) fn say(&self, news: News) {
+    pub(crate) fn publish(&self, update: News) {
         let mut state = self.state();
-        match &state.news {
-            Some(sender) => drop(sender.send_replace(news)),
-            None => state.news = Some(watch::Sender::new(news)),
+        match &state.leader_updates {
+            Some(sender) => drop(sender.send_replace(update)),
+            None => state.leader_updates = Some(watch::Sender::new(update)),
         }
     }
 
     /// Announces itself as the leader.
-    pub(crate) fn lead(&self, epoch: u64) {
+    pub(crate) fn become_leader(&self, epoch: u64) {
         self.set_epoch(epoch);
         let leader = Some(self.address.clone());
-        self.say(News { leader, serving: Some(true), epoch: Some(epoch), ..News::default() });
+        self.publish(News { leader, serving: Some(true), epoch: Some(epoch), ..News::default() });
     }
 
-    pub(crate) fn name_masters(&self, masters: Vec<String>) {
+    pub(crate) fn set_masters(&self, masters: Vec<String>) {
         self.state().masters = masters;
     }
 
-    pub(crate) fn refuse(&self) {
-        self.state().refuses = true;
+    pub(crate) fn reject_agents(&self) {
+        self.state().rejects = true;
     }
 
-    pub(crate) fn believe(&self) {
-        self.state().believes = true;
+    pub(crate) fn accept_digests(&self) {
+        self.state().accepts_digest = true;
     }
 
-    pub(crate) fn take_together(&self, calls: u32) {
-        self.state().together = calls;
+    pub(crate) fn set_max_batch_calls(&self, calls: u32) {
+        self.state().max_batch_calls = calls;
     }
 
     /// Blocks or resumes requests on streams.
-    pub(crate) fn wait(&self, waits: bool) {
-        self.state().waits = waits;
+    pub(crate) fn set_blocked(&self, blocked: bool) {
+        self.state().blocked = blocked;
         self.shared.changed.notify_waiters();
     }
 
     /// Returns the number of calls in each request on a stream.
-    pub(crate) fn sizes(&self) -> Vec<usize> {
-        self.state().sizes.clone()
+    pub(crate) fn batch_sizes(&self) -> Vec<usize> {
+        self.state().batch_sizes.clone()
     }
 
     /// Waits for the nth ATTACH, counting from 1.
-    pub(crate) async fn attachment(&self, number: usize) -> call::Attach {
-        self.until(|inner| inner.attachments.get(number - 1).cloned()).await
+    pub(crate) async fn reregistration(&self, number: usize) -> call::Attach {
+        self.until(|state| state.reregistrations.get(number - 1).cloned()).await
     }
 
     pub(crate) fn close_stream(&self) {
@@ -183,7 +183,7 @@ impl Master {
 
     /// Waits for the nth registration, counting from 1.
     pub(crate) async fn registration(&self, number: usize) -> call::Register {
-        self.until(|inner| inner.registrations.get(number - 1).cloned()).await
+        self.until(|state| state.registrations.get(number - 1).cloned()).await
     }
 
     pub(crate) async fn send(&self, kind: event::Type, fill: impl FnOnce(&mut Event)) {
@@ -221,8 +221,8 @@ impl Master {
 
     /// Consumes calls up to an update of this task with this state.
     pub(crate) async fn update(&self, task: &str, state: v1::TaskState) -> v1::TaskStatus {
-        let found = self.until(|inner| {
-            while let Some(call) = inner.calls.pop_front() {
+        let found = self.until(|master_state| {
+            while let Some(call) = master_state.calls.pop_front() {
                 let status = call.update.and_then(|update| update.status).unwrap_or_default();
                 let id = status.task_id.as_ref().map(|id| id.value().to_owned());
                 if id.as_deref() == Some(task) {
@@ -239,8 +239,8 @@ impl Master {
 
     /// Consumes calls up to the next update of this task.
     pub(crate) async fn update_of(&self, task: &str) -> v1::TaskStatus {
-        let found = self.until(|inner| {
-            while let Some(call) = inner.calls.pop_front() {
+        let found = self.until(|state| {
+            while let Some(call) = state.calls.pop_front() {
                 let status = call.update.and_then(|update| update.status).unwrap_or_default();
                 if status.task_id.as_ref().is_some_and(|id| id.value() == task) {
                     return Some(status);
@@ -253,8 +253,8 @@ impl Master {
 
     /// Consumes calls up to the next one of this type.
     pub(crate) async fn call(&self, kind: call::Type) -> Call {
-        self.until(|inner| {
-            while let Some(call) = inner.calls.pop_front() {
+        self.until(|state| {
+            while let Some(call) = state.calls.pop_front() {
                 if call.r#type() == kind {
                     return Some(call);
                 }
@@ -264,9 +264,9 @@ impl Master {
         .await
     }
 
-    async fn until<T>(&self, look: impl FnMut(&mut Inner) -> Option<T>) -> T {
-        let waiting = until(&self.shared, look);
-        tokio::time::timeout(PATIENCE, waiting)
+    async fn until<T>(&self, check: impl FnMut(&mut MasterState) -> Option<T>) -> T {
+        let waiting = until(&self.shared, check);
+        tokio::time::timeout(TEST_TIMEOUT, waiting)
             .await
             .expect("the agent should make the expected call in time")
     }
@@ -279,10 +279,10 @@ impl Drop for Master {
     }
 }
 
-async fn until<T>(shared: &Shared, mut look: impl FnMut(&mut Inner) -> Option<T>) -> T {
+async fn until<T>(shared: &Shared, mut check: impl FnMut(&mut MasterState) -> Option<T>) -> T {
     loop {
         let changed = shared.changed.notified();
-        if let Some(found) = look(&mut shared.state.lock().unwrap()) {
+        if let Some(found) = check(&mut shared.state.lock().unwrap()) {
             return found;
         }
         changed.await;
@@ -292,119 +292,120 @@ async fn until<T>(shared: &Shared, mut look: impl FnMut(&mut Inner) -> Option<T>
 async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     if parts.uri.path() == "/tepui/v1/masters" {
-        return news(&shared).await;
+        return leader_updates(&shared).await;
     }
     assert_eq!(parts.uri.path(), "/tepui/v1/agent");
     let mut call = Call::decode(to_bytes(body, usize::MAX).await.unwrap()).unwrap();
     let more = std::mem::take(&mut call.more);
     if !matches!(call.r#type(), call::Type::Register | call::Type::Attach) {
-        shared.state.lock().unwrap().sizes.push(1 + more.len());
+        shared.state.lock().unwrap().batch_sizes.push(1 + more.len());
         shared.changed.notify_waiters();
-        until(&shared, |inner| (!inner.waits).then_some(())).await;
+        until(&shared, |state| (!state.blocked).then_some(())).await;
     }
     let response = {
-        let mut inner = shared.state.lock().unwrap();
-        let first = answer(&mut inner, &parts.headers, call);
-        more.into_iter().fold(first, |_, call| answer(&mut inner, &parts.headers, call))
+        let mut state = shared.state.lock().unwrap();
+        let first = handle_call(&mut state, &parts.headers, call);
+        more.into_iter().fold(first, |_, call| handle_call(&mut state, &parts.headers, call))
     };
     shared.changed.notify_waiters();
     response
 }
 
-async fn news(shared: &Shared) -> Response {
-    let Some(news) = shared.state.lock().unwrap().news.as_ref().map(watch::Sender::subscribe) else {
+async fn leader_updates(shared: &Shared) -> Response {
+    let Some(updates) = shared.state.lock().unwrap().leader_updates.as_ref().map(watch::Sender::subscribe)
+    else {
         return StatusCode::NOT_FOUND.into_response();
     };
-    let records =
-        WatchStream::new(news).map(|news| Ok::<_, std::io::Error>(recordio::frame(&news.encode_to_vec())));
+    let records = WatchStream::new(updates)
+        .map(|updates| Ok::<_, std::io::Error>(recordio::frame(&updates.encode_to_vec())));
     Response::new(Body::from_stream(records))
 }
 
-fn answer(inner: &mut Inner, headers: &HeaderMap, call: Call) -> Response {
+fn handle_call(state: &mut MasterState, headers: &HeaderMap, call: Call) -> Response {
     assert_eq!(call.format(), 1);
-    if let Some(redirect) = &inner.redirect {
+    if let Some(redirect) = &state.redirect {
         let location = format!("//{redirect}/tepui/v1/agent");
         return (StatusCode::TEMPORARY_REDIRECT, [("location", location)]).into_response();
     }
-    inner.headers.push(headers.clone());
+    state.headers.push(headers.clone());
     if call.r#type() == call::Type::Register {
-        return register(inner, call);
+        return register(state, call);
     }
-    if let Some(attach) = call.attach {
-        return attach_or_ask(inner, attach);
+    if let Some(request) = call.attach {
+        return reregister(state, request);
     }
     let stream_id = headers.get("tepui-agent-stream-id").and_then(|value| value.to_str().ok());
-    if stream_id != Some(inner.streams.to_string().as_str()) || inner.stream.is_none() {
+    if stream_id != Some(state.streams.to_string().as_str()) || state.stream.is_none() {
         return (StatusCode::BAD_REQUEST, "unknown stream").into_response();
     }
     if let Some(register) = &call.register {
         // TELL, the full state in response to TELL_ALL.
-        inner.registrations.push(register.clone());
-        welcome(inner);
+        state.registrations.push(register.clone());
+        send_registered(state);
         return StatusCode::ACCEPTED.into_response();
     }
-    if let (true, Some(update)) = (inner.acknowledge, &call.update) {
+    if let (true, Some(update)) = (state.acknowledge, &call.update) {
         let status = update.status.clone().unwrap();
         let acknowledge = event::Acknowledge {
             framework_id: update.framework_id.clone(),
             task_id: status.task_id,
             uuid: status.uuid,
         };
-        let mut event = new_event(event::Type::Acknowledge, inner.epoch);
+        let mut event = new_event(event::Type::Acknowledge, state.epoch);
         event.acknowledge = Some(acknowledge);
-        push(inner, &event);
+        push(state, &event);
     }
-    inner.calls.push_back(call);
+    state.calls.push_back(call);
     StatusCode::ACCEPTED.into_response()
 }
 
-fn register(inner: &mut Inner, call: Call) -> Response {
-    inner.registrations.push(call.register.unwrap());
-    let response = open(inner);
-    if inner.refuses {
-        inner.stream = None;
+fn register(state: &mut MasterState, call: Call) -> Response {
+    state.registrations.push(call.register.unwrap());
+    let response = open(state);
+    if state.rejects {
+        state.stream = None;
     } else {
-        welcome(inner);
+        send_registered(state);
     }
     response
 }
 
-fn attach_or_ask(inner: &mut Inner, attach: call::Attach) -> Response {
-    inner.attachments.push(attach);
-    let response = open(inner);
-    if inner.believes {
-        welcome(inner);
+fn reregister(state: &mut MasterState, request: call::Attach) -> Response {
+    state.reregistrations.push(request);
+    let response = open(state);
+    if state.accepts_digest {
+        send_registered(state);
     } else {
-        push(inner, &new_event(event::Type::TellAll, inner.epoch));
+        push(state, &new_event(event::Type::TellAll, state.epoch));
     }
     response
 }
 
-fn open(inner: &mut Inner) -> Response {
-    inner.streams += 1;
+fn open(state: &mut MasterState) -> Response {
+    state.streams += 1;
     let (sender, receiver) = mpsc::channel(1000);
-    inner.stream = Some(sender);
+    state.stream = Some(sender);
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(receiver).boxed()));
-    response.headers_mut().insert("tepui-agent-stream-id", inner.streams.to_string().parse().unwrap());
+    response.headers_mut().insert("tepui-agent-stream-id", state.streams.to_string().parse().unwrap());
     response
 }
 
-fn welcome(inner: &Inner) {
-    let mut event = new_event(event::Type::Registered, inner.epoch);
+fn send_registered(state: &MasterState) {
+    let mut event = new_event(event::Type::Registered, state.epoch);
     event.registered = Some(event::Registered {
         agent_id: Some(v1::AgentId { value: Some("master-S0".to_owned()) }),
-        cluster_id: Some(inner.cluster_id.clone()),
+        cluster_id: Some(state.cluster_id.clone()),
         ping_interval_ms: Some(60_000),
         ping_timeouts: Some(5),
-        masters: inner.masters.clone(),
-        calls_together: (inner.together > 0).then_some(inner.together),
+        masters: state.masters.clone(),
+        calls_together: (state.max_batch_calls > 0).then_some(state.max_batch_calls),
         ..Default::default()
     });
-    push(inner, &event);
+    push(state, &event);
 }
 
-fn push(inner: &Inner, event: &Event) {
-    if let Some(stream) = &inner.stream {
+fn push(state: &MasterState, event: &Event) {
+    if let Some(stream) = &state.stream {
         stream.try_send(Ok(recordio::frame(&event.encode_to_vec()))).unwrap();
     }
 }

@@ -1,36 +1,36 @@
 //! Tests that the agent's endpoints report the drain state and the operations that the master sends.
 
 use serde_json::{Value, json};
-use tepui_proto::tepui::agent_link::event::{Type as News, UpdateDrain, UpdateOperations};
+use tepui_proto::tepui::agent_link::event::{Type as EventType, UpdateDrain, UpdateOperations};
 use tepui_proto::v1;
 use v1::offer::operation;
 
-use crate::master::{Master, PATIENCE, framework};
-use crate::rig::Rig;
-use crate::shown::ask;
+use crate::master::{Master, TEST_TIMEOUT, framework};
+use crate::rig::TestAgent;
+use crate::shown::call_ok;
 
 const START_MS: u64 = 1_700_000_000_999;
 
 /// Repeats a call until its response satisfies the predicate.
-async fn eventually(rig: &Rig, kind: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
-    let asking = async {
+async fn eventually(agent: &TestAgent, kind: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
+    let polling = async {
         loop {
-            let answer = ask(rig, json!({"type": kind})).await;
-            if satisfies(&answer) {
-                return answer;
+            let response = call_ok(agent, json!({"type": kind})).await;
+            if satisfies(&response) {
+                return response;
             }
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asking).await.expect("the expected response")
+    tokio::time::timeout(TEST_TIMEOUT, polling).await.expect("the expected response")
 }
 
-async fn drain(master: &Master, config: Option<v1::DrainConfig>) {
+async fn send_drain(master: &Master, config: Option<v1::DrainConfig>) {
     let update = UpdateDrain { start_wall_ms: config.map(|_| START_MS), config };
-    master.send(News::UpdateDrain, |event| event.update_drain = Some(update)).await;
+    master.send(EventType::UpdateDrain, |event| event.update_drain = Some(update)).await;
 }
 
-async fn operations(master: &Master, reset: bool, ids: &[&str]) {
+async fn send_operations(master: &Master, reset: bool, ids: &[&str]) {
     let operation = |id: &&str| {
         let operation_id = Some(v1::OperationId { value: Some((*id).to_owned()) });
         let status = v1::OperationStatus {
@@ -56,46 +56,46 @@ async fn operations(master: &Master, reset: bool, ids: &[&str]) {
         operations: ids.iter().map(operation).collect(),
         settled: Vec::new(),
     };
-    master.send(News::UpdateOperations, |event| event.update_operations = Some(update)).await;
+    master.send(EventType::UpdateOperations, |event| event.update_operations = Some(update)).await;
 }
 
 #[tokio::test]
 async fn a_drain_is_reported_even_after_a_restart() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let none = ask(&rig, json!({"type": "GET_AGENT"})).await;
+    let none = call_ok(&agent, json!({"type": "GET_AGENT"})).await;
     assert!(none.get("drain_config").is_none() && none.get("estimated_drain_start_time").is_none(), "{none}");
     let grace = v1::DurationInfo { nanoseconds: Some(5_000_000_000) };
-    drain(&master, Some(v1::DrainConfig { max_grace_period: Some(grace), mark_gone: Some(true) })).await;
-    let shown = eventually(&rig, "GET_AGENT", |answer| answer.get("drain_config").is_some()).await;
+    send_drain(&master, Some(v1::DrainConfig { max_grace_period: Some(grace), mark_gone: Some(true) })).await;
+    let reported = eventually(&agent, "GET_AGENT", |response| response.get("drain_config").is_some()).await;
     let config = json!({"max_grace_period": {"nanoseconds": 5_000_000_000_u64}, "mark_gone": true});
-    assert_eq!(shown["drain_config"], config);
-    assert_eq!(shown["estimated_drain_start_time"]["nanoseconds"], 1_700_000_000_000_000_000_u64);
+    assert_eq!(reported["drain_config"], config);
+    assert_eq!(reported["estimated_drain_start_time"]["nanoseconds"], 1_700_000_000_000_000_000_u64);
     // The master is unreachable when the agent restarts.
-    rig.stop_agent().await;
+    agent.stop_agent().await;
     master.redirect_to("127.0.0.1:1");
-    rig.start_agent(|_| {}).await;
-    let state = rig.get_json("/state").await;
+    agent.start_agent(|_| {}).await;
+    let state = agent.get_json("/state").await;
     assert_eq!(state["drain_config"], config, "{state}");
     assert_eq!(state["estimated_drain_start_time_seconds"], 1_700_000_000);
-    let again = ask(&rig, json!({"type": "GET_AGENT"})).await;
-    for member in ["drain_config", "estimated_drain_start_time"] {
-        assert_eq!(again[member], shown[member], "{again}");
+    let again = call_ok(&agent, json!({"type": "GET_AGENT"})).await;
+    for field in ["drain_config", "estimated_drain_start_time"] {
+        assert_eq!(again[field], reported[field], "{again}");
     }
 }
 
 #[tokio::test]
 async fn a_finished_drain_is_no_longer_reported() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    drain(&master, Some(v1::DrainConfig::default())).await;
-    eventually(&rig, "GET_AGENT", |answer| answer.get("drain_config").is_some()).await;
-    drain(&master, None).await;
-    let shown = eventually(&rig, "GET_AGENT", |answer| answer.get("drain_config").is_none()).await;
-    assert!(shown.get("estimated_drain_start_time").is_none(), "{shown}");
-    let state = rig.get_json("/state").await;
+    send_drain(&master, Some(v1::DrainConfig::default())).await;
+    eventually(&agent, "GET_AGENT", |response| response.get("drain_config").is_some()).await;
+    send_drain(&master, None).await;
+    let reported = eventually(&agent, "GET_AGENT", |response| response.get("drain_config").is_none()).await;
+    assert!(reported.get("estimated_drain_start_time").is_none(), "{reported}");
+    let state = agent.get_json("/state").await;
     assert!(state.get("drain_config").is_none(), "{state}");
     assert!(state.get("estimated_drain_start_time_seconds").is_none(), "{state}");
 }
@@ -103,24 +103,24 @@ async fn a_finished_drain_is_no_longer_reported() {
 #[tokio::test]
 async fn operations_are_reported_as_the_master_sent_them() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let listed = |answer: &Value| -> Vec<String> {
-        let list = answer["operations"].as_array().cloned().unwrap_or_default();
-        list.iter().map(|one| one["info"]["id"]["value"].as_str().unwrap().to_owned()).collect()
+    let listed = |response: &Value| -> Vec<String> {
+        let list = response["operations"].as_array().cloned().unwrap_or_default();
+        list.iter().map(|operation| operation["info"]["id"]["value"].as_str().unwrap().to_owned()).collect()
     };
-    operations(&master, false, &["one"]).await;
-    let shown = eventually(&rig, "GET_OPERATIONS", |answer| listed(answer) == ["one"]).await;
-    let one = &shown["operations"][0];
-    assert_eq!(one["framework_id"]["value"], "fw");
-    assert_eq!(one["agent_id"]["value"], "master-S0");
+    send_operations(&master, false, &["one"]).await;
+    let reported = eventually(&agent, "GET_OPERATIONS", |response| listed(response) == ["one"]).await;
+    let operation = &reported["operations"][0];
+    assert_eq!(operation["framework_id"]["value"], "fw");
+    assert_eq!(operation["agent_id"]["value"], "master-S0");
     assert_eq!(
-        (&one["info"]["type"], &one["latest_status"]["state"]),
+        (&operation["info"]["type"], &operation["latest_status"]["state"]),
         (&json!("RESERVE"), &json!("OPERATION_FINISHED"))
     );
-    assert!(one["uuid"]["value"].is_string(), "{one}");
-    operations(&master, true, &["three", "two"]).await;
-    eventually(&rig, "GET_OPERATIONS", |answer| listed(answer) == ["three", "two"]).await;
-    operations(&master, true, &[]).await;
-    eventually(&rig, "GET_OPERATIONS", |answer| listed(answer).is_empty()).await;
+    assert!(operation["uuid"]["value"].is_string(), "{operation}");
+    send_operations(&master, true, &["three", "two"]).await;
+    eventually(&agent, "GET_OPERATIONS", |response| listed(response) == ["three", "two"]).await;
+    send_operations(&master, true, &[]).await;
+    eventually(&agent, "GET_OPERATIONS", |response| listed(response).is_empty()).await;
 }

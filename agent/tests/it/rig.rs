@@ -12,31 +12,31 @@ use tepui_agent::{Config, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::master::{Master, PATIENCE};
+use crate::master::{Master, TEST_TIMEOUT};
 
-pub(crate) struct Rig {
-    pub(crate) folder: TempDir,
+pub(crate) struct TestAgent {
+    pub(crate) dir: TempDir,
     pub(crate) masters: Vec<String>,
     pub(crate) client: reqwest::Client,
     pub(crate) address: String,
-    running: Option<Running>,
+    running: Option<RunningServer>,
 }
 
-struct Running {
+struct RunningServer {
     stop: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), tepui_agent::Error>>,
+    task: JoinHandle<Result<(), tepui_agent::Error>>,
 }
 
-impl Rig {
+impl TestAgent {
     pub(crate) async fn start(master: &Master) -> Self {
         Self::start_with(vec![master.address.clone()], |_| {}).await
     }
 
     pub(crate) async fn start_with(masters: Vec<String>, change: impl FnOnce(&mut Config)) -> Self {
-        Self::start_below(&std::env::temp_dir(), masters, change).await
+        Self::start_in(&std::env::temp_dir(), masters, change).await
     }
 
-    pub(crate) async fn start_below(
+    pub(crate) async fn start_in(
         parent: &Path,
         masters: Vec<String>,
         change: impl FnOnce(&mut Config),
@@ -48,12 +48,12 @@ impl Rig {
         };
         // Capture the agent's log, so that it is shown when a test fails.
         let _already = tracing_subscriber::fmt().with_test_writer().try_init();
-        let folder = tempfile::tempdir_in(parent).unwrap();
+        let dir = tempfile::tempdir_in(parent).unwrap();
         // Tasks run as other users, which must be able to reach their sandboxes.
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
-        let mut rig = Self { folder, masters, client, address: String::new(), running: None };
-        rig.start_agent(change).await;
-        rig
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+        let mut agent = Self { dir, masters, client, address: String::new(), running: None };
+        agent.start_agent(change).await;
+        agent
     }
 
     /// Starts the agent on the current contents of its work directory.
@@ -64,28 +64,27 @@ impl Rig {
         config.attributes = Some("rack:a;zone:3".to_owned());
         config.executable = Some("/bin/true".into());
         config.origin.git_sha = Some("c0ffee");
-        config.supervisor_command =
-            Some(vec![env!("CARGO_BIN_EXE_tepui-agent-test").into(), "supervise".into()]);
+        config.shim_command = Some(vec![env!("CARGO_BIN_EXE_tepui-agent-test").into(), "supervise".into()]);
         config.timers.reconnect_max = Duration::from_millis(200);
         change(&mut config);
         let server = Server::start(config).await.unwrap();
         self.address = server.address().to_string();
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Handle::current();
-        let ended = runtime.spawn(server.run_until(async move {
+        let task = runtime.spawn(server.run_until(async move {
             let _dropped = stopped.await;
         }));
-        self.running = Some(Running { stop, ended });
+        self.running = Some(RunningServer { stop, task });
     }
 
     /// Waits until every container has started. The test's executor calls may be accepted before the executor's process
     /// runs.
-    pub(crate) async fn all_started(&self) {
+    pub(crate) async fn wait_for_containers(&self) {
         let containers = self.work_dir().join("meta/containers");
         wait_for("all containers to start", || {
-            let mut folders = fs::read_dir(&containers).ok()?.flatten().map(|entry| entry.path()).peekable();
-            folders.peek()?;
-            folders.all(|folder| folder.join("started").exists()).then_some(())
+            let mut dirs = fs::read_dir(&containers).ok()?.flatten().map(|entry| entry.path()).peekable();
+            dirs.peek()?;
+            dirs.all(|dir| dir.join("started").exists()).then_some(())
         })
         .await;
     }
@@ -94,17 +93,21 @@ impl Rig {
     pub(crate) async fn stop_agent(&mut self) {
         let running = self.running.take().expect("the agent should be running");
         running.stop.send(()).unwrap();
-        running.ended.await.unwrap().unwrap();
+        running.task.await.unwrap().unwrap();
     }
 
     /// Waits until the agent has shut down by itself.
-    pub(crate) async fn left(&mut self) {
+    pub(crate) async fn wait_for_exit(&mut self) {
         let running = self.running.take().expect("the agent should be running");
-        tokio::time::timeout(PATIENCE, running.ended).await.expect("the agent should exit").unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, running.task)
+            .await
+            .expect("the agent should exit")
+            .unwrap()
+            .unwrap();
     }
 
     pub(crate) fn work_dir(&self) -> PathBuf {
-        fs::canonicalize(self.folder.path()).unwrap()
+        fs::canonicalize(self.dir.path()).unwrap()
     }
 
     /// Returns the latest sandbox of a task or executor.
@@ -127,7 +130,7 @@ impl Rig {
     pub(crate) fn processes(&self) -> Vec<i32> {
         let mut found = self.all_processes();
         // The zygote belongs to the agent and exits with it.
-        found.retain(|pid| !is_nursery(*pid));
+        found.retain(|pid| !is_zygote(*pid));
         found
     }
 
@@ -136,8 +139,8 @@ impl Rig {
     }
 
     /// Returns the PID of the zygote.
-    pub(crate) fn nursery(&self) -> Option<i32> {
-        self.all_processes().into_iter().find(|pid| is_nursery(*pid))
+    pub(crate) fn zygote(&self) -> Option<i32> {
+        self.all_processes().into_iter().find(|pid| is_zygote(*pid))
     }
 
     pub(crate) async fn get(&self, path: &str) -> (u16, reqwest::header::HeaderMap, Vec<u8>) {
@@ -153,18 +156,18 @@ impl Rig {
     }
 }
 
-impl Drop for Rig {
+impl Drop for TestAgent {
     fn drop(&mut self) {
         // Resume a zygote that a test has stopped, or it would not notice that its agent is gone.
-        let _gone = self.nursery().map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT));
+        let _gone = self.zygote().map(|pid| kill(Pid::from_raw(pid), Signal::SIGCONT));
         // Repeat until none is left, since a process may fork between being listed and being killed.
         for _ in 0..100 {
-            let left = self.processes();
-            if left.is_empty() {
-                tepui_agent::remove_control_groups(self.folder.path());
+            let remaining = self.processes();
+            if remaining.is_empty() {
+                tepui_agent::remove_cgroups(self.dir.path());
                 return;
             }
-            for pid in left {
+            for pid in remaining {
                 let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -174,7 +177,7 @@ impl Drop for Rig {
 
 /// Identifies the zygote by its command line, which is set from the start. Shims share that command line but have
 /// another process name.
-fn is_nursery(pid: i32) -> bool {
+fn is_zygote(pid: i32) -> bool {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     read("cmdline").trim_end_matches('\0').ends_with("nursery") && read("comm").trim() != "supervise"
 }
@@ -190,16 +193,16 @@ fn with_variable(variable: &str) -> Vec<i32> {
 }
 
 /// Makes the agent start its shim and fetch processes from a shell that runs `line` first.
-pub(crate) fn supervise_after(config: &mut Config, line: &str) {
+pub(crate) fn wrap_shim_command(config: &mut Config, line: &str) {
     let shell = ["/bin/sh", "-c", &format!("{line}; exec \"$@\""), "sh"].map(Into::into);
-    config.supervisor_command.as_mut().unwrap().splice(..0, shell);
+    config.shim_command.as_mut().unwrap().splice(..0, shell);
 }
 
-/// Polls until `look` returns a value. Panics on timeout.
-pub(crate) async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls until `check` returns a value. Panics on timeout.
+pub(crate) async fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
@@ -208,7 +211,7 @@ pub(crate) async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>)
 }
 
 /// Waits until a file ends with a complete line and returns its content.
-pub(crate) async fn lines(path: &Path) -> String {
+pub(crate) async fn wait_for_lines(path: &Path) -> String {
     let read = || fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     wait_for(&path.display().to_string(), read).await
 }

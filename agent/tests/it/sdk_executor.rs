@@ -9,21 +9,23 @@ use tepui_sdk::executor::{Driver, Event, Events, ExecutorEnvironment};
 use tepui_sdk::v1::{self, TaskState as State};
 
 use crate::executor::task;
-use crate::master::{Master, PATIENCE, framework};
-use crate::rig::{Rig, lines};
+use crate::master::{Master, TEST_TIMEOUT, framework};
+use crate::rig::{TestAgent, wait_for_lines};
 
-const LINGER: &str = "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 0";
+const WAIT_SCRIPT: &str =
+    "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 0";
 
 async fn next(events: &mut Events) -> Event {
-    let event =
-        tokio::time::timeout(PATIENCE, events.next()).await.expect("the driver should send an event in time");
+    let event = tokio::time::timeout(TEST_TIMEOUT, events.next())
+        .await
+        .expect("the driver should send an event in time");
     event.expect("the driver should still be running")
 }
 
 /// Returns the environment of the executor's process, which it dumped into its sandbox.
-async fn environment(rig: &Rig) -> ExecutorEnvironment {
-    lines(&rig.sandbox("e").join("started")).await;
-    let text = std::fs::read_to_string(rig.sandbox("e").join("env.txt")).unwrap();
+async fn environment(agent: &TestAgent) -> ExecutorEnvironment {
+    wait_for_lines(&agent.sandbox("e").join("started")).await;
+    let text = std::fs::read_to_string(agent.sandbox("e").join("env.txt")).unwrap();
     let value = |name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         line.map(str::to_owned)
@@ -34,10 +36,10 @@ async fn environment(rig: &Rig) -> ExecutorEnvironment {
 #[tokio::test]
 async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
-    let environment = environment(&rig).await;
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    let environment = environment(&agent).await;
     assert!(environment.checkpoint);
     let (driver, handle, mut events) = Driver::new(environment).unwrap();
     let conversation = async {
@@ -54,18 +56,19 @@ async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
         assert_eq!(message.data(), &b"\0\xff"[..]);
 
         // The agent stops, an update is sent meanwhile, and the agent restarts at the same address.
-        let port = rig.address.rsplit(':').next().unwrap().parse().unwrap();
-        rig.stop_agent().await;
+        let port = agent.address.rsplit(':').next().unwrap().parse().unwrap();
+        agent.stop_agent().await;
         let Event::Disconnected { .. } = next(&mut events).await else { panic!("still connected") };
         let message = Some("while the agent was away".to_owned());
         let state = Some(State::TaskRunning as i32);
         let status = v1::TaskStatus { task_id: id.clone(), state, message, ..Default::default() };
         handle.update(status).await.unwrap();
-        rig.start_agent(|config| {
-            config.port = port;
-            config.timers.executor_reregistration_timeout = Duration::from_secs(15);
-        })
-        .await;
+        agent
+            .start_agent(|config| {
+                config.port = port;
+                config.timers.executor_reregistration_timeout = Duration::from_secs(15);
+            })
+            .await;
         master.registration(2).await;
         let Event::Subscribed { again: true, .. } = next(&mut events).await else { panic!("not subscribed") };
         let missed = master.update("t1", State::TaskRunning).await;
@@ -86,8 +89,8 @@ async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
             .await;
         assert_eq!(next(&mut events).await, Event::Shutdown);
         handle.stop().await.unwrap();
-        assert_eq!(tokio::time::timeout(PATIENCE, events.next()).await.unwrap(), None);
-        std::fs::write(rig.sandbox("e").join("go"), "").unwrap();
+        assert_eq!(tokio::time::timeout(TEST_TIMEOUT, events.next()).await.unwrap(), None);
+        std::fs::write(agent.sandbox("e").join("go"), "").unwrap();
         master.call(link_call::Type::ExecutorExited).await;
     };
     let (ended, ()) = tokio::join!(driver.run(), conversation);

@@ -14,13 +14,14 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::executor::{Call, call, event};
 
-use crate::executor::{Executor, task};
+use crate::executor::{MockExecutor, task};
 use crate::master::{Master, shell};
-use crate::rig::{Rig, lines};
+use crate::rig::{TestAgent, wait_for_lines};
 
-const LINGER: &str = "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
+const WAIT_SCRIPT: &str =
+    "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
 
-fn guarded(key: &Path) -> impl Fn(&mut Config) {
+fn with_authentication(key: &Path) -> impl Fn(&mut Config) {
     let key = key.to_owned();
     move |config| {
         config.jwt_secret_key = Some(key.clone());
@@ -29,19 +30,18 @@ fn guarded(key: &Path) -> impl Fn(&mut Config) {
     }
 }
 
-fn key_in(folder: &Path) -> std::path::PathBuf {
-    let path = folder.join("key");
+fn write_key(dir: &Path) -> std::path::PathBuf {
+    let path = dir.join("key");
     fs::write(&path, "0123456789abcdef0123456789abcdef").unwrap();
     path
 }
 
 /// Returns the token in an executor's environment.
-async fn token_of(rig: &Rig, executor: &str) -> Option<String> {
-    lines(&rig.sandbox(executor).join("started")).await;
-    let environment = fs::read_to_string(rig.sandbox(executor).join("env.txt")).unwrap();
-    let shown =
-        environment.lines().find_map(|line| line.strip_prefix("MESOS_EXECUTOR_AUTHENTICATION_TOKEN="));
-    shown.map(str::to_owned)
+async fn token_of(agent: &TestAgent, executor: &str) -> Option<String> {
+    wait_for_lines(&agent.sandbox(executor).join("started")).await;
+    let environment = fs::read_to_string(agent.sandbox(executor).join("env.txt")).unwrap();
+    let sent = environment.lines().find_map(|line| line.strip_prefix("MESOS_EXECUTOR_AUTHENTICATION_TOKEN="));
+    sent.map(str::to_owned)
 }
 
 fn part(token: &str, index: usize) -> Value {
@@ -49,7 +49,7 @@ fn part(token: &str, index: usize) -> Value {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).unwrap()).unwrap()
 }
 
-fn message(executor: &Executor) -> Call {
+fn message(executor: &MockExecutor) -> Call {
     let message = call::Message { data: Some(Bytes::from_static(b"x")) };
     Call { message: Some(message), ..executor.call(call::Type::Message) }
 }
@@ -57,44 +57,44 @@ fn message(executor: &Executor) -> Call {
 #[tokio::test]
 async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
     let keys = tempfile::tempdir().unwrap();
-    let key = key_in(keys.path());
+    let key = write_key(keys.path());
     let master = Master::start().await;
-    let mut rig = Rig::start_with(vec![master.address.clone()], guarded(&key)).await;
+    let mut agent = TestAgent::start_with(vec![master.address.clone()], with_authentication(&key)).await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
-    master.run(task("t2", "other", LINGER), 2).await;
-    let token = token_of(&rig, "e").await.expect("it has a token");
-    let others = token_of(&rig, "other").await.expect("it has a token");
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    master.run(task("t2", "other", WAIT_SCRIPT), 2).await;
+    let token = token_of(&agent, "e").await.expect("it has a token");
+    let others = token_of(&agent, "other").await.expect("it has a token");
 
-    let mut executor = Executor::new(&rig.address, "e");
+    let mut executor = MockExecutor::new(&agent.address, "e");
     let kinds = [call::Type::Subscribe, call::Type::Message, call::Type::Heartbeat];
-    let refused = async |executor: &Executor, expected: [u16; 3]| {
+    let assert_statuses = async |executor: &MockExecutor, expected: [u16; 3]| {
         for (kind, expected) in kinds.into_iter().zip(expected) {
             let call = Call { r#type: Some(kind.into()), ..message(executor) };
             assert_eq!(executor.post(&call).await, expected, "{kind:?}");
         }
     };
-    refused(&executor, [401; 3]).await;
+    assert_statuses(&executor, [401; 3]).await;
     // One token in sixteen already ends with `A`.
     let last = if token.ends_with('A') { 'Q' } else { 'A' };
     executor.token = Some(format!("{}{last}", &token[..token.len() - 1]));
-    refused(&executor, [401; 3]).await;
+    assert_statuses(&executor, [401; 3]).await;
     executor.token = Some(others.clone());
-    refused(&executor, [403, 403, 202]).await;
+    assert_statuses(&executor, [403, 403, 202]).await;
     // Authentication is checked first: before the method, the content type and whether the executor exists.
-    let url = format!("http://{}/slave(1)/api/v1/executor", rig.address);
-    for (shown, expected) in [(None, 401), (Some(&token), 405)] {
-        let mut request = rig.client.get(&url);
-        if let Some(token) = shown {
+    let url = format!("http://{}/slave(1)/api/v1/executor", agent.address);
+    for (sent, expected) in [(None, 401), (Some(&token), 405)] {
+        let mut request = agent.client.get(&url);
+        if let Some(token) = sent {
             request = request.bearer_auth(token);
         }
         let response = request.send().await.unwrap();
         assert_eq!(response.status(), expected);
         let challenge = response.headers().get("www-authenticate").map(|value| value.to_str().unwrap());
-        assert_eq!(challenge, shown.is_none().then_some("Bearer realm=\"mesos-agent-executor\""));
+        assert_eq!(challenge, sent.is_none().then_some("Bearer realm=\"mesos-agent-executor\""));
     }
-    let stranger = Executor::with_token(&rig.address, "nobody", &token);
-    assert_eq!(stranger.post(&message(&stranger)).await, 400, "unknown executor");
+    let unknown = MockExecutor::with_token(&agent.address, "nobody", &token);
+    assert_eq!(unknown.post(&message(&unknown)).await, 400, "unknown executor");
 
     executor.token = Some(token.clone());
     assert_eq!(executor.post(&message(&executor)).await, 403, "not subscribed");
@@ -105,26 +105,27 @@ async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
     assert_eq!(part(&token, 0), json!({"alg": "HS256", "typ": "JWT"}));
     assert_eq!(part(&token, 1), json!({"fid": "fw", "eid": "e", "cid": container_id}));
     // A subscribed executor is equally protected from the tokens of others.
-    let thief = Executor::with_token(&rig.address, "e", &others);
-    refused(&thief, [403, 403, 202]).await;
+    let thief = MockExecutor::with_token(&agent.address, "e", &others);
+    assert_statuses(&thief, [403, 403, 202]).await;
     // Operator endpoints need no token.
-    assert_eq!(rig.get("/state").await.0, 200);
+    assert_eq!(agent.get("/state").await.0, 200);
 
-    rig.stop_agent().await;
-    rig.start_agent(guarded(&key)).await;
+    agent.stop_agent().await;
+    agent.start_agent(with_authentication(&key)).await;
     master.registration(2).await;
-    let mut again = Executor::new(&rig.address, "e");
+    let mut again = MockExecutor::new(&agent.address, "e");
     assert_eq!(again.post(&again.call(call::Type::Subscribe)).await, 401);
     again.token = Some(token.clone());
-    let known = call::Subscribe { unacknowledged_tasks: vec![task("t1", "e", LINGER)], ..Default::default() };
+    let known =
+        call::Subscribe { unacknowledged_tasks: vec![task("t1", "e", WAIT_SCRIPT)], ..Default::default() };
     again.subscribe(known).await;
     again.report("t1", State::TaskFinished).await;
 
     // The token is not valid for a later executor with the same ID.
-    fs::write(rig.sandbox("e").join("go"), "").unwrap();
+    fs::write(agent.sandbox("e").join("go"), "").unwrap();
     master.call(link_call::Type::ExecutorExited).await;
     master.run(task("t3", "e", "sleep 1000"), 3).await;
-    let deadline = tokio::time::Instant::now() + crate::master::PATIENCE;
+    let deadline = tokio::time::Instant::now() + crate::master::TEST_TIMEOUT;
     while again.post(&again.call(call::Type::Subscribe)).await != 403 {
         assert!(tokio::time::Instant::now() < deadline, "the agent never learned of the new executor");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -134,44 +135,44 @@ async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
 #[tokio::test]
 async fn a_key_alone_issues_tokens_without_requiring_them() {
     let keys = tempfile::tempdir().unwrap();
-    let key = key_in(keys.path());
+    let key = write_key(keys.path());
     let master = Master::start().await;
-    let mut rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let mut agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.jwt_secret_key = Some(key.clone());
     })
     .await;
     master.registration(1).await;
-    master.run(task("t1", "e", LINGER), 1).await;
-    let token = token_of(&rig, "e").await.expect("it has a token");
-    let mut executor = Executor::new(&rig.address, "e");
+    master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
+    let token = token_of(&agent, "e").await.expect("it has a token");
+    let mut executor = MockExecutor::new(&agent.address, "e");
     executor.token = Some("any token is ignored".to_owned());
     executor.subscribe(call::Subscribe::default()).await;
     executor.next(event::Type::Launch).await;
     executor.report("t1", State::TaskRunning).await;
     // Command tasks do not call the agent and get no token.
-    master.run(shell("t2", LINGER), 2).await;
-    assert_eq!(token_of(&rig, "t2").await, None);
+    master.run(shell("t2", WAIT_SCRIPT), 2).await;
+    assert_eq!(token_of(&agent, "t2").await, None);
     // Authentication can therefore be enabled while executors are running.
-    rig.stop_agent().await;
-    rig.start_agent(guarded(&key)).await;
-    let mut again = Executor::with_token(&rig.address, "e", &token);
+    agent.stop_agent().await;
+    agent.start_agent(with_authentication(&key)).await;
+    let mut again = MockExecutor::with_token(&agent.address, "e", &token);
     again.subscribe(call::Subscribe::default()).await;
     // Without a key there is no token.
-    let other = Rig::start(&master).await;
+    let other = TestAgent::start(&master).await;
     master.registration(3).await;
-    master.run(task("t4", "e", LINGER), 4).await;
+    master.run(task("t4", "e", WAIT_SCRIPT), 4).await;
     assert_eq!(token_of(&other, "e").await, None);
 }
 
 #[tokio::test]
 async fn authentication_without_a_readable_key_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = Config::new(vec!["127.0.0.1:1".to_owned()], folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = Config::new(vec!["127.0.0.1:1".to_owned()], dir.path());
     config.port = 0;
     config.authenticate_http_executors = true;
-    let refused = Server::start(config.clone()).await.err().unwrap().to_string();
-    assert!(refused.contains("jwt_secret_key"), "{refused}");
-    config.jwt_secret_key = Some(folder.path().join("none"));
-    let refused = Server::start(config).await.err().unwrap().to_string();
-    assert!(refused.contains("none"), "{refused}");
+    let error = Server::start(config.clone()).await.err().unwrap().to_string();
+    assert!(error.contains("jwt_secret_key"), "{error}");
+    config.jwt_secret_key = Some(dir.path().join("none"));
+    let error = Server::start(config).await.err().unwrap().to_string();
+    assert!(error.contains("none"), "{error}");
 }

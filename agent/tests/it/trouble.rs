@@ -15,23 +15,22 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use v1::TaskState as State;
 
-use crate::master::{Master, PATIENCE, shell};
-use crate::rig::{Rig, lines, supervise_after, wait_for};
+use crate::master::{Master, TEST_TIMEOUT, shell};
+use crate::rig::{TestAgent, wait_for, wait_for_lines, wrap_shim_command};
 
 /// A tmpfs of a few megabytes; unmounted on drop.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
     fn new(megabytes: u32) -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
-        let mounted =
-            mount(Some("tmpfs"), folder.path(), Some("tmpfs"), MsFlags::empty(), Some(size.as_str()));
+        let mounted = mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(size.as_str()));
         if !Uid::effective().is_root() || mounted.is_err() {
             eprintln!("skipped: mounting a small tmpfs needs root and permission to mount");
             return None;
         }
-        Some(Self(folder))
+        Some(Self(dir))
     }
 }
 
@@ -46,20 +45,20 @@ async fn a_task_that_fills_the_disk_keeps_its_exit_status_and_the_agent_frees_sp
     let Some(disk) = SmallDisk::new(16) else { return };
     let master = Master::start().await;
     let change = |config: &mut tepui_agent::Config| config.timers.gc_interval = Duration::from_millis(50);
-    let mut rig = Rig::start_below(disk.0.path(), vec![master.address.clone()], change).await;
+    let mut agent = TestAgent::start_in(disk.0.path(), vec![master.address.clone()], change).await;
     master.registration(1).await;
     master.run(shell("fill", "until [ -e go ]; do sleep 0.02; done; cat /dev/zero > zeros; exit 5"), 1).await;
     master.update("fill", State::TaskRunning).await;
     master.hold_acknowledgements();
-    fs::write(rig.sandbox("fill").join("go"), "").unwrap();
+    fs::write(agent.sandbox("fill").join("go"), "").unwrap();
     let ended = master.update("fill", State::TaskFailed).await;
     assert!(ended.message().contains("status 5"), "{}", ended.message());
-    let zeros = fs::canonicalize(rig.sandbox("fill")).unwrap().join("zeros");
+    let zeros = fs::canonicalize(agent.sandbox("fill")).unwrap().join("zeros");
     assert!(fs::write(disk.0.path().join("more"), [0; 1 << 20]).is_err(), "the disk is full");
 
     // The agent also restarts on the full disk.
-    rig.stop_agent().await;
-    rig.start_agent(change).await;
+    agent.stop_agent().await;
+    agent.start_agent(change).await;
     master.registration(2).await;
     master.resume_acknowledgements();
     wait_for("free disk space", || (!zeros.exists()).then_some(())).await;
@@ -70,24 +69,24 @@ async fn a_task_that_fills_the_disk_keeps_its_exit_status_and_the_agent_frees_sp
 #[tokio::test]
 async fn an_agent_starts_despite_torn_records_after_a_power_loss() {
     let master = Master::start().await;
-    let mut rig = Rig::start(&master).await;
+    let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
     master.run(shell("t", "echo up; sleep 1000"), 1).await;
-    lines(&rig.sandbox("t").join("stdout")).await;
-    rig.stop_agent().await;
-    let container = rig.exit_record().unwrap();
+    wait_for_lines(&agent.sandbox("t").join("stdout")).await;
+    agent.stop_agent().await;
+    let container = agent.exit_record().unwrap();
     wait_for("all processes to exit", || {
-        for pid in rig.processes() {
+        for pid in agent.processes() {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
-        rig.processes().is_empty().then_some(())
+        agent.processes().is_empty().then_some(())
     })
     .await;
     for record in ["started", "exit"] {
         fs::write(container.with_file_name(record), "").unwrap();
     }
-    fs::write(rig.work_dir().join("meta/boot_id"), "of another day\n").unwrap();
-    rig.start_agent(|_| {}).await;
+    fs::write(agent.work_dir().join("meta/boot_id"), "of another day\n").unwrap();
+    agent.start_agent(|_| {}).await;
     let ended = master.update("t", State::TaskFailed).await;
     assert!(ended.message().contains("the host was restarted"), "{}", ended.message());
 }
@@ -97,10 +96,10 @@ async fn a_hung_launch_times_out_and_never_runs_later() {
     let hold = tempfile::NamedTempFile::new().unwrap();
     let master = Master::start().await;
     // The second task must start within this timeout, even on a busy host.
-    let timeout = PATIENCE / 4;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let timeout = TEST_TIMEOUT / 4;
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.timers.launch_timeout = timeout;
-        supervise_after(config, &format!("while [ -e {} ]; do sleep 0.05; done", hold.path().display()));
+        wrap_shim_command(config, &format!("while [ -e {} ]; do sleep 0.05; done", hold.path().display()));
     })
     .await;
     master.registration(1).await;
@@ -112,30 +111,30 @@ async fn a_hung_launch_times_out_and_never_runs_later() {
     drop(hold);
     master.run(shell("next", "touch ran"), 2).await;
     master.update("next", State::TaskFinished).await;
-    wait_for("all processes to exit", || rig.processes().is_empty().then_some(())).await;
-    assert_eq!(["late", "next"].map(|id| rig.sandbox(id).join("ran").exists()), [false, true]);
+    wait_for("all processes to exit", || agent.processes().is_empty().then_some(())).await;
+    assert_eq!(["late", "next"].map(|id| agent.sandbox(id).join("ran").exists()), [false, true]);
 }
 
 /// Returns an agent with a task `old` that waits for the file `go`, and the PID of the stopped zygote that forked its
 /// shim.
-async fn with_stopped_nursery(master: &Master) -> (Rig, i32) {
-    let patient = |config: &mut tepui_agent::Config| config.timers.launch_timeout = PATIENCE / 2;
-    let rig = Rig::start_with(vec![master.address.clone()], patient).await;
+async fn with_stopped_zygote(master: &Master) -> (TestAgent, i32) {
+    let configure = |config: &mut tepui_agent::Config| config.timers.launch_timeout = TEST_TIMEOUT / 2;
+    let agent = TestAgent::start_with(vec![master.address.clone()], configure).await;
     master.registration(1).await;
     master.run(shell("old", "echo >> ran; while [ ! -e go ]; do sleep 0.02; done; exit 5"), 1).await;
     master.update("old", State::TaskRunning).await;
-    let nursery = rig.nursery().unwrap();
-    kill(Pid::from_raw(nursery), Signal::SIGSTOP).unwrap();
-    let stat = || fs::read_to_string(format!("/proc/{nursery}/stat"));
+    let zygote = agent.zygote().unwrap();
+    kill(Pid::from_raw(zygote), Signal::SIGSTOP).unwrap();
+    let stat = || fs::read_to_string(format!("/proc/{zygote}/stat"));
     wait_for("the zygote to stop", || stat().map_or(true, |stat| stat.contains(") T ")).then_some(())).await;
-    (rig, nursery)
+    (agent, zygote)
 }
 
 #[tokio::test]
 async fn an_exit_is_reported_although_the_zygote_hangs() {
     let master = Master::start().await;
-    let (rig, _) = with_stopped_nursery(&master).await;
-    fs::write(rig.sandbox("old").join("go"), "").unwrap();
+    let (agent, _) = with_stopped_zygote(&master).await;
+    fs::write(agent.sandbox("old").join("go"), "").unwrap();
     let ended = master.update("old", State::TaskFailed).await;
     assert!(ended.message().contains("status 5"), "{ended:?}");
 }
@@ -143,52 +142,52 @@ async fn an_exit_is_reported_although_the_zygote_hangs() {
 #[tokio::test]
 async fn a_task_starts_once_although_the_zygote_hangs() {
     let master = Master::start().await;
-    let (rig, stopped) = with_stopped_nursery(&master).await;
+    let (agent, stopped) = with_stopped_zygote(&master).await;
     master.run(shell("new", "echo >> ran"), 2).await;
     master.update("new", State::TaskFinished).await;
     wait_for("the zygote to exit", || kill(Pid::from_raw(stopped), None).err()).await;
-    fs::write(rig.sandbox("old").join("go"), "").unwrap();
+    fs::write(agent.sandbox("old").join("go"), "").unwrap();
     let ended = master.update("old", State::TaskFailed).await;
     assert!(ended.message().contains("status 5"), "{ended:?}");
     for task in ["old", "new"] {
-        assert_eq!(lines(&rig.sandbox(task).join("ran")).await, "\n", "{task}");
+        assert_eq!(wait_for_lines(&agent.sandbox(task).join("ran")).await, "\n", "{task}");
     }
 }
 
 #[tokio::test]
 async fn a_request_that_never_ends_does_not_keep_the_port_of_a_stopped_agent() {
     let master = Master::start().await;
-    let mut rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let mut agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.timers.drain_timeout = Duration::from_millis(100);
-        config.timers.body_timeout = 10 * PATIENCE;
+        config.timers.body_timeout = 10 * TEST_TIMEOUT;
     })
     .await;
     master.registration(1).await;
-    let mut slow = tokio::net::TcpStream::connect(&rig.address).await.unwrap();
+    let mut slow = tokio::net::TcpStream::connect(&agent.address).await.unwrap();
     let head = "POST /api/v1 HTTP/1.1\r\nhost: agent\r\ncontent-type: application/json\r\n\
                 content-length: 9\r\nexpect: 100-continue\r\n\r\n";
     slow.write_all(head.as_bytes()).await.unwrap();
-    let mut answer = [0; 12];
-    tokio::time::timeout(PATIENCE, slow.read_exact(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 100", "it waits for the body");
-    rig.stop_agent().await;
-    wait_for("a free port", || std::net::TcpListener::bind(&rig.address).ok()).await;
+    let mut response = [0; 12];
+    tokio::time::timeout(TEST_TIMEOUT, slow.read_exact(&mut response)).await.unwrap().unwrap();
+    assert_eq!(&response, b"HTTP/1.1 100", "it waits for the body");
+    agent.stop_agent().await;
+    wait_for("a free port", || std::net::TcpListener::bind(&agent.address).ok()).await;
 }
 
 /// Returns whether a process with this argument is running.
-pub(crate) fn runs(argument: &str) -> bool {
+pub(crate) fn is_running(argument: &str) -> bool {
     let processes = fs::read_dir("/proc").unwrap().flatten();
     let commands = processes.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
-    commands.into_iter().any(|line| line.split(|byte| *byte == 0).any(|word| word == argument.as_bytes()))
+    commands.into_iter().any(|line| line.split(|byte| *byte == 0).any(|item| item == argument.as_bytes()))
 }
 
 #[tokio::test]
 async fn background_processes_of_a_check_are_killed_with_it() {
     let master = Master::start().await;
-    let _rig = Rig::start(&master).await;
+    let _agent = TestAgent::start(&master).await;
     master.registration(1).await;
-    let own = format!("98765.{}", std::process::id());
-    let line = format!("sleep {own} > /dev/null & true");
+    let marker = format!("98765.{}", std::process::id());
+    let line = format!("sleep {marker} > /dev/null & true");
     let mut task = shell("t", "sleep 1000");
     task.health_check = Some(v1::HealthCheck {
         command: Some(v1::CommandInfo { value: Some(line), ..Default::default() }),
@@ -198,14 +197,14 @@ async fn background_processes_of_a_check_are_killed_with_it() {
     });
     master.run(task, 1).await;
     let healthy = async { while master.update_of("t").await.healthy != Some(true) {} };
-    tokio::time::timeout(PATIENCE, healthy).await.expect("a check that succeeds");
-    assert!(!runs(&own));
+    tokio::time::timeout(TEST_TIMEOUT, healthy).await.expect("a check that succeeds");
+    assert!(!is_running(&marker));
 }
 
 #[tokio::test]
 async fn a_task_that_stops_its_shim_can_still_be_killed() {
     let master = Master::start().await;
-    let rig = Rig::start(&master).await;
+    let agent = TestAgent::start(&master).await;
     master.registration(1).await;
     // Wait until the shim has reported the start.
     let line = "while [ ! -e go ]; do sleep 0.05; done; kill -STOP $PPID && echo alone; sleep 1000";
@@ -216,17 +215,17 @@ async fn a_task_that_stops_its_shim_can_still_be_killed() {
     }
     master.run(task, 1).await;
     master.update("t", State::TaskRunning).await;
-    fs::write(rig.sandbox("t").join("go"), "").unwrap();
-    lines(&rig.sandbox("t").join("stdout")).await;
+    fs::write(agent.sandbox("t").join("go"), "").unwrap();
+    wait_for_lines(&agent.sandbox("t").join("stdout")).await;
     master.kill("t", 0).await;
     master.update("t", State::TaskKilled).await;
-    wait_for("all processes to exit", || rig.processes().is_empty().then_some(())).await;
+    wait_for("all processes to exit", || agent.processes().is_empty().then_some(())).await;
 }
 
 #[tokio::test]
 async fn a_task_of_a_group_writes_to_its_persistent_volume() {
-    let folder = tempfile::tempdir().unwrap();
-    let inside = |name: &str| folder.path().join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let inside = |name: &str| dir.path().join(name);
     fs::create_dir(inside("data")).unwrap();
     let volume = v1::Volume { container_path: Some("data".to_owned()), ..Default::default() };
     let persistence = v1::resource::disk_info::Persistence { id: Some("id".to_owned()), principal: None };
@@ -238,22 +237,22 @@ async fn a_task_of_a_group_writes_to_its_persistent_volume() {
         agent: String::new(),
         container_id: v1::ContainerId::default(),
         info: v1::TaskInfo { resources: vec![resource], ..shell("t", "echo kept > data/file") },
-        parent_sandbox: folder.path().to_owned(),
+        parent_sandbox: dir.path().to_owned(),
         sandbox: inside("tasks/t"),
-        records: inside("records"),
-        supervisor_command: vec![env!("CARGO_BIN_EXE_tepui-agent-test").into(), "supervise".into()],
+        runtime_dir: inside("records"),
+        shim_command: vec![env!("CARGO_BIN_EXE_tepui-agent-test").into(), "supervise".into()],
         grace: Duration::from_secs(1),
     };
-    let (updates, mut heard) = mpsc::channel::<v1::TaskStatus>(16);
+    let (updates, mut received) = mpsc::channel::<v1::TaskStatus>(16);
     let (_kills, killed) = mpsc::channel(1);
-    let hear = async {
-        while let Some(status) = heard.recv().await {
+    let receive = async {
+        while let Some(status) = received.recv().await {
             if status.state() == State::TaskFinished {
                 return;
             }
         }
         panic!("it did not finish");
     };
-    tokio::join!(task.run(killed, updates), hear);
+    tokio::join!(task.run(killed, updates), receive);
     assert_eq!(fs::read_to_string(Path::new(&inside("data/file"))).unwrap(), "kept\n");
 }

@@ -10,8 +10,8 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::volume::Mode;
 
-use crate::master::{Master, PATIENCE, shell};
-use crate::rig::{Rig, wait_for};
+use crate::master::{Master, TEST_TIMEOUT, shell};
+use crate::rig::{TestAgent, wait_for};
 
 #[expect(clippy::print_stdout, reason = "a test's output")]
 pub(crate) fn is_root() -> bool {
@@ -37,13 +37,13 @@ pub(crate) fn container(volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
 }
 
 /// Returns volumes with the host's programs, since the test image is nearly empty.
-pub(crate) fn programs() -> Vec<v1::Volume> {
-    let folders = ["/bin", "/lib", "/lib64", "/usr"].into_iter().map(Path::new).filter(|path| path.exists());
-    folders.map(|path| volume(path, &path.display().to_string(), Mode::Ro)).collect()
+pub(crate) fn host_program_volumes() -> Vec<v1::Volume> {
+    let dirs = ["/bin", "/lib", "/lib64", "/usr"].into_iter().map(Path::new).filter(|path| path.exists());
+    dirs.map(|path| volume(path, &path.display().to_string(), Mode::Ro)).collect()
 }
 
 /// Returns a container with an image.
-pub(crate) fn of_image(name: &str, volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
+pub(crate) fn image_container(name: &str, volumes: Vec<v1::Volume>) -> v1::ContainerInfo {
     let docker = v1::image::Docker { name: Some(name.to_owned()), ..Default::default() };
     let kind = Some(v1::image::Type::Docker.into());
     let image = v1::Image { r#type: kind, docker: Some(docker), ..Default::default() };
@@ -51,8 +51,8 @@ pub(crate) fn of_image(name: &str, volumes: Vec<v1::Volume>) -> v1::ContainerInf
     v1::ContainerInfo { mesos, ..container(volumes) }
 }
 
-async fn read(rig: &Rig, task: &str) -> Vec<String> {
-    let path = rig.sandbox(task).join("stdout");
+async fn read_stdout(agent: &TestAgent, task: &str) -> Vec<String> {
+    let path = agent.sandbox(task).join("stdout");
     fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
 }
 
@@ -64,8 +64,8 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     let master = Master::start().await;
     // The task gets a private `/tmp`, which would hide a work directory in it. Even the repository may be in `/tmp`.
     let outside_tmp = Path::new("/var/tmp");
-    let rig = Rig::start_below(outside_tmp, vec![master.address.clone()], |config| {
-        config.isolation.set("filesystem/linux,namespaces/pid").unwrap();
+    let agent = TestAgent::start_in(outside_tmp, vec![master.address.clone()], |config| {
+        config.isolation.set_isolators("filesystem/linux,namespaces/pid").unwrap();
     })
     .await;
     master.registration(1).await;
@@ -81,18 +81,18 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     master.run(task, 1).await;
     let ended = master.update("t", State::TaskFailed).await;
     assert!(ended.message().contains("status 7"), "{ended:?}");
-    let said = read(&rig, "t").await;
-    let complaints = fs::read_to_string(rig.sandbox("t").join("stderr")).unwrap();
+    let stdout = read_stdout(&agent, "t").await;
+    let stderr = fs::read_to_string(agent.sandbox("t").join("stderr")).unwrap();
     assert_eq!(
-        (&said[..2], complaints.as_str()),
+        (&stdout[..2], stderr.as_str()),
         (&["of the hostof the host".to_owned(), "refused".to_owned()][..], "")
     );
-    assert!(said[2].parse::<u32>().unwrap() < 8, "it sees foreign processes: {said:?}");
-    assert_eq!(said[3], "inside");
+    assert!(stdout[2].parse::<u32>().unwrap() < 8, "it sees foreign processes: {stdout:?}");
+    assert_eq!(stdout[3], "inside");
     assert_eq!(fs::read_to_string(host.path().join("new")).unwrap(), "new\n");
     assert!(!Path::new("/tmp/tepui-test-of-views").exists());
-    assert_eq!(fs::read_to_string(rig.sandbox("t").join("tmp/tepui-test-of-views")).unwrap(), "mine\n");
-    assert!(rig.processes().is_empty(), "leftover processes die with PID 1");
+    assert_eq!(fs::read_to_string(agent.sandbox("t").join("tmp/tepui-test-of-views")).unwrap(), "mine\n");
+    assert!(agent.processes().is_empty(), "leftover processes die with PID 1");
 
     // Signals reach the command although it is not PID 1, and its exact wait status is reported.
     master.run(shell("killed", "exec sleep 1000"), 2).await;
@@ -101,17 +101,18 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     let killed = master.update("killed", State::TaskKilled).await;
     assert!(killed.message().contains("SIGTERM"), "{killed:?}");
     master.run(shell("deaf", "trap '' TERM; echo deaf; while :; do sleep 0.1; done"), 3).await;
-    let heard = rig.sandbox("deaf").join("stdout");
-    wait_for("its output", || fs::read_to_string(&heard).ok().filter(|text| text.contains("deaf"))).await;
+    let stdout_path = agent.sandbox("deaf").join("stdout");
+    wait_for("its output", || fs::read_to_string(&stdout_path).ok().filter(|text| text.contains("deaf")))
+        .await;
     master.kill("deaf", 0).await;
     master.update("deaf", State::TaskKilled).await;
-    assert!(rig.processes().is_empty());
+    assert!(agent.processes().is_empty());
 
     let mut task = shell("wrong", "true");
     task.container = Some(container(vec![volume(Path::new("/no/such/folder"), "x", Mode::Rw)]));
     master.run(task, 4).await;
-    let refused = master.update("wrong", State::TaskFailed).await;
-    assert!(refused.message().contains("/no/such/folder"), "{refused:?}");
+    let rejected = master.update("wrong", State::TaskFailed).await;
+    assert!(rejected.message().contains("/no/such/folder"), "{rejected:?}");
 }
 
 /// Writes a `docker save` archive with two layers. Each adds one file, and the second deletes a third.
@@ -169,7 +170,7 @@ async fn a_task_runs_in_its_image_without_modifying_it() {
     let images = tempfile::tempdir().unwrap();
     save_image(&images.path().join("tool:1.tar"));
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.image_dir = Some(images.path().to_owned());
     })
     .await;
@@ -177,7 +178,7 @@ async fn a_task_runs_in_its_image_without_modifying_it() {
     let in_image = |mut task: v1::TaskInfo, name: &str| {
         // Only root can write to this image.
         task.command.as_mut().unwrap().user = Some("root".to_owned());
-        v1::TaskInfo { container: Some(of_image(name, programs())), ..task }
+        v1::TaskInfo { container: Some(image_container(name, host_program_volumes())), ..task }
     };
     let line = "cat /etc/first /etc/second; echo; ls /etc/gone /etc/passwd 2> /dev/null; echo $OF_IMAGE $MESOS_SANDBOX; pwd; \
                 echo word > /etc/new; ls /etc/new; cat /dev/null; ls /proc | grep -c '^[0-9]'; touch made; sleep 1000";
@@ -193,33 +194,33 @@ async fn a_task_runs_in_its_image_without_modifying_it() {
     });
     master.run(task, 1).await;
     let healthy = async { while master.update_of("t").await.healthy != Some(true) {} };
-    tokio::time::timeout(PATIENCE, healthy).await.expect("a check from inside the container");
-    let said = read(&rig, "t").await;
-    let own = "/mnt/mesos/sandbox";
+    tokio::time::timeout(TEST_TIMEOUT, healthy).await.expect("a check from inside the container");
+    let stdout = read_stdout(&agent, "t").await;
+    let expected = "/mnt/mesos/sandbox";
     assert_eq!(
-        said[..4],
-        ["firstsecond".to_owned(), format!("yes {own}"), own.to_owned(), "/etc/new".to_owned()]
+        stdout[..4],
+        ["firstsecond".to_owned(), format!("yes {expected}"), expected.to_owned(), "/etc/new".to_owned()]
     );
-    assert!(said[4].parse::<u32>().unwrap() < 10, "{said:?}");
-    assert!(rig.sandbox("t").join("made").exists());
+    assert!(stdout[4].parse::<u32>().unwrap() < 10, "{stdout:?}");
+    assert!(agent.sandbox("t").join("made").exists());
 
     // Another container of the image does not see the first one's changes, and the image supplies the missing command.
-    let own = v1::CommandInfo { shell: Some(false), ..Default::default() };
-    master.run(in_image(v1::TaskInfo { command: Some(own), ..shell("own", "") }, "tool:1"), 2).await;
+    let expected = v1::CommandInfo { shell: Some(false), ..Default::default() };
+    master.run(in_image(v1::TaskInfo { command: Some(expected), ..shell("own", "") }, "tool:1"), 2).await;
     master.update("own", State::TaskFinished).await;
-    assert_eq!(read(&rig, "own").await, ["second"]);
+    assert_eq!(read_stdout(&agent, "own").await, ["second"]);
     master.run(in_image(shell("clean", "test ! -e /etc/new"), "tool:1"), 3).await;
     master.update("clean", State::TaskFinished).await;
-    assert_eq!(fs::read_dir(rig.work_dir().join("images")).unwrap().count(), 1, "unpacked once");
+    assert_eq!(fs::read_dir(agent.work_dir().join("images")).unwrap().count(), 1, "unpacked once");
 
     master.run(in_image(shell("missing", "true"), "tool:2"), 4).await;
-    let refused = master.update("missing", State::TaskFailed).await;
-    assert!(refused.message().contains("tool:2.tar"), "{refused:?}");
+    let rejected = master.update("missing", State::TaskFailed).await;
+    assert!(rejected.message().contains("tool:2.tar"), "{rejected:?}");
     master.kill("t", 0).await;
     master.update("t", State::TaskKilled).await;
     let mounts = fs::read_to_string("/proc/mounts").unwrap();
     assert!(
-        !mounts.contains(&rig.work_dir().display().to_string()),
+        !mounts.contains(&agent.work_dir().display().to_string()),
         "nothing is mounted on the host: {mounts}"
     );
 }
@@ -230,7 +231,7 @@ async fn a_command_cannot_write_to_a_read_only_persistent_volume() {
         return;
     }
     let master = Master::start().await;
-    let _rig = Rig::start_with(vec![master.address.clone()], |_| {}).await;
+    let _agent = TestAgent::start_with(vec![master.address.clone()], |_| {}).await;
     master.registration(1).await;
     let lines = [(Mode::Rw, "echo word > data/file"), (Mode::Ro, "grep word data/file && ! touch data/file")];
     for ((mode, line), number) in lines.into_iter().zip(1..) {
@@ -250,19 +251,21 @@ async fn unused_images_are_removed_on_a_full_disk() {
     }
     let images = tempfile::tempdir().unwrap();
     let master = Master::start().await;
-    let rig = Rig::start_with(vec![master.address.clone()], |config| {
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
         config.image_dir = Some(images.path().to_owned());
         (config.gc_disk_headroom, config.timers.gc_interval) = (1.0, std::time::Duration::from_millis(20));
     })
     .await;
     master.registration(1).await;
-    let unpacked = || fs::read_dir(rig.work_dir().join("images")).unwrap().map(|entry| entry.unwrap().path());
+    let unpacked =
+        || fs::read_dir(agent.work_dir().join("images")).unwrap().map(|entry| entry.unwrap().path());
     for (launch_seq, line, state) in
         [(1, "exec sleep 1000", State::TaskRunning), (2, "true", State::TaskFinished)]
     {
         let name = format!("tool:{launch_seq}");
         save_image(&images.path().join(format!("{name}.tar")));
-        let (id, container) = (format!("t{launch_seq}"), Some(of_image(&name, programs())));
+        let (id, container) =
+            (format!("t{launch_seq}"), Some(image_container(&name, host_program_volumes())));
         master.run(v1::TaskInfo { container, ..shell(&id, line) }, launch_seq).await;
         master.update(&id, state).await;
     }

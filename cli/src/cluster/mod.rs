@@ -412,7 +412,7 @@ impl LocalCluster {
         let folders: Vec<PathBuf> = self.agents.iter().map(|node| node.work_dir.clone()).collect();
         for folder in &folders {
             sweep(&[("TEPUI_WORK_DIR", folder), (NODE_VARIABLE, folder)]);
-            tepui_agent::remove_control_groups(folder);
+            tepui_agent::remove_cgroups(folder);
         }
     }
 }

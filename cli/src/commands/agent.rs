@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_agent::{Config, Isolation, LogLevel, ReconfigurationPolicy, Secret, Server};
+use tepui_agent::{Config, Isolation, LogLevelSetter, ReconfigurationPolicy, Secret, Server};
 use tepui_proto::v1::DomainInfo;
 use tepui_sdk::environment::parse_masters;
 
@@ -171,7 +171,7 @@ struct TimerArgs {
 /// Fails if the agent cannot start or hits a fatal error.
 pub async fn run(args: AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
     let mut config = config(&args)?;
-    config.log_level = Some(LogLevel::new(move |level| verbosity(level)));
+    config.log_level = Some(LogLevelSetter::new(move |level| verbosity(level)));
     let server = Server::start(config).await.context("start the agent")?;
     server.run_until(interrupted()).await.context("run the agent")?;
     Ok(ExitCode::SUCCESS)
@@ -208,9 +208,9 @@ fn config(args: &AgentArgs) -> anyhow::Result<Config> {
     set(&mut config.timers.reconnect_max, args.timers.registration_backoff_max);
     set(&mut config.timers.update_retry_min, args.timers.update_retry_min);
     set(&mut config.timers.kill_grace, args.timers.kill_grace);
-    set(&mut config.timers.disk_watch, args.isolation.container_disk_watch_interval);
-    set(&mut config.timers.ports_watch, args.isolation.container_ports_watch_interval);
-    set(&mut config.timers.fetcher_stall, args.isolation.fetcher_stall_timeout);
+    set(&mut config.timers.disk_watch_interval, args.isolation.container_disk_watch_interval);
+    set(&mut config.timers.ports_watch_interval, args.isolation.container_ports_watch_interval);
+    set(&mut config.timers.fetcher_stall_timeout, args.isolation.fetcher_stall_timeout);
     set(&mut config.timers.gc_delay, args.timers.gc_delay);
     config.gc_disk_headroom = args.timers.gc_disk_headroom.unwrap_or(config.gc_disk_headroom);
     set(&mut config.timers.executor_registration_timeout, args.timers.executor_registration_timeout);
@@ -237,13 +237,13 @@ fn parse_policy(text: &str) -> Result<ReconfigurationPolicy, String> {
 
 fn isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
     let mut isolation = Isolation::default();
-    isolation.set(&args.isolation)?;
-    isolation.bounds.hard_cpus = args.cgroups_enable_cfs;
-    isolation.bounds.pids_max = args.container_pids_max.unwrap_or(isolation.bounds.pids_max);
+    isolation.set_isolators(&args.isolation)?;
+    isolation.cgroup_options.enable_cfs = args.cgroups_enable_cfs;
+    isolation.cgroup_options.max_pids = args.container_pids_max.unwrap_or(isolation.cgroup_options.max_pids);
     isolation.enforce_disk = args.enforce_container_disk_quota;
     isolation.switch_user = args.switch_user;
     if let Some(bytes) = args.container_output_max {
-        isolation.output_bytes_max = Some(bytes).filter(|bytes| *bytes > 0);
+        isolation.max_output_bytes = Some(bytes).filter(|bytes| *bytes > 0);
     }
     isolation.bounding_capabilities.clone_from(&args.bounding_capabilities);
     Ok(isolation)
@@ -266,13 +266,13 @@ mod tests {
         assert_eq!((config.port, config.work_dir), (7, PathBuf::from("/x")));
         assert_eq!(config.resources.as_deref(), Some("cpus:1"));
         assert_eq!(config.timers.kill_grace, Duration::from_secs(1));
-        assert_eq!(config.isolation.limits, tepui_agent::Limits::Off);
+        assert_eq!(config.isolation.cgroup_mode, tepui_agent::CgroupMode::Off);
         assert_eq!((config.isolation.switch_user, config.fetcher_cache_bytes), (false, 1 << 20));
         let output_max = |flags: &str| {
             let line = format!("tepui agent --work_dir /x {flags}");
             let cli = crate::settings::parse(line.split_whitespace().map(Into::into)).unwrap();
             let Command::Agent(args) = cli.command else { panic!("not an agent") };
-            super::config(&args).unwrap().isolation.output_bytes_max
+            super::config(&args).unwrap().isolation.max_output_bytes
         };
         assert_eq!(output_max(""), Some(1 << 30));
         assert_eq!(output_max("--container-output-max 10MB"), Some(10 << 20));

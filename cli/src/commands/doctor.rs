@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tepui_agent::{Fitness, WORK_DIR_CHECK, examine};
+use tepui_agent::{FindingStatus, WORK_DIR_CHECK, check_host};
 
 use crate::exit;
 use crate::output::{self, Format, Table};
@@ -25,24 +25,24 @@ pub struct DoctorArgs {
 /// # Errors
 /// Fails if standard output cannot be written.
 pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
-    let findings = examine(&args.work_dir);
+    let findings = check_host(&args.work_dir);
     output::print(args.output, &findings, || {
         let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {
-            let sign = match finding.fitness {
-                Fitness::Good => "ok",
-                Fitness::Less => "degraded",
-                Fitness::Bad => "FAILED",
+            let sign = match finding.status {
+                FindingStatus::Passed => "ok",
+                FindingStatus::Degraded => "degraded",
+                FindingStatus::Failed => "FAILED",
             };
             table.row([
-                if finding.what == WORK_DIR_CHECK { "work directory" } else { finding.what }.to_owned(),
+                if finding.name == WORK_DIR_CHECK { "work directory" } else { finding.name }.to_owned(),
                 sign.to_owned(),
-                finding.found.clone(),
+                finding.detail.clone(),
                 finding.advice.clone(),
             ]);
         }
         table.render()
     })?;
-    let is_bad = findings.iter().any(|finding| finding.fitness == Fitness::Bad);
+    let is_bad = findings.iter().any(|finding| finding.status == FindingStatus::Failed);
     Ok(if is_bad { ExitCode::from(exit::FAILED) } else { ExitCode::SUCCESS })
 }

@@ -144,9 +144,9 @@ impl Executor {
                 agent: self.environment.agent.clone(),
                 container_id: container_id.clone(),
                 parent_sandbox: sandbox.clone(),
-                sandbox: sandbox.join(GroupTask::SANDBOXES).join(&id),
-                records: sandbox.join(GroupTask::RECORDS).join(&name),
-                supervisor_command: self.supervisor_command.clone(),
+                sandbox: sandbox.join(GroupTask::SANDBOXES_DIR).join(&id),
+                runtime_dir: sandbox.join(GroupTask::RUNTIME_DIR).join(&name),
+                shim_command: self.supervisor_command.clone(),
                 grace: GRACE,
                 info,
             };

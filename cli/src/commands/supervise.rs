@@ -22,6 +22,6 @@ pub fn run(args: SuperviseArgs) -> ExitCode {
 /// Runs the shim from raw arguments. A host has one shim per task, so this path avoids the time and memory that
 /// building the full command-line parser takes.
 pub(crate) fn supervise(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let code = tepui_agent::supervise_main(arguments);
+    let code = tepui_agent::shim_main(arguments);
     ExitCode::from(u8::try_from(code).unwrap_or(crate::exit::FAILED))
 }

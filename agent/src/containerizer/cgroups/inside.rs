@@ -15,32 +15,40 @@ use std::path::Path;
 
 use tepui_agent_core::ResourceLimits;
 
-use super::places::{Place, Version};
-use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_PAUSE, limits, read_number, release};
-use crate::supervise::records::Groups;
+use super::places::{CgroupVersion, Hierarchy};
+use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_RETRY_DELAY, limits, read_number, reclaim_memory};
+use crate::supervise::records::CgroupPaths;
 
-const OWN: &str = "own";
+const EXECUTOR_CGROUP: &str = "own";
 /// Name prefix of task cgroups. It avoids collisions with the kernel's control files in the same directory.
-const TASK: &str = "in-";
+const TASK_PREFIX: &str = "in-";
 
 impl Cgroups {
     /// Prepares the still empty cgroups of a container to have child cgroups.
     ///
     /// # Errors
     /// The kernel rejects the change, so the container's tasks could not be limited.
-    pub(crate) fn divide(&self, container_id: &str, groups: &mut Groups) -> io::Result<()> {
-        let places = [("cpu", &self.cpu), ("memory", &self.memory), ("pids", &self.pids)];
-        let places = places.into_iter().filter_map(|(controller, place)| Some((controller, place.as_ref()?)));
-        for (controller, place) in places.filter(|(_, place)| place.version == Version::Two) {
-            let whole = place.folder.join(container_id);
-            limits::write(&whole, "cgroup.subtree_control", &format!("+{controller}"))?;
-            let own = whole.join(OWN);
-            fs::create_dir_all(&own)?;
-            let (whole, own) = (whole.display().to_string(), own.display().to_string());
+    pub(crate) fn prepare_for_children(
+        &self,
+        container_id: &str,
+        cgroups: &mut CgroupPaths,
+    ) -> io::Result<()> {
+        let hierarchies = [("cpu", &self.cpu), ("memory", &self.memory), ("pids", &self.pids)];
+        let hierarchies = hierarchies
+            .into_iter()
+            .filter_map(|(controller, hierarchy)| Some((controller, hierarchy.as_ref()?)));
+        for (controller, hierarchy) in
+            hierarchies.filter(|(_, hierarchy)| hierarchy.version == CgroupVersion::V2)
+        {
+            let parent = hierarchy.dir.join(container_id);
+            limits::write(&parent, "cgroup.subtree_control", &format!("+{controller}"))?;
+            let leaf = parent.join(EXECUTOR_CGROUP);
+            fs::create_dir_all(&leaf)?;
+            let (parent, leaf) = (parent.display().to_string(), leaf.display().to_string());
             // OOM kills in the task cgroups are also counted in the parent, so only the leaf is watched.
-            let memory = groups.memory.as_mut().map(|memory| &mut memory.folder);
-            let used = groups.enter.iter_mut().chain(memory).chain(&mut groups.pids);
-            used.filter(|folder| **folder == whole).for_each(|folder| folder.clone_from(&own));
+            let memory = cgroups.memory.as_mut().map(|memory| &mut memory.dir);
+            let used = cgroups.enter.iter_mut().chain(memory).chain(&mut cgroups.pids);
+            used.filter(|dir| **dir == parent).for_each(|dir| dir.clone_from(&leaf));
         }
         Ok(())
     }
@@ -49,27 +57,27 @@ impl Cgroups {
     ///
     /// # Errors
     /// Same as [`Cgroups::create`], or the executor's cgroups were not prepared for children.
-    pub(crate) fn create_inside(
+    pub(crate) fn create_nested(
         &self,
         executor: &str,
         task: &str,
-        allowance: &ResourceLimits,
-    ) -> io::Result<Groups> {
-        for Place { version, folder } in [&self.cpu, &self.memory, &self.pids].into_iter().flatten() {
-            let around = folder.join(executor);
-            if *version == Version::Two && !around.join(OWN).exists() {
+        limits: &ResourceLimits,
+    ) -> io::Result<CgroupPaths> {
+        for Hierarchy { version, dir } in [&self.cpu, &self.memory, &self.pids].into_iter().flatten() {
+            let parent_dir = dir.join(executor);
+            if *version == CgroupVersion::V2 && !parent_dir.join(EXECUTOR_CGROUP).exists() {
                 let reason = "the parent container was started only for tasks that share its limits";
                 return Err(io::Error::other(reason));
             }
             // Older kernels charge a child's memory to the parent only if this is enabled before any child exists.
-            if read_number(&around, "memory.use_hierarchy") == Some(0) {
-                limits::write(&around, "memory.use_hierarchy", "1")?;
+            if read_number(&parent_dir, "memory.use_hierarchy") == Some(0) {
+                limits::write(&parent_dir, "memory.use_hierarchy", "1")?;
             }
         }
-        let name = format!("{executor}/{TASK}{task}");
-        self.create(&name, allowance).inspect_err(|_| {
+        let name = format!("{executor}/{TASK_PREFIX}{task}");
+        self.create(&name, limits).inspect_err(|_| {
             // Clean up now: the executor may run for a long time and request more cgroups.
-            for parent in self.entered() {
+            for parent in self.active_parents() {
                 let _not_made = fs::remove_dir(parent.join(&name));
             }
         })
@@ -77,19 +85,21 @@ impl Cgroups {
 }
 
 /// Removes the cgroups of a terminated task, if it has its own. Blocking.
-pub(crate) fn leave(groups: &Groups) {
+pub(crate) fn remove_nested(cgroups: &CgroupPaths) {
     // A task without its own cgroups only joins those of its executor.
-    if groups.memory.is_none() && groups.pids.is_none() && groups.unified.is_none() {
+    if cgroups.memory.is_none() && cgroups.pids.is_none() && cgroups.unified.is_none() {
         return;
     }
-    if let Some(memory) = &groups.memory {
-        let version = if memory.unified { Version::Two } else { Version::One };
-        release(version, Path::new(&memory.folder));
+    if let Some(memory) = &cgroups.memory {
+        let version = if memory.unified { CgroupVersion::V2 } else { CgroupVersion::V1 };
+        reclaim_memory(version, Path::new(&memory.dir));
     }
-    for folder in &groups.enter {
+    for dir in &cgroups.enter {
         for _ in 0..REMOVAL_ATTEMPTS {
-            match fs::remove_dir(folder) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => std::thread::sleep(REMOVAL_PAUSE),
+            match fs::remove_dir(dir) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    std::thread::sleep(REMOVAL_RETRY_DELAY)
+                }
                 // Anything still left is removed together with the executor's cgroup.
                 Ok(()) | Err(_) => break,
             }
@@ -97,9 +107,9 @@ pub(crate) fn leave(groups: &Groups) {
     }
 }
 
-/// Removes those child cgroups of `group` that have no processes. Blocking.
-pub(super) fn remove_all(group: &Path) {
-    for entry in fs::read_dir(group).into_iter().flatten().filter_map(Result::ok) {
+/// Removes those child cgroups of `cgroup` that have no processes. Blocking.
+pub(super) fn remove_children(cgroup: &Path) {
+    for entry in fs::read_dir(cgroup).into_iter().flatten().filter_map(Result::ok) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             let _still_used = fs::remove_dir(entry.path());
         }
@@ -108,78 +118,81 @@ pub(super) fn remove_all(group: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::places::Places;
+    use super::super::places::Hierarchies;
     use super::*;
-    use crate::containerizer::Bounds;
+    use crate::containerizer::CgroupOptions;
 
     /// Deletes all regular files. In a real cgroup file system, control files do not prevent `rmdir`.
-    fn without_files(folder: &Path) {
-        for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+    fn remove_files(dir: &Path) {
+        for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             match entry.file_type().unwrap().is_dir() {
-                true => without_files(&entry.path()),
+                true => remove_files(&entry.path()),
                 false => fs::remove_file(entry.path()).unwrap(),
             }
         }
     }
 
-    fn sized(mib: u64) -> ResourceLimits {
+    fn memory_limits(mib: u64) -> ResourceLimits {
         ResourceLimits { mem_bytes: mib << 20, mem_limit_bytes: mib << 20, ..Default::default() }
     }
 
     /// Uses plain directories for both cgroup versions, so it checks what is written, not how the kernel reacts.
     #[test]
     fn tasks_have_limits_of_their_own_within_those_of_their_executor() {
-        for (version, limit) in [(Version::One, "memory.limit_in_bytes"), (Version::Two, "memory.max")] {
-            let folder = tempfile::tempdir().unwrap();
-            let place = |name: &str| {
-                let of_one = if version == Version::One { name } else { "unified" };
-                let own = folder.path().join(of_one);
-                (name.to_owned(), Place { version, folder: own })
+        for (version, limit) in
+            [(CgroupVersion::V1, "memory.limit_in_bytes"), (CgroupVersion::V2, "memory.max")]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let hierarchy = |name: &str| {
+                let subdir = if version == CgroupVersion::V1 { name } else { "unified" };
+                let path = dir.path().join(subdir);
+                (name.to_owned(), Hierarchy { version, dir: path })
             };
-            let controllers = ["cpu", "memory", "pids"].map(place).into();
-            let unified = (version == Version::Two).then(|| folder.path().join("unified"));
-            let bounds = Bounds { hard_cpus: false, pids_max: 7 };
+            let controllers = ["cpu", "memory", "pids"].map(hierarchy).into();
+            let unified = (version == CgroupVersion::V2).then(|| dir.path().join("unified"));
+            let bounds = CgroupOptions { enable_cfs: false, max_pids: 7 };
             let (cgroups, missing) =
-                Cgroups::open_at(Places { controllers, unified }, Path::new("/work"), bounds);
+                Cgroups::open_at(Hierarchies { controllers, unified }, Path::new("/work"), bounds);
             assert_eq!(missing, Vec::<String>::new());
 
-            let mut executor = cgroups.create("c", &sized(256)).unwrap();
-            cgroups.divide("c", &mut executor).unwrap();
-            let task = cgroups.create_inside("c", "tasks", &sized(48)).unwrap();
-            let limited = Path::new(&task.memory.as_ref().unwrap().folder);
-            let around = limited.parent().unwrap();
+            let mut executor = cgroups.create("c", &memory_limits(256)).unwrap();
+            cgroups.prepare_for_children("c", &mut executor).unwrap();
+            let task = cgroups.create_nested("c", "tasks", &memory_limits(48)).unwrap();
+            let limited = Path::new(&task.memory.as_ref().unwrap().dir);
+            let parent_dir = limited.parent().unwrap();
             assert_eq!(read_number(limited, limit), Some(48 << 20));
-            assert_eq!((read_number(around, limit), around.ends_with("c")), (Some(256 << 20), true));
-            let entered = if version == Version::Two { "c/own" } else { "c" };
-            assert!(executor.enter.iter().all(|folder| Path::new(folder).ends_with(entered)), "{executor:?}");
-            assert!(executor.unified.iter().all(|folder| Path::new(folder).ends_with("c")), "{executor:?}");
-            cgroups.create("plain", &sized(64)).unwrap();
-            let refused = cgroups.create_inside("plain", "t", &sized(48)).is_err();
-            assert_eq!(refused, version == Version::Two);
+            assert_eq!((read_number(parent_dir, limit), parent_dir.ends_with("c")), (Some(256 << 20), true));
+            let entered = if version == CgroupVersion::V2 { "c/own" } else { "c" };
+            assert!(executor.enter.iter().all(|dir| Path::new(dir).ends_with(entered)), "{executor:?}");
+            assert!(executor.unified.iter().all(|dir| Path::new(dir).ends_with("c")), "{executor:?}");
+            cgroups.create("plain", &memory_limits(64)).unwrap();
+            let rejected = cgroups.create_nested("plain", "t", &memory_limits(48)).is_err();
+            assert_eq!(rejected, version == CgroupVersion::V2);
 
-            without_files(folder.path());
-            leave(&Groups { enter: task.enter.clone(), ..Groups::default() });
+            remove_files(dir.path());
+            remove_nested(&CgroupPaths { enter: task.enter.clone(), ..CgroupPaths::default() });
             assert!(limited.exists(), "cgroups that were only joined must not be removed");
-            leave(&task);
-            assert!(!limited.exists() && around.exists());
+            remove_nested(&task);
+            assert!(!limited.exists() && parent_dir.exists());
             cgroups.remove("c");
-            assert!(!around.exists());
+            assert!(!parent_dir.exists());
         }
     }
 
     #[test]
     fn cgroups_of_a_task_are_removed_if_its_limits_cannot_be_set() {
-        let folder = tempfile::tempdir().unwrap();
-        let place =
-            |name: &str| (name.to_owned(), Place { version: Version::One, folder: folder.path().join(name) });
-        let places = Places { controllers: ["cpu", "memory"].map(place).into(), unified: None };
-        let bounds = Bounds { hard_cpus: false, pids_max: 0 };
-        let (cgroups, _) = Cgroups::open_at(places, Path::new("/work"), bounds);
-        let executor = cgroups.create("c", &sized(64)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let hierarchy = |name: &str| {
+            (name.to_owned(), Hierarchy { version: CgroupVersion::V1, dir: dir.path().join(name) })
+        };
+        let hierarchies = Hierarchies { controllers: ["cpu", "memory"].map(hierarchy).into(), unified: None };
+        let bounds = CgroupOptions { enable_cfs: false, max_pids: 0 };
+        let (cgroups, _) = Cgroups::open_at(hierarchies, Path::new("/work"), bounds);
+        let executor = cgroups.create("c", &memory_limits(64)).unwrap();
         // A directory in place of the control file makes the write fail.
         fs::create_dir_all(Path::new(&executor.enter[0]).join("in-t/cpu.shares")).unwrap();
-        assert!(cgroups.create_inside("c", "t", &sized(48)).is_err());
-        let memory = Path::new(&executor.memory.unwrap().folder).join("in-t");
+        assert!(cgroups.create_nested("c", "t", &memory_limits(48)).is_err());
+        let memory = Path::new(&executor.memory.unwrap().dir).join("in-t");
         assert!(!memory.exists());
     }
 }

@@ -4,9 +4,9 @@
 //! ```text
 //! <the agent's own cgroup, or its parent>/tepui/<agent>/<container>/     per controller
 //! ```
-//! A task of a task group can have its own cgroup inside that of its executor (`inside.rs`).
+//! A task of a task group can have its own cgroup inside that of its executor (`nested.rs`).
 //!
-//! The command joins its cgroups itself, just before exec (`supervise/confinement.rs`). Its shim stays outside, so that
+//! The command joins its cgroups itself, just before exec (`shim/confinement.rs`). Its shim stays outside, so that
 //! it survives an OOM kill. No cgroup crate is used: they pull in 70 others and do not use the unified hierarchy
 //! alongside v1.
 
@@ -23,57 +23,58 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use tepui_agent_core::ResourceLimits;
 
-pub(crate) use inside::leave;
-pub use limits::Bounds;
-pub(crate) use limits::{read_number, read_short};
-use places::{Place, Places, Version};
+pub(crate) use inside::remove_nested;
+pub use limits::CgroupOptions;
+pub(crate) use limits::{read_number, read_small_file};
+use places::{CgroupVersion, Hierarchies, Hierarchy};
 
-use crate::supervise::records::{Groups, MemoryGroup};
+use crate::supervise::records::{CgroupPaths, MemoryCgroup};
 
 /// Name of the parent of all cgroups that agents create.
 const ROOT: &str = "tepui";
 /// A cgroup becomes removable only shortly after its last process has exited.
 const REMOVAL_ATTEMPTS: u32 = 20;
-const REMOVAL_PAUSE: Duration = Duration::from_millis(5);
+const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Memory is not force-reclaimed from a cgroup that is charged more than this.
-const EMPTIED_BYTES_MAX: u64 = 64 << 20;
+const MAX_RECLAIM_BYTES: u64 = 64 << 20;
 /// Maximum memory charge of a cgroup that is reused for another command. The kernel pre-charges 256 KiB per CPU.
-const PASSED_BYTES_MAX: u64 = 1 << 20;
+const MAX_REUSED_CHARGE_BYTES: u64 = 1 << 20;
 
 /// The cgroups of one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Cgroups {
-    cpu: Option<Place>,
-    memory: Option<Place>,
-    pids: Option<Place>,
+    cpu: Option<Hierarchy>,
+    memory: Option<Hierarchy>,
+    pids: Option<Hierarchy>,
     unified: Option<PathBuf>,
-    bounds: Bounds,
+    options: CgroupOptions,
 }
 
 impl Cgroups {
     /// Detects the controllers that this agent can use and creates the parent cgroups for its containers. Also returns
     /// the unavailable controllers, each with the reason.
-    pub(crate) fn open(work_dir: &Path, bounds: Bounds) -> (Self, Vec<String>) {
+    pub(crate) fn open(work_dir: &Path, options: CgroupOptions) -> (Self, Vec<String>) {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let places = Places::read(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), |folder| {
-            let names = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
-            names.split_whitespace().map(str::to_owned).collect()
-        });
-        Self::open_at(places, work_dir, bounds)
+        let hierarchies =
+            Hierarchies::parse(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), |dir| {
+                let names = fs::read_to_string(dir.join("cgroup.controllers")).unwrap_or_default();
+                names.split_whitespace().map(str::to_owned).collect()
+            });
+        Self::open_at(hierarchies, work_dir, options)
     }
 
-    fn open_at(mut places: Places, work_dir: &Path, bounds: Bounds) -> (Self, Vec<String>) {
-        let key = key_of(work_dir);
+    fn open_at(mut hierarchies: Hierarchies, work_dir: &Path, options: CgroupOptions) -> (Self, Vec<String>) {
+        let key = agent_cgroup_name(work_dir);
         let mut missing = Vec::new();
         let mut take = |name: &str| {
-            let Some(place) = places.controllers.remove(name) else {
+            let Some(hierarchy) = hierarchies.controllers.remove(name) else {
                 missing.push(format!(
                     "{name}: controller is missing on this host or not available to this agent"
                 ));
                 return None;
             };
-            match make_parents(&place, name, &key) {
-                Ok(folder) => Some(Place { folder, ..place }),
+            match create_parents(&hierarchy, name, &key) {
+                Ok(dir) => Some(Hierarchy { dir, ..hierarchy }),
                 Err(error) => {
                     missing.push(format!("{name}: {error}"));
                     None
@@ -81,36 +82,36 @@ impl Cgroups {
             }
         };
         let (cpu, memory, pids) = (take("cpu"), take("memory"), take("pids"));
-        let unified = places.unified.map(|folder| folder.join(ROOT).join(&key));
-        let unified = unified.filter(|folder| make_own(folder).is_ok());
-        (Self { cpu, memory, pids, unified, bounds }, missing)
+        let unified = hierarchies.unified.map(|dir| dir.join(ROOT).join(&key));
+        let unified = unified.filter(|dir| create_agent_cgroup(dir).is_ok());
+        (Self { cpu, memory, pids, unified, options }, missing)
     }
 
     /// Returns the names of the available controllers.
     pub(crate) fn controllers(&self) -> Vec<&'static str> {
         let all = [("cpu", &self.cpu), ("mem", &self.memory), ("pids", &self.pids)];
-        all.into_iter().filter(|(_, place)| place.is_some()).map(|(name, _)| name).collect()
+        all.into_iter().filter(|(_, hierarchy)| hierarchy.is_some()).map(|(name, _)| name).collect()
     }
 
     /// Returns the version and parent directory of a controller's cgroups, for display.
-    pub(crate) fn place_of(&self, controller: &str) -> String {
-        let place = match controller {
+    pub(crate) fn describe_location(&self, controller: &str) -> String {
+        let hierarchy = match controller {
             "cpu" => &self.cpu,
             "memory" => &self.memory,
             _ => &self.pids,
         };
-        place.as_ref().map_or_else(String::new, |place| {
-            let version = if place.version == Version::Two { 2 } else { 1 };
-            format!("version {version}, {}", place.folder.with_file_name("<agent>").display())
+        hierarchy.as_ref().map_or_else(String::new, |hierarchy| {
+            let version = if hierarchy.version == CgroupVersion::V2 { 2 } else { 1 };
+            format!("version {version}, {}", hierarchy.dir.with_file_name("<agent>").display())
         })
     }
 
     /// Removes this agent's parent cgroups, unless they still contain containers.
-    pub(crate) fn leave(self) {
-        for folder in self.parents() {
-            let _still_used = fs::remove_dir(folder);
+    pub(crate) fn remove_parents(self) {
+        for dir in self.parents() {
+            let _still_used = fs::remove_dir(dir);
             // Fails if another agent has its cgroups there.
-            let _shared = folder.parent().map(fs::remove_dir);
+            let _shared = dir.parent().map(fs::remove_dir);
         }
     }
 
@@ -118,69 +119,74 @@ impl Cgroups {
     ///
     /// # Errors
     /// A limit cannot be set. The command must not start without it.
-    pub(crate) fn create(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<Groups> {
-        for parent in self.entered() {
-            let folder = parent.join(container_id);
-            fs::create_dir_all(&folder).map_err(|error| {
-                io::Error::new(error.kind(), format!("failed to create {}: {error}", folder.display()))
+    pub(crate) fn create(&self, container_id: &str, limits: &ResourceLimits) -> io::Result<CgroupPaths> {
+        for parent in self.active_parents() {
+            let dir = parent.join(container_id);
+            fs::create_dir_all(&dir).map_err(|error| {
+                io::Error::new(error.kind(), format!("failed to create {}: {error}", dir.display()))
             })?;
         }
-        self.limit(container_id, allowance, false)?;
-        Ok(self.of(container_id))
+        self.set_limits(container_id, limits, false)?;
+        Ok(self.paths(container_id))
     }
 
     /// Returns the cgroup paths of a container.
-    pub(crate) fn of(&self, container_id: &str) -> Groups {
-        let parents = self.entered();
-        let own = |parent: &PathBuf| parent.join(container_id).display().to_string();
-        Groups {
-            enter: parents.iter().copied().map(own).collect(),
-            memory: self.memory.as_ref().map(|place| MemoryGroup {
-                folder: own(&place.folder),
-                unified: place.version == Version::Two,
+    pub(crate) fn paths(&self, container_id: &str) -> CgroupPaths {
+        let parents = self.active_parents();
+        let path_in = |parent: &PathBuf| parent.join(container_id).display().to_string();
+        CgroupPaths {
+            enter: parents.iter().copied().map(path_in).collect(),
+            memory: self.memory.as_ref().map(|hierarchy| MemoryCgroup {
+                dir: path_in(&hierarchy.dir),
+                unified: hierarchy.version == CgroupVersion::V2,
             }),
-            unified: self.unified.as_ref().filter(|parent| parents.contains(parent)).map(own),
-            pids: self.pids.as_ref().map(|place| own(&place.folder)),
+            unified: self.unified.as_ref().filter(|parent| parents.contains(parent)).map(path_in),
+            pids: self.pids.as_ref().map(|hierarchy| path_in(&hierarchy.dir)),
         }
     }
 
     /// Renames the empty cgroups of one container for reuse by another, keeping their limits. Returns `false` if they
     /// were removed instead: cgroup v2 cannot rename, and unreclaimable memory must not be charged to the next command.
     /// Blocking.
-    pub(crate) fn pass_on(&self, from: &str, to: &str) -> bool {
-        let places = || [&self.cpu, &self.memory, &self.pids].into_iter().flatten();
-        let is_light = |place: &Place| {
-            let group = place.folder.join(from);
-            let is_light =
-                || read_number(&group, "memory.usage_in_bytes").is_some_and(|used| used <= PASSED_BYTES_MAX);
-            is_light() || {
-                release(place.version, &group);
-                is_light()
+    pub(crate) fn transfer(&self, from: &str, to: &str) -> bool {
+        let hierarchies = || [&self.cpu, &self.memory, &self.pids].into_iter().flatten();
+        let is_low_charge = |hierarchy: &Hierarchy| {
+            let cgroup = hierarchy.dir.join(from);
+            let is_low_charge = || {
+                read_number(&cgroup, "memory.usage_in_bytes")
+                    .is_some_and(|used| used <= MAX_REUSED_CHARGE_BYTES)
+            };
+            is_low_charge() || {
+                reclaim_memory(hierarchy.version, &cgroup);
+                is_low_charge()
             }
         };
-        let passed = self.pids.is_some()
-            && places().all(|place| place.version == Version::One)
-            && self.memory.as_ref().is_none_or(is_light)
-            && self.entered().iter().all(|parent| fs::rename(parent.join(from), parent.join(to)).is_ok());
-        if !passed {
+        let transferred = self.pids.is_some()
+            && hierarchies().all(|hierarchy| hierarchy.version == CgroupVersion::V1)
+            && self.memory.as_ref().is_none_or(is_low_charge)
+            && self
+                .active_parents()
+                .iter()
+                .all(|parent| fs::rename(parent.join(from), parent.join(to)).is_ok());
+        if !transferred {
             // Cgroups that were already renamed are as good as new ones.
             self.remove(from);
         }
-        passed
+        transferred
     }
 
     /// Changes the limits of a running container.
     ///
     /// # Errors
     /// A limit cannot be written; the container keeps its previous value.
-    pub(crate) fn resize(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<()> {
-        self.limit(container_id, allowance, true)
+    pub(crate) fn resize(&self, container_id: &str, limits: &ResourceLimits) -> io::Result<()> {
+        self.set_limits(container_id, limits, true)
     }
 
     /// Removes the cgroups of a container that has no processes left. Blocking.
     pub(crate) fn remove(&self, container_id: &str) {
         for parent in self.parents() {
-            self.remove_group(parent, container_id);
+            self.remove_cgroup(parent, container_id);
         }
     }
 
@@ -188,25 +194,25 @@ impl Cgroups {
     pub(crate) fn sweep(&self, known: &BTreeSet<String>) {
         for parent in self.parents() {
             for entry in fs::read_dir(parent).into_iter().flatten().filter_map(Result::ok) {
-                let is_group = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                let is_cgroup = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 if let Some(name) =
-                    entry.file_name().to_str().filter(|name| is_group && !known.contains(*name))
+                    entry.file_name().to_str().filter(|name| is_cgroup && !known.contains(*name))
                 {
-                    self.remove_group(parent, name);
+                    self.remove_cgroup(parent, name);
                 }
             }
         }
     }
 
-    fn limit(&self, container_id: &str, allowance: &ResourceLimits, runs: bool) -> io::Result<()> {
-        if let Some(Place { version, folder }) = &self.cpu {
-            limits::cpu(*version, &folder.join(container_id), allowance, self.bounds, runs)?;
+    fn set_limits(&self, container_id: &str, limits: &ResourceLimits, is_running: bool) -> io::Result<()> {
+        if let Some(Hierarchy { version, dir }) = &self.cpu {
+            limits::set_cpu(*version, &dir.join(container_id), limits, self.options, is_running)?;
         }
-        if let Some(Place { version, folder }) = &self.memory {
-            limits::memory(*version, &folder.join(container_id), allowance, runs)?;
+        if let Some(Hierarchy { version, dir }) = &self.memory {
+            limits::set_memory(*version, &dir.join(container_id), limits, is_running)?;
         }
-        if let Some(Place { folder, .. }) = self.pids.as_ref().filter(|_| !runs) {
-            limits::pids(&folder.join(container_id), self.bounds)?;
+        if let Some(Hierarchy { dir, .. }) = self.pids.as_ref().filter(|_| !is_running) {
+            limits::set_pids(&dir.join(container_id), self.options)?;
         }
         Ok(())
     }
@@ -214,32 +220,33 @@ impl Cgroups {
     /// Returns every directory that may contain container cgroups, without duplicates (in v2 all controllers share
     /// one).
     fn parents(&self) -> BTreeSet<&PathBuf> {
-        self.entered().into_iter().chain(&self.unified).collect()
+        self.active_parents().into_iter().chain(&self.unified).collect()
     }
 
     /// Returns the directories in which a new container gets cgroups. A v2 cgroup without controllers is only useful
     /// for killing, so it is omitted if a `pids` cgroup can do that. Containers started by older versions have one
     /// anyway.
-    fn entered(&self) -> BTreeSet<&PathBuf> {
-        let places = [&self.cpu, &self.memory, &self.pids].into_iter().flatten().map(|place| &place.folder);
-        places.chain(self.unified.iter().filter(|_| self.pids.is_none())).collect()
+    fn active_parents(&self) -> BTreeSet<&PathBuf> {
+        let hierarchies =
+            [&self.cpu, &self.memory, &self.pids].into_iter().flatten().map(|hierarchy| &hierarchy.dir);
+        hierarchies.chain(self.unified.iter().filter(|_| self.pids.is_none())).collect()
     }
 
-    fn remove_group(&self, parent: &Path, name: &str) {
-        let folder = parent.join(name);
-        if let Some(place) = self.memory.as_ref().filter(|place| place.folder == parent) {
-            release(place.version, &folder);
+    fn remove_cgroup(&self, parent: &Path, name: &str) {
+        let dir = parent.join(name);
+        if let Some(hierarchy) = self.memory.as_ref().filter(|hierarchy| hierarchy.dir == parent) {
+            reclaim_memory(hierarchy.version, &dir);
         }
         for attempt in 0..REMOVAL_ATTEMPTS {
-            match fs::remove_dir(&folder) {
+            match fs::remove_dir(&dir) {
                 Ok(()) => return,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return,
                 Err(error) if attempt + 1 == REMOVAL_ATTEMPTS => {
-                    tracing::debug!(folder = %folder.display(), %error, "cgroup not removed until the agent restarts");
+                    tracing::debug!(dir = %dir.display(), %error, "cgroup not removed until the agent restarts");
                 }
                 Err(_) => {
-                    inside::remove_all(&folder);
-                    std::thread::sleep(REMOVAL_PAUSE);
+                    inside::remove_children(&dir);
+                    std::thread::sleep(REMOVAL_RETRY_DELAY);
                 }
             }
         }
@@ -248,45 +255,45 @@ impl Cgroups {
 
 /// Removes the cgroups of an agent that is permanently gone, along with all its tasks. An agent that restarts in the
 /// same work directory cleans up its cgroups itself. Blocking.
-pub fn remove_control_groups(work_dir: &Path) {
+pub fn remove_cgroups(work_dir: &Path) {
     let Ok(work_dir) = fs::canonicalize(work_dir) else { return };
-    let (cgroups, _missing) = Cgroups::open(&work_dir, Bounds { hard_cpus: false, pids_max: 0 });
+    let (cgroups, _missing) = Cgroups::open(&work_dir, CgroupOptions { enable_cfs: false, max_pids: 0 });
     cgroups.sweep(&BTreeSet::new());
-    cgroups.leave();
+    cgroups.remove_parents();
 }
 
 /// Derives a cgroup name from the work directory, to distinguish the agents of one host.
-fn key_of(work_dir: &Path) -> String {
+fn agent_cgroup_name(work_dir: &Path) -> String {
     let digest = Sha256::digest(work_dir.as_os_str().as_encoded_bytes());
     digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Creates the parent cgroup of one agent. Retries once, because another agent that is exiting may remove the shared
 /// parent concurrently.
-fn make_own(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder).or_else(|_| fs::create_dir_all(folder))
+fn create_agent_cgroup(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir).or_else(|_| fs::create_dir_all(dir))
 }
 
 /// Creates the parent cgroup of the containers and enables `controller` for its children.
-fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBuf> {
-    let root = place.folder.join(ROOT);
-    let own = root.join(key);
-    let explain = |error: io::Error| {
+fn create_parents(hierarchy: &Hierarchy, controller: &str, key: &str) -> io::Result<PathBuf> {
+    let root = hierarchy.dir.join(ROOT);
+    let agent_dir = root.join(key);
+    let with_context = |error: io::Error| {
         io::Error::new(
             error.kind(),
-            format!("failed to create cgroups under {}: {error}", place.folder.display()),
+            format!("failed to create cgroups under {}: {error}", hierarchy.dir.display()),
         )
     };
-    make_own(&own).map_err(explain)?;
-    if place.version == Version::Two {
-        for folder in [&place.folder, &root, &own] {
-            let enabled = fs::read_to_string(folder.join("cgroup.subtree_control")).unwrap_or_default();
+    create_agent_cgroup(&agent_dir).map_err(with_context)?;
+    if hierarchy.version == CgroupVersion::V2 {
+        for dir in [&hierarchy.dir, &root, &agent_dir] {
+            let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
             if !enabled.split_whitespace().any(|name| name == controller) {
-                limits::write(folder, "cgroup.subtree_control", &format!("+{controller}"))?;
+                limits::write(dir, "cgroup.subtree_control", &format!("+{controller}"))?;
             }
         }
     }
-    Ok(own)
+    Ok(agent_dir)
 }
 
 /// Reclaims the page cache charged to a cgroup before its removal or reuse.
@@ -294,13 +301,13 @@ fn make_parents(place: &Place, controller: &str, key: &str) -> io::Result<PathBu
 /// Otherwise the cached files, and with them the kernel's data for the cgroup, stay in memory until there is memory
 /// pressure, which adds up over many thousands of tasks. Large cgroups are skipped: reclaiming is slow, the next task
 /// may need the files, and there cannot be thousands of them.
-fn release(version: Version, group: &Path) {
-    let (usage, release) = match version {
-        Version::One => ("memory.usage_in_bytes", "memory.force_empty"),
-        Version::Two => ("memory.current", "memory.reclaim"),
+fn reclaim_memory(version: CgroupVersion, cgroup: &Path) {
+    let (usage, reclaim) = match version {
+        CgroupVersion::V1 => ("memory.usage_in_bytes", "memory.force_empty"),
+        CgroupVersion::V2 => ("memory.current", "memory.reclaim"),
     };
-    if let Some(used) = read_number(group, usage).filter(|used| (1..=EMPTIED_BYTES_MAX).contains(used)) {
-        let _older_kernel = fs::write(group.join(release), used.to_string());
+    if let Some(used) = read_number(cgroup, usage).filter(|used| (1..=MAX_RECLAIM_BYTES).contains(used)) {
+        let _older_kernel = fs::write(cgroup.join(reclaim), used.to_string());
     }
 }
 
@@ -312,62 +319,68 @@ mod tests {
     /// reacts.
     #[test]
     fn v2_cgroups_share_a_directory_and_have_their_controllers_enabled() {
-        let folder = tempfile::tempdir().unwrap();
-        let service = folder.path().join("system.slice/tepui-agent.service");
+        let dir = tempfile::tempdir().unwrap();
+        let service = dir.path().join("system.slice/tepui-agent.service");
         fs::create_dir_all(service.join("agent")).unwrap();
         fs::write(service.join("cgroup.controllers"), "cpuset cpu io memory hugetlb pids rdma misc\n")
             .unwrap();
         let mounts = format!(
             "30 23 0:26 / {} rw,nosuid,nodev,noexec,relatime shared:4 - cgroup2 cgroup2 rw,nsdelegate,memory_recursiveprot\n",
-            folder.path().display()
+            dir.path().display()
         );
-        let places = Places::read(&mounts, "0::/system.slice/tepui-agent.service/agent\n", |folder| {
-            let names = fs::read_to_string(folder.join("cgroup.controllers")).unwrap();
-            names.split_whitespace().map(str::to_owned).collect()
-        });
-        let bounds = Bounds { hard_cpus: false, pids_max: 7 };
-        let (cgroups, missing) = Cgroups::open_at(places, Path::new("/work"), bounds);
+        let hierarchies =
+            Hierarchies::parse(&mounts, "0::/system.slice/tepui-agent.service/agent\n", |dir| {
+                let names = fs::read_to_string(dir.join("cgroup.controllers")).unwrap();
+                names.split_whitespace().map(str::to_owned).collect()
+            });
+        let options = CgroupOptions { enable_cfs: false, max_pids: 7 };
+        let (cgroups, missing) = Cgroups::open_at(hierarchies, Path::new("/work"), options);
         assert_eq!((cgroups.controllers(), missing), (vec!["cpu", "mem", "pids"], Vec::new()));
         let mem_bytes = 64 << 20;
-        let allowance =
+        let limits =
             ResourceLimits { cpus_milli: 1_000, mem_bytes, mem_limit_bytes: mem_bytes, ..Default::default() };
-        let groups = cgroups.create("c", &allowance).unwrap();
-        assert_eq!(groups.enter.len(), 1);
-        let group = Path::new(&groups.enter[0]);
+        let paths = cgroups.create("c", &limits).unwrap();
+        assert_eq!(paths.enter.len(), 1);
+        let cgroup = Path::new(&paths.enter[0]);
         assert!(
-            group.starts_with(service.join(ROOT)),
-            "expected a sibling of the agent's cgroup, which systemd leaves alone: {group:?}"
+            cgroup.starts_with(service.join(ROOT)),
+            "expected a sibling of the agent's cgroup, which systemd leaves alone: {cgroup:?}"
         );
-        assert_eq!(groups.unified.as_deref(), group.to_str());
-        assert_eq!(read_number(group, "pids.max"), Some(7));
-        assert_eq!(read_number(group, "memory.max"), Some(mem_bytes));
+        assert_eq!(paths.unified.as_deref(), cgroup.to_str());
+        assert_eq!(read_number(cgroup, "pids.max"), Some(7));
+        assert_eq!(read_number(cgroup, "memory.max"), Some(mem_bytes));
         assert_eq!(
-            (read_number(group, "memory.oom.group"), read_number(group, "cpu.weight")),
+            (read_number(cgroup, "memory.oom.group"), read_number(cgroup, "cpu.weight")),
             (Some(1), Some(39))
         );
-        let control = group.parent().unwrap().join("cgroup.subtree_control");
+        let control = cgroup.parent().unwrap().join("cgroup.subtree_control");
         assert!(fs::read_to_string(control).unwrap().starts_with('+'));
-        let larger = ResourceLimits { mem_limit_bytes: 2 * mem_bytes, ..allowance };
+        let larger = ResourceLimits { mem_limit_bytes: 2 * mem_bytes, ..limits };
         cgroups.resize("c", &larger).unwrap();
-        assert_eq!(read_number(group, "memory.max"), Some(2 * mem_bytes));
+        assert_eq!(read_number(cgroup, "memory.max"), Some(2 * mem_bytes));
     }
 
     #[test]
     fn hybrid_hosts_use_the_unified_hierarchy_only_without_a_pids_controller() {
-        let folder = tempfile::tempdir().unwrap();
-        let mount = |name: &str| folder.path().join(name);
-        let place = |name: &str| Place { version: Version::One, folder: mount(name) };
+        let dir = tempfile::tempdir().unwrap();
+        let mount = |name: &str| dir.path().join(name);
+        let hierarchy = |name: &str| Hierarchy { version: CgroupVersion::V1, dir: mount(name) };
         let open = |names: &[&str]| {
-            let controllers = names.iter().map(|name| ((*name).to_owned(), place(name))).collect();
-            let places = Places { controllers, unified: Some(mount("unified")) };
-            Cgroups::open_at(places, Path::new("/work"), Bounds { hard_cpus: false, pids_max: 7 }).0
+            let controllers = names.iter().map(|name| ((*name).to_owned(), hierarchy(name))).collect();
+            let hierarchies = Hierarchies { controllers, unified: Some(mount("unified")) };
+            Cgroups::open_at(
+                hierarchies,
+                Path::new("/work"),
+                CgroupOptions { enable_cfs: false, max_pids: 7 },
+            )
+            .0
         };
-        let groups = open(&["cpu", "pids"]).create("c", &ResourceLimits::default()).unwrap();
-        assert_eq!((groups.enter.len(), groups.unified), (2, None));
-        assert_eq!(read_number(Path::new(&groups.pids.unwrap()), "pids.max"), Some(7));
-        let groups = open(&[]).create("d", &ResourceLimits::default()).unwrap();
-        assert_eq!((groups.enter.len(), &groups.pids), (1, &None));
-        let unified = groups.unified.unwrap();
+        let paths = open(&["cpu", "pids"]).create("c", &ResourceLimits::default()).unwrap();
+        assert_eq!((paths.enter.len(), paths.unified), (2, None));
+        assert_eq!(read_number(Path::new(&paths.pids.unwrap()), "pids.max"), Some(7));
+        let paths = open(&[]).create("d", &ResourceLimits::default()).unwrap();
+        assert_eq!((paths.enter.len(), &paths.pids), (1, &None));
+        let unified = paths.unified.unwrap();
         assert!(Path::new(&unified).starts_with(mount("unified")));
         // A cgroup that an older version created is removed too.
         open(&["cpu", "pids"]).remove("d");
@@ -376,29 +389,36 @@ mod tests {
 
     #[test]
     fn missing_controllers_are_reported() {
-        let (cgroups, missing) =
-            Cgroups::open_at(Places::default(), Path::new("/work"), Bounds { hard_cpus: false, pids_max: 0 });
+        let (cgroups, missing) = Cgroups::open_at(
+            Hierarchies::default(),
+            Path::new("/work"),
+            CgroupOptions { enable_cfs: false, max_pids: 0 },
+        );
         assert_eq!((cgroups.controllers(), missing.len()), (Vec::new(), 3));
-        let groups = cgroups.create("c", &ResourceLimits::default()).unwrap();
-        assert!(groups.enter.is_empty() && groups.memory.is_none());
+        let paths = cgroups.create("c", &ResourceLimits::default()).unwrap();
+        assert!(paths.enter.is_empty() && paths.memory.is_none());
     }
 
     #[test]
     fn cgroups_are_reused_only_in_v1_and_with_little_memory_charged() {
         for (version, used, expected) in [
-            (Version::One, PASSED_BYTES_MAX, true),
-            (Version::One, PASSED_BYTES_MAX + 1, false),
-            (Version::Two, 0, false),
+            (CgroupVersion::V1, MAX_REUSED_CHARGE_BYTES, true),
+            (CgroupVersion::V1, MAX_REUSED_CHARGE_BYTES + 1, false),
+            (CgroupVersion::V2, 0, false),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            let place = |name: &str| (name.to_owned(), Place { version, folder: folder.path().join(name) });
-            let places = Places { controllers: ["cpu", "memory", "pids"].map(place).into(), unified: None };
-            let (cgroups, _) =
-                Cgroups::open_at(places, Path::new("/work"), Bounds { hard_cpus: false, pids_max: 7 });
-            let memory = cgroups.create("a", &ResourceLimits::default()).unwrap().memory.unwrap().folder;
+            let dir = tempfile::tempdir().unwrap();
+            let hierarchy = |name: &str| (name.to_owned(), Hierarchy { version, dir: dir.path().join(name) });
+            let hierarchies =
+                Hierarchies { controllers: ["cpu", "memory", "pids"].map(hierarchy).into(), unified: None };
+            let (cgroups, _) = Cgroups::open_at(
+                hierarchies,
+                Path::new("/work"),
+                CgroupOptions { enable_cfs: false, max_pids: 7 },
+            );
+            let memory = cgroups.create("a", &ResourceLimits::default()).unwrap().memory.unwrap().dir;
             limits::write(Path::new(&memory), "memory.usage_in_bytes", &used.to_string()).unwrap();
-            assert_eq!(cgroups.pass_on("a", "b"), expected, "{version:?}, {used}");
-            assert!(cgroups.of("b").enter.iter().all(|group| Path::new(group).exists() == expected));
+            assert_eq!(cgroups.transfer("a", "b"), expected, "{version:?}, {used}");
+            assert!(cgroups.paths("b").enter.iter().all(|cgroup| Path::new(cgroup).exists() == expected));
         }
     }
 }

@@ -6,31 +6,31 @@ use tepui_agent_core::ResourceLimits;
 
 use super::Isolator;
 use crate::containerizer::cgroups::Cgroups;
-use crate::containerizer::start::Start;
+use crate::containerizer::start::LaunchRequest;
 use crate::layout::Layout;
-use crate::supervise::records::Spec;
+use crate::supervise::records::ContainerSpec;
 
-pub(super) struct Groups(pub(super) Cgroups);
+pub(super) struct CgroupsIsolator(pub(super) Cgroups);
 
-impl Isolator for Groups {
-    fn prepare(&self, _: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
-        let groups = &mut spec.confinement.groups;
-        *groups = match start.inherits {
-            true => self.0.of(&start.container_id),
-            false => self.0.create(&start.container_id, &start.allowance)?,
+impl Isolator for CgroupsIsolator {
+    fn prepare(&self, _: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
+        let paths = &mut spec.confinement.cgroups;
+        *paths = match request.reuses_isolation {
+            true => self.0.paths(&request.container_id),
+            false => self.0.create(&request.container_id, &request.limits)?,
         };
-        if start.allowance.has_nested_limits {
-            self.0.divide(&start.container_id, groups)?;
+        if request.limits.has_nested_limits {
+            self.0.prepare_for_children(&request.container_id, paths)?;
         }
         Ok(())
     }
 
-    fn resize(&self, container_id: &str, allowance: &ResourceLimits) -> io::Result<()> {
-        self.0.resize(container_id, allowance)
+    fn resize(&self, container_id: &str, limits: &ResourceLimits) -> io::Result<()> {
+        self.0.resize(container_id, limits)
     }
 
-    fn pass_on(&self, _: &Layout, from: &str, to: &str) -> bool {
-        self.0.pass_on(from, to)
+    fn transfer(&self, _: &Layout, from: &str, to: &str) -> bool {
+        self.0.transfer(from, to)
     }
 
     fn clean_up(&self, _: &Layout, container_id: &str) {

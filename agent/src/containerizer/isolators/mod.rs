@@ -9,16 +9,16 @@ mod volumes;
 
 use std::io;
 
-pub(crate) use rights::{rlimits, user};
+pub(crate) use rights::{look_up_user, rlimits};
 use tepui_agent_core::ResourceLimits;
-pub(super) use views::{ROOT, Source, refuse, root_of, source};
+pub(super) use views::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
 
 use super::cgroups::Cgroups;
 use crate::Error;
-use crate::containerizer::start::Start;
+use crate::containerizer::start::LaunchRequest;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
-use crate::supervise::records::Spec;
+use crate::supervise::records::ContainerSpec;
 use crate::supervise::view;
 
 /// One kind of confinement.
@@ -27,19 +27,19 @@ pub(crate) trait Isolator: Send + Sync {
     ///
     /// # Errors
     /// The command cannot be confined and must not start.
-    fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()>;
+    fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()>;
 
     /// Changes the limits of a running container.
     ///
     /// # Errors
     /// The change failed; the container keeps its previous limits.
-    fn resize(&self, _container_id: &str, _allowance: &ResourceLimits) -> io::Result<()> {
+    fn resize(&self, _container_id: &str, _limits: &ResourceLimits) -> io::Result<()> {
         Ok(())
     }
 
     /// Transfers what was prepared for a terminated container to another one of the same framework and size, or cleans
     /// it up. Returns whether the next `prepare` can rely on the state that it would inherit.
-    fn pass_on(&self, layout: &Layout, from: &str, _to: &str) -> bool {
+    fn transfer(&self, layout: &Layout, from: &str, _to: &str) -> bool {
         self.clean_up(layout, from);
         true
     }
@@ -52,15 +52,22 @@ pub(crate) trait Isolator: Send + Sync {
 ///
 /// # Errors
 /// The settings name an unknown capability.
-pub(crate) fn all(isolation: &Isolation, cgroups: Option<Cgroups>) -> Result<Vec<Box<dyn Isolator>>, Error> {
-    let rights = rights::Rights {
+pub(crate) fn create_all(
+    isolation: &Isolation,
+    cgroups: Option<Cgroups>,
+) -> Result<Vec<Box<dyn Isolator>>, Error> {
+    let privileges = rights::PrivilegesIsolator {
         switch_user: isolation.switch_user,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
-    let (own_tmp, own_processes) = (isolation.own_tmp, isolation.own_processes);
-    let views = views::Views { own_tmp, own_processes, are_possible: view::is_possible() };
-    let mut all: Vec<Box<dyn Isolator>> =
-        vec![Box::new(posix::Posix), Box::new(volumes::Volumes), Box::new(rights), Box::new(views)];
-    all.extend(cgroups.map(|cgroups| Box::new(groups::Groups(cgroups)) as Box<dyn Isolator>));
-    Ok(all)
+    let (private_tmp, pid_namespace) = (isolation.private_tmp, isolation.pid_namespace);
+    let namespaces = views::FilesystemIsolator { private_tmp, pid_namespace, can_mount: view::can_unshare() };
+    let mut isolators: Vec<Box<dyn Isolator>> = vec![
+        Box::new(posix::PosixIsolator),
+        Box::new(volumes::VolumesIsolator),
+        Box::new(privileges),
+        Box::new(namespaces),
+    ];
+    isolators.extend(cgroups.map(|cgroups| Box::new(groups::CgroupsIsolator(cgroups)) as Box<dyn Isolator>));
+    Ok(isolators)
 }

@@ -6,37 +6,37 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use super::Isolator;
-use crate::containerizer::start::Start;
+use crate::containerizer::start::LaunchRequest;
 use crate::layout::Layout;
-use crate::supervise::records::Spec;
+use crate::supervise::records::ContainerSpec;
 
-pub(super) struct Posix;
+pub(super) struct PosixIsolator;
 
-impl Isolator for Posix {
-    fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
-        let runs = layout.runs(&start.agent_id, &start.framework_id, &start.executor_id);
-        let sandbox = runs.join(&start.container_id);
+impl Isolator for PosixIsolator {
+    fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
+        let runs = layout.runs(&request.agent_id, &request.framework_id, &request.executor_id);
+        let sandbox = runs.join(&request.container_id);
         // Keep the garbage collector from removing a still empty parent directory or the new symlink.
-        let _kept = (layout.keep_parents(), layout.hold_runs(&runs));
+        let _guards = (layout.lock_parents_shared(), layout.lock_runs(&runs));
         // Create top-down: most commands need all three, and bottom-up would try each `mkdir` twice.
-        let mut own = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
-        own.try_for_each(fs::create_dir_all)?;
-        point_latest(&runs, &start.container_id)?;
+        let mut dirs = [runs.parent().unwrap_or(&runs), &runs, &sandbox].into_iter();
+        dirs.try_for_each(fs::create_dir_all)?;
+        update_latest_link(&runs, &request.container_id)?;
         spec.sandbox = sandbox.display().to_string();
         Ok(())
     }
 }
 
 /// Points the `latest` symlink to the newest sandbox. An existing link is replaced atomically.
-fn point_latest(runs: &Path, container_id: &str) -> io::Result<()> {
+fn update_latest_link(runs: &Path, container_id: &str) -> io::Result<()> {
     // Most commands have only one sandbox.
     match symlink(container_id, runs.join("latest")) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => return made,
+        created => return created,
     }
-    let draft = runs.join(format!(".latest-{container_id}"));
-    symlink(container_id, &draft)?;
-    fs::rename(draft, runs.join("latest"))
+    let temp = runs.join(format!(".latest-{container_id}"));
+    symlink(container_id, &temp)?;
+    fs::rename(temp, runs.join("latest"))
 }
 
 #[cfg(test)]
@@ -52,14 +52,14 @@ mod tests {
 
     #[test]
     fn sandbox_creation_survives_concurrent_garbage_collection() {
-        let folder = tempfile::tempdir().unwrap();
-        let (layout, _lock) = Layout::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _lock) = Layout::open(dir.path()).unwrap();
         let runs = layout.runs("a", "f", "t");
-        let laid_out = AtomicBool::new(false);
+        let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let known = (0..1000).map(|number| number.to_string()).collect::<BTreeSet<_>>();
-                while !laid_out.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) {
                     gc::sweep(&layout, &known, SystemTime::now(), Duration::ZERO);
                 }
             });
@@ -75,7 +75,7 @@ mod tests {
                     grace_ms: 0,
                     limits: Default::default(),
                 };
-                let mut spec = Spec {
+                let mut spec = ContainerSpec {
                     container_id,
                     sandbox: String::new(),
                     program: String::new(),
@@ -86,12 +86,12 @@ mod tests {
                     ends_with_agent: false,
                     confinement: Default::default(),
                     disk_bytes: None,
-                    view: None,
+                    namespaces: None,
                     streams: None,
-                    outer: None,
-                    stays: false,
+                    parent_dir: None,
+                    reuse_shim: false,
                 };
-                let prepared = Posix.prepare(&layout, &Start::from(launch), &mut spec);
+                let prepared = PosixIsolator.prepare(&layout, &LaunchRequest::from(launch), &mut spec);
                 let failed = match prepared.and_then(|()| fs::metadata(runs.join("latest"))) {
                     Ok(_) => None,
                     Err(error) => Some((number, error)),
@@ -100,7 +100,7 @@ mod tests {
                 let _gone = fs::remove_dir(&spec.sandbox);
                 failed
             });
-            laid_out.store(true, Ordering::Relaxed);
+            done.store(true, Ordering::Relaxed);
             assert!(failed.is_none(), "{failed:?}");
         });
     }

@@ -10,25 +10,27 @@ use tepui_agent_core::volume_of;
 use tepui_proto::v1;
 
 use super::Isolator;
-use crate::containerizer::start::Start;
+use crate::containerizer::start::LaunchRequest;
 use crate::layout::Layout;
 use crate::supervise::confinement::{Rlimit, User};
-use crate::supervise::records::Spec;
+use crate::supervise::records::ContainerSpec;
 
-pub(super) struct Rights {
+pub(super) struct PrivilegesIsolator {
     pub(super) switch_user: bool,
     pub(super) forbidden_capabilities: u64,
 }
 
-impl Isolator for Rights {
-    fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
+impl Isolator for PrivilegesIsolator {
+    fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
         let confinement = &mut spec.confinement;
-        confinement.without = self.forbidden_capabilities;
-        confinement.rlimits = rlimits(start.container.as_ref());
-        confinement.user = if self.switch_user { user(start.user())? } else { None };
-        confinement.give(Path::new(&spec.sandbox))?;
-        for volume in start.resources.iter().filter(|one| one.shared.is_none()).filter_map(volume_of) {
-            confinement.give(&layout.volume(&volume))?;
+        confinement.dropped_capabilities = self.forbidden_capabilities;
+        confinement.rlimits = rlimits(request.container.as_ref());
+        confinement.user = if self.switch_user { look_up_user(request.user())? } else { None };
+        confinement.chown(Path::new(&spec.sandbox))?;
+        for volume in
+            request.resources.iter().filter(|resource| resource.shared.is_none()).filter_map(volume_of)
+        {
+            confinement.chown(&layout.volume(&volume))?;
         }
         Ok(())
     }
@@ -49,9 +51,9 @@ pub(crate) fn rlimits(container: Option<&v1::ContainerInfo>) -> Vec<Rlimit> {
 }
 
 /// Name of this process' user, if it has one. Cached because most commands run as this user and user lookups are slow.
-static OWN_NAME: LazyLock<Option<String>> = LazyLock::new(|| {
-    let own = nix::unistd::User::from_uid(Uid::effective());
-    own.ok().flatten().map(|user| user.name)
+static CURRENT_USER_NAME: LazyLock<Option<String>> = LazyLock::new(|| {
+    let current = nix::unistd::User::from_uid(Uid::effective());
+    current.ok().flatten().map(|user| user.name)
 });
 
 /// Looks up the user to run a command as. Returns `None` if this process already runs as that user or cannot switch
@@ -59,22 +61,22 @@ static OWN_NAME: LazyLock<Option<String>> = LazyLock::new(|| {
 ///
 /// # Errors
 /// The user does not exist.
-pub(crate) fn user(name: &str) -> io::Result<Option<User>> {
-    if name.is_empty() || !Uid::effective().is_root() || OWN_NAME.as_deref() == Some(name) {
+pub(crate) fn look_up_user(name: &str) -> io::Result<Option<User>> {
+    if name.is_empty() || !Uid::effective().is_root() || CURRENT_USER_NAME.as_deref() == Some(name) {
         return Ok(None);
     }
-    let explain =
+    let with_context =
         |error: &dyn std::fmt::Display| io::Error::other(format!("failed to look up user '{name}': {error}"));
-    let found = nix::unistd::User::from_name(name).map_err(|error| explain(&error))?;
-    let found =
-        found.ok_or_else(|| io::Error::other(format!("user '{name}' does not exist on this host")))?;
-    if found.uid == Uid::effective() {
+    let entry = nix::unistd::User::from_name(name).map_err(|error| with_context(&error))?;
+    let entry =
+        entry.ok_or_else(|| io::Error::other(format!("user '{name}' does not exist on this host")))?;
+    if entry.uid == Uid::effective() {
         return Ok(None);
     }
-    let c_name = CString::new(name).map_err(|error| explain(&error))?;
-    let groups = getgrouplist(&c_name, found.gid).map_err(|error| explain(&error))?;
+    let c_name = CString::new(name).map_err(|error| with_context(&error))?;
+    let groups = getgrouplist(&c_name, entry.gid).map_err(|error| with_context(&error))?;
     let groups = groups.into_iter().map(nix::unistd::Gid::as_raw).collect();
-    Ok(Some(User { uid: found.uid.as_raw(), gid: found.gid.as_raw(), groups }))
+    Ok(Some(User { uid: entry.uid.as_raw(), gid: entry.gid.as_raw(), groups }))
 }
 
 #[cfg(test)]
@@ -83,12 +85,14 @@ mod tests {
 
     #[test]
     fn users_are_looked_up_by_name() {
-        assert_eq!(user("").unwrap(), None);
+        assert_eq!(look_up_user("").unwrap(), None);
         if Uid::effective().is_root() {
-            assert!(user("no such user").unwrap_err().to_string().contains("'no such user'"));
-            assert_eq!(user("root").unwrap(), None);
+            assert!(look_up_user("no such user").unwrap_err().to_string().contains("'no such user'"));
+            assert_eq!(look_up_user("root").unwrap(), None);
             assert!(
-                user("nobody").unwrap().is_some_and(|user| user.uid != 0 && user.groups.contains(&user.gid))
+                look_up_user("nobody")
+                    .unwrap()
+                    .is_some_and(|user| user.uid != 0 && user.groups.contains(&user.gid))
             );
         }
     }

@@ -1,19 +1,19 @@
 //! Persistent volume isolator: exposes volumes in the sandbox as symlinks, which any user can create on any host. A
-//! read-only volume also needs a mount; see `views.rs`.
+//! read-only volume also needs a mount; see `filesystem.rs`.
 
 use std::io;
 use std::path::Path;
 
 use super::Isolator;
-use crate::containerizer::start::Start;
+use crate::containerizer::start::LaunchRequest;
 use crate::layout::Layout;
-use crate::supervise::records::Spec;
+use crate::supervise::records::ContainerSpec;
 use crate::volumes;
 
-pub(super) struct Volumes;
+pub(super) struct VolumesIsolator;
 
-impl Isolator for Volumes {
-    fn prepare(&self, layout: &Layout, start: &Start, spec: &mut Spec) -> io::Result<()> {
-        volumes::show(layout, &start.resources, &[], Path::new(&spec.sandbox))
+impl Isolator for VolumesIsolator {
+    fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
+        volumes::expose(layout, &request.resources, &[], Path::new(&spec.sandbox))
     }
 }

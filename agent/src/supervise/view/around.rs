@@ -10,36 +10,40 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
 
-use super::{Mount, Ready, Step, View, bind, text};
+use super::{Mount, NamespaceSetup, NamespaceSpec, SetupStep, bind, c_path};
 
-impl View {
+impl NamespaceSpec {
     /// Returns the mounts with sources whose paths no task can change. Adds the steps that set up these sources to
-    /// `ready` first.
-    pub(super) fn look_up(&self, ready: &mut Ready) -> io::Result<Vec<Mount>> {
+    /// `setup` first.
+    pub(super) fn resolve_mounts(&self, setup: &mut NamespaceSetup) -> io::Result<Vec<Mount>> {
         let mut mounts = self.mounts.clone();
-        let (Some(_), Some(root)) = (&self.around, &self.root) else { return Ok(mounts) };
-        for (number, one) in mounts.iter_mut().enumerate() {
-            let Some(below) = one.below.take() else { continue };
-            let at = format!("{}/from/{number}", root.own);
+        let (Some(_), Some(root)) = (&self.top_sandbox, &self.root) else { return Ok(mounts) };
+        for (index, mount) in mounts.iter_mut().enumerate() {
+            let Some(subpath) = mount.subpath.take() else { continue };
+            let at = format!("{}/from/{index}", root.overlay_dir);
             fs::create_dir_all(&at)?;
-            let step = Step::BindFrom { from: text(&one.from)?, below: text(&below)?, at: text(&at)? };
-            ready.add(format!("find {below} in {}", one.from), step);
-            one.from = at;
+            let step = SetupStep::BindFrom {
+                from: c_path(&mount.from)?,
+                subpath: c_path(&subpath)?,
+                at: c_path(&at)?,
+            };
+            setup.add(format!("find {subpath} in {}", mount.from), step);
+            mount.from = at;
         }
         Ok(mounts)
     }
 }
 
-/// Bind-mounts `below`, resolved under `from` without symlinks, at `at`. Runs between fork and exec, so it makes only
+/// Bind-mounts `subpath`, resolved under `from` without symlinks, at `at`. Runs between fork and exec, so it makes only
 /// system calls.
-pub(super) fn bind_from(from: &CStr, below: &CStr, at: &CStr) -> nix::Result<()> {
-    let folder = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+pub(super) fn bind_from(from: &CStr, subpath: &CStr, at: &CStr) -> nix::Result<()> {
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let how =
-        OpenHow::new().flags(folder).resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-    let here = open(c".", folder, Mode::empty())?;
-    let from = open(from, folder, Mode::empty())?;
-    fchdir(openat2(&from, below, how)?)?;
+        OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+    let cwd = open(c".", flags, Mode::empty())?;
+    let from = open(from, flags, Mode::empty())?;
+    fchdir(openat2(&from, subpath, how)?)?;
     let bound = bind(c".", at, false);
-    fchdir(&here)?;
+    fchdir(&cwd)?;
     bound
 }

@@ -10,13 +10,13 @@ use rustix::process::{WaitOptions, wait};
 
 /// Forks and returns only in the child; the parent becomes the init process. Runs between fork and exec.
 #[expect(unsafe_code, reason = "only fork can put an init process above the command")]
-pub(super) fn fork(says: i32) -> io::Result<()> {
+pub(super) fn fork(status_fd: i32) -> io::Result<()> {
     // SAFETY: this process is single-threaded, since it has just been forked itself. The child continues as before, and
     // the parent only makes system calls.
     match unsafe { fork_once() }? {
         ForkResult::Child => Ok(()),
         ForkResult::Parent { child } => {
-            keep_only(says);
+            close_other_fds(status_fd);
             let status = wait_for(child.as_raw());
             // SAFETY: writes four bytes from this stack frame to a file descriptor, then exits without running the exit
             // handlers inherited from the parent.
@@ -28,17 +28,17 @@ pub(super) fn fork(says: i32) -> io::Result<()> {
     }
 }
 
-/// Moves `says` to file descriptor 0 and closes all others, so that no reader waits for this process to get EOF on a
+/// Moves `status_fd` to file descriptor 0 and closes all others, so that no reader waits for this process to get EOF on a
 /// pipe.
 #[expect(unsafe_code, reason = "the file descriptors are owned by the parent and unused here")]
-fn keep_only(says: i32) {
+fn close_other_fds(status_fd: i32) {
     // SAFETY: the calls take only integers. This process uses no other file descriptor from here on.
     unsafe {
-        libc::dup2(says, 0);
+        libc::dup2(status_fd, 0);
         if libc::syscall(libc::SYS_close_range, 1, libc::c_uint::MAX, 0) != 0 {
             // Linux before 5.9 has no `close_range`.
-            for number in 1..4096 {
-                libc::close(number);
+            for fd in 1..4096 {
+                libc::close(fd);
             }
         }
     }
@@ -47,7 +47,7 @@ fn keep_only(says: i32) {
 fn wait_for(command: i32) -> i32 {
     loop {
         match wait(WaitOptions::empty()) {
-            Ok(Some((pid, ended))) if pid.as_raw_pid() == command => return ended.as_raw(),
+            Ok(Some((pid, status))) if pid.as_raw_pid() == command => return status.as_raw(),
             Ok(_) => {}
             Err(error) if error.raw_os_error() == Errno::EINTR as i32 => {}
             // Unreachable: it would mean that no child is left, but the command has not been reaped.

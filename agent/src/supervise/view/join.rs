@@ -5,40 +5,40 @@ use std::io;
 
 use nix::sched::{CloneFlags, setns};
 
-use super::View;
+use super::NamespaceSpec;
 
 /// The open namespaces of a running container.
-pub(crate) struct Joined {
-    mounts: File,
-    names: File,
-    processes: Option<File>,
+pub(crate) struct OpenNamespaces {
+    mount: File,
+    uts: File,
+    pid: Option<File>,
 }
 
-impl View {
+impl NamespaceSpec {
     /// Opens the namespaces of this shim's child.
     ///
     /// # Errors
     /// The container has no running process.
-    pub(crate) fn join(&self, supervisor: i32) -> io::Result<Joined> {
-        let children = fs::read_to_string(format!("/proc/{supervisor}/task/{supervisor}/children"))?;
+    pub(crate) fn join(&self, shim_pid: i32) -> io::Result<OpenNamespaces> {
+        let children = fs::read_to_string(format!("/proc/{shim_pid}/task/{shim_pid}/children"))?;
         let gone = || io::Error::other("the container has terminated");
-        let inside = children.split_whitespace().next().ok_or_else(gone)?;
-        let open = |name: &str| File::open(format!("/proc/{inside}/ns/{name}"));
-        let processes = if self.own_processes { Some(open("pid_for_children")?) } else { None };
-        Ok(Joined { mounts: open("mnt")?, names: open("uts")?, processes })
+        let child = children.split_whitespace().next().ok_or_else(gone)?;
+        let open = |name: &str| File::open(format!("/proc/{child}/ns/{name}"));
+        let pid = if self.pid_namespace { Some(open("pid_for_children")?) } else { None };
+        Ok(OpenNamespaces { mount: open("mnt")?, uts: open("uts")?, pid })
     }
 }
 
-impl Joined {
+impl OpenNamespaces {
     /// Makes the next child start in the container's PID namespace. Returns the previous namespace, for restoring it.
     ///
     /// # Errors
     /// This process lacks the privileges.
-    pub(crate) fn join_processes(&self) -> io::Result<Option<File>> {
-        let Some(processes) = &self.processes else { return Ok(None) };
-        let own = File::open("/proc/self/ns/pid")?;
-        setns(processes, CloneFlags::CLONE_NEWPID)?;
-        Ok(Some(own))
+    pub(crate) fn join_pid_namespace(&self) -> io::Result<Option<File>> {
+        let Some(pid) = &self.pid else { return Ok(None) };
+        let previous = File::open("/proc/self/ns/pid")?;
+        setns(pid, CloneFlags::CLONE_NEWPID)?;
+        Ok(Some(previous))
     }
 
     /// Enters the UTS and mount namespaces. Makes only system calls. Only for single-threaded processes.
@@ -46,7 +46,7 @@ impl Joined {
     /// # Errors
     /// This process lacks the privileges.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        setns(&self.names, CloneFlags::CLONE_NEWUTS)?;
-        Ok(setns(&self.mounts, CloneFlags::CLONE_NEWNS)?)
+        setns(&self.uts, CloneFlags::CLONE_NEWUTS)?;
+        Ok(setns(&self.mount, CloneFlags::CLONE_NEWNS)?)
     }
 }

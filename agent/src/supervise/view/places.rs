@@ -8,15 +8,15 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::mount::MsFlags;
 
-use super::{Mount, Ready, Root, SANDBOX, Step, text};
+use super::{Mount, NamespaceSetup, OverlayRoot, SANDBOX_MOUNT_POINT, SetupStep, c_path};
 
-pub(super) const PROC: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
+pub(super) const PROC_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 /// Maximum number of symlinks in a path, as in the kernel.
-const LINKS_MAX: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 /// Host files that let a container resolve names as its host does.
-const NAMES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
-const LINKS: [(&str, &str); 5] = [
+const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+const DEV_SYMLINKS: [(&str, &str); 5] = [
     ("dev/ptmx", "pts/ptmx"),
     ("dev/fd", "/proc/self/fd"),
     ("dev/stdin", "/proc/self/fd/0"),
@@ -25,149 +25,160 @@ const LINKS: [(&str, &str); 5] = [
 ];
 
 /// The overlay directories of one container.
-struct Places {
-    image: PathBuf,
-    changes: PathBuf,
-    root: PathBuf,
+struct OverlayDirs {
+    lower: PathBuf,
+    upper: PathBuf,
+    merged: PathBuf,
 }
 
 /// Adds the steps that mount an image and make it the root.
-pub(super) fn with_root<'a>(
-    ready: &mut Ready,
-    root: &Root,
+pub(super) fn add_root_steps<'a>(
+    setup: &mut NamespaceSetup,
+    root: &OverlayRoot,
     mounts: impl Iterator<Item = &'a Mount>,
 ) -> io::Result<()> {
-    let own = Path::new(&root.own);
-    let places =
-        Places { image: PathBuf::from(&root.image), changes: root.changes(), root: own.join("root") };
-    for folder in [&places.changes, &places.root, &own.join("work")] {
-        fs::create_dir_all(folder)?;
+    let overlay_dir = Path::new(&root.overlay_dir);
+    let dirs = OverlayDirs {
+        lower: PathBuf::from(&root.image),
+        upper: root.upper_dir(),
+        merged: overlay_dir.join("root"),
+    };
+    for dir in [&dirs.upper, &dirs.merged, &overlay_dir.join("work")] {
+        fs::create_dir_all(dir)?;
     }
-    fs::set_permissions(&places.changes, fs::metadata(&places.image)?.permissions())?;
-    let whole = path(&places.root)?;
+    fs::set_permissions(&dirs.upper, fs::metadata(&dirs.lower)?.permissions())?;
+    let merged = path_string(&dirs.merged)?;
     // Commas and colons are separators in these options. The agent has checked that the paths contain none.
-    let data =
-        format!("lowerdir={},upperdir={},workdir={}/work", root.image, path(&places.changes)?, root.own);
+    let data = format!(
+        "lowerdir={},upperdir={},workdir={}/work",
+        root.image,
+        path_string(&dirs.upper)?,
+        root.overlay_dir
+    );
     // A setuid program in the image must not grant root.
-    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    ready.mount("overlay", &whole, plain, Some(&data))?;
-    ready.mount("proc", &places.folder("/proc")?, PROC, None)?;
-    ready.mount("sysfs", &places.folder("/sys")?, PROC | MsFlags::MS_RDONLY, None)?;
-    places.folder("/dev")?;
+    let overlay_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    setup.mount("overlay", &merged, overlay_flags, Some(&data))?;
+    setup.mount("proc", &dirs.create_dir("/proc")?, PROC_FLAGS, None)?;
+    setup.mount("sysfs", &dirs.create_dir("/sys")?, PROC_FLAGS | MsFlags::MS_RDONLY, None)?;
+    dirs.create_dir("/dev")?;
     for device in DEVICES {
         let from = format!("/dev/{device}");
         if Path::new(&from).exists() {
-            ready.bind(&from, &places.file(&from)?, false)?;
+            setup.bind(&from, &dirs.create_file(&from)?, false)?;
         }
     }
-    let terminals = "newinstance,ptmxmode=0666,mode=0620";
-    ready.mount(
+    let devpts_options = "newinstance,ptmxmode=0666,mode=0620";
+    setup.mount(
         "devpts",
-        &places.folder("/dev/pts")?,
+        &dirs.create_dir("/dev/pts")?,
         MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC,
-        Some(terminals),
+        Some(devpts_options),
     )?;
-    let shared = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    ready.mount("tmpfs", &places.folder("/dev/shm")?, shared, Some("mode=1777,size=64m"))?;
-    for (at, to) in LINKS {
-        match symlink(to, places.changes.join(at)) {
+    let shm_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    setup.mount("tmpfs", &dirs.create_dir("/dev/shm")?, shm_flags, Some("mode=1777,size=64m"))?;
+    for (at, to) in DEV_SYMLINKS {
+        match symlink(to, dirs.upper.join(at)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
     }
-    for name in NAMES {
+    for name in RESOLVER_FILES {
         if Path::new(name).exists() {
-            ready.bind(name, &places.file(name)?, true)?;
+            setup.bind(name, &dirs.create_file(name)?, true)?;
         }
     }
-    if !places.image.join("tmp").exists() {
-        places.folder("/tmp")?;
-        fs::set_permissions(places.changes.join("tmp"), Permissions::from_mode(0o1777))?;
+    if !dirs.lower.join("tmp").exists() {
+        dirs.create_dir("/tmp")?;
+        fs::set_permissions(dirs.upper.join("tmp"), Permissions::from_mode(0o1777))?;
     }
     // Mount the sandbox through the working directory, since its path may point elsewhere by now.
-    ready.bind(".", &places.folder(SANDBOX)?, false)?;
-    for one in mounts {
-        let at =
-            if fs::metadata(&one.from)?.is_dir() { places.folder(&one.at)? } else { places.file(&one.at)? };
-        ready.bind(&one.from, &at, one.read_only)?;
+    setup.bind(".", &dirs.create_dir(SANDBOX_MOUNT_POINT)?, false)?;
+    for mount in mounts {
+        let at = if fs::metadata(&mount.from)?.is_dir() {
+            dirs.create_dir(&mount.at)?
+        } else {
+            dirs.create_file(&mount.at)?
+        };
+        setup.bind(&mount.from, &at, mount.read_only)?;
     }
-    ready.add(format!("change the root to {whole}"), Step::Enter { root: text(&whole)? });
+    setup.add(format!("change the root to {merged}"), SetupStep::PivotRoot { root: c_path(&merged)? });
     Ok(())
 }
 
 /// Returns the components of a path in reverse order.
-fn parts(path: &Path) -> Vec<PathBuf> {
+fn reversed_components(path: &Path) -> Vec<PathBuf> {
     let names =
         path.components().rev().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
     names.map(|part| PathBuf::from(part.as_os_str())).collect()
 }
 
-fn path(path: &Path) -> io::Result<String> {
+fn path_string(path: &Path) -> io::Result<String> {
     let text = path
         .to_str()
         .ok_or_else(|| io::Error::other(format!("path {} is not valid UTF-8", path.display())))?;
     Ok(text.to_owned())
 }
 
-impl Places {
+impl OverlayDirs {
     /// Creates a directory as a mount point and returns its path in the merged root.
-    fn folder(&self, at: &str) -> io::Result<String> {
-        let whole = self.resolve(at)?;
-        let mut below = PathBuf::new();
-        for part in &whole {
-            below.push(part);
-            let here = self.changes.join(&below);
-            match fs::create_dir(&here) {
-                Ok(()) => self.keep_rights(&below)?,
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && here.is_dir() => {}
+    fn create_dir(&self, at: &str) -> io::Result<String> {
+        let resolved = self.resolve(at)?;
+        let mut relative = PathBuf::new();
+        for part in &resolved {
+            relative.push(part);
+            let current = self.upper.join(&relative);
+            match fs::create_dir(&current) {
+                Ok(()) => self.copy_permissions(&relative)?,
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && current.is_dir() => {}
                 Err(error) => return Err(error),
             }
         }
-        path(&self.root.join(below))
+        path_string(&self.merged.join(relative))
     }
 
-    fn file(&self, at: &str) -> io::Result<String> {
-        let below = self.resolve(at)?;
-        self.folder(&path(below.parent().unwrap_or(Path::new("")))?)?;
-        fs::File::create(self.changes.join(&below))?;
-        path(&self.root.join(below))
+    fn create_file(&self, at: &str) -> io::Result<String> {
+        let relative = self.resolve(at)?;
+        self.create_dir(&path_string(relative.parent().unwrap_or(Path::new("")))?)?;
+        fs::File::create(self.upper.join(&relative))?;
+        path_string(&self.merged.join(relative))
     }
 
     /// Resolves the symlinks of a path inside the container and returns it relative to the root. Creating a directory
     /// in place of a symlink would hide everything behind the link.
     fn resolve(&self, at: &str) -> io::Result<PathBuf> {
-        let mut open: Vec<PathBuf> = parts(Path::new(at));
-        let (mut found, mut links) = (PathBuf::new(), 0);
-        while let Some(part) = open.pop() {
+        let mut pending: Vec<PathBuf> = reversed_components(Path::new(at));
+        let (mut resolved, mut links) = (PathBuf::new(), 0);
+        while let Some(part) = pending.pop() {
             if part == Path::new("..") {
-                found.pop();
+                resolved.pop();
                 continue;
             }
-            let here = found.join(&part);
-            let changed = self.changes.join(&here);
-            let shown = if fs::symlink_metadata(&changed).is_ok() { changed } else { self.image.join(&here) };
-            let Ok(target) = fs::read_link(shown) else {
-                found = here;
+            let current = resolved.join(&part);
+            let upper = self.upper.join(&current);
+            let visible =
+                if fs::symlink_metadata(&upper).is_ok() { upper } else { self.lower.join(&current) };
+            let Ok(target) = fs::read_link(visible) else {
+                resolved = current;
                 continue;
             };
             links += 1;
-            if links > LINKS_MAX {
+            if links > MAX_SYMLINKS {
                 return Err(io::Error::other(format!("too many levels of symlinks in the image at '{at}'")));
             }
             if target.is_absolute() {
-                found = PathBuf::new();
+                resolved = PathBuf::new();
             }
-            open.extend(parts(&target));
+            pending.extend(reversed_components(&target));
         }
-        Ok(found)
+        Ok(resolved)
     }
 
     /// Copies a directory's owner and mode from the image, because the upper directory's would override them.
-    fn keep_rights(&self, below: &Path) -> io::Result<()> {
-        let Ok(meant) = fs::symlink_metadata(self.image.join(below)) else { return Ok(()) };
-        if meant.is_dir() {
-            chown(self.changes.join(below), Some(meant.uid()), Some(meant.gid()))?;
-            fs::set_permissions(self.changes.join(below), meant.permissions())?;
+    fn copy_permissions(&self, relative: &Path) -> io::Result<()> {
+        let Ok(original) = fs::symlink_metadata(self.lower.join(relative)) else { return Ok(()) };
+        if original.is_dir() {
+            chown(self.upper.join(relative), Some(original.uid()), Some(original.gid()))?;
+            fs::set_permissions(self.upper.join(relative), original.permissions())?;
         }
         Ok(())
     }
@@ -179,21 +190,21 @@ mod tests {
 
     #[test]
     fn mount_points_follow_symlinks_inside_the_image() {
-        let folder = tempfile::tempdir().unwrap();
-        let [image, changes, root] = ["image", "changes", "root"].map(|name| folder.path().join(name));
-        fs::create_dir_all(image.join("usr/lib")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let [lower, changes, root] = ["image", "changes", "root"].map(|name| dir.path().join(name));
+        fs::create_dir_all(lower.join("usr/lib")).unwrap();
         fs::create_dir_all(&changes).unwrap();
-        symlink("usr/lib", image.join("lib")).unwrap();
-        symlink("/lib/../lib", image.join("again")).unwrap();
-        symlink("loop", image.join("loop")).unwrap();
-        let places = Places { image, changes: changes.clone(), root: root.clone() };
+        symlink("usr/lib", lower.join("lib")).unwrap();
+        symlink("/lib/../lib", lower.join("again")).unwrap();
+        symlink("loop", lower.join("loop")).unwrap();
+        let dirs = OverlayDirs { lower, upper: changes.clone(), merged: root.clone() };
         assert_eq!(
-            places.folder("/lib/modules").unwrap(),
+            dirs.create_dir("/lib/modules").unwrap(),
             root.join("usr/lib/modules").display().to_string()
         );
-        assert_eq!(places.file("/again/x").unwrap(), root.join("usr/lib/x").display().to_string());
+        assert_eq!(dirs.create_file("/again/x").unwrap(), root.join("usr/lib/x").display().to_string());
         assert!(changes.join("usr/lib/x").is_file() && !changes.join("lib").exists());
-        assert!(places.folder("/loop/x").is_err());
-        assert_eq!(places.folder("/../../up").unwrap(), root.join("up").display().to_string());
+        assert!(dirs.create_dir("/loop/x").is_err());
+        assert_eq!(dirs.create_dir("/../../up").unwrap(), root.join("up").display().to_string());
     }
 }

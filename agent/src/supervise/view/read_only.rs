@@ -10,7 +10,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::Mode;
 
-use super::keep_mounts_here;
+use super::stop_mount_propagation;
 
 /// Makes a mount and all its submounts read-only. Before Linux 5.12, only the mount itself is changed.
 pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
@@ -19,7 +19,7 @@ pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
             let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
             mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -28,16 +28,16 @@ pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
 ///
 /// A task controls these paths and can redirect them at any time. Each is resolved only once, so a directory is only
 /// ever covered by a copy of itself. Whichever directory that is, this removes access and never grants any.
-pub(in crate::supervise) fn protect(folders: &[CString]) -> nix::Result<()> {
-    if folders.is_empty() {
+pub(in crate::supervise) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
+    if dirs.is_empty() {
         return Ok(());
     }
     unshare(CloneFlags::CLONE_NEWNS)?;
-    keep_mounts_here()?;
-    for folder in folders {
-        let place =
-            open(folder.as_c_str(), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-        match cover(&place) {
+    stop_mount_propagation()?;
+    for dir in dirs {
+        let target =
+            open(dir.as_c_str(), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+        match mount_read_only_clone(&target) {
             Ok(()) | Err(Errno::ENOSYS) => {}
             Err(error) => return Err(error),
         }
@@ -47,22 +47,25 @@ pub(in crate::supervise) fn protect(folders: &[CString]) -> nix::Result<()> {
 
 /// Mounts a recursive read-only clone of a directory on top of that directory.
 #[expect(unsafe_code, reason = "no available library wraps these system calls")]
-fn cover(place: &OwnedFd) -> nix::Result<()> {
+fn mount_read_only_clone(target: &OwnedFd) -> nix::Result<()> {
     /// `OPEN_TREE_CLONE` of open_tree(2).
-    const COPY: libc::c_int = 1;
+    const OPEN_TREE_CLONE: libc::c_int = 1;
     /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
-    const BY_DESCRIPTORS: libc::c_uint = 0x04 | 0x40;
-    let flags = COPY | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | RECURSIVE;
+    const MOVE_MOUNT_EMPTY_PATHS: libc::c_uint = 0x04 | 0x40;
+    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | RECURSIVE;
     // SAFETY: the kernel reads an empty path and writes nothing.
-    let copy =
-        Errno::result(unsafe { libc::syscall(libc::SYS_open_tree, place.as_raw_fd(), c"".as_ptr(), flags) })?;
+    let copy = Errno::result(unsafe {
+        libc::syscall(libc::SYS_open_tree, target.as_raw_fd(), c"".as_ptr(), flags)
+    })?;
     // SAFETY: the file descriptor is new and has no other owner.
     let copy = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(copy).map_err(|_| Errno::EBADF)?) };
     set_read_only(copy.as_raw_fd(), c"")?;
-    let (from, to, none) = (copy.as_raw_fd(), place.as_raw_fd(), c"".as_ptr());
+    let (from, to, none) = (copy.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
     // SAFETY: the kernel reads two empty paths and writes nothing.
-    Errno::result(unsafe { libc::syscall(libc::SYS_move_mount, from, none, to, none, BY_DESCRIPTORS) })
-        .map(drop)
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_move_mount, from, none, to, none, MOVE_MOUNT_EMPTY_PATHS)
+    })
+    .map(drop)
 }
 
 /// `AT_RECURSIVE`.
@@ -72,24 +75,24 @@ const RECURSIVE: libc::c_int = 0x8000;
 fn set_read_only(from: RawFd, path: &CStr) -> nix::Result<()> {
     /// `struct mount_attr` of mount_setattr(2).
     #[repr(C)]
-    struct Attributes {
+    struct MountAttr {
         set: u64,
         clear: u64,
         propagation: u64,
-        user_name_space: u64,
+        userns_fd: u64,
     }
     const READ_ONLY: u64 = 1;
-    let attributes = Attributes { set: READ_ONLY, clear: 0, propagation: 0, user_name_space: 0 };
+    let attributes = MountAttr { set: READ_ONLY, clear: 0, propagation: 0, userns_fd: 0 };
     // SAFETY: the kernel reads a NUL-terminated path and a struct of the given size, and writes nothing.
-    let done = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             from,
             path.as_ptr(),
             RECURSIVE | libc::AT_EMPTY_PATH,
             &raw const attributes,
-            size_of::<Attributes>(),
+            size_of::<MountAttr>(),
         )
     };
-    Errno::result(done).map(drop)
+    Errno::result(result).map(drop)
 }
