@@ -263,7 +263,7 @@ async fn ask<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<Str
     (master, answer)
 }
 
-/// Extracts `host:port` from a `Location` header of the form `//host:port/path`, with or without a scheme.
+/// Extracts `host:port` from a `DriverLocation` header of the form `//host:port/path`, with or without a scheme.
 pub fn redirect_target(location: &str) -> Option<&str> {
     let target = authority(location);
     let (host, port) = target.rsplit_once(':')?;

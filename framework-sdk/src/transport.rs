@@ -89,7 +89,7 @@ impl Request {
 pub struct Answer {
     /// HTTP status.
     pub status: u16,
-    /// `Location` header of a redirect.
+    /// `DriverLocation` header of a redirect.
     pub location: Option<String>,
     /// `Retry-After` header, if it is given in seconds; capped at one minute.
     pub retry_after: Option<Duration>,

@@ -11,7 +11,9 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
-use tepui_streaming::submit::{begin_as_before, begin_from, can_go_on, driver_spec, has_no_position};
+use tepui_streaming::submit::{
+    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_savepoint,
+};
 
 use super::stream::savepoint;
 use super::{drivers, run};
@@ -120,7 +122,7 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
             if let Some(folder) = &args.from {
                 // `--check` contacts no cluster.
                 if !args.check {
-                    has_no_position(&args.client.client()?, &job.name).await?;
+                    ensure_not_started(&args.client.client()?, &job.name).await?;
                 }
                 begin_from(&mut spec, &job, folder)?;
             }
@@ -134,10 +136,10 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     };
     args.adjust(&mut spec)?;
     let client = args.client.client()?;
-    can_go_on(&client, &spec).await?;
+    ensure_resumable(&client, &spec).await?;
     if args.job.is_some()
         && args.from.is_none()
-        && let Some(folder) = begin_as_before(&client, &mut spec).await?
+        && let Some(folder) = inherit_savepoint(&client, &mut spec).await?
     {
         output::note(&format!(
             "{} has no position yet and still starts from savepoint {folder}",

@@ -18,20 +18,20 @@ use tepui_sdk::transport::install_crypto;
 use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
-use crate::waits::{Awaited, Waits};
+use crate::waits::{StallReason, StallTracker};
 
 /// Timeout of one request, including the transfer of its object.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long any process but a driver retries. A slot may succeed on another agent, and a user wants to see the error.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// A write times out after [`PATIENCE`] plus the time its bytes take at this rate.
-const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(3);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// A write times out after [`RETRY_TIMEOUT`] plus the time its bytes take at this rate.
+const MIN_BYTES_PER_SECOND: u64 = 100_000;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Connection settings of a bucket, from the job file.
 #[derive(Debug)]
-pub(crate) struct Access {
+pub(crate) struct BucketConfig {
     pub(crate) bucket: String,
     /// Defaults to Amazon S3.
     pub(crate) endpoint: Option<reqwest::Url>,
@@ -44,40 +44,42 @@ pub(crate) struct Access {
 
 /// A blocking S3 client that retries. Paths are full URIs: `s3://bucket/key`.
 pub(crate) struct Bucket {
-    pub(crate) access: Access,
+    pub(crate) config: BucketConfig,
     /// Rebuilt after each failure, so that credentials can be rotated while a job runs.
     client: Mutex<Option<AmazonS3>>,
-    waits: OnceLock<Waits>,
+    stalls: OnceLock<StallTracker>,
 }
 
 impl std::fmt::Debug for Bucket {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.access.fmt(to)
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.config.fmt(f)
     }
 }
 
 impl Bucket {
     /// Creates a client without connecting.
-    pub(crate) fn new(access: Access) -> Self {
-        Self { access, client: Mutex::default(), waits: OnceLock::new() }
+    pub(crate) fn new(config: BucketConfig) -> Self {
+        Self { config, client: Mutex::default(), stalls: OnceLock::new() }
     }
 
-    /// From now on, reports errors to `waits` and retries without a limit. A driver that exited on them would use up
+    /// From now on, reports errors to `stalls` and retries without a limit. A driver that exited on them would use up
     /// its restarts.
-    pub(crate) fn wait_and_tell(&self, waits: Waits) {
-        self.waits.get_or_init(|| waits);
+    pub(crate) fn retry_forever(&self, stalls: StallTracker) {
+        self.stalls.get_or_init(|| stalls);
     }
 
     /// Writes an object, replacing any existing one.
     pub(crate) fn put(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
-        self.ask(path, async move |client, key| write(&client, &key, content, PutMode::Overwrite).await)
+        self.with_retries(path, async move |client, key| {
+            write(&client, &key, content, PutMode::Overwrite).await
+        })
     }
 
     /// Writes an object unless it already exists.
-    pub(crate) fn put_first(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn put_if_absent(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
-        self.ask(path, async move |client, key| {
+        self.with_retries(path, async move |client, key| {
             match write(&client, &key, content, PutMode::Create).await {
                 // S3 also returns this during a concurrent write, which may still fail.
                 Err(Error::AlreadyExists { .. }) => client.head(&key).await.map(drop),
@@ -88,7 +90,7 @@ impl Bucket {
 
     /// Reads an object. Fails with `NotFound` if it does not exist.
     pub(crate) fn get(&self, path: &Path) -> io::Result<Bytes> {
-        self.ask(path, async |client, key| match if_present(client.get(&key).await)? {
+        self.with_retries(path, async |client, key| match if_present(client.get(&key).await)? {
             Ok(object) => object.bytes().await.map(Ok),
             Err(absent) => Ok(Err(absent)),
         })?
@@ -97,44 +99,53 @@ impl Bucket {
     /// Returns the size of an object in bytes. Fails with `NotFound` if it does not exist.
     pub(crate) fn length(&self, path: &Path) -> io::Result<u64> {
         // Use GET, because a HEAD response does not distinguish a missing key from a missing bucket.
-        self.ask(path, async |client, key| if_present(client.get(&key).await.map(|object| object.meta.size)))?
+        self.with_retries(path, async |client, key| {
+            if_present(client.get(&key).await.map(|object| object.meta.size))
+        })?
     }
 
-    /// Returns the names of the objects directly under `folder`.
-    pub(crate) fn names(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let found = self.ask(folder, async |client, key| client.list_with_delimiter(Some(&key)).await)?;
+    /// Returns the names of the objects directly under `dir`.
+    pub(crate) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let found =
+            self.with_retries(dir, async |client, key| client.list_with_delimiter(Some(&key)).await)?;
         Ok(found.objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
     }
 
     /// Deletes objects, up to 1000 per request. Missing objects are ignored.
-    pub(crate) fn remove(&self, folder: &Path, names: &[String]) -> io::Result<()> {
-        let keys = names.iter().map(|name| key(&folder.join(name))).collect::<io::Result<Vec<_>>>()?;
-        self.ask(folder, async move |client, _| {
+    pub(crate) fn remove(&self, dir: &Path, names: &[String]) -> io::Result<()> {
+        let keys = names.iter().map(|name| object_key(&dir.join(name))).collect::<io::Result<Vec<_>>>()?;
+        self.with_retries(dir, async move |client, _| {
             client.delete_stream(stream::iter(keys).map(Ok).boxed()).try_collect::<Vec<_>>().await.map(drop)
         })
     }
 
     /// Retries `request`, which must be idempotent, until it succeeds or the retry timeout expires.
-    fn ask<T, F>(&self, path: &Path, request: impl FnOnce(AmazonS3, Key) -> F + Clone) -> io::Result<T>
+    fn with_retries<T, F>(
+        &self,
+        path: &Path,
+        request: impl FnOnce(AmazonS3, Key) -> F + Clone,
+    ) -> io::Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let (key, waits, began) = (key(path)?, self.waits.get(), Instant::now());
-        let (mut backoff, mut told) = (Backoff::new(RETRY_MIN, RETRY_MAX), false);
-        waits.inspect(|waits| waits.begin(Awaited::Bucket));
+        let (key, stalls, start) = (object_key(path)?, self.stalls.get(), Instant::now());
+        let (mut backoff, mut logged) = (Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), false);
+        stalls.inspect(|stalls| stalls.begin(StallReason::Bucket));
         loop {
-            let answer = self.client().and_then(|client| finish(request.clone()(client, key.clone())));
-            waits.inspect(|waits| waits.set(Awaited::Bucket, answer.as_ref().err().map(String::as_str)));
-            let reason = match answer {
-                Ok(answer) => return Ok(answer),
+            let response = self.client().and_then(|client| block_on(request.clone()(client, key.clone())));
+            stalls.inspect(|stalls| {
+                stalls.set(StallReason::Bucket, response.as_ref().err().map(String::as_str))
+            });
+            let reason = match response {
+                Ok(response) => return Ok(response),
                 Err(reason) => reason,
             };
             *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            if waits.is_none() && began.elapsed() >= PATIENCE {
+            if stalls.is_none() && start.elapsed() >= RETRY_TIMEOUT {
                 return Err(io::Error::new(ErrorKind::TimedOut, reason));
             }
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut logged, true) {
                 warn!(path = %path.display(), reason, "bucket request failed; retrying");
             }
             std::thread::sleep(backoff.next(rand::random()));
@@ -142,27 +153,28 @@ impl Bucket {
     }
 
     fn client(&self) -> Result<AmazonS3, String> {
-        let mut known = self.client.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*known {
+        let mut cached = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*cached {
             Some(client) => Ok(client.clone()),
-            None => Ok(known.insert(self.access.client()?).clone()),
+            None => Ok(cached.insert(self.config.build_client()?).clone()),
         }
     }
 }
 
-impl Access {
-    fn client(&self) -> Result<AmazonS3, String> {
+impl BucketConfig {
+    fn build_client(&self) -> Result<AmazonS3, String> {
         install_crypto();
         let plain = self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
         let mut options = ClientOptions::new()
-            .with_timeout(ANSWER_TIMEOUT)
+            .with_timeout(REQUEST_TIMEOUT)
             .with_allow_http(plain)
             // Plain HTTP must work on a host without CA certificates.
             .with_no_system_certificates(plain || self.ca_file.is_some());
         if let Some(path) = &self.ca_file {
-            let named = |reason: String| format!("checkpoint.ca_file ({}): {reason}", path.display());
-            let text = std::fs::read(path).map_err(|error| named(error.to_string()))?;
-            let trusted = Certificate::from_pem_bundle(&text).map_err(|error| named(cause(&error)))?;
+            let with_context = |reason: String| format!("checkpoint.ca_file ({}): {reason}", path.display());
+            let text = std::fs::read(path).map_err(|error| with_context(error.to_string()))?;
+            let trusted =
+                Certificate::from_pem_bundle(&text).map_err(|error| with_context(root_cause(&error)))?;
             options = trusted.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
         let mut builder = AmazonS3Builder::new()
@@ -174,11 +186,12 @@ impl Access {
             builder = builder.with_endpoint(url.as_str());
         }
         if let Some(path) = &self.credentials_file {
-            let named =
+            let with_context =
                 |reason: String| format!("checkpoint.credentials_file ({}): {reason}", path.display());
-            let text = std::fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
-            let needed =
-                |name| credential(&text, name).ok_or_else(|| named(format!("missing line `{name} = …`")));
+            let text = std::fs::read_to_string(path).map_err(|error| with_context(error.to_string()))?;
+            let needed = |name| {
+                credential(&text, name).ok_or_else(|| with_context(format!("missing line `{name} = …`")))
+            };
             builder = builder
                 .with_access_key_id(needed("aws_access_key_id")?)
                 .with_secret_access_key(needed("aws_secret_access_key")?);
@@ -186,26 +199,26 @@ impl Access {
                 builder = builder.with_token(token);
             }
         }
-        builder.build().map_err(|error| cause(&error))
+        builder.build().map_err(|error| root_cause(&error))
     }
 }
 
 /// Returns a value from a file in the format of `~/.aws/credentials`: from the `default` profile, or from before any
 /// profile.
 fn credential<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let mut counts = true;
+    let mut in_default_profile = true;
     text.lines().map(str::trim).find_map(|line| {
         if line.starts_with('[') {
-            counts = line == "[default]";
+            in_default_profile = line == "[default]";
         }
         let value = line.strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
         // The value goes into an HTTP header, so reject control characters.
-        (counts && !value.chars().any(char::is_control)).then_some(value)
+        (in_default_profile && !value.chars().any(char::is_control)).then_some(value)
     })
 }
 
 /// Returns the object key: the part after `s3://bucket/`.
-fn key(path: &Path) -> io::Result<Key> {
+fn object_key(path: &Path) -> io::Result<Key> {
     let rest: PathBuf = path.components().skip(2).collect();
     Key::parse(rest.to_string_lossy()).map_err(io::Error::other)
 }
@@ -213,44 +226,48 @@ fn key(path: &Path) -> io::Result<Key> {
 /// Writes with a shorter timeout than other requests, because the driver learns why a slot stalls only once its write
 /// fails.
 async fn write(client: &AmazonS3, key: &Key, content: Bytes, mode: PutMode) -> Result<(), Error> {
-    let longest = PATIENCE + Duration::from_secs(content.len() as u64 / SLOWEST_BYTES_PER_SECOND);
-    let written = tokio::time::timeout(longest, client.put_opts(key, content.into(), mode.into())).await;
+    let timeout = RETRY_TIMEOUT + Duration::from_secs(content.len() as u64 / MIN_BYTES_PER_SECOND);
+    let written = tokio::time::timeout(timeout, client.put_opts(key, content.into(), mode.into())).await;
     written.map_err(|_| Error::Generic { store: "S3", source: "the write timed out".into() })?.map(drop)
 }
 
 /// Treats a missing object as a result that is not retried. Any other 404 is an error: a missing bucket, or a proxy
 /// without a backend.
-fn if_present<T>(answer: Result<T, Error>) -> Result<io::Result<T>, Error> {
-    match answer {
-        Err(error) if cause(&error).starts_with("NoSuchKey") => {
+fn if_present<T>(response: Result<T, Error>) -> Result<io::Result<T>, Error> {
+    match response {
+        Err(error) if root_cause(&error).starts_with("NoSuchKey") => {
             Ok(Err(io::Error::new(ErrorKind::NotFound, "no such object")))
         }
-        answer => answer.map(Ok),
+        response => response.map(Ok),
     }
 }
 
 /// Returns the root cause, without durations or request IDs, because every change of the text is written to the
 /// masters' log.
-fn cause(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     if let Some(inner) = error.source() {
-        return cause(inner);
+        return root_cause(inner);
     }
     let text = error.to_string();
     let element = |name: &str| Some(text.split_once(name)?.1.split_once("</")?.0);
-    let said = element("<Code>").map(|code| format!("{code}: {}", element("<Message>").unwrap_or_default()));
-    said.unwrap_or(text)
+    let message =
+        element("<Code>").map(|code| format!("{code}: {}", element("<Message>").unwrap_or_default()));
+    message.unwrap_or(text)
 }
 
 /// Runs a request on a dedicated runtime, so that any thread can block on it.
-fn finish<T: Send + 'static>(
+fn block_on<T: Send + 'static>(
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, String> {
     static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
     let start = || Builder::new_multi_thread().worker_threads(1).thread_name("bucket").enable_all().build();
     let runtime = RUNTIME.get_or_init(start).as_ref().map_err(io::Error::to_string)?;
-    let (done, answer) = mpsc::sync_channel(1);
-    runtime.spawn(async move { drop(done.send(request.await)) });
-    answer.recv().map_err(|_| "the request task ended without a result")?.map_err(|error| cause(&error))
+    let (sender, receiver) = mpsc::sync_channel(1);
+    runtime.spawn(async move { drop(sender.send(request.await)) });
+    receiver
+        .recv()
+        .map_err(|_| "the request task ended without a result")?
+        .map_err(|error| root_cause(&error))
 }
 
 #[cfg(test)]
@@ -259,11 +276,11 @@ mod tests {
 
     #[test]
     fn only_no_such_key_means_a_missing_object() {
-        let said =
+        let classify =
             |text: &str| if_present::<()>(Err(Error::NotFound { path: String::new(), source: text.into() }));
-        assert!(said("404: <Error><Code>NoSuchKey</Code></Error>").is_ok_and(|object| object.is_err()));
-        assert!(said("404: <Error><Code>NoSuchBucket</Code></Error>").is_err());
-        assert!(said("404: <html>").is_err());
+        assert!(classify("404: <Error><Code>NoSuchKey</Code></Error>").is_ok_and(|object| object.is_err()));
+        assert!(classify("404: <Error><Code>NoSuchBucket</Code></Error>").is_err());
+        assert!(classify("404: <html>").is_err());
     }
 
     #[tokio::test(start_paused = true)]
@@ -276,9 +293,9 @@ mod tests {
             .with_endpoint(format!("http://{}", silent.local_addr().unwrap()))
             .with_bucket_name("b")
             .with_skip_signature(true);
-        let began = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         write(&client.build().unwrap(), &"k".into(), Bytes::new(), PutMode::Create).await.unwrap_err();
-        assert_eq!(began.elapsed().as_secs(), PATIENCE.as_secs());
+        assert_eq!(start.elapsed().as_secs(), RETRY_TIMEOUT.as_secs());
     }
 
     #[test]

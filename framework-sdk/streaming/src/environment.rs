@@ -17,20 +17,23 @@ pub(crate) const JOB: &str = "TEPUI_JOB";
 /// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// If set, the driver only publishes committed output and runs no batch.
-pub(crate) const RESTS: &str = "TEPUI_RESTS";
+pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
 
 /// Start options of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Orders {
+pub(crate) struct DriverOptions {
     /// The savepoint to start from, unless the job has already started.
-    pub(crate) from: Option<PathBuf>,
+    pub(crate) savepoint: Option<PathBuf>,
     /// Publish-only mode: publish committed output, then exit.
-    pub(crate) rests: bool,
+    pub(crate) publish_only: bool,
 }
 
 /// Reads this driver's start options.
-pub(crate) fn orders() -> Orders {
-    Orders { from: std::env::var_os(SAVEPOINT).map(PathBuf::from), rests: std::env::var_os(RESTS).is_some() }
+pub(crate) fn driver_options() -> DriverOptions {
+    DriverOptions {
+        savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
+        publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
+    }
 }
 
 pub(crate) fn encode(job: &Job) -> String {

@@ -13,7 +13,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::place::{Opened, Place};
+use crate::place::{StorageLocation, StoredFile};
 
 /// A reference to a file in a known directory, with its expected length and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,29 +69,35 @@ impl FileFault {
 pub struct Disk {
     sync: bool,
     /// Allow replacing published files. Only for negative-control tests.
-    careless: bool,
+    overwrites: bool,
     /// Hard links are available. Tests disable this to mimic file systems without them.
-    links: bool,
+    hard_links: bool,
     /// `RENAME_NOREPLACE` is available. Tests disable this too.
-    renames: bool,
+    rename_noreplace: bool,
 }
 
 impl Disk {
     /// Every file and directory change is fsynced.
-    pub const DURABLE: Self = Self { sync: true, careless: false, links: true, renames: true };
+    pub const DURABLE: Self =
+        Self { sync: true, overwrites: false, hard_links: true, rename_noreplace: true };
     /// Nothing is fsynced: for tests.
     pub const VOLATILE: Self = Self { sync: false, ..Self::DURABLE };
     #[cfg(test)]
-    pub(crate) const CARELESS: Self = Self { careless: true, ..Self::VOLATILE };
+    pub(crate) const OVERWRITING: Self = Self { overwrites: true, ..Self::VOLATILE };
     #[cfg(test)]
-    pub(crate) const WITHOUT_LINKS: Self = Self { links: false, ..Self::VOLATILE };
+    pub(crate) const WITHOUT_LINKS: Self = Self { hard_links: false, ..Self::VOLATILE };
     #[cfg(test)]
-    pub(crate) const WITHOUT_EITHER: Self = Self { renames: false, ..Self::WITHOUT_LINKS };
+    pub(crate) const WITHOUT_EITHER: Self = Self { rename_noreplace: false, ..Self::WITHOUT_LINKS };
 
-    /// Writes a new file `name` in `folder` and returns its reference. Its directory entry is fsynced too.
-    pub(crate) fn write_new(self, folder: &Place, name: &str, content: &[u8]) -> Result<FileRef, FileFault> {
-        let path = folder.path.join(name);
-        if let Some(bucket) = &folder.bucket {
+    /// Writes a new file `name` in `dir` and returns its reference. Its directory entry is fsynced too.
+    pub(crate) fn write_new(
+        self,
+        dir: &StorageLocation,
+        name: &str,
+        content: &[u8],
+    ) -> Result<FileRef, FileFault> {
+        let path = dir.path.join(name);
+        if let Some(bucket) = &dir.bucket {
             bucket.put(&path, content).map_err(FileFault::io("write", &path))?;
         } else {
             let mut file = File::create_new(&path).map_err(FileFault::io("create", &path))?;
@@ -99,29 +105,34 @@ impl Disk {
             if self.sync {
                 file.sync_all().map_err(FileFault::io("fsync", &path))?;
             }
-            self.sync_folder(&folder.path)?;
+            self.sync_dir(&dir.path)?;
         }
         Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
     }
 
     /// Atomically creates a file readable only by its owner, unless it already exists.
-    pub(crate) fn write_first(self, folder: &Place, name: &str, content: &[u8]) -> Result<(), FileFault> {
-        match folder.length(name) {
-            Err(fault) if fault.is_absent() => self.prepare(folder)?,
+    pub(crate) fn write_if_absent(
+        self,
+        dir: &StorageLocation,
+        name: &str,
+        content: &[u8],
+    ) -> Result<(), FileFault> {
+        match dir.length(name) {
+            Err(error) if error.is_absent() => self.prepare(dir)?,
             found => return found.map(drop),
         }
-        let path = folder.path.join(name);
-        if let Some(bucket) = &folder.bucket {
-            return bucket.put_first(&path, content).map_err(FileFault::io("write", &path));
+        let path = dir.path.join(name);
+        if let Some(bucket) = &dir.bucket {
+            return bucket.put_if_absent(&path, content).map_err(FileFault::io("write", &path));
         }
-        let draft = folder.path.join(format!(".{name}-{}", uuid::Uuid::new_v4().simple()));
+        let temp_path = dir.path.join(format!(".{name}-{}", uuid::Uuid::new_v4().simple()));
         let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
             file.write_all(content)?;
             self.sync_file(&file)?;
-            self.name_new(&draft, &path)
+            self.link_new(&temp_path, &path)
         };
-        match (write(), remove_if_present(&draft)) {
+        match (write(), remove_if_present(&temp_path)) {
             (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(FileFault::io("write", &path)(error))
             }
@@ -133,14 +144,14 @@ impl Disk {
     ///
     /// # Errors
     /// `AlreadyExists` if `to` exists. `Unsupported` if the file system cannot rule out a replacement.
-    pub(crate) fn name_new(self, from: &Path, to: &Path) -> io::Result<()> {
-        let linked = if self.links { fs::hard_link(from, to) } else { Err(Errno::EPERM.into()) };
-        let refusal = match linked {
+    pub(crate) fn link_new(self, from: &Path, to: &Path) -> io::Result<()> {
+        let linked = if self.hard_links { fs::hard_link(from, to) } else { Err(Errno::EPERM.into()) };
+        let link_error = match linked {
             Err(error) if may_lack_links(&error) => error,
             linked => return linked,
         };
         // exFAT, for example, has no hard links but supports this rename.
-        let renamed = if self.renames {
+        let renamed = if self.rename_noreplace {
             renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE)
         } else {
             Err(Errno::EINVAL)
@@ -148,7 +159,7 @@ impl Disk {
         renamed.map_err(|error| match error {
             Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP => {
                 let reason = format!(
-                    "the file system supports neither hard links ({refusal}) nor RENAME_NOREPLACE; \
+                    "the file system supports neither hard links ({link_error}) nor RENAME_NOREPLACE; \
                      use one that supports either"
                 );
                 io::Error::new(io::ErrorKind::Unsupported, reason)
@@ -158,8 +169,8 @@ impl Disk {
     }
 
     /// Returns whether existing files may be replaced.
-    pub(crate) fn replaces(self) -> bool {
-        self.careless
+    pub(crate) fn allows_overwrite(self) -> bool {
+        self.overwrites
     }
 
     /// Fsyncs the content of an open file.
@@ -168,28 +179,26 @@ impl Disk {
     }
 
     /// Fsyncs a directory.
-    pub(crate) fn sync_folder(self, folder: &Path) -> Result<(), FileFault> {
+    pub(crate) fn sync_dir(self, dir: &Path) -> Result<(), FileFault> {
         if self.sync {
-            File::open(folder)
-                .and_then(|f| f.sync_all())
-                .map_err(FileFault::io("fsync directory", folder))?;
+            File::open(dir).and_then(|f| f.sync_all()).map_err(FileFault::io("fsync directory", dir))?;
         }
         Ok(())
     }
 
     /// Creates the directory of a storage location. Buckets need no preparation.
-    pub(crate) fn prepare(self, place: &Place) -> Result<(), FileFault> {
-        if place.bucket.is_some() { Ok(()) } else { self.make_folder(&place.path) }
+    pub(crate) fn prepare(self, location: &StorageLocation) -> Result<(), FileFault> {
+        if location.bucket.is_some() { Ok(()) } else { self.create_dir(&location.path) }
     }
 
-    /// Durably creates `folder` and its parents.
-    pub(crate) fn make_folder(self, folder: &Path) -> Result<(), FileFault> {
-        if folder.is_dir() {
+    /// Durably creates `dir` and its parents.
+    pub(crate) fn create_dir(self, dir: &Path) -> Result<(), FileFault> {
+        if dir.is_dir() {
             return Ok(());
         }
-        fs::create_dir_all(folder).map_err(FileFault::io("create directory", folder))?;
-        if let Some(parent) = folder.parent() {
-            self.sync_folder(parent)?;
+        fs::create_dir_all(dir).map_err(FileFault::io("create directory", dir))?;
+        if let Some(parent) = dir.parent() {
+            self.sync_dir(parent)?;
         }
         Ok(())
     }
@@ -202,18 +211,22 @@ fn may_lack_links(error: &io::Error) -> bool {
 }
 
 /// Reads a referenced file and verifies length and hash.
-pub(crate) fn read_verified(folder: &Place, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
-    verified(folder.open(&reference.name)?, folder, reference)
+pub(crate) fn read_verified(dir: &StorageLocation, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
+    read_and_verify(dir.open(&reference.name)?, dir, reference)
 }
 
 /// Reads and verifies a referenced file on a blocking thread.
-pub(crate) async fn fetch_verified(folder: &Place, reference: FileRef) -> Result<Vec<u8>, FileFault> {
-    folder.apart(move |folder| read_verified(folder, &reference)).await
+pub(crate) async fn fetch_verified(dir: &StorageLocation, reference: FileRef) -> Result<Vec<u8>, FileFault> {
+    dir.run_blocking(move |dir| read_verified(dir, &reference)).await
 }
 
 /// Reads and verifies a file that is already open.
-pub(crate) fn verified(file: Opened, folder: &Place, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
-    let path = folder.path.join(&reference.name);
+pub(crate) fn read_and_verify(
+    file: StoredFile,
+    dir: &StorageLocation,
+    reference: &FileRef,
+) -> Result<Vec<u8>, FileFault> {
+    let path = dir.path.join(&reference.name);
     let mut content = Vec::new();
     // One byte more than expected is enough to see that a file is too long.
     file.take(reference.bytes.saturating_add(1))
@@ -264,18 +277,18 @@ mod tests {
 
     #[test]
     fn reads_verify_length_and_checksum() {
-        let folder = tempfile::tempdir().unwrap();
-        let reference = Disk::DURABLE.write_new(&Place::local(folder.path()), "a", b"hello").unwrap();
-        assert_eq!(read_verified(&Place::local(folder.path()), &reference).unwrap(), b"hello");
+        let dir = tempfile::tempdir().unwrap();
+        let reference = Disk::DURABLE.write_new(&StorageLocation::local(dir.path()), "a", b"hello").unwrap();
+        assert_eq!(read_verified(&StorageLocation::local(dir.path()), &reference).unwrap(), b"hello");
         assert_eq!(reference.sha256, "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824");
         assert!(
-            Disk::DURABLE.write_new(&Place::local(folder.path()), "a", b"other").is_err(),
+            Disk::DURABLE.write_new(&StorageLocation::local(dir.path()), "a", b"other").is_err(),
             "names are never reused"
         );
         for changed in [&b"hellO"[..], b"hell", b"hello!"] {
-            fs::write(folder.path().join("a"), changed).unwrap();
+            fs::write(dir.path().join("a"), changed).unwrap();
             assert!(matches!(
-                read_verified(&Place::local(folder.path()), &reference),
+                read_verified(&StorageLocation::local(dir.path()), &reference),
                 Err(FileFault::Corrupt { .. })
             ));
         }
@@ -284,15 +297,15 @@ mod tests {
     #[test]
     fn an_existing_file_is_never_replaced() {
         for disk in [Disk::VOLATILE, Disk::WITHOUT_LINKS] {
-            let folder = tempfile::tempdir().unwrap();
-            let [first, second, name] = ["first", "second", "name"].map(|name| folder.path().join(name));
+            let dir = tempfile::tempdir().unwrap();
+            let [first, second, name] = ["first", "second", "name"].map(|name| dir.path().join(name));
             fs::write(&first, "1").unwrap();
             fs::write(&second, "2").unwrap();
-            disk.name_new(&first, &name).unwrap();
-            assert_eq!(disk.name_new(&second, &name).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            disk.link_new(&first, &name).unwrap();
+            assert_eq!(disk.link_new(&second, &name).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
             assert_eq!(fs::read(&name).unwrap(), b"1");
-            let [none, free] = ["none", "free"].map(|name| folder.path().join(name));
-            assert_eq!(disk.name_new(&none, &free).unwrap_err().kind(), io::ErrorKind::NotFound);
+            let [none, free] = ["none", "free"].map(|name| dir.path().join(name));
+            assert_eq!(disk.link_new(&none, &free).unwrap_err().kind(), io::ErrorKind::NotFound);
         }
     }
 

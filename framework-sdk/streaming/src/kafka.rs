@@ -27,7 +27,7 @@ pub struct KafkaFault {
 
 impl From<KrafkaError> for KafkaFault {
     fn from(error: KrafkaError) -> Self {
-        Self { transient: !is_final(&error), message: error.to_string() }
+        Self { transient: !is_permanent(&error), message: error.to_string() }
     }
 }
 
@@ -38,19 +38,19 @@ pub(crate) async fn connect(cluster: &KafkaCluster, job: &str) -> Result<Kafka, 
         .client_id(format!("tepui-{job}"))
         .connect_timeout(CONNECT_TIMEOUT)
         .request_timeout(REQUEST_TIMEOUT);
-    let builder = match security(cluster).await? {
+    let builder = match auth_config(cluster).await? {
         Some(security) => builder.security(security),
         None => builder,
     };
     builder.connect().await.map_err(|error| {
         // Authentication errors are permanent only here, for a new client. An older one may have a rotated password and
         // is rebuilt.
-        let refused = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
-        KafkaFault { transient: !refused && !is_final(&error), message: error.to_string() }
+        let rejected = matches!(error, KrafkaError::Auth { .. }) || error.is_fatal();
+        KafkaFault { transient: !rejected && !is_permanent(&error), message: error.to_string() }
     })
 }
 
-async fn security(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
+async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFault> {
     let tls = cluster.tls.then(|| match &cluster.ca_file {
         Some(path) => TlsConfig::new().with_ca_cert(path.display().to_string()),
         None => TlsConfig::new(),
@@ -74,7 +74,7 @@ async fn security(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, KafkaFau
 }
 
 /// Broker error codes that need an operator's action.
-const FINAL: [ErrorCode; 9] = [
+const PERMANENT_ERRORS: [ErrorCode; 9] = [
     ErrorCode::InvalidTopic,
     ErrorCode::MessageTooLarge,
     ErrorCode::RecordListTooLarge,
@@ -87,7 +87,7 @@ const FINAL: [ErrorCode; 9] = [
 ];
 
 /// Returns whether the error needs an operator's action. All others are retried, with a new client if necessary.
-fn is_final(error: &KrafkaError) -> bool {
+fn is_permanent(error: &KrafkaError) -> bool {
     match error {
         KrafkaError::Config { .. } | KrafkaError::Compression { .. } | KrafkaError::Serialization { .. } => {
             true
@@ -95,17 +95,17 @@ fn is_final(error: &KrafkaError) -> bool {
         KrafkaError::Protocol { kind, .. } => {
             matches!(kind, ProtocolErrorKind::CrcMismatch | ProtocolErrorKind::UnknownApiVersion)
         }
-        KrafkaError::Broker { code, .. } => FINAL.contains(code),
+        KrafkaError::Broker { code, .. } => PERMANENT_ERRORS.contains(code),
         // The cause of an abortable transaction error is available only as text.
         KrafkaError::TransactionAbortable { message } => {
-            FINAL.iter().any(|code| message.contains(&format!("{code:?}")))
+            PERMANENT_ERRORS.iter().any(|code| message.contains(&format!("{code:?}")))
         }
         _ => false,
     }
 }
 
 /// Describes a topic, which must exist. It is not auto-created.
-pub(crate) async fn describe(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
+pub(crate) async fn describe_topic(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
     let mut described = admin.describe_topics([topic], DescribeTopicsOptions::default()).await?;
     let unknown = || KafkaFault { message: format!("topic `{topic}` does not exist"), transient: false };
     match described.remove(topic).ok_or_else(unknown)? {
@@ -115,7 +115,7 @@ pub(crate) async fn describe(admin: &AdminClient, topic: &str) -> Result<TopicDe
 }
 
 /// Returns the offset selected by `spec` for each partition.
-pub(crate) async fn offsets(
+pub(crate) async fn list_offsets(
     admin: &AdminClient,
     topic: &str,
     partitions: &[i32],

@@ -11,9 +11,9 @@
 //! sink      exactly-once outputs        local     the same engine in one process, and its tests
 //! submit    job → driver specification  kafka     connections, for source and sink
 //! savepoint a copy of a job's last commit, from which another job can start
-//! place     storage location (directory or bucket) of state and staged output
-//! shared    checks that executors share the driver's directories
-//! waits     reports why a stream is stalled
+//! storage   storage location (directory or bucket) of state and staged output
+//! shared_dirs checks that executors share the driver's directories
+//! stall     reports why a stream is stalled
 //! program   user-defined functions, in the user's own executable
 //! ```
 
@@ -53,5 +53,5 @@ pub use executor::executor_main;
 pub use files::{Disk, FileFault, FileRef};
 pub use job::Job;
 pub use ops::Overflow;
-pub use program::{Program, Returned};
+pub use program::{IntoRecords, Program};
 pub use state::StateError;

@@ -9,31 +9,31 @@ use crate::bucket::Bucket;
 use crate::files::{FileFault, remove_if_present};
 
 /// An open file, which stays readable even if it is deleted.
-pub(crate) type Opened = Box<dyn Read + Send>;
+pub(crate) type StoredFile = Box<dyn Read + Send>;
 
 /// A directory, or a prefix in a bucket.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct StorageLocation {
     /// For a bucket this is `s3://bucket/prefix`, which must not be used as a file system path.
     pub(crate) path: PathBuf,
     pub(crate) bucket: Option<Arc<Bucket>>,
 }
 
-impl Place {
-    pub(crate) fn local(folder: &Path) -> Self {
-        Self { path: folder.to_owned(), bucket: None }
+impl StorageLocation {
+    pub(crate) fn local(dir: &Path) -> Self {
+        Self { path: dir.to_owned(), bucket: None }
     }
 
-    pub(crate) fn below(&self, name: &str) -> Self {
+    pub(crate) fn join(&self, name: &str) -> Self {
         Self { path: self.path.join(name), bucket: self.bucket.clone() }
     }
 
     /// Opens a file. An S3 object is downloaded in full.
-    pub(crate) fn open(&self, name: &str) -> Result<Opened, FileFault> {
+    pub(crate) fn open(&self, name: &str) -> Result<StoredFile, FileFault> {
         let path = self.path.join(name);
         let opened = match &self.bucket {
-            Some(bucket) => bucket.get(&path).map(|content| Box::new(Cursor::new(content)) as Opened),
-            None => File::open(&path).map(|file| Box::new(file) as Opened),
+            Some(bucket) => bucket.get(&path).map(|content| Box::new(Cursor::new(content)) as StoredFile),
+            None => File::open(&path).map(|file| Box::new(file) as StoredFile),
         };
         opened.map_err(FileFault::io("open", &path))
     }
@@ -49,23 +49,23 @@ impl Place {
     }
 
     /// Returns the names of the direct children.
-    pub(crate) fn names(&self) -> Result<Vec<String>, FileFault> {
+    pub(crate) fn list(&self) -> Result<Vec<String>, FileFault> {
         let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
         let names = match &self.bucket {
-            Some(bucket) => bucket.names(&self.path),
+            Some(bucket) => bucket.list(&self.path),
             None => fs::read_dir(&self.path).and_then(|entries| entries.map(name).collect()),
         };
         names.map_err(FileFault::io("read directory", &self.path))
     }
 
     /// Truncates a file to zero length.
-    pub(crate) fn empty(&self, name: &str) -> Result<(), FileFault> {
+    pub(crate) fn truncate(&self, name: &str) -> Result<(), FileFault> {
         let path = self.path.join(name);
-        let emptied = match &self.bucket {
+        let truncated = match &self.bucket {
             Some(bucket) => bucket.put(&path, b""),
             None => File::create(&path).map(drop),
         };
-        emptied.map_err(FileFault::io("truncate", &path))
+        truncated.map_err(FileFault::io("truncate", &path))
     }
 
     /// Removes files, ignoring missing ones.
@@ -79,12 +79,12 @@ impl Place {
     }
 
     /// Runs `work` on a blocking thread, so that it does not delay leases and connections.
-    pub(crate) async fn apart<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, FileFault> + Send + 'static,
     ) -> Result<T, FileFault> {
-        let place = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&place)).await;
-        done.map_err(|error| FileFault::io("access", &self.path)(error.into()))?
+        let location = self.clone();
+        let result = tokio::task::spawn_blocking(move || work(&location)).await;
+        result.map_err(|error| FileFault::io("access", &self.path)(error.into()))?
     }
 }

@@ -16,18 +16,18 @@ use tracing::debug;
 use crate::files::{Disk, FileFault};
 use crate::job::Job;
 use crate::names;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::sink::files::FileSink;
 
 /// A directory that the driver and its executors must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shared {
+pub(crate) enum SharedDir {
     Checkpoint,
     /// Where output is staged.
     Sink,
 }
 
-impl Shared {
+impl SharedDir {
     const ALL: [Self; 2] = [Self::Checkpoint, Self::Sink];
 
     /// Describes the directory for messages, by job file key and path.
@@ -49,14 +49,14 @@ impl Shared {
     }
 
     /// Returns the directory that an executor missed, given the message of its terminal status.
-    pub(crate) fn missed(message: &str) -> Option<Self> {
+    pub(crate) fn from_status_message(message: &str) -> Option<Self> {
         let code = final_exit::code_in(message)?;
-        Self::ALL.into_iter().find(|folder| folder.exit_code() == code)
+        Self::ALL.into_iter().find(|dir| dir.exit_code() == code)
     }
 
-    fn place(self, job: &Job) -> Place {
+    fn location(self, job: &Job) -> StorageLocation {
         match self {
-            Self::Checkpoint => job.checkpoint.state_folder(),
+            Self::Checkpoint => job.checkpoint.state_dir(),
             Self::Sink => FileSink::new(job, Disk::DURABLE).staging().to_owned(),
         }
     }
@@ -66,21 +66,26 @@ impl Shared {
 ///
 /// # Errors
 /// If a directory is not writable.
-pub(crate) fn leave_mark(job: &Job, disk: Disk, batch: u64, generation: u64) -> Result<String, FileFault> {
+pub(crate) fn write_sentinels(
+    job: &Job,
+    disk: Disk,
+    batch: u64,
+    generation: u64,
+) -> Result<String, FileFault> {
     let name = names::unique(batch, generation, "mark");
-    for folder in Shared::ALL {
-        disk.write_new(&folder.place(job), &name, b"")?;
+    for dir in SharedDir::ALL {
+        disk.write_new(&dir.location(job), &name, b"")?;
     }
     Ok(name)
 }
 
 /// Returns the name of the job that owns the checkpoint directory. The first caller becomes the owner.
-pub(crate) fn owner(job: &Job) -> Result<String, FileFault> {
-    const FILE: &str = "owner";
-    let place = job.checkpoint.place();
-    Disk::DURABLE.write_first(&place, FILE, format!("{}\n", job.name).as_bytes())?;
-    let name = std::io::read_to_string(place.open(FILE)?);
-    Ok(name.map_err(FileFault::io("read", &place.path.join(FILE)))?.trim().to_owned())
+pub(crate) fn claim_owner(job: &Job) -> Result<String, FileFault> {
+    const OWNER_FILE: &str = "owner";
+    let location = job.checkpoint.location();
+    Disk::DURABLE.write_if_absent(&location, OWNER_FILE, format!("{}\n", job.name).as_bytes())?;
+    let name = std::io::read_to_string(location.open(OWNER_FILE)?);
+    Ok(name.map_err(FileFault::io("read", &location.path.join(OWNER_FILE)))?.trim().to_owned())
 }
 
 /// Returns whether a file with this name shows that its directory is in use.
@@ -88,23 +93,23 @@ type IsUsed = fn(&str) -> bool;
 
 /// For a job that has run no batch, returns a directory that already contains batch files. They would conflict with the
 /// job's own files, or be swept by it.
-pub(crate) fn used(job: &Job) -> Result<Option<PathBuf>, FileFault> {
+pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
     // Files from an earlier start attempt belong to batch 0.
-    let of_a_batch: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
+    let is_batch_file: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
     let sink = FileSink::new(job, Disk::DURABLE);
-    let folders: [(Place, IsUsed); 4] = [
-        (job.checkpoint.state_folder(), of_a_batch),
-        (job.checkpoint.dead_letter_folder(), |_| true),
-        (sink.staging().clone(), of_a_batch),
+    let dirs: [(StorageLocation, IsUsed); 4] = [
+        (job.checkpoint.state_dir(), is_batch_file),
+        (job.checkpoint.dead_letter_dir(), |_| true),
+        (sink.staging().clone(), is_batch_file),
         (sink.root().clone(), |name| name.starts_with("batch=")),
     ];
-    for (folder, is_used) in folders {
-        let names = match folder.names() {
-            Err(fault) if fault.is_absent() => continue,
+    for (dir, is_used) in dirs {
+        let names = match dir.list() {
+            Err(error) if error.is_absent() => continue,
             names => names?,
         };
         if names.iter().any(|name| is_used(name)) {
-            return Ok(Some(folder.path));
+            return Ok(Some(dir.path));
         }
     }
     Ok(None)
@@ -112,13 +117,13 @@ pub(crate) fn used(job: &Job) -> Result<Option<PathBuf>, FileFault> {
 
 /// Returns the first directory that lacks this sentinel file. Returns `None` if there is no name to check. An
 /// unreadable directory does not count, since it may be temporarily unavailable.
-pub(crate) async fn lacking(job: &Job, mark: Option<&str>) -> Option<Shared> {
-    for folder in Shared::ALL {
+pub(crate) async fn find_unshared_dir(job: &Job, mark: Option<&str>) -> Option<SharedDir> {
+    for dir in SharedDir::ALL {
         let mark = mark?.to_owned();
-        match folder.place(job).apart(move |place| place.length(&mark)).await {
+        match dir.location(job).run_blocking(move |location| location.length(&mark)).await {
             Ok(_) => {}
-            Err(fault) if fault.is_absent() => return Some(folder),
-            Err(fault) => debug!(%fault, "failed to check the driver's sentinel file"),
+            Err(error) if error.is_absent() => return Some(dir),
+            Err(error) => debug!(%error, "failed to check the driver's sentinel file"),
         }
     }
     None
@@ -130,35 +135,35 @@ mod tests {
 
     use super::*;
 
-    fn job(folder: &Path) -> Job {
+    fn job(dir: &Path) -> Job {
         let text = "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = 'out'\n\
                     [checkpoint]\npath = 'state'\n";
-        Job::from_toml_str(text).unwrap().with_base(folder).unwrap()
+        Job::from_toml_str(text).unwrap().with_base(dir).unwrap()
     }
 
     #[tokio::test]
     async fn only_the_same_directory_has_the_sentinel_file() {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (job, other) = (job(here.path()), job(there.path()));
-        for folder in Shared::ALL {
-            std::fs::create_dir_all(folder.place(&job).path).unwrap();
+        for dir in SharedDir::ALL {
+            std::fs::create_dir_all(dir.location(&job).path).unwrap();
         }
-        let mark = leave_mark(&job, Disk::VOLATILE, 3, 1).unwrap();
-        assert_eq!(lacking(&job, Some(&mark)).await, None);
-        assert_eq!(lacking(&other, Some(&mark)).await, Some(Shared::Checkpoint));
-        assert_eq!(lacking(&other, None).await, None, "the driver is from an older build");
-        std::fs::remove_file(Shared::Sink.place(&job).path.join(&mark)).unwrap();
-        assert_eq!(lacking(&job, Some(&mark)).await, Some(Shared::Sink));
+        let mark = write_sentinels(&job, Disk::VOLATILE, 3, 1).unwrap();
+        assert_eq!(find_unshared_dir(&job, Some(&mark)).await, None);
+        assert_eq!(find_unshared_dir(&other, Some(&mark)).await, Some(SharedDir::Checkpoint));
+        assert_eq!(find_unshared_dir(&other, None).await, None, "the driver is from an older build");
+        std::fs::remove_file(SharedDir::Sink.location(&job).path.join(&mark)).unwrap();
+        assert_eq!(find_unshared_dir(&job, Some(&mark)).await, Some(SharedDir::Sink));
     }
 
     #[test]
     fn the_exit_code_identifies_the_missing_directory() {
-        for folder in Shared::ALL {
-            let message = format!("{}{}", final_exit::EXITED, folder.exit_code());
-            assert_eq!(Shared::missed(&message), Some(folder));
+        for dir in SharedDir::ALL {
+            let message = format!("{}{}", final_exit::EXITED, dir.exit_code());
+            assert_eq!(SharedDir::from_status_message(&message), Some(dir));
         }
         for other in ["command exited with status 1", "command terminated with signal SIGKILL", "66", ""] {
-            assert_eq!(Shared::missed(other), None, "{other}");
+            assert_eq!(SharedDir::from_status_message(other), None, "{other}");
         }
     }
 }

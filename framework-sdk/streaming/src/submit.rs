@@ -11,7 +11,7 @@ use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use crate::driver::{EXIT_DATA, scalars};
 use crate::environment;
 use crate::job::{Job, JobError, edit};
-use crate::program::ship;
+use crate::program::attach_program;
 use crate::register::REGISTER_KEY;
 use crate::savepoint::Savepoint;
 
@@ -35,14 +35,14 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         let path = path.display();
         let message =
             format!("must be absolute, because the driver and executors run on other hosts ({path})");
-        return Err(JobError::one(key, message));
+        return Err(JobError::single(key, message));
     }
-    job.fits(&job.program)?;
+    job.validate_functions(&job.program)?;
     let command = environment::command("stream-driver", [(environment::JOB, environment::encode(job))]);
     Ok(DriverSpec {
         name: Some(job.name.clone()),
         role: Some(job.role.clone()),
-        command: Some(ship(job, command)),
+        command: Some(attach_program(job, command)),
         resources: scalars(DRIVER_CPUS, DRIVER_MEM_MIB),
         supervise: Some(Supervise {
             policy: Some(supervise::Policy::OnFailure as i32),
@@ -58,17 +58,17 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
     })
 }
 
-/// Configures `spec`, the driver of `job`, to start from the savepoint in `folder`, which every agent must be able to
+/// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, which every agent must be able to
 /// read. Has no effect once the job has started.
 ///
 /// # Errors
-/// If `folder` holds no savepoint, or one that is incompatible with the job.
-pub fn begin_from(spec: &mut DriverSpec, job: &Job, folder: &Path) -> anyhow::Result<()> {
-    let folder = std::path::absolute(folder).context("resolve the savepoint path")?;
-    let savepoint = Savepoint::open(&folder).context("open the savepoint")?;
-    savepoint.check(job).with_context(|| format!("{} cannot start from {}", job.name, folder.display()))?;
+/// If `dir` holds no savepoint, or one that is incompatible with the job.
+pub fn begin_from(spec: &mut DriverSpec, job: &Job, dir: &Path) -> anyhow::Result<()> {
+    let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
+    let savepoint = Savepoint::open(&dir).context("open the savepoint")?;
+    savepoint.check(job).with_context(|| format!("{} cannot start from {}", job.name, dir.display()))?;
     let command = spec.command.get_or_insert_default();
-    environment::set(command, environment::SAVEPOINT, folder.display().to_string());
+    environment::set(command, environment::SAVEPOINT, dir.display().to_string());
     Ok(())
 }
 
@@ -77,7 +77,7 @@ pub fn begin_from(spec: &mut DriverSpec, job: &Job, folder: &Path) -> anyhow::Re
 ///
 /// # Errors
 /// If the job has a position, or no leading master responds.
-pub async fn has_no_position(client: &Client, name: &str) -> anyhow::Result<()> {
+pub async fn ensure_not_started(client: &Client, name: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
         !has_position(client, name).await?,
         "{name} has a position already and can only resume from it; omit --from to resume, or give the job \
@@ -92,18 +92,18 @@ pub async fn has_no_position(client: &Client, name: &str) -> anyhow::Result<()> 
 ///
 /// # Errors
 /// If no leading master responds.
-pub async fn begin_as_before(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<Option<String>> {
+pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<Option<String>> {
     let name = spec.name().to_owned();
     let drivers = client.get_drivers(Some(&name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| driver.spec.as_ref()?.command.as_ref());
-    let Some(folder) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
+    let Some(dir) = before.and_then(|command| environment::get(command, environment::SAVEPOINT)) else {
         return Ok(None);
     };
     if has_position(client, &name).await? {
         return Ok(None);
     }
-    environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, folder.to_owned());
-    Ok(Some(folder.to_owned()))
+    environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
+    Ok(Some(dir.to_owned()))
 }
 
 /// Checks that the job in `spec` can resume from its position, if it has one. Its driver checks this too, but only
@@ -111,18 +111,18 @@ pub async fn begin_as_before(client: &Client, spec: &mut DriverSpec) -> anyhow::
 ///
 /// # Errors
 /// If the job's topology is incompatible with its state, or no leading master responds.
-pub async fn can_go_on(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
+pub async fn ensure_resumable(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
     let Some(job) = job_of(spec)? else { return Ok(()) };
     let name = &job.name;
     let position = client.state_get(name, REGISTER_KEY).await.context("look up the job's position")?;
     let register: serde_json::Value = serde_json::from_slice(position.value()).unwrap_or_default();
-    let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.continues(hash)) else {
+    let Some(hash) = register["topology_hash"].as_str().filter(|hash| !job.can_resume(hash)) else {
         return Ok(());
     };
     let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
     let before = drivers.first().and_then(|driver| job_of(driver.spec.as_ref()?).ok()?);
     let keys = before
-        .filter(|before| before.continues(hash))
+        .filter(|before| before.can_resume(hash))
         .map(|before| format!(" in `{}`", before.differences(&job).join("`, `")));
     anyhow::bail!(
         "{name} was not changed: its state comes from a job file that differs{}; \
@@ -137,8 +137,8 @@ async fn has_position(client: &Client, name: &str) -> anyhow::Result<bool> {
 }
 
 /// Switches `spec` to publish-only mode: the driver publishes committed output, runs no batch, and finishes.
-pub fn rest(spec: &mut DriverSpec) {
-    environment::set(spec.command.get_or_insert_default(), environment::RESTS, "true".to_owned());
+pub fn publish_only(spec: &mut DriverSpec) {
+    environment::set(spec.command.get_or_insert_default(), environment::PUBLISH_ONLY, "true".to_owned());
     // Override the job's restart policy, so that this driver is not relaunched after it finishes.
     spec.supervise.get_or_insert_default().policy = Some(supervise::Policy::OnFailure as i32);
 }
@@ -150,7 +150,10 @@ pub fn rest(spec: &mut DriverSpec) {
 pub fn scale(spec: &mut DriverSpec, executors: u32) -> anyhow::Result<u32> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
     let command = spec.command.get_or_insert_default();
-    anyhow::ensure!(environment::get(command, environment::RESTS).is_none(), "the job is being stopped");
+    anyhow::ensure!(
+        environment::get(command, environment::PUBLISH_ONLY).is_none(),
+        "the job is being stopped"
+    );
     let text = edit(job.as_toml(), &[("executors.count", toml::Value::Integer(executors.into()))])?;
     // This validation does not need the job's user-defined functions.
     environment::set(command, environment::JOB, environment::encode(&Job::from_toml_str(&text)?));
@@ -178,7 +181,7 @@ mod tests {
         let job = Job::from_toml_str(text).unwrap();
         assert!(driver_spec(&job).unwrap_err().to_string().starts_with("source.path: "));
         let job = job.with_base(Path::new("/base")).unwrap();
-        assert!(matches!(&job.source.input, Input::Files(folder) if folder.path == Path::new("/base/in")));
+        assert!(matches!(&job.source.input, Input::Files(dir) if dir.path == Path::new("/base/in")));
         assert_eq!(job.sink.path, Path::new("/out"));
         let spec = driver_spec(&job).unwrap();
         assert_eq!((spec.name.as_deref(), spec.resources.len()), (Some("a"), 2));
@@ -203,7 +206,7 @@ mod tests {
         let before = spec.clone();
         assert!(scale(&mut spec, 0).unwrap_err().to_string().starts_with("executors.count: "));
         assert_eq!(spec, before);
-        rest(&mut spec);
+        publish_only(&mut spec);
         assert!(scale(&mut spec, 3).unwrap_err().to_string().contains("being stopped"));
         assert!(scale(&mut DriverSpec::default(), 3).is_err());
     }
@@ -212,9 +215,9 @@ mod tests {
     fn a_publish_only_driver_is_relaunched_only_on_failure() {
         let always = Supervise { policy: Some(supervise::Policy::Always as i32), ..Supervise::default() };
         let mut spec = DriverSpec { supervise: Some(always), ..DriverSpec::default() };
-        rest(&mut spec);
+        publish_only(&mut spec);
         assert_eq!(spec.supervise.unwrap().policy(), supervise::Policy::OnFailure);
-        assert_eq!(environment::get(&spec.command.unwrap(), environment::RESTS), Some("true"));
+        assert_eq!(environment::get(&spec.command.unwrap(), environment::PUBLISH_ONLY), Some("true"));
     }
 
     #[test]
@@ -223,12 +226,12 @@ mod tests {
                     [checkpoint]\npath = '/state'\n";
         let supervise = driver_spec(&Job::from_toml_str(text).unwrap()).unwrap().supervise.unwrap();
         // As while a directory is unavailable: every run exits immediately.
-        let (mut passed_ms, mut wait_ms) = (0, supervise.backoff_initial_ms());
+        let (mut elapsed_ms, mut wait_ms) = (0, supervise.backoff_initial_ms());
         for _ in 0..supervise.max_restarts() {
-            passed_ms += wait_ms;
+            elapsed_ms += wait_ms;
             wait_ms = (2 * wait_ms).min(supervise.backoff_max_ms());
         }
         let window_ms = 60_000;
-        assert!(passed_ms > 2 * window_ms, "{passed_ms}");
+        assert!(elapsed_ms > 2 * window_ms, "{elapsed_ms}");
     }
 }

@@ -43,10 +43,10 @@ pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
     }
     let mut rest = *b"-00-00T00:00:00";
     let parts = [month, day, in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60];
-    for (place, part) in rest.chunks_exact_mut(3).zip(parts) {
+    for (digits, part) in rest.chunks_exact_mut(3).zip(parts) {
         let part = u8::try_from(part).unwrap_or_default();
-        place[1] += part / 10;
-        place[2] += part % 10;
+        digits[1] += part / 10;
+        digits[2] += part % 10;
     }
     push_ascii(&rest, out);
     let milli = (in_day % 1000).unsigned_abs();
@@ -62,15 +62,16 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
     if bytes.len() < 16 || bytes[4] != b'-' || bytes[7] != b'-' || !matches!(bytes[10], b'T' | b't' | b' ') {
         return None;
     }
-    let (year, month, day) = (number(bytes, 0, 4)?, number(bytes, 5, 2)?, number(bytes, 8, 2)?);
+    let (year, month, day) =
+        (parse_digits(bytes, 0, 4)?, parse_digits(bytes, 5, 2)?, parse_digits(bytes, 8, 2)?);
     if bytes[13] != b':' || !(1..=12).contains(&month) || day < 1 || day > days_in_month(year, month) {
         return None;
     }
-    let (hour, minute) = (number(bytes, 11, 2)?, number(bytes, 14, 2)?);
+    let (hour, minute) = (parse_digits(bytes, 11, 2)?, parse_digits(bytes, 14, 2)?);
     let mut end = 16;
     let (mut second, mut milli) = (0, 0);
     if bytes.get(end) == Some(&b':') {
-        second = number(bytes, end + 1, 2)?;
+        second = parse_digits(bytes, end + 1, 2)?;
         end += 3;
         if bytes.get(end) == Some(&b'.') {
             let digits = bytes[end + 1..].iter().take_while(|b| b.is_ascii_digit()).count();
@@ -97,7 +98,7 @@ fn parse_offset(text: &str) -> Option<i32> {
     if bytes.len() != 6 || bytes[3] != b':' {
         return None;
     }
-    let minutes = number(bytes, 1, 2)? * 60 + number(bytes, 4, 2)?;
+    let minutes = parse_digits(bytes, 1, 2)? * 60 + parse_digits(bytes, 4, 2)?;
     let minutes = i32::try_from(minutes).ok().filter(|m| *m < 24 * 60)?;
     match bytes[0] {
         b'+' => Some(minutes),
@@ -106,7 +107,7 @@ fn parse_offset(text: &str) -> Option<i32> {
     }
 }
 
-fn number(bytes: &[u8], at: usize, digits: usize) -> Option<i64> {
+fn parse_digits(bytes: &[u8], at: usize, digits: usize) -> Option<i64> {
     let slice = bytes.get(at..at + digits)?;
     slice.iter().try_fold(0i64, |sum, b| b.is_ascii_digit().then(|| sum * 10 + i64::from(b - b'0')))
 }
@@ -182,7 +183,7 @@ mod tests {
     }
 
     /// Reference implementation of the format.
-    fn defined(ms: i64) -> String {
+    fn reference_format(ms: i64) -> String {
         let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
         let (year, month, day) = civil_of_days(days);
         let (hour, minute, second) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60);
@@ -197,7 +198,7 @@ mod tests {
             whole in any::<bool>(),
         ) {
             let ms = if whole { ms / 1000 * 1000 } else { ms };
-            prop_assert_eq!(format_rfc3339_ms(ms), defined(ms));
+            prop_assert_eq!(format_rfc3339_ms(ms), reference_format(ms));
         }
 
         #[test]

@@ -15,14 +15,14 @@ use tracing::debug;
 use crate::register::{RegisterStore, WAITING_KEY};
 
 /// Shorter waits are normal and not worth a write to the masters' log.
-const WORTH_TELLING: Duration = Duration::from_secs(3);
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_THRESHOLD: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum length of a reason in characters.
-const MAX_REASON: usize = 1000;
+const MAX_REASON_CHARS: usize = 1000;
 
 /// What a stream can be stalled on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Awaited {
+pub(crate) enum StallReason {
     Source,
     Executors,
     Receivers,
@@ -31,7 +31,7 @@ pub(crate) enum Awaited {
     Sink,
 }
 
-impl Awaited {
+impl StallReason {
     fn name(self) -> &'static str {
         match self {
             Self::Source => "its source",
@@ -44,42 +44,42 @@ impl Awaited {
     }
 }
 
-struct Wait {
+struct Stall {
     since: Instant,
-    reason: Option<String>,
+    detail: Option<String>,
 }
 
 /// The current waits of one driver.
 #[derive(Clone, Default)]
-pub(crate) struct Waits(Arc<Mutex<BTreeMap<Awaited, Wait>>>);
+pub(crate) struct StallTracker(Arc<Mutex<BTreeMap<StallReason, Stall>>>);
 
-impl Waits {
+impl StallTracker {
     /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
-    pub(crate) fn begin(&self, what: Awaited) {
-        self.lock().entry(what).or_insert_with(|| Wait { since: Instant::now(), reason: None });
+    pub(crate) fn begin(&self, reason: StallReason) {
+        self.lock().entry(reason).or_insert_with(|| Stall { since: Instant::now(), detail: None });
     }
 
-    /// Sets the reason for a wait, or ends the wait if `amiss` is `None`.
-    pub(crate) fn set(&self, what: Awaited, amiss: Option<&str>) {
+    /// Sets the detail of a stall, or ends the stall if `detail` is `None`.
+    pub(crate) fn set(&self, reason: StallReason, detail: Option<&str>) {
         let mut all = self.lock();
-        let since = all.remove(&what).map_or_else(Instant::now, |wait| wait.since);
-        if let Some(reason) = amiss {
-            all.insert(what, Wait { since, reason: Some(reason.chars().take(MAX_REASON).collect()) });
+        let since = all.remove(&reason).map_or_else(Instant::now, |stall| stall.since);
+        if let Some(text) = detail {
+            all.insert(reason, Stall { since, detail: Some(text.chars().take(MAX_REASON_CHARS).collect()) });
         }
     }
 
     /// Keeps the register up to date. Readers trust it only for the running generation, so a dead driver needs no
     /// cleanup.
-    pub(crate) async fn tell(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
+    pub(crate) async fn run_reporter(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
         // The last value written. Unknown (`None`) after a failed write, which may still have been applied.
-        let mut told = Some(None);
+        let mut reported = Some(None);
         loop {
-            sleep(LOOK_INTERVAL).await;
-            let text = self.text();
-            if told.as_ref() != Some(&text) {
+            sleep(CHECK_INTERVAL).await;
+            let text = self.describe();
+            if reported.as_ref() != Some(&text) {
                 let document = json!({ "format": 1, "generation": generation, "for": text });
                 let written = store.note(WAITING_KEY, document.to_string().into_bytes()).await;
-                told = written
+                reported = written
                     .inspect_err(|error| debug!(%error, "failed to report a stall; will retry"))
                     .ok()
                     .map(|()| text);
@@ -87,18 +87,18 @@ impl Waits {
         }
     }
 
-    fn text(&self) -> Option<String> {
+    fn describe(&self) -> Option<String> {
         let all = self.lock();
-        let long = all.iter().filter(|(_, wait)| wait.since.elapsed() >= WORTH_TELLING);
+        let long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD);
         let texts: Vec<String> = long
-            .map(|(what, wait)| {
-                format!("{}: {}", what.name(), wait.reason.as_deref().unwrap_or("no answer yet"))
+            .map(|(reason, stall)| {
+                format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no answer yet"))
             })
             .collect();
         (!texts.is_empty()).then(|| texts.join("; and for "))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Awaited, Wait>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<StallReason, Stall>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -113,24 +113,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn long_waits_are_reported_until_they_end() {
-        let (register, waits) = (MemoryRegister::default(), Waits::default());
+        let (register, stalls) = (MemoryRegister::default(), StallTracker::default());
         let store = register.writer(register.next_generation());
-        let mut telling = Box::pin(waits.tell(&store, 1));
+        let mut reporter = Box::pin(stalls.run_reporter(&store, 1));
         let mut after = async |seconds| {
-            timeout(Duration::from_secs(seconds), &mut telling).await.unwrap_err();
+            timeout(Duration::from_secs(seconds), &mut reporter).await.unwrap_err();
             let written = store.read_note(WAITING_KEY).await.unwrap();
             serde_json::from_slice::<Value>(&written).ok().map(|document| document["for"].clone())
         };
-        waits.begin(Awaited::Sink);
+        stalls.begin(StallReason::Sink);
         assert_eq!(after(2).await, None, "a healthy stream writes nothing");
         assert_eq!(after(2).await.unwrap(), "its sink: no answer yet");
-        waits.set(Awaited::Sink, Some("full"));
-        waits.set(Awaited::Source, Some("away"));
-        waits.begin(Awaited::Source);
+        stalls.set(StallReason::Sink, Some("full"));
+        stalls.set(StallReason::Source, Some("away"));
+        stalls.begin(StallReason::Source);
         assert_eq!(after(1).await.unwrap(), "its sink: full");
         assert_eq!(after(3).await.unwrap(), "its source: away; and for its sink: full");
-        waits.set(Awaited::Sink, None);
-        waits.set(Awaited::Source, None);
+        stalls.set(StallReason::Sink, None);
+        stalls.set(StallReason::Source, None);
         assert_eq!(after(1).await, Some(Value::Null));
     }
 }

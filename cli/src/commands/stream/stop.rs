@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tepui_sdk::tepui::operator::DriverState;
-use tepui_streaming::submit::rest;
+use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
 
 use super::savepoint;
@@ -46,7 +46,7 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
         }
     }
     let mut spec = driver.spec.clone().unwrap_or_default();
-    rest(&mut spec);
+    publish_only(&mut spec);
     if drivers::has_ended(&driver) {
         client.submit_driver(spec).await.context("submit the final driver")?;
     } else {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::register::{OutputFile, Plan, Register, StateRefs};
 
-use super::task::SlotDone;
+use super::task::SlotResult;
 use crate::source::Position;
 
 /// Slot results that do not match the plan. This indicates a bug or a faulty executor, never bad data.
@@ -17,8 +17,8 @@ pub struct Inconsistent {
 }
 
 /// The outcome of a batch, after the slot results have been merged.
-pub(crate) struct Outcome {
-    pub(crate) done: Vec<SlotDone>,
+pub(crate) struct BatchOutcome {
+    pub(crate) results: Vec<SlotResult>,
     pub(crate) state: StateRefs,
     /// Output of closed windows, in addition to that of the slots.
     pub(crate) closed_output: Option<OutputFile>,
@@ -27,38 +27,38 @@ pub(crate) struct Outcome {
 }
 
 /// Checks that the results match `plan`: every slot exactly once, and every planned record accounted for.
-pub(crate) fn check_done(plan: &Plan, done: &[SlotDone]) -> Result<(), Inconsistent> {
-    let wrong = |detail: String| Err(Inconsistent { batch: plan.batch, detail });
+pub(crate) fn validate_results(plan: &Plan, results: &[SlotResult]) -> Result<(), Inconsistent> {
+    let inconsistent = |detail: String| Err(Inconsistent { batch: plan.batch, detail });
     let hash = plan.hash();
     let mut seen = BTreeSet::new();
-    for answer in done {
-        if answer.batch != plan.batch || answer.plan_hash != hash {
-            return wrong(format!("slot {} returned a result for a different plan", answer.slot));
+    for result in results {
+        if result.batch != plan.batch || result.plan_hash != hash {
+            return inconsistent(format!("slot {} returned a result for a different plan", result.slot));
         }
-        let ranges = usize::try_from(answer.slot).ok().and_then(|slot| plan.slots.get(slot));
-        let Some(ranges) = ranges.filter(|_| seen.insert(answer.slot)) else {
-            return wrong(format!("slot {} is unknown or has two results", answer.slot));
+        let ranges = usize::try_from(result.slot).ok().and_then(|slot| plan.slots.get(slot));
+        let Some(ranges) = ranges.filter(|_| seen.insert(result.slot)) else {
+            return inconsistent(format!("slot {} is unknown or has two results", result.slot));
         };
         let planned: u64 = ranges.iter().map(|range| range.records).sum();
-        if answer.records + answer.absent != planned {
-            return wrong(format!(
+        if result.records + result.absent != planned {
+            return inconsistent(format!(
                 "slot {} read {} records, {planned} were planned",
-                answer.slot, answer.records
+                result.slot, result.records
             ));
         }
     }
     if seen.len() != plan.slots.len() {
-        return wrong(format!("{} of {} slots returned a result", seen.len(), plan.slots.len()));
+        return inconsistent(format!("{} of {} slots returned a result", seen.len(), plan.slots.len()));
     }
     Ok(())
 }
 
 /// Returns the position after `register.plan` is committed, including the event times that its slots saw.
-pub(crate) fn position_after(register: &Register, done: &[SlotDone]) -> Position {
+pub(crate) fn position_after(register: &Register, results: &[SlotResult]) -> Position {
     let mut position = register.planned_position();
-    for (partition, newest_ms) in done.iter().flat_map(|answer| &answer.newest_ms) {
-        if let Some(at) = position.get_mut(partition) {
-            at.event_ms = at.event_ms.max(Some(*newest_ms));
+    for (partition, newest_ms) in results.iter().flat_map(|result| &result.newest_ms) {
+        if let Some(progress) = position.get_mut(partition) {
+            progress.event_ms = progress.event_ms.max(Some(*newest_ms));
         }
     }
     position
@@ -67,41 +67,45 @@ pub(crate) fn position_after(register: &Register, done: &[SlotDone]) -> Position
 /// Returns the register after `register.plan` has been committed, with `next` as the plan.
 pub(crate) fn next_register(
     register: &Register,
-    outcome: Outcome,
+    outcome: BatchOutcome,
     next: Option<Plan>,
 ) -> Result<Register, Inconsistent> {
     let expected = register.committed.batch + 1;
-    let wrong = |detail: &str| Inconsistent { batch: expected, detail: detail.to_owned() };
-    let plan = register.plan.as_ref().ok_or_else(|| wrong("there is no plan to commit"))?;
+    let inconsistent = |detail: &str| Inconsistent { batch: expected, detail: detail.to_owned() };
+    let plan = register.plan.as_ref().ok_or_else(|| inconsistent("there is no plan to commit"))?;
     if plan.batch != expected || next.as_ref().is_some_and(|n| n.batch != expected + 1) {
-        return Err(wrong("the plan's batch number is out of sequence"));
+        return Err(inconsistent("the plan's batch number is out of sequence"));
     }
-    check_done(plan, &outcome.done)?;
-    let mut following = register.clone();
-    let committed = &mut following.committed;
+    validate_results(plan, &outcome.results)?;
+    let mut updated = register.clone();
+    let committed = &mut updated.committed;
     committed.batch = plan.batch;
-    committed.position = position_after(register, &outcome.done);
+    committed.position = position_after(register, &outcome.results);
     committed.max_event_ms =
-        outcome.done.iter().map(|answer| answer.max_event_ms).max().flatten().max(committed.max_event_ms);
+        outcome.results.iter().map(|result| result.max_event_ms).max().flatten().max(committed.max_event_ms);
     // The watermark never moves backward, whatever the slots saw.
     committed.watermark_ms = committed.watermark_ms.max(outcome.watermark_ms);
     committed.state = outcome.state;
-    committed.outputs =
-        outcome.done.iter().filter_map(|answer| answer.output.clone()).chain(outcome.closed_output).collect();
-    let totals = &mut following.totals;
-    for answer in &outcome.done {
-        totals.records += answer.records;
-        totals.filtered += answer.filtered;
-        totals.dropped_late += answer.late;
-        totals.bad_records += answer.bad;
+    committed.outputs = outcome
+        .results
+        .iter()
+        .filter_map(|result| result.output.clone())
+        .chain(outcome.closed_output)
+        .collect();
+    let totals = &mut updated.totals;
+    for result in &outcome.results {
+        totals.records += result.records;
+        totals.filtered += result.filtered;
+        totals.dropped_late += result.late;
+        totals.bad_records += result.bad;
     }
     totals.windows_closed += outcome.windows_closed;
-    totals.output_rows += following.committed.outputs.iter().map(|file| file.rows).sum::<u64>();
-    totals.output_files += following.committed.outputs.len() as u64;
-    following.published = false;
-    following.finished = plan.end_of_input;
-    following.plan = if plan.end_of_input { None } else { next };
-    Ok(following)
+    totals.output_rows += updated.committed.outputs.iter().map(|file| file.rows).sum::<u64>();
+    totals.output_files += updated.committed.outputs.len() as u64;
+    updated.published = false;
+    updated.finished = plan.end_of_input;
+    updated.plan = if plan.end_of_input { None } else { next };
+    Ok(updated)
 }
 
 #[cfg(test)]
@@ -123,19 +127,19 @@ mod tests {
 
     fn plan(batch: u64) -> Plan {
         let range = |start, records| Range { file: "f".into(), start, end: start + records, records, crc: 0 };
-        let at = FilePosition { offset: 15, records: 15, size: 20, done: false, event_ms: None };
+        let position = FilePosition { offset: 15, records: 15, size: 20, done: false, event_ms: None };
         Plan {
             batch,
             batch_time_ms: 0,
             records: 15,
             end_of_input: false,
             slots: vec![vec![range(0, 10)], vec![range(10, 5)]],
-            after: Position::from([("f".to_owned(), at)]),
+            after: Position::from([("f".to_owned(), position)]),
         }
     }
 
-    fn done(slot: u32, records: u64) -> SlotDone {
-        SlotDone {
+    fn done(slot: u32, records: u64) -> SlotResult {
+        SlotResult {
             generation: 1,
             batch: 1,
             plan_hash: plan(1).hash(),
@@ -154,9 +158,9 @@ mod tests {
         }
     }
 
-    fn outcome(done: Vec<SlotDone>) -> Outcome {
+    fn outcome(results: Vec<SlotResult>) -> BatchOutcome {
         let state = StateRefs::default();
-        Outcome { done, state, closed_output: None, windows_closed: 3, watermark_ms: Some(90) }
+        BatchOutcome { results, state, closed_output: None, windows_closed: 3, watermark_ms: Some(90) }
     }
 
     #[test]
@@ -173,9 +177,9 @@ mod tests {
 
     #[test]
     fn slot_results_must_match_the_plan() {
-        let other_plan = SlotDone { plan_hash: "x".into(), ..done(1, 5) };
-        let other_batch = SlotDone { batch: 2, ..done(1, 5) };
-        for (answers, detail) in [
+        let other_plan = SlotResult { plan_hash: "x".into(), ..done(1, 5) };
+        let other_batch = SlotResult { batch: 2, ..done(1, 5) };
+        for (results, detail) in [
             (vec![done(0, 10)], "1 of 2 slots returned a result"),
             (vec![done(0, 10), done(0, 10)], "slot 0 is unknown or has two results"),
             (vec![done(0, 10), done(2, 5)], "slot 2 is unknown"),
@@ -183,17 +187,17 @@ mod tests {
             (vec![done(0, 10), other_plan], "slot 1 returned a result for a different plan"),
             (vec![done(0, 10), other_batch], "slot 1 returned a result for a different plan"),
         ] {
-            let error = next_register(&register(), outcome(answers), None).unwrap_err();
+            let error = next_register(&register(), outcome(results), None).unwrap_err();
             assert!(error.detail.contains(detail), "{error}");
         }
     }
 
     #[test]
     fn plans_must_be_consecutive() {
-        let answers = || vec![done(0, 10), done(1, 5)];
-        assert!(next_register(&register(), outcome(answers()), Some(plan(3))).is_err());
+        let results = || vec![done(0, 10), done(1, 5)];
+        assert!(next_register(&register(), outcome(results()), Some(plan(3))).is_err());
         let unplanned = Register { plan: None, ..register() };
-        assert!(next_register(&unplanned, outcome(answers()), None).is_err());
+        assert!(next_register(&unplanned, outcome(results()), None).is_err());
     }
 
     #[test]

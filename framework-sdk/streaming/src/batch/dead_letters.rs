@@ -14,7 +14,7 @@ use crate::job::Job;
 use crate::names;
 
 /// Maximum number of dead letters per slot. With more, the input is probably not what the job expects.
-const MAX_LINES: u64 = 10_000;
+const MAX_DEAD_LETTERS: u64 = 10_000;
 
 #[derive(Serialize)]
 struct DeadLetter<'a> {
@@ -38,8 +38,10 @@ impl DeadLetters {
     /// # Errors
     /// If the slot has too many dead letters.
     pub(super) fn add(&mut self, file: &str, offset: u64, reason: &str, record: &[u8]) -> Result<(), String> {
-        if self.count == MAX_LINES {
-            return Err(format!("{reason}; the limit of {MAX_LINES} dead letters per slot is reached"));
+        if self.count == MAX_DEAD_LETTERS {
+            return Err(format!(
+                "{reason}; the limit of {MAX_DEAD_LETTERS} dead letters per slot is reached"
+            ));
         }
         let record = String::from_utf8_lossy(record);
         let record = record.trim_matches(['\r', '\n']);
@@ -55,21 +57,21 @@ impl DeadLetters {
         if self.count == 0 {
             return Ok(());
         }
-        let (folder, staging) = (job.checkpoint.dead_letter_folder(), job.checkpoint.state_folder());
-        let target = folder.path.join(format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot));
-        if let Some(bucket) = &folder.bucket {
-            return bucket.put_first(&target, &self.lines).map_err(FileFault::io("publish", &target));
+        let (dir, staging) = (job.checkpoint.dead_letter_dir(), job.checkpoint.state_dir());
+        let target = dir.path.join(format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot));
+        if let Some(bucket) = &dir.bucket {
+            return bucket.put_if_absent(&target, &self.lines).map_err(FileFault::io("publish", &target));
         }
-        disk.make_folder(&folder.path)?;
+        disk.create_dir(&dir.path)?;
         // Stage in the state directory, where orphans are swept.
         let name = names::unique(task.batch, task.generation, "letters");
         disk.write_new(&staging, &name, &self.lines)?;
         let staged = staging.path.join(name);
-        match disk.name_new(&staged, &target) {
+        match disk.link_new(&staged, &target) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(FileFault::io("publish", &target)(error));
             }
-            _ => disk.sync_folder(&folder.path)?,
+            _ => disk.sync_dir(&dir.path)?,
         }
         remove_if_present(&staged)
     }

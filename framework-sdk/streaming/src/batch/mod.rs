@@ -6,7 +6,7 @@
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
 //! dead_letters.rs  stores a slot's bad records
 //! commit.rs        slot results → next register (pure)
-//! pressure.rs      back-pressure: the size limit of the next batch (pure)
+//! backpressure.rs  back-pressure: the size limit of the next batch (pure)
 //! ```
 
 mod commit;
@@ -17,7 +17,7 @@ pub(crate) mod slot;
 mod task;
 
 pub use commit::Inconsistent;
-pub(crate) use commit::{Outcome, check_done, next_register, position_after};
+pub(crate) use commit::{BatchOutcome, next_register, position_after, validate_results};
 pub(crate) use plan::plan_next;
 pub use task::SlotFailure;
-pub(crate) use task::{SlotDone, SlotTask};
+pub(crate) use task::{SlotResult, SlotTask};

@@ -14,18 +14,18 @@ pub(crate) fn plan_next(
 ) -> Option<Plan> {
     let records: u64 = scan.chunks.iter().map(|chunk| chunk.ends.len() as u64).sum();
     let end_of_input = records == 0 && finite && scan.exhausted;
-    if records == 0 && !end_of_input && !scan.remember {
+    if records == 0 && !end_of_input && !scan.must_commit {
         return None;
     }
     let after: Position = scan.chunks.iter().map(|chunk| (chunk.file.clone(), chunk.after.clone())).collect();
     let slots = u64::from(slots).min(records);
     let bounds = |slot: u64| (slot * records / slots, (slot + 1) * records / slots);
-    let slots = (0..slots).map(|slot| cut(&scan.chunks, bounds(slot))).collect();
+    let slots = (0..slots).map(|slot| slot_ranges(&scan.chunks, bounds(slot))).collect();
     Some(Plan { batch, batch_time_ms, records, end_of_input, slots, after })
 }
 
 /// Returns the ranges that cover records `first..last`, numbered across all chunks.
-fn cut(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
+fn slot_ranges(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
     let mut ranges = SlotRanges::new();
     let mut before = 0;
     for chunk in chunks {
@@ -36,7 +36,7 @@ fn cut(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
         if from == to {
             continue;
         }
-        let at = |record: u64| match record {
+        let offset_of = |record: u64| match record {
             0 => 0,
             _ => usize::try_from(record - 1)
                 .ok()
@@ -44,7 +44,7 @@ fn cut(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
                 .copied()
                 .unwrap_or(chunk.data.len()),
         };
-        let (start, end) = (at(from), at(to));
+        let (start, end) = (offset_of(from), offset_of(to));
         let mut crc = flate2::Crc::new();
         crc.update(chunk.data.get(start..end).unwrap_or_default());
         ranges.push(Range {
@@ -67,15 +67,15 @@ mod tests {
 
     fn chunk(file: usize, start: u64, lengths: &[usize]) -> Chunk {
         let mut ends = Vec::new();
-        let mut at = 0;
+        let mut offset = 0;
         for length in lengths {
-            at += length;
-            ends.push(at);
+            offset += length;
+            ends.push(offset);
         }
         let records = ends.len() as u64;
         let after =
-            FilePosition { offset: start + at as u64, records, size: 1000, done: true, event_ms: None };
-        let data = (0..at).map(|i| u8::try_from(i % 251).unwrap()).collect();
+            FilePosition { offset: start + offset as u64, records, size: 1000, done: true, event_ms: None };
+        let data = (0..offset).map(|i| u8::try_from(i % 251).unwrap()).collect();
         Chunk { file: format!("f{file}"), start, data, ends, after }
     }
 
@@ -88,8 +88,8 @@ mod tests {
         assert_eq!(plan.after.len(), 1);
         let unfinished = Scan { chunks: Vec::new(), exhausted: false, ..Scan::default() };
         assert_eq!(plan_next(1, &unfinished, 4, true, 0), None);
-        let begun = Scan { remember: true, ..unfinished };
-        let plan = plan_next(1, &begun, 4, false, 0).unwrap();
+        let started = Scan { must_commit: true, ..unfinished };
+        let plan = plan_next(1, &started, 4, false, 0).unwrap();
         assert!(!plan.end_of_input && plan.slots.is_empty());
     }
 

@@ -32,16 +32,16 @@ pub(crate) fn next_limit(job: &Job, limit: u64, batches: &[BatchStats]) -> u64 {
     let Some((last, before)) = batches.split_last() else { return limit };
     let target_ms = u64::try_from(pressure.target.as_millis()).unwrap_or(u64::MAX).max(1);
     // A batch is planned while the previous one runs, so its size may lag the limit by one growth step.
-    let is_full = |one: &BatchStats| one.records.saturating_mul(4) >= limit.saturating_mul(3);
+    let is_full = |batch: &BatchStats| batch.records.saturating_mul(4) >= limit.saturating_mul(3);
     if last.records == 0 || (!is_full(last) && last.ms <= target_ms) {
         return limit;
     }
     let (now, target) = (limit as f64, target_ms as f64);
-    let took = |one: &BatchStats| one.ms.max(1) as f64;
-    let fits = |one: &BatchStats| one.records as f64 * target / took(one);
+    let took = |batch: &BatchStats| batch.ms.max(1) as f64;
+    let fits = |batch: &BatchStats| batch.records as f64 * target / took(batch);
     let behind =
-        batches.iter().fold(0.0, |behind: f64, one| (behind + one.ms as f64 - target).clamp(0.0, target));
-    let trend = before.last().filter(|one| is_full(one)).map_or(0.0, |one| fits(last) - fits(one));
+        batches.iter().fold(0.0, |behind: f64, batch| (behind + batch.ms as f64 - target).clamp(0.0, target));
+    let trend = before.last().filter(|batch| is_full(batch)).map_or(0.0, |batch| fits(last) - fits(batch));
     let wanted = now
         - pressure.proportional * (now - fits(last))
         - pressure.integral * behind * last.records as f64 / took(last)
@@ -78,13 +78,13 @@ mod tests {
 
     /// Simulates batches, each planned while the previous one runs. Returns the limit after each, and the duration of
     /// the last.
-    fn run(job: &Job, first: u64, count: usize, took_ms: impl Fn(usize, u64) -> u64) -> (Vec<u64>, u64) {
+    fn run(job: &Job, first: u64, count: usize, duration_ms: impl Fn(usize, u64) -> u64) -> (Vec<u64>, u64) {
         let (mut planned, mut batches) = (VecDeque::from([first]), Vec::new());
         let (mut limit, mut limits, mut last_ms) = (first, Vec::new(), 0);
         for number in 0..count {
             planned.push_back(limit);
             let records = planned.pop_front().unwrap();
-            last_ms = took_ms(number, records);
+            last_ms = duration_ms(number, records);
             batches.push(stats(records, last_ms));
             let excess = batches.len().saturating_sub(MAX_STATS);
             batches.drain(..excess);
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn steers_towards_the_target_within_bounds() {
         let job = small();
-        for (limit, batches, next, why) in [
+        for (limit, batches, next, case) in [
             (400, &[(400, 100)][..], 400, "on target"),
             (400, &[(400, 90)], 445, "slightly faster than the target"),
             (400, &[(400, 200)], 200, "twice as slow"),
@@ -115,7 +115,7 @@ mod tests {
             (400, &[], 400, "no history"),
         ] {
             let batches: Vec<_> = batches.iter().map(|(records, ms)| stats(*records, *ms)).collect();
-            assert_eq!(next_limit(&job, limit, &batches), next, "{why}");
+            assert_eq!(next_limit(&job, limit, &batches), next, "{case}");
         }
     }
 
@@ -134,15 +134,16 @@ mod tests {
     #[test]
     fn recovery_from_a_long_stall_is_as_fast_as_from_a_short_one() {
         let job = job("max_records = 1000000", "target_ms = 1000\nmin_records = 100");
-        let back_after = |stall: usize| {
-            let took_ms = |number: usize, records: u64| if number < stall { 30_000 } else { records / 20 };
-            let (limits, _) = run(&job, 20_000, stall + 100, took_ms);
+        let batches_to_recover = |stall: usize| {
+            let duration_ms =
+                |number: usize, records: u64| if number < stall { 30_000 } else { records / 20 };
+            let (limits, _) = run(&job, 20_000, stall + 100, duration_ms);
             assert_eq!(limits[stall - 1], 100);
             limits[stall..].iter().position(|limit| *limit >= 18_000)
         };
-        let short = back_after(20);
+        let short = batches_to_recover(20);
         assert!(short.is_some());
-        assert_eq!([back_after(50), back_after(500)], [short; 2]);
+        assert_eq!([batches_to_recover(50), batches_to_recover(500)], [short; 2]);
     }
 
     #[test]

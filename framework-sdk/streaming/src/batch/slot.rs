@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 
 use super::dead_letters::DeadLetters;
-use super::task::{SlotDone, SlotFailure, SlotTask};
+use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::files::Disk;
 use crate::job::{Input, Job, OnBadRecord, Operator};
 use crate::names;
-use crate::ops::{Aggregator, Observed, Pipeline, Tally};
-use crate::place::Place;
+use crate::ops::{Aggregator, Observed, PartialAggregates, Pipeline};
+use crate::place::StorageLocation;
 use crate::sink::files::FileSink;
-use crate::sink::{Encoded, refusal};
-use crate::source::decode::{Decoder, Row};
+use crate::sink::{EncodedRows, rejection_reason};
+use crate::source::decode::{CsvDecoder, Row};
 use crate::source::kafka::{Message, MessageDecoder};
 use crate::source::range::RangeData;
-use crate::source::{Piece, Range, RangeReader, SourceError};
+use crate::source::{Range, RangeReader, RawRecords, SourceError};
 use crate::state::{self, StateError};
 use crate::value::Value;
 
@@ -25,17 +25,17 @@ pub(crate) struct SlotRunner {
     job: Job,
     pipeline: Pipeline,
     /// Whether one record can become several.
-    multiplies: bool,
+    fans_out: bool,
     aggregator: Option<Aggregator>,
     reader: RangeReader,
     sink: FileSink,
-    state_folder: Place,
+    state_dir: StorageLocation,
     disk: Disk,
 }
 
 /// The results of a slot so far.
 #[derive(Default)]
-struct Progress {
+struct SlotProgress {
     records: u64,
     absent: u64,
     bytes: u64,
@@ -45,23 +45,23 @@ struct Progress {
     max_event_ms: Option<i64>,
     newest_ms: BTreeMap<String, i64>,
     dead_letters: DeadLetters,
-    groups: Tally,
-    output: Encoded,
+    groups: PartialAggregates,
+    output: EncodedRows,
     /// Output rows of the last record. The buffer is reused to avoid an allocation per record.
-    made: Vec<Vec<Value>>,
+    rows: Vec<Vec<Value>>,
 }
 
 impl SlotRunner {
     pub(crate) fn new(job: &Job, disk: Disk) -> Self {
-        let multiplies = |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_));
+        let fans_out = |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_));
         Self {
             job: job.clone(),
             pipeline: Pipeline::new(job),
-            multiplies: job.operators.iter().any(multiplies),
+            fans_out: job.operators.iter().any(fans_out),
             aggregator: Aggregator::new(job),
             reader: RangeReader::new(job),
             sink: FileSink::new(job, disk),
-            state_folder: job.checkpoint.state_folder(),
+            state_dir: job.checkpoint.state_dir(),
             disk,
         }
     }
@@ -70,18 +70,20 @@ impl SlotRunner {
     ///
     /// # Errors
     /// Transient failures may be retried. Others are caused by the data or the job.
-    pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotDone, SlotFailure> {
-        let mut progress = Progress::default();
+    pub(crate) fn run(&mut self, task: &SlotTask) -> Result<SlotResult, SlotFailure> {
+        let mut progress = SlotProgress::default();
         self.pipeline
             .refresh()
-            .map_err(|fault| SlotFailure { message: fault.message, transient: fault.transient })?;
+            .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
         for range in &task.ranges {
             let (mut at, mut records) = (range.start, 0);
             while at < range.end {
                 let piece = self.reader.read(range, &mut at).map_err(source_failure)?;
                 records += match &piece {
-                    Piece::Lines(content) => self.lines(range, content, task, &mut progress)?,
-                    Piece::Messages(messages) => self.messages(range, messages, task, &mut progress)?,
+                    RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
+                    RawRecords::Messages(messages) => {
+                        self.process_messages(range, messages, task, &mut progress)?
+                    }
                 };
             }
             progress.records += records;
@@ -95,14 +97,14 @@ impl SlotRunner {
         let groups = progress.groups.into_groups();
         if !groups.is_empty() {
             let name = names::unique(task.batch, task.generation, &format!("delta{:05}", task.slot));
-            let written = state::write(self.disk, &self.state_folder, &name, &groups);
+            let written = state::write(self.disk, &self.state_dir, &name, &groups);
             delta = Some(written.map_err(state_failure)?);
         }
         let output = self
             .sink
             .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
-        Ok(SlotDone {
+        Ok(SlotResult {
             generation: task.generation,
             batch: task.batch,
             plan_hash: task.plan_hash.clone(),
@@ -122,52 +124,53 @@ impl SlotRunner {
     }
 
     /// Processes messages and returns their number.
-    fn messages(
+    fn process_messages(
         &self,
         range: &Range,
         messages: &[Message],
         task: &SlotTask,
-        progress: &mut Progress,
+        progress: &mut SlotProgress,
     ) -> Result<u64, SlotFailure> {
-        let (format, taken) = match &self.job.source.input {
+        let (format, parts) = match &self.job.source.input {
             Input::Kafka(topic) => (topic.format, &topic.taken),
             Input::Received(receiver) => (receiver.format, &receiver.taken),
             Input::Files(_) | Input::Generator(_) => return Ok(0),
         };
-        let decoder = MessageDecoder::new(&self.job.source, format, taken);
+        let decoder = MessageDecoder::new(&self.job.source, format, parts);
         let mut newest_ms = None;
         for message in messages {
             progress.bytes += message.bytes();
             let decoded = decoder.decode(message).and_then(|row| {
                 let event_ms = row.event_ms;
-                self.row(row, task, progress)?;
+                self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
                 Ok(())
             });
             if let Err(detail) = decoded {
                 let (partition, offset) = (range.file.clone(), message.offset);
-                self.bad_record(&partition, offset, detail, message.text(), progress)
+                self.handle_bad_record(&partition, offset, detail, message.text(), progress)
                     .map_err(|detail| SourceError::BadMessage { partition, offset, detail })
                     .map_err(source_failure)?;
             }
-            self.have_room(progress)?;
+            self.check_output_size(progress)?;
         }
         if let Some(newest_ms) = newest_ms {
-            let known = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
-            *known = newest_ms.max(*known);
+            let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
+            *latest_ms = newest_ms.max(*latest_ms);
         }
         Ok(messages.len() as u64)
     }
 
     /// Processes CSV lines and returns the number of records, which must match the plan.
-    fn lines(
+    fn process_lines(
         &self,
         range: &Range,
         content: &RangeData,
         task: &SlotTask,
-        progress: &mut Progress,
+        progress: &mut SlotProgress,
     ) -> Result<u64, SlotFailure> {
-        let decoder = Decoder::new(&self.job.source, &range.file, &content.header).map_err(source_failure)?;
+        let decoder =
+            CsvDecoder::new(&self.job.source, &range.file, &content.header).map_err(source_failure)?;
         let mut reader =
             csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(content.data.as_slice());
         let mut record = csv::ByteRecord::new();
@@ -182,7 +185,7 @@ impl SlotRunner {
                     return Err(SlotFailure::fatal(format!("{}, byte {offset}: {error}", range.file)));
                 }
             }
-            let decoded = decoder.decode(&record).and_then(|row| self.row(row, task, progress));
+            let decoded = decoder.decode(&record).and_then(|row| self.process_row(row, task, progress));
             match decoded {
                 Ok(()) => {}
                 Err(detail) => {
@@ -192,12 +195,12 @@ impl SlotRunner {
                     let before = text.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
                     let (text, offset) = (&text[before..], offset + before as u64);
                     let file = range.file.clone();
-                    self.bad_record(&file, offset, detail, text, progress)
+                    self.handle_bad_record(&file, offset, detail, text, progress)
                         .map_err(|detail| SourceError::BadRecord { file, offset, detail })
                         .map_err(source_failure)?;
                 }
             }
-            self.have_room(progress)?;
+            self.check_output_size(progress)?;
         }
         if records != range.records {
             let detail = format!("{} records planned, {records} found", range.records);
@@ -208,9 +211,9 @@ impl SlotRunner {
 
     /// Fails the slot if split or function output takes too much memory. The output is buffered until the slot ends and
     /// a plan is never re-split, so an executor that ran out of memory would do so on every retry.
-    fn have_room(&self, progress: &Progress) -> Result<(), SlotFailure> {
+    fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
-        if !self.multiplies || (progress.output.text.len() as u64) < mib << 19 {
+        if !self.fans_out || (progress.output.text.len() as u64) < mib << 19 {
             return Ok(());
         }
         Err(SlotFailure::fatal(format!(
@@ -222,13 +225,13 @@ impl SlotRunner {
     ///
     /// # Errors
     /// The reason, if the job is to fail.
-    fn bad_record(
+    fn handle_bad_record(
         &self,
         file: &str,
         offset: u64,
         detail: String,
         text: &[u8],
-        progress: &mut Progress,
+        progress: &mut SlotProgress,
     ) -> Result<(), String> {
         progress.bad += 1;
         match self.job.source.on_bad_record {
@@ -238,19 +241,19 @@ impl SlotRunner {
         }
     }
 
-    fn row(&self, row: Row, task: &SlotTask, progress: &mut Progress) -> Result<(), String> {
+    fn process_row(&self, row: Row, task: &SlotTask, progress: &mut SlotProgress) -> Result<(), String> {
         let Row { values, event_ms } = row;
-        let mut made = std::mem::take(&mut progress.made);
-        made.clear();
-        let applied = self.pipeline.apply(values, &mut made);
-        let taken = applied.and_then(|()| self.take(&made, event_ms, task, progress));
-        progress.made = made;
-        taken
+        let mut rows = std::mem::take(&mut progress.rows);
+        rows.clear();
+        let applied = self.pipeline.apply(values, &mut rows);
+        let added = applied.and_then(|()| self.add_rows(&rows, event_ms, task, progress));
+        progress.rows = rows;
+        added
     }
 
     /// Rejects an event time far in the future. The watermark is monotonic, so one such record would close all windows
     /// permanently.
-    fn is_not_ahead(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), String> {
+    fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), String> {
         if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
             && event_ms > now_ms
             && let (Some(_), Some(time)) = (&self.aggregator, &self.job.source.event_time)
@@ -265,43 +268,45 @@ impl SlotRunner {
     }
 
     /// Adds all the rows produced from one record, or none of them.
-    fn take(
+    fn add_rows(
         &self,
-        made: &[Vec<Value>],
+        rows: &[Vec<Value>],
         event_ms: Option<i64>,
         task: &SlotTask,
-        progress: &mut Progress,
+        progress: &mut SlotProgress,
     ) -> Result<(), String> {
-        let own_time = event_ms.filter(|_| self.aggregator.is_some()).map(Value::Time);
-        let refused = |value: &Value| refusal(self.job.sink.format, value);
-        for values in made {
+        let event_time = event_ms.filter(|_| self.aggregator.is_some()).map(Value::Time);
+        let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
+        for values in rows {
             let reason = match &self.aggregator {
-                Some(aggregator) => {
-                    aggregator.used().map(|index| &values[index]).chain(&own_time).find_map(refused)
-                }
-                None => values.iter().find_map(refused),
+                Some(aggregator) => aggregator
+                    .input_columns()
+                    .map(|index| &values[index])
+                    .chain(&event_time)
+                    .find_map(rejection_of),
+                None => values.iter().find_map(rejection_of),
             };
             if let Some(reason) = reason {
                 return Err(reason.to_owned());
             }
         }
         // Check filtered records too, since their event time also advances the watermark.
-        self.is_not_ahead(event_ms, task)?;
-        progress.filtered += u64::from(made.is_empty());
+        self.check_event_time(event_ms, task)?;
+        progress.filtered += u64::from(rows.is_empty());
         match (&self.aggregator, event_ms) {
             (Some(aggregator), Some(event_ms)) => {
                 // The rows share their record's event time, so either all are late or none is.
                 let mut observed = Observed::Added;
-                for values in made {
+                for values in rows {
                     observed = aggregator
                         .observe(&mut progress.groups, values, event_ms, task.watermark_ms)
                         .map_err(|overflow| overflow.to_string())?;
                 }
                 progress.late += u64::from(observed == Observed::Late);
             }
-            (Some(_), None) if !made.is_empty() => return Err("the record has no event time".to_owned()),
+            (Some(_), None) if !rows.is_empty() => return Err("the record has no event time".to_owned()),
             (Some(_), None) => {}
-            (None, _) => made.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
+            (None, _) => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
         }
         progress.max_event_ms = progress.max_event_ms.max(event_ms);
         Ok(())
@@ -322,12 +327,12 @@ mod tests {
 
     #[test]
     fn output_that_exceeds_executor_memory_fails_the_slot() {
-        let folder = tempfile::tempdir().unwrap();
-        let (shown, words) = (folder.path().display(), "a ".repeat(2000));
+        let dir = tempfile::tempdir().unwrap();
+        let (root, words) = (dir.path().display(), "a ".repeat(2000));
         let job = Job::from_toml_str(&format!(
             "name = 'a'\noperators = [{{ map = \"'{words}'\", as = 'text' }}, {{ split = {{ column = 'text' }} }}]\n\
-             [source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '{shown}/out'\n\
-             [checkpoint]\npath = '{shown}/state'\n[executors]\nmem = 16\n"
+             [source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = '{root}/out'\n\
+             [checkpoint]\npath = '{root}/state'\n[executors]\nmem = 16\n"
         ))
         .unwrap();
         FileSink::new(&job, Disk::VOLATILE).prepare().unwrap();

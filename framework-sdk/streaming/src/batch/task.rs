@@ -25,7 +25,7 @@ pub(crate) struct SlotTask {
 
 /// The result of a successful attempt. It takes effect only if a commit references it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotDone {
+pub(crate) struct SlotResult {
     pub(crate) generation: u64,
     pub(crate) batch: u64,
     pub(crate) plan_hash: String,

@@ -19,16 +19,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::error::EngineError;
-use super::history::History;
+use super::history::BatchHistory;
 use super::merge::Merger;
 use super::probe::{Point, Probe};
 use super::publisher::Publisher;
-use crate::batch::{self, Outcome, SlotDone, SlotFailure, SlotTask, plan_next, pressure};
-use crate::environment::Orders;
+use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, plan_next, pressure};
+use crate::environment::DriverOptions;
 use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::names;
-use crate::ops::{Aggregator, followed_ms, watermark_ms};
+use crate::ops::{Aggregator, watermark_event_ms, watermark_ms};
 use crate::register::{
     self, BatchStats, CasOutcome, DriverAddress, Plan, Register, RegisterStore, StateRefs, StoreError,
 };
@@ -36,16 +36,16 @@ use crate::savepoint::{Savepoint, SavepointError};
 use crate::shared;
 use crate::sink::files::FileSink;
 use crate::source::scout::ScanLimits;
-use crate::source::{Scan, Scout, SourceError, listing};
-use crate::state::{Shards, StateError};
-use crate::waits::{Awaited, Waits};
+use crate::source::{Scan, SourceError, SplitEnumerator, listing};
+use crate::state::{ShardedState, StateError};
+use crate::waits::{StallReason, StallTracker};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
-const MAX_CLAIMS: u32 = 100;
+const MAX_CLAIM_ATTEMPTS: u32 = 100;
 /// Maximum length in characters of an error or warning stored in the register.
-const MAX_TROUBLE: usize = 1000;
+const MAX_ERROR_CHARS: usize = 1000;
 /// Timeout for storing the last error while the driver exits.
-const FAREWELL: Duration = Duration::from_secs(5);
+const LAST_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The slots of one planned batch, to be run on any executor.
 #[derive(Clone, Debug)]
@@ -56,13 +56,13 @@ pub(crate) struct BatchWork {
 }
 
 /// Runs slots, retrying them on other executors if necessary.
-pub(crate) trait Slots: Send {
+pub(crate) trait SlotExecutor: Send {
     /// Returns one result per task, or a failure that no retry will fix.
     fn run(
         &mut self,
         work: BatchWork,
-        waits: &Waits,
-    ) -> impl Future<Output = Result<Vec<SlotDone>, SlotFailure>> + Send;
+        stalls: &StallTracker,
+    ) -> impl Future<Output = Result<Vec<SlotResult>, SlotFailure>> + Send;
 
     /// Returns a warning if some executors are unable to work.
     fn warning(&self) -> Option<String> {
@@ -71,7 +71,7 @@ pub(crate) trait Slots: Send {
 }
 
 /// The dependencies of an engine.
-pub(crate) struct Setup<S, X, P> {
+pub(crate) struct EngineSetup<S, X, P> {
     pub(crate) job: Job,
     pub(crate) store: S,
     pub(crate) slots: X,
@@ -80,41 +80,41 @@ pub(crate) struct Setup<S, X, P> {
     pub(crate) generation: u64,
     /// The address at which executors connect to this driver.
     pub(crate) address: Option<String>,
-    pub(crate) orders: Orders,
+    pub(crate) options: DriverOptions,
 }
 
 /// Runs one job as one driver generation.
 pub(crate) struct Engine<S, X, P> {
-    setup: Setup<S, X, P>,
+    setup: EngineSetup<S, X, P>,
     sink: FileSink,
     publisher: Publisher,
-    scout: Scout,
+    enumerator: SplitEnumerator,
     /// Keyed state, once loaded. `None` if the job does not aggregate.
-    shards: Option<Shards>,
+    shards: Option<ShardedState>,
     register: Register,
     version: u64,
     /// Files that the register's last encoding refers to.
     spilled: Vec<String>,
-    history: History,
-    waits: Waits,
+    history: BatchHistory,
+    stalls: StallTracker,
     /// How late the current batch started, in milliseconds.
     delay_ms: u64,
 }
 
-impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
-    pub(crate) fn new(setup: Setup<S, X, P>) -> Self {
+impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
+    pub(crate) fn new(setup: EngineSetup<S, X, P>) -> Self {
         let job = &setup.job;
         let sink = FileSink::new(job, setup.disk);
         Self {
             publisher: Publisher::new(job, &sink, setup.disk),
             sink,
-            scout: Scout::new(job),
+            enumerator: SplitEnumerator::new(job),
             shards: None,
             register: Register::new(job),
             version: 0,
             spilled: Vec::new(),
-            history: History::default(),
-            waits: Waits::default(),
+            history: BatchHistory::default(),
+            stalls: StallTracker::default(),
             delay_ms: 0,
             setup,
         }
@@ -126,23 +126,22 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     /// # Errors
     /// If a newer generation exists, or the register belongs to another job.
     pub(crate) async fn claim(&mut self) -> Result<bool, EngineError> {
-        let (sink, disk, folder) =
-            (self.sink.clone(), self.setup.disk, self.setup.job.checkpoint.state_folder());
+        let (sink, disk, dir) = (self.sink.clone(), self.setup.disk, self.setup.job.checkpoint.state_dir());
         blocking(move || {
             sink.prepare()?;
-            disk.prepare(&folder)
+            disk.prepare(&dir)
         })
         .await??;
-        for _ in 0..MAX_CLAIMS {
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
             let (version, mut register) = match self.setup.store.get().await? {
-                None => (0, self.begin().await?),
+                None => (0, self.initial_register().await?),
                 Some(found) => (found.version, self.decode(found.value).await?),
             };
-            let mine = self.setup.generation;
-            if register.generation > mine {
-                return Err(EngineError::Fenced { mine, current: register.generation });
+            let own_generation = self.setup.generation;
+            if register.generation > own_generation {
+                return Err(EngineError::Fenced { mine: own_generation, current: register.generation });
             }
-            register.generation = mine;
+            register.generation = own_generation;
             (register.trouble, register.warning) = (None, None);
             register.guarantee = Some(self.setup.job.guarantee().to_string());
             let kind = match self.setup.job.source.input {
@@ -154,23 +153,23 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             register.source_kind = Some(kind.to_owned());
             register.driver = match self.setup.address.clone() {
                 Some(address) => {
-                    let mark = self.leave_mark(&register).await?;
-                    Some(DriverAddress { address, generation: mine, mark })
+                    let mark = self.write_sentinels(&register).await?;
+                    Some(DriverAddress { address, generation: own_generation, mark })
                 }
                 None => None,
             };
             let (bytes, spilled) = self.encode(&register).await?;
             match self.setup.store.cas(version, bytes).await? {
                 CasOutcome::Ok { version } => {
-                    info!(generation = mine, batch = register.committed.batch, "register claimed");
-                    self.adopt(register, version, spilled);
+                    info!(generation = own_generation, batch = register.committed.batch, "register claimed");
+                    self.set_register(register, version, spilled);
                     return Ok(self.register.finished);
                 }
                 CasOutcome::Conflict { version } => {
                     debug!(version, "register changed while it was being claimed")
                 }
                 CasOutcome::Fenced { generation } => {
-                    return Err(EngineError::Fenced { mine, current: generation });
+                    return Err(EngineError::Fenced { mine: own_generation, current: generation });
                 }
             }
         }
@@ -178,21 +177,23 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     }
 
     // This takes effect only when the register is created, which happens once. So a savepoint is never restored twice.
-    async fn begin(&self) -> Result<Register, EngineError> {
+    async fn initial_register(&self) -> Result<Register, EngineError> {
         let (job, generation, disk) = (self.setup.job.clone(), self.setup.generation, self.setup.disk);
-        let Some(from) = self.setup.orders.from.clone() else { return Ok(Register::begin(&job)) };
-        Ok(blocking(move || Savepoint::open(&from)?.begin(&job, generation, disk)).await??)
+        let Some(savepoint) = self.setup.options.savepoint.clone() else {
+            return Ok(Register::initial(&job));
+        };
+        Ok(blocking(move || Savepoint::open(&savepoint)?.restore(&job, generation, disk)).await??)
     }
 
     /// Writes the sentinel files by which executors verify the shared directories. A driver that runs no batches needs
     /// none.
-    async fn leave_mark(&self, register: &Register) -> Result<Option<String>, EngineError> {
-        if register.finished || self.setup.orders.rests {
+    async fn write_sentinels(&self, register: &Register) -> Result<Option<String>, EngineError> {
+        if register.finished || self.setup.options.publish_only {
             return Ok(None);
         }
         let (job, disk, generation) = (self.setup.job.clone(), self.setup.disk, self.setup.generation);
         let batch = register.committed.batch;
-        Ok(Some(blocking(move || shared::leave_mark(&job, disk, batch, generation)).await??))
+        Ok(Some(blocking(move || shared::write_sentinels(&job, disk, batch, generation)).await??))
     }
 
     /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
@@ -202,14 +203,18 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     /// Any error that makes it impossible or unsafe to continue. If an operator must fix it, it is also stored in the
     /// register.
     pub(crate) async fn run(&mut self) -> Result<(), EngineError> {
-        let end = if self.setup.orders.rests { self.rest().await } else { self.go_on().await };
+        let result = if self.setup.options.publish_only {
+            self.run_publish_only().await
+        } else {
+            self.run_batches().await
+        };
         // Unreadable state may be readable on another agent, but operators should still see the error.
-        if let Err(error) = &end
+        if let Err(error) = &result
             && (error.is_final() || matches!(error, EngineError::State(_)))
         {
-            let trouble = Some(error.to_string().chars().take(MAX_TROUBLE).collect());
-            let register = Register { trouble, ..self.register.clone() };
-            match timeout(FAREWELL, self.write(register)).await {
+            let last_error = Some(error.to_string().chars().take(MAX_ERROR_CHARS).collect());
+            let register = Register { trouble: last_error, ..self.register.clone() };
+            match timeout(LAST_ERROR_TIMEOUT, self.write_register(register)).await {
                 Ok(Ok(_)) => {}
                 // The original error may have been caused by this driver's successor.
                 Ok(Err(error @ (EngineError::Fenced { .. } | EngineError::Superseded { .. }))) => {
@@ -219,14 +224,14 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
                 Err(_) => warn!("timed out storing the last error in the register"),
             }
         }
-        end
+        result
     }
 
-    async fn go_on(&mut self) -> Result<(), EngineError> {
+    async fn run_batches(&mut self) -> Result<(), EngineError> {
         self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
-        self.waits.begin(Awaited::Checkpoint);
+        self.stalls.begin(StallReason::Checkpoint);
         let job = self.setup.job.clone();
-        let owner = blocking(move || shared::owner(&job)).await??;
+        let owner = blocking(move || shared::claim_owner(&job)).await??;
         if owner != self.setup.job.name {
             return Err(EngineError::OtherOwner(owner));
         }
@@ -234,12 +239,12 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
             // cluster.
             let job = self.setup.job.clone();
-            if let Some(folder) = blocking(move || shared::used(&job)).await?? {
-                return Err(EngineError::Used(folder));
+            if let Some(dir) = blocking(move || shared::find_used_dir(&job)).await?? {
+                return Err(EngineError::Used(dir));
             }
         }
         self.load_state().await?;
-        self.waits.set(Awaited::Checkpoint, None);
+        self.stalls.set(StallReason::Checkpoint, None);
         self.publish().await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
         let mut due = Instant::now();
@@ -247,10 +252,10 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             let started = Instant::now();
             self.delay_ms = millis(started.saturating_duration_since(due));
             match self.register.plan.clone() {
-                Some(plan) => self.batch(plan).await?,
+                Some(plan) => self.run_batch(plan).await?,
                 None => self.plan_first().await?,
             }
-            due = started + self.pause();
+            due = started + self.batch_interval();
             if !self.register.finished {
                 tokio::time::sleep_until(due).await;
             }
@@ -260,58 +265,60 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         Ok(())
     }
 
-    async fn rest(&mut self) -> Result<(), EngineError> {
+    async fn run_publish_only(&mut self) -> Result<(), EngineError> {
         self.publish().await?;
-        self.settle().await?;
+        self.mark_published().await?;
         info!(batch = self.register.committed.batch, "all committed output is published; stopping");
         Ok(())
     }
 
     /// Records in the register that the last batch is published, unless it already does.
-    async fn settle(&mut self) -> Result<(), EngineError> {
+    async fn mark_published(&mut self) -> Result<(), EngineError> {
         if self.register.published || self.register.committed.batch == 0 {
             return Ok(());
         }
-        self.write(Register { published: true, ..self.register.clone() }).await.map(drop)
+        self.write_register(Register { published: true, ..self.register.clone() }).await.map(drop)
     }
 
     pub(crate) fn register(&self) -> &Register {
         &self.register
     }
 
-    pub(crate) fn waits(&self) -> Waits {
-        self.waits.clone()
+    pub(crate) fn stalls(&self) -> StallTracker {
+        self.stalls.clone()
     }
 
     // The first plan runs immediately. Without input, the source is polled once per interval.
-    fn pause(&self) -> Duration {
-        let fresh = self.register.plan.as_ref().is_some_and(|plan| plan.batch == 1);
-        if fresh { Duration::ZERO } else { self.setup.job.batch.interval }
+    fn batch_interval(&self) -> Duration {
+        let is_first_plan = self.register.plan.as_ref().is_some_and(|plan| plan.batch == 1);
+        if is_first_plan { Duration::ZERO } else { self.setup.job.batch.interval }
     }
 
     async fn plan_first(&mut self) -> Result<(), EngineError> {
-        let limits = self.limits();
-        let begins = self.register.committed.batch == 0;
-        let scan = match self.scout.scan(&self.register.committed.position, limits, &self.waits).await {
+        let limits = self.scan_limits();
+        let is_first_batch = self.register.committed.batch == 0;
+        let scan = match self.enumerator.scan(&self.register.committed.position, limits, &self.stalls).await {
             // Later, a missing directory may be a mount that comes back. At the start it is a configuration error.
-            Err(SourceError::Io { file, source }) if begins && source.kind() == ErrorKind::NotFound => {
+            Err(SourceError::Io { file, source })
+                if is_first_batch && source.kind() == ErrorKind::NotFound =>
+            {
                 return Err(SourceError::Absent { path: file }.into());
             }
             scan => scan?,
         };
         self.check_source(&scan)?;
         let Some(plan) = self.plan(self.register.committed.batch + 1, &scan) else {
-            return self.settle().await;
+            return self.mark_published().await;
         };
         let (source, unread_bytes) = (scan.source, scan.unread_bytes);
         let planned = Register { plan: Some(plan), source, unread_bytes, ..self.register.clone() };
-        self.write(planned).await.map(drop)
+        self.write_register(planned).await.map(drop)
     }
 
     /// Rejects a source that was replaced, since positions are meaningless in a different source.
     fn check_source(&self, scan: &Scan) -> Result<(), SourceError> {
         let known = self.register.source.as_ref().zip(scan.source.as_ref());
-        if known.is_some_and(|(was, is)| was != is) {
+        if known.is_some_and(|(old, new)| old != new) {
             let detail = "it was deleted and recreated under the same name".to_owned();
             return Err(SourceError::Changed { file: "the topic".to_owned(), detail });
         }
@@ -323,54 +330,58 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         plan_next(batch, scan, job.slots, job.source.finite, now_ms())
     }
 
-    async fn batch(&mut self, plan: Plan) -> Result<(), EngineError> {
+    async fn run_batch(&mut self, plan: Plan) -> Result<(), EngineError> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
         let started = Instant::now();
-        let ahead = self.register.planned_position();
-        let work = self.work(&plan);
+        let next_position = self.register.planned_position();
+        let work = self.batch_work(&plan);
         // Scan the input of the next batch while this one runs.
-        let (limits, scout, waits) = (self.limits(), &mut self.scout, &self.waits);
-        let ran = CancellationToken::new();
+        let (limits, enumerator, stalls) = (self.scan_limits(), &mut self.enumerator, &self.stalls);
+        let slots_done = CancellationToken::new();
         let scanning = async {
-            let scan =
-                if plan.end_of_input { Scan::default() } else { scout.scan(&ahead, limits, waits).await? };
-            ran.run_until_cancelled(Box::pin(scout.watch(waits))).await;
-            waits.set(Awaited::Source, scan.amiss.as_deref());
+            let scan = if plan.end_of_input {
+                Scan::default()
+            } else {
+                enumerator.scan(&next_position, limits, stalls).await?
+            };
+            slots_done.run_until_cancelled(Box::pin(enumerator.watch_availability(stalls))).await;
+            stalls.set(StallReason::Source, scan.stall_reason.as_deref());
             Ok::<_, SourceError>(scan)
         };
         let slots = &mut self.setup.slots;
         let running = async {
-            let done = slots.run(work, waits).await;
-            ran.cancel();
-            (done, started.elapsed())
+            let results = slots.run(work, stalls).await;
+            slots_done.cancel();
+            (results, started.elapsed())
         };
-        let (scan, (done, run_for)) = tokio::join!(scanning, running);
-        let done = match done {
-            Ok(done) => done,
-            Err(failure) => return Err(self.slot_failed(&plan, failure).await),
+        let (scan, (results, slot_time)) = tokio::join!(scanning, running);
+        let results = match results {
+            Ok(results) => results,
+            Err(failure) => return Err(self.classify_slot_failure(&plan, failure).await),
         };
         let scan = scan?;
         self.check_source(&scan)?;
-        self.scout.learn(&done);
-        batch::check_done(&plan, &done)?;
+        self.enumerator.update_estimates(&results);
+        batch::validate_results(&plan, &results)?;
         let merging = Instant::now();
-        self.waits.begin(Awaited::Checkpoint);
-        let outcome = self.merge(&plan, done).await?;
-        self.waits.set(Awaited::Checkpoint, None);
+        self.stalls.begin(StallReason::Checkpoint);
+        let outcome = self.merge(&plan, results).await?;
+        self.stalls.set(StallReason::Checkpoint, None);
         // Excludes the time spent scanning the next batch's input.
-        let ms = millis(run_for + merging.elapsed());
+        let ms = millis(slot_time + merging.elapsed());
         let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan) };
         let mut register = batch::next_register(&self.register, outcome, next)?;
         register.unread_bytes = scan.unread_bytes;
         let (records, delay_ms) = (plan.records, self.delay_ms);
-        let stats = BatchStats { records, ms, delay_ms, ..register.figures(now_ms()) };
+        let stats = BatchStats { records, ms, delay_ms, ..register.batch_stats(now_ms()) };
         register.push_stats(stats);
         register.limit_records =
             pressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
-        register.warning = self.setup.slots.warning().map(|text| text.chars().take(MAX_TROUBLE).collect());
+        register.warning =
+            self.setup.slots.warning().map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
         self.setup.probe.reach(Point::BeforeCommit, batch).await?;
-        let commit_ms = self.write(register).await?;
+        let commit_ms = self.write_register(register).await?;
         // The commit latency is known only now, so it reaches the register with the next write.
         if let Some(stats) = self.register.stats.last_mut() {
             (stats.commit_ms, stats.at) = (commit_ms, now_ms());
@@ -380,25 +391,25 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         self.publish().await?;
         self.setup.probe.reach(Point::Published, batch).await?;
         self.sweep().await;
-        self.history.look(&self.register.stats, &self.setup.store).await;
+        self.history.record(&self.register.stats, &self.setup.store).await;
         Ok(())
     }
 
     /// Classifies a slot failure. A slot cannot tell a deleted file from one that only its host cannot see. If the
     /// driver cannot see it either, the error is permanent.
-    async fn slot_failed(&self, plan: &Plan, failure: SlotFailure) -> EngineError {
-        let Input::Files(folder) = &self.setup.job.source.input else { return failure.into() };
+    async fn classify_slot_failure(&self, plan: &Plan, failure: SlotFailure) -> EngineError {
+        let Input::Files(dir) = &self.setup.job.source.input else { return failure.into() };
         if !failure.transient {
             return failure.into();
         }
-        let (folder, slots) = (folder.path.clone(), plan.slots.clone());
-        match blocking(move || listing::gone(&folder, slots.iter().flatten())).await {
+        let (dir, slots) = (dir.path.clone(), plan.slots.clone());
+        match blocking(move || listing::find_deleted(&dir, slots.iter().flatten())).await {
             Ok(Some(file)) => SourceError::Missing { file }.into(),
             _ => failure.into(),
         }
     }
 
-    fn work(&self, plan: &Plan) -> BatchWork {
+    fn batch_work(&self, plan: &Plan) -> BatchWork {
         let plan_hash = plan.hash();
         let task = |(slot, ranges): (usize, &Vec<_>)| SlotTask {
             generation: self.setup.generation,
@@ -413,15 +424,20 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         BatchWork { batch: plan.batch, tasks: plan.slots.iter().enumerate().map(task).collect() }
     }
 
-    async fn merge(&mut self, plan: &Plan, done: Vec<SlotDone>) -> Result<Outcome, EngineError> {
+    async fn merge(&mut self, plan: &Plan, results: Vec<SlotResult>) -> Result<BatchOutcome, EngineError> {
         let committed = &self.register.committed;
-        let seen = done.iter().map(|answer| answer.max_event_ms).max().flatten().max(committed.max_event_ms);
-        let followed = followed_ms(&self.setup.job, &batch::position_after(&self.register, &done), seen);
+        let max_event_ms =
+            results.iter().map(|result| result.max_event_ms).max().flatten().max(committed.max_event_ms);
+        let event_ms = watermark_event_ms(
+            &self.setup.job,
+            &batch::position_after(&self.register, &results),
+            max_event_ms,
+        );
         let watermark_ms =
-            committed.watermark_ms.max(watermark_ms(&self.setup.job, followed, plan.end_of_input));
+            committed.watermark_ms.max(watermark_ms(&self.setup.job, event_ms, plan.end_of_input));
         let Some(mut shards) = self.shards.take() else {
             let state = StateRefs::default();
-            return Ok(Outcome { done, state, closed_output: None, windows_closed: 0, watermark_ms });
+            return Ok(BatchOutcome { results, state, closed_output: None, windows_closed: 0, watermark_ms });
         };
         let merger = Merger {
             sink: self.sink.clone(),
@@ -430,13 +446,13 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             generation: self.setup.generation,
             watermark_ms,
         };
-        let (outcome, shards) = blocking(move || (merger.merge(&mut shards, done), shards)).await?;
+        let (outcome, shards) = blocking(move || (merger.merge(&mut shards, results), shards)).await?;
         self.shards = Some(shards);
         outcome
     }
 
     /// Writes the register and returns the latency in milliseconds.
-    async fn write(&mut self, register: Register) -> Result<u64, EngineError> {
+    async fn write_register(&mut self, register: Register) -> Result<u64, EngineError> {
         let (bytes, spilled) = self.encode(&register).await?;
         let started = Instant::now();
         let version = match self.setup.store.cas(self.version, bytes.clone()).await? {
@@ -450,11 +466,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
                 _ => return Err(EngineError::Superseded { version }),
             },
         };
-        self.adopt(register, version, spilled);
+        self.set_register(register, version, spilled);
         Ok(millis(started.elapsed()))
     }
 
-    fn adopt(&mut self, register: Register, version: u64, spilled: Vec<String>) {
+    fn set_register(&mut self, register: Register, version: u64, spilled: Vec<String>) {
         self.register = register;
         self.version = version;
         self.spilled = spilled;
@@ -464,15 +480,15 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         let Some(aggregator) = Aggregator::new(&self.setup.job) else { return Ok(()) };
         let (checkpoint, committed) = (self.setup.job.checkpoint.clone(), self.register.committed.clone());
         self.shards =
-            Some(match blocking(move || Shards::load(aggregator, &checkpoint, &committed)).await? {
-                Err(StateError::File(fault)) if fault.is_absent() => return Err(EngineError::NoState(fault)),
+            Some(match blocking(move || ShardedState::load(aggregator, &checkpoint, &committed)).await? {
+                Err(StateError::File(error)) if error.is_absent() => return Err(EngineError::NoState(error)),
                 loaded => loaded?,
             });
         Ok(())
     }
 
     async fn publish(&mut self) -> Result<(), EngineError> {
-        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.waits).await
+        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await
     }
 
     // Staged files can be removed two commits after their batch, and all of them once the job has finished.
@@ -487,7 +503,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
             .chain(driver.and_then(|driver| driver.mark.as_deref()))
             .map(str::to_owned)
             .collect();
-        let (staging, state) = (self.sink.staging().to_owned(), self.setup.job.checkpoint.state_folder());
+        let (staging, state) = (self.sink.staging().to_owned(), self.setup.job.checkpoint.state_dir());
         let generation = self.setup.generation;
         let swept = blocking(move || {
             let staged = names::sweep(&staging, batch, generation, &keep)?;
@@ -500,7 +516,7 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
         }
     }
 
-    fn limits(&self) -> ScanLimits {
+    fn scan_limits(&self) -> ScanLimits {
         let batch = &self.setup.job.batch;
         let records = if self.setup.job.back_pressure.enabled {
             self.register.limit_records
@@ -512,11 +528,11 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
 
     async fn encode(&self, register: &Register) -> Result<(Vec<u8>, Vec<String>), EngineError> {
         let (register, disk) = (register.clone(), self.setup.disk);
-        let folder = self.setup.job.checkpoint.state_folder();
+        let dir = self.setup.job.checkpoint.state_dir();
         let (batch, generation) = (register.committed.batch, self.setup.generation);
         let encoded = blocking(move || {
             let mut names = Vec::new();
-            let bytes = register::encode(&register, disk, &folder, || {
+            let bytes = register::encode(&register, disk, &dir, || {
                 names.push(names::unique(batch, generation, "register"));
                 names.last().cloned().unwrap_or_default()
             })?;
@@ -526,18 +542,18 @@ impl<S: RegisterStore, X: Slots, P: Probe> Engine<S, X, P> {
     }
 
     async fn decode(&self, bytes: Vec<u8>) -> Result<Register, EngineError> {
-        let folder = self.setup.job.checkpoint.state_folder();
-        let mut register = blocking(move || register::decode(&bytes, &folder)).await??;
-        let mine = self.setup.job.topology_hash();
+        let dir = self.setup.job.checkpoint.state_dir();
+        let mut register = blocking(move || register::decode(&bytes, &dir)).await??;
+        let own_hash = self.setup.job.topology_hash();
         if register.job != self.setup.job.name {
             return Err(EngineError::OtherJob(register.job));
         }
-        if !self.setup.job.continues(&register.topology_hash) {
-            return Err(EngineError::OtherTopology { found: register.topology_hash, mine });
+        if !self.setup.job.can_resume(&register.topology_hash) {
+            return Err(EngineError::OtherTopology { found: register.topology_hash, mine: own_hash });
         }
-        register.topology_hash = mine;
-        let from = &self.setup.orders.from;
-        if from.is_some() && *from != register.from {
+        register.topology_hash = own_hash;
+        let savepoint = &self.setup.options.savepoint;
+        if savepoint.is_some() && *savepoint != register.from {
             return Err(SavepointError::HasPosition(register.job).into());
         }
         Ok(register)

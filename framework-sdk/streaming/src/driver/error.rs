@@ -78,13 +78,13 @@ impl EngineError {
             | Self::NoState(_)
             | Self::Having(_)
             | Self::Sink(_) => true,
-            Self::File(fault)
-            | Self::State(StateError::File(fault))
-            | Self::Codec(CodecError::Part(fault)) => fault.is_final(),
+            Self::File(error)
+            | Self::State(StateError::File(error))
+            | Self::Codec(CodecError::Part(error)) => error.is_final(),
             Self::State(_) => true,
             Self::Source(source) => !source.is_transient(),
             Self::Slot(slot) => !slot.transient,
-            Self::Savepoint(error) => !error.may_pass(),
+            Self::Savepoint(error) => !error.is_transient(),
             _ => false,
         }
     }

@@ -11,7 +11,7 @@ use tepui_sdk::v1;
 use super::probe::{Point, Probe, Stopped};
 use crate::environment;
 
-const VARIABLE: &str = "TEPUI_STREAM_FAIL_POINTS";
+const ENV_VAR: &str = "TEPUI_STREAM_FAIL_POINTS";
 const APPENDED: &str = "Appended";
 
 /// The fault injected into this generation.
@@ -35,26 +35,27 @@ impl FailPoint {
     /// # Errors
     /// If the variable names an unknown point, which a test would otherwise wait for forever.
     pub(super) fn from_env(generation: u64) -> anyhow::Result<Self> {
-        std::env::var(VARIABLE).map_or(Ok(Self::Nothing), |list| Self::parse(&list, generation))
+        std::env::var(ENV_VAR).map_or(Ok(Self::Nothing), |list| Self::parse(&list, generation))
     }
 
     fn parse(list: &str, generation: u64) -> anyhow::Result<Self> {
-        let all = list.split(',').map(point).collect::<anyhow::Result<Vec<_>>>()?;
-        let turn = generation.checked_sub(1).and_then(|turn| usize::try_from(turn).ok());
-        Ok(turn.and_then(|turn| all.get(turn).copied()).unwrap_or(Self::Nothing))
+        let all = list.split(',').map(parse_point).collect::<anyhow::Result<Vec<_>>>()?;
+        let index = generation.checked_sub(1).and_then(|index| usize::try_from(index).ok());
+        Ok(index.and_then(|index| all.get(index).copied()).unwrap_or(Self::Nothing))
     }
 
-    /// Suppresses `news` for a driver that pauses, so that it does not exit before it has attempted its write.
-    pub(super) async fn muffle<T>(self, news: impl Future<Output = T>) -> T {
-        let news = news.await;
-        if matches!(self, Self::Pauses(..)) { std::future::pending().await } else { news }
+    /// Suppresses `event` for a driver that pauses, so that it does not exit before it has attempted its write.
+    pub(super) async fn suppress_if_paused<T>(self, event: impl Future<Output = T>) -> T {
+        let event = event.await;
+        if matches!(self, Self::Pauses(..)) { std::future::pending().await } else { event }
     }
 }
 
-fn point(text: &str) -> anyhow::Result<FailPoint> {
+fn parse_point(text: &str) -> anyhow::Result<FailPoint> {
     let named = |name: &str| Point::ALL.into_iter().find(|point| format!("{point:?}") == name);
-    let at =
-        |name, batch: &str, fate: fn(Point, u64) -> FailPoint| Some(fate(named(name)?, batch.parse().ok()?));
+    let at = |name, batch: &str, fault: fn(Point, u64) -> FailPoint| {
+        Some(fault(named(name)?, batch.parse().ok()?))
+    };
     let found = match text.split(':').collect::<Vec<_>>()[..] {
         ["Unanswered"] => Some(FailPoint::Unanswered),
         [APPENDED] => Some(FailPoint::Appended),
@@ -63,20 +64,20 @@ fn point(text: &str) -> anyhow::Result<FailPoint> {
         [name, batch, "pause"] => at(name, batch, FailPoint::Pauses),
         _ => None,
     };
-    found.with_context(|| format!("{VARIABLE}: {text} is not one of {:?} and a number", Point::ALL))
+    found.with_context(|| format!("{ENV_VAR}: {text} is not one of {:?} and a number", Point::ALL))
 }
 
 /// Passes the receiver fail point to an executor, if this generation has it.
-pub(super) fn hand_on(generation: u64, command: &mut v1::CommandInfo) {
+pub(super) fn forward_to_executor(generation: u64, command: &mut v1::CommandInfo) {
     if matches!(FailPoint::from_env(generation), Ok(FailPoint::Appended)) {
-        environment::set(command, VARIABLE, APPENDED.to_owned());
+        environment::set(command, ENV_VAR, APPENDED.to_owned());
     }
 }
 
 /// Kills this executor if it was given the receiver fail point.
-pub(crate) fn appended() {
-    if std::env::var_os(VARIABLE).is_some_and(|point| point == APPENDED) {
-        let _gone = raise(Signal::SIGKILL);
+pub(crate) fn crash_after_append() {
+    if std::env::var_os(ENV_VAR).is_some_and(|point| point == APPENDED) {
+        let _sent = raise(Signal::SIGKILL);
     }
 }
 
@@ -103,12 +104,12 @@ mod tests {
 
     #[test]
     fn each_generation_gets_its_own_fail_point() {
-        let turn = |generation| FailPoint::parse("Planned:2,Committed", generation).unwrap();
-        assert_eq!(turn(1), FailPoint::Dies(Point::Planned, 2));
-        assert_eq!(turn(2), FailPoint::Dies(Point::Committed, 0));
-        assert_eq!((turn(0), turn(3)), (FailPoint::Nothing, FailPoint::Nothing));
-        for wrong in ["planned", "Planned:x", "Planned:2:x", "", "Planned,"] {
-            let error = FailPoint::parse(wrong, 1).unwrap_err().to_string();
+        let point_of = |generation| FailPoint::parse("Planned:2,Committed", generation).unwrap();
+        assert_eq!(point_of(1), FailPoint::Dies(Point::Planned, 2));
+        assert_eq!(point_of(2), FailPoint::Dies(Point::Committed, 0));
+        assert_eq!((point_of(0), point_of(3)), (FailPoint::Nothing, FailPoint::Nothing));
+        for invalid in ["planned", "Planned:x", "Planned:2:x", "", "Planned,"] {
+            let error = FailPoint::parse(invalid, 1).unwrap_err().to_string();
             assert!(error.contains("MidPublish"), "{error}");
         }
     }

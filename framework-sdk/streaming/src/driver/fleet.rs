@@ -7,218 +7,226 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_sdk::v1::TaskState;
 
-use crate::shared::Shared;
+use crate::shared::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
-const STARTUP_MS: u64 = 60_000;
+const STARTUP_TIMEOUT_MS: u64 = 60_000;
 /// Timeout for a running task that has never connected. It may be waiting for the shared directories.
-const ARRIVAL_MS: u64 = 20_000;
+const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
-const ABSENCE_MS: u64 = 5_000;
+const RECONNECT_TIMEOUT_MS: u64 = 5_000;
 /// An agent that lacks the shared directories gets no executor for this long, after which it may have been fixed.
-const ESTRANGED_MS: u64 = 300_000;
+const EXCLUSION_MS: u64 = 300_000;
 /// If no agent has had the shared directories, how long to wait for one that does.
-const HOPE_MS: u64 = 10_000;
+const SHARED_DIR_TIMEOUT_MS: u64 = 10_000;
 /// After this time, a job is no longer stopped because only its driver's agent has the shared directories.
-const BEGINNING_MS: u64 = 60_000;
+const STARTUP_PERIOD_MS: u64 = 60_000;
 
 #[derive(Clone, Debug)]
-struct Member {
+struct ExecutorTask {
     agent: Option<String>,
     running: bool,
     /// Launched by this driver, and never connected.
-    expected: bool,
+    awaiting_connect: bool,
     /// When it entered its current state or lost its connection.
     since_ms: u64,
     killed: bool,
 }
 
 /// A task to kill, and its agent if known.
-pub(super) type Victim = (String, Option<String>);
+pub(super) type KillTarget = (String, Option<String>);
 
 /// The executors of one job, as this driver generation knows them.
 #[derive(Debug)]
 pub(super) struct Fleet {
     job: String,
     generation: u64,
-    wanted: u32,
+    desired: u32,
     launched: u64,
-    members: BTreeMap<String, Member>,
+    tasks: BTreeMap<String, ExecutorTask>,
     connected: BTreeSet<String>,
     /// The driver's agent, while executors on it do not count as proof that the directories are shared.
-    home: Option<String>,
+    driver_agent: Option<String>,
     /// An executor has found the shared directories.
-    proved: bool,
+    sharing_confirmed: bool,
     /// Agents whose last executor missed a shared directory: which directory, and when.
-    estranged: BTreeMap<String, (Shared, u64)>,
+    unshared_agents: BTreeMap<String, (SharedDir, u64)>,
 }
 
 impl Fleet {
-    pub(super) fn new(job: &str, generation: u64, wanted: u32) -> Self {
+    pub(super) fn new(job: &str, generation: u64, desired: u32) -> Self {
         Self {
             job: job.to_owned(),
             generation,
-            wanted,
+            desired,
             launched: 0,
-            members: BTreeMap::new(),
+            tasks: BTreeMap::new(),
             connected: BTreeSet::new(),
-            home: None,
-            proved: false,
-            estranged: BTreeMap::new(),
+            driver_agent: None,
+            sharing_confirmed: false,
+            unshared_agents: BTreeMap::new(),
         }
     }
 
     /// Sets the driver's agent for a new job. If only that agent has the directories, the job would not survive its
     /// loss.
-    pub(super) fn begins_on(self, home: Option<String>) -> Self {
-        Self { home, ..self }
+    pub(super) fn with_driver_agent(self, driver_agent: Option<String>) -> Self {
+        Self { driver_agent, ..self }
     }
 
     /// Handles a task status update.
     pub(super) fn on_status(&mut self, now_ms: u64, task: &str, agent: Option<String>, state: TaskState) {
         if state.is_terminal() || state.is_unreachable() || state == TaskState::TaskUnknown {
-            self.members.remove(task);
+            self.tasks.remove(task);
             return;
         }
         let running = state == TaskState::TaskRunning;
-        let fresh =
-            Member { agent: agent.clone(), running, expected: false, since_ms: now_ms, killed: false };
-        let member = self.members.entry(task.to_owned()).or_insert(fresh);
-        member.agent = agent.or(member.agent.take());
-        if running && !member.running {
-            member.running = true;
-            member.since_ms = now_ms;
+        let fresh = ExecutorTask {
+            agent: agent.clone(),
+            running,
+            awaiting_connect: false,
+            since_ms: now_ms,
+            killed: false,
+        };
+        let executor = self.tasks.entry(task.to_owned()).or_insert(fresh);
+        executor.agent = agent.or(executor.agent.take());
+        if running && !executor.running {
+            executor.running = true;
+            executor.since_ms = now_ms;
         }
     }
 
     /// Updates the set of connected executors.
     pub(super) fn on_connected(&mut self, now_ms: u64, executors: impl IntoIterator<Item = String>) {
         let connected: BTreeSet<String> = executors.into_iter().collect();
-        for gone in self.connected.difference(&connected) {
-            if let Some(member) = self.members.get_mut(gone) {
-                member.since_ms = now_ms;
+        for disconnected in self.connected.difference(&connected) {
+            if let Some(executor) = self.tasks.get_mut(disconnected) {
+                executor.since_ms = now_ms;
             }
         }
-        for here in &connected {
-            let Some(member) = self.members.get_mut(here) else { continue };
-            member.expected = false;
-            if let Some(agent) = &member.agent {
-                self.estranged.remove(agent);
-                self.proved |= self.home.as_ref() != Some(agent);
+        for task in &connected {
+            let Some(executor) = self.tasks.get_mut(task) else { continue };
+            executor.awaiting_connect = false;
+            if let Some(agent) = &executor.agent {
+                self.unshared_agents.remove(agent);
+                self.sharing_confirmed |= self.driver_agent.as_ref() != Some(agent);
             }
         }
-        if now_ms >= BEGINNING_MS {
-            self.home = None;
+        if now_ms >= STARTUP_PERIOD_MS {
+            self.driver_agent = None;
         }
-        self.proved |= self.home.is_none() && !connected.is_empty();
+        self.sharing_confirmed |= self.driver_agent.is_none() && !connected.is_empty();
         self.connected = connected;
     }
 
     /// Records that an executor did not find a shared directory on its agent.
-    pub(super) fn on_estranged(&mut self, now_ms: u64, agent: &str, folder: Shared) {
-        self.estranged.insert(agent.to_owned(), (folder, now_ms));
+    pub(super) fn on_unshared(&mut self, now_ms: u64, agent: &str, dir: SharedDir) {
+        self.unshared_agents.insert(agent.to_owned(), (dir, now_ms));
     }
 
     /// Returns the agents known to lack a shared directory, each with that directory.
-    pub(super) fn estranged(&self) -> impl ExactSizeIterator<Item = (&str, Shared)> {
-        self.estranged.iter().map(|(agent, (folder, _))| (agent.as_str(), *folder))
+    pub(super) fn unshared_agents(&self) -> impl ExactSizeIterator<Item = (&str, SharedDir)> {
+        self.unshared_agents.iter().map(|(agent, (dir, _))| (agent.as_str(), *dir))
     }
 
     /// Returns whether an executor may be launched on `agent`.
-    pub(super) fn trusts(&self, now_ms: u64, agent: &str) -> bool {
-        self.estranged.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= ESTRANGED_MS)
+    pub(super) fn may_launch_on(&self, now_ms: u64, agent: &str) -> bool {
+        self.unshared_agents.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= EXCLUSION_MS)
     }
 
     /// Returns whether no executor can work outside the driver's agent: every one launched elsewhere missed a shared
     /// directory, and no other agent has taken one since.
-    pub(super) fn is_hopeless(&self, now_ms: u64) -> bool {
-        let last_ms = self.estranged.values().map(|(_, at_ms)| *at_ms).max();
-        !self.proved
-            && self.missing(now_ms) + self.home.as_deref().map_or(0, |home| self.on_agent(home))
-                >= self.wanted
-            && last_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) >= HOPE_MS)
+    pub(super) fn has_no_usable_agent(&self, now_ms: u64) -> bool {
+        let last_ms = self.unshared_agents.values().map(|(_, at_ms)| *at_ms).max();
+        !self.sharing_confirmed
+            && self.missing(now_ms)
+                + self.driver_agent.as_deref().map_or(0, |driver_agent| self.count_on_agent(driver_agent))
+                >= self.desired
+            && last_ms.is_some_and(|at_ms| now_ms.saturating_sub(at_ms) >= SHARED_DIR_TIMEOUT_MS)
     }
 
     /// Handles a launch that had no effect.
     pub(super) fn on_not_launched(&mut self, task: &str) {
-        self.members.remove(task);
+        self.tasks.remove(task);
     }
 
     /// Returns how many executors have to be launched.
     pub(super) fn missing(&self, now_ms: u64) -> u32 {
         let expected = self
-            .members
+            .tasks
             .iter()
-            .filter(|(task, member)| {
-                !self.connected.contains(*task) && !member.killed && !is_overdue(member, now_ms)
+            .filter(|(task, executor)| {
+                !self.connected.contains(*task) && !executor.killed && !is_overdue(executor, now_ms)
             })
             .count();
-        let there = u32::try_from(self.connected.len() + expected).unwrap_or(u32::MAX);
-        self.wanted.saturating_sub(there)
+        let count = u32::try_from(self.connected.len() + expected).unwrap_or(u32::MAX);
+        self.desired.saturating_sub(count)
     }
 
     /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each
     /// is returned once.
-    pub(super) fn surplus(&mut self, now_ms: u64) -> Vec<Victim> {
-        let excess = self.connected.len().saturating_sub(self.wanted as usize);
-        let beyond: BTreeSet<String> = self.connected.iter().rev().take(excess).cloned().collect();
+    pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
+        let excess = self.connected.len().saturating_sub(self.desired as usize);
+        let excess_tasks: BTreeSet<String> = self.connected.iter().rev().take(excess).cloned().collect();
         let connected = &self.connected;
-        let doomed = |task: &String, member: &Member| {
-            !member.killed
-                && (beyond.contains(task) || (!connected.contains(task) && is_overdue(member, now_ms)))
+        let should_kill = |task: &String, executor: &ExecutorTask| {
+            !executor.killed
+                && (excess_tasks.contains(task)
+                    || (!connected.contains(task) && is_overdue(executor, now_ms)))
         };
-        let mut victims = Vec::new();
-        for (task, member) in &mut self.members {
-            if doomed(task, member) {
-                member.killed = true;
-                victims.push((task.clone(), member.agent.clone()));
+        let mut targets = Vec::new();
+        for (task, executor) in &mut self.tasks {
+            if should_kill(task, executor) {
+                executor.killed = true;
+                targets.push((task.clone(), executor.agent.clone()));
             }
         }
-        victims
+        targets
     }
 
     /// Records the launch of an executor on `agent` and returns its task ID.
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
         let task = format!("{}-x{}-{}", self.job, self.generation, self.launched);
-        let member = Member { agent, running: false, expected: true, since_ms: now_ms, killed: false };
-        self.members.insert(task.clone(), member);
+        let executor =
+            ExecutorTask { agent, running: false, awaiting_connect: true, since_ms: now_ms, killed: false };
+        self.tasks.insert(task.clone(), executor);
         task
     }
 
     /// Returns the number of executors on `agent` that have not been killed.
-    pub(super) fn on_agent(&self, agent: &str) -> u32 {
-        let there = self.members.values().filter(|m| !m.killed && m.agent.as_deref() == Some(agent)).count();
-        u32::try_from(there).unwrap_or(u32::MAX)
+    pub(super) fn count_on_agent(&self, agent: &str) -> u32 {
+        let count = self.tasks.values().filter(|m| !m.killed && m.agent.as_deref() == Some(agent)).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     /// Sets the desired number of executors.
-    pub(super) fn want(&mut self, wanted: u32) {
-        self.wanted = wanted;
+    pub(super) fn set_desired(&mut self, desired: u32) {
+        self.desired = desired;
     }
 
     /// Sets the desired number to zero, so that no executor is launched or replaced.
     pub(super) fn retire(&mut self) {
-        self.wanted = 0;
+        self.desired = 0;
     }
 
     /// Returns every task that may still be running.
-    pub(super) fn all(&self) -> Vec<Victim> {
-        self.members.iter().map(|(task, member)| (task.clone(), member.agent.clone())).collect()
+    pub(super) fn tasks(&self) -> Vec<KillTarget> {
+        self.tasks.iter().map(|(task, executor)| (task.clone(), executor.agent.clone())).collect()
     }
 
-    pub(super) fn wanted(&self) -> u32 {
-        self.wanted
+    pub(super) fn desired(&self) -> u32 {
+        self.desired
     }
 }
 
-fn is_overdue(member: &Member, now_ms: u64) -> bool {
-    let limit = match member {
-        Member { running: false, .. } => STARTUP_MS,
-        Member { expected: true, .. } => ARRIVAL_MS,
-        _ => ABSENCE_MS,
+fn is_overdue(executor: &ExecutorTask, now_ms: u64) -> bool {
+    let limit = match executor {
+        ExecutorTask { running: false, .. } => STARTUP_TIMEOUT_MS,
+        ExecutorTask { awaiting_connect: true, .. } => CONNECT_TIMEOUT_MS,
+        _ => RECONNECT_TIMEOUT_MS,
     };
-    now_ms.saturating_sub(member.since_ms) >= limit
+    now_ms.saturating_sub(executor.since_ms) >= limit
 }
 
 #[cfg(test)]
@@ -231,8 +239,8 @@ mod tests {
         fleet.on_connected(now_ms, executors.iter().map(|e| (*e).to_owned()));
     }
 
-    fn names(victims: Vec<Victim>) -> Vec<String> {
-        victims.into_iter().map(|(task, _)| task).collect()
+    fn names(targets: Vec<KillTarget>) -> Vec<String> {
+        targets.into_iter().map(|(task, _)| task).collect()
     }
 
     #[test]
@@ -241,7 +249,7 @@ mod tests {
         assert_eq!(fleet.missing(0), 2);
         assert_eq!(fleet.launch(0, Some("a1".into())), "job-x3-1");
         assert_eq!(fleet.launch(0, Some("a2".into())), "job-x3-2");
-        assert_eq!((fleet.missing(1), fleet.on_agent("a1")), (0, 1));
+        assert_eq!((fleet.missing(1), fleet.count_on_agent("a1")), (0, 1));
         fleet.on_status(5, "job-x3-1", None, TaskFailed);
         assert_eq!(fleet.missing(5), 1);
         assert_eq!(fleet.launch(6, Some("a1".into())), "job-x3-3");
@@ -255,12 +263,12 @@ mod tests {
         let mut fleet = Fleet::new("job", 2, 2);
         fleet.on_status(0, "job-x1-1", Some("a1".into()), TaskRunning);
         fleet.on_status(0, "job-x1-2", Some("a2".into()), TaskRunning);
-        assert_eq!(fleet.missing(ABSENCE_MS - 1), 0);
+        assert_eq!(fleet.missing(RECONNECT_TIMEOUT_MS - 1), 0);
         connect(&mut fleet, 100, &["job-x1-1"]);
-        assert!(fleet.surplus(ABSENCE_MS - 1).is_empty());
-        assert_eq!(fleet.missing(ABSENCE_MS), 1, "the other executor has not reconnected");
-        assert_eq!(names(fleet.surplus(ABSENCE_MS)), ["job-x1-2"]);
-        assert!(fleet.surplus(ABSENCE_MS).is_empty(), "killed once");
+        assert!(fleet.take_surplus(RECONNECT_TIMEOUT_MS - 1).is_empty());
+        assert_eq!(fleet.missing(RECONNECT_TIMEOUT_MS), 1, "the other executor has not reconnected");
+        assert_eq!(names(fleet.take_surplus(RECONNECT_TIMEOUT_MS)), ["job-x1-2"]);
+        assert!(fleet.take_surplus(RECONNECT_TIMEOUT_MS).is_empty(), "killed once");
     }
 
     #[test]
@@ -271,10 +279,10 @@ mod tests {
         connect(&mut fleet, 20, &[&first]);
         connect(&mut fleet, 90_000, &[]);
         assert_eq!(fleet.missing(90_001), 0);
-        assert_eq!(fleet.missing(90_000 + ABSENCE_MS), 1);
+        assert_eq!(fleet.missing(90_000 + RECONNECT_TIMEOUT_MS), 1);
         let second = fleet.launch(100_000, None);
         connect(&mut fleet, 100_001, &[&first, &second]);
-        assert_eq!(names(fleet.surplus(100_002)), [second]);
+        assert_eq!(names(fleet.take_surplus(100_002)), [second]);
         assert_eq!(fleet.missing(100_002), 0);
     }
 
@@ -285,46 +293,59 @@ mod tests {
         for (task, agent) in [(&first, "a1"), (&second, "a2")] {
             fleet.on_status(10, task, Some(agent.into()), TaskRunning);
         }
-        assert!(fleet.surplus(10 + ABSENCE_MS).is_empty(), "it may still be waiting for the directories");
+        assert!(
+            fleet.take_surplus(10 + RECONNECT_TIMEOUT_MS).is_empty(),
+            "it may still be waiting for the directories"
+        );
         connect(&mut fleet, 20, &[&first]);
-        fleet.on_estranged(10_000, "a2", Shared::Sink);
+        fleet.on_unshared(10_000, "a2", SharedDir::Sink);
         fleet.on_status(10_000, &second, None, TaskFailed);
-        assert_eq!(fleet.estranged().collect::<Vec<_>>(), [("a2", Shared::Sink)]);
-        assert_eq!((fleet.missing(10_000), fleet.trusts(10_000, "a1")), (1, true));
-        assert!(!fleet.trusts(10_000, "a2") && fleet.trusts(10_000 + ESTRANGED_MS, "a2"));
+        assert_eq!(fleet.unshared_agents().collect::<Vec<_>>(), [("a2", SharedDir::Sink)]);
+        assert_eq!((fleet.missing(10_000), fleet.may_launch_on(10_000, "a1")), (1, true));
+        assert!(!fleet.may_launch_on(10_000, "a2") && fleet.may_launch_on(10_000 + EXCLUSION_MS, "a2"));
         connect(&mut fleet, 50_000, &[]);
-        assert!(!fleet.is_hopeless(100_000), "one agent has the directories");
+        assert!(!fleet.has_no_usable_agent(100_000), "one agent has the directories");
         let third = fleet.launch(310_000, Some("a2".into()));
         connect(&mut fleet, 311_000, &[&third]);
-        assert_eq!(fleet.estranged().len(), 0, "the agent was fixed");
+        assert_eq!(fleet.unshared_agents().len(), 0, "the agent was fixed");
     }
 
     #[test]
     fn the_job_fails_if_no_agent_has_the_shared_directories() {
         let mut fleet = Fleet::new("job", 1, 2);
         let (first, second) = (fleet.launch(0, Some("a1".into())), fleet.launch(0, Some("a2".into())));
-        fleet.on_estranged(100, "a1", Shared::Checkpoint);
+        fleet.on_unshared(100, "a1", SharedDir::Checkpoint);
         fleet.on_status(100, &first, None, TaskFailed);
-        assert!(!fleet.is_hopeless(100 + HOPE_MS), "the other agent may have the directories");
-        fleet.on_estranged(20_000, "a2", Shared::Checkpoint);
+        assert!(
+            !fleet.has_no_usable_agent(100 + SHARED_DIR_TIMEOUT_MS),
+            "the other agent may have the directories"
+        );
+        fleet.on_unshared(20_000, "a2", SharedDir::Checkpoint);
         fleet.on_status(20_000, &second, None, TaskFailed);
-        assert!(!fleet.is_hopeless(19_999 + HOPE_MS) && fleet.is_hopeless(20_000 + HOPE_MS));
+        assert!(
+            !fleet.has_no_usable_agent(19_999 + SHARED_DIR_TIMEOUT_MS)
+                && fleet.has_no_usable_agent(20_000 + SHARED_DIR_TIMEOUT_MS)
+        );
     }
 
     #[test]
     fn a_new_job_fails_if_only_its_drivers_agent_has_the_directories() {
-        for (working, hopeless) in [("home", true), ("a3", false)] {
-            let mut fleet = Fleet::new("job", 1, 2).begins_on(Some("home".into()));
+        for (working, fails) in [("home", true), ("a3", false)] {
+            let mut fleet = Fleet::new("job", 1, 2).with_driver_agent(Some("home".into()));
             let (first, second) = (fleet.launch(0, Some(working.into())), fleet.launch(0, Some("a2".into())));
             connect(&mut fleet, 20, &[&first]);
-            assert!(!fleet.is_hopeless(30), "no executor has missed a directory");
-            fleet.on_estranged(100, "a2", Shared::Checkpoint);
+            assert!(!fleet.has_no_usable_agent(30), "no executor has missed a directory");
+            fleet.on_unshared(100, "a2", SharedDir::Checkpoint);
             fleet.on_status(100, &second, None, TaskFailed);
             let third = fleet.launch(3_000, Some("home".into()));
             connect(&mut fleet, 4_000, &[&first, &third]);
-            assert_eq!(fleet.is_hopeless(100 + HOPE_MS), hopeless, "an executor on {working}");
-            connect(&mut fleet, BEGINNING_MS, &[&first, &third]);
-            assert!(!fleet.is_hopeless(BEGINNING_MS), "the startup period is over");
+            assert_eq!(
+                fleet.has_no_usable_agent(100 + SHARED_DIR_TIMEOUT_MS),
+                fails,
+                "an executor on {working}"
+            );
+            connect(&mut fleet, STARTUP_PERIOD_MS, &[&first, &third]);
+            assert!(!fleet.has_no_usable_agent(STARTUP_PERIOD_MS), "the startup period is over");
         }
     }
 
@@ -334,7 +355,7 @@ mod tests {
         let task = fleet.launch(0, None);
         fleet.retire();
         fleet.on_status(1, &task, None, TaskFinished);
-        assert_eq!((fleet.missing(1), fleet.all().len()), (0, 0));
+        assert_eq!((fleet.missing(1), fleet.tasks().len()), (0, 0));
     }
 
     #[test]

@@ -14,35 +14,35 @@ use tracing::{debug, info, warn};
 
 use super::fail_point;
 use super::fleet::Fleet;
-use super::pool::{PoolEvent, Roster, Standing};
+use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
 use super::resources;
 use crate::batch::SlotFailure;
 use crate::environment;
 use crate::job::{Input, Job};
-use crate::program::ship;
+use crate::program::attach_program;
 use crate::receiver;
-use crate::shared::{self, Shared};
-use crate::waits::{Awaited, Waits};
+use crate::shared::{self, SharedDir};
+use crate::waits::{StallReason, StallTracker};
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
-const SETTLE: Duration = Duration::from_millis(1500);
+const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
 /// How long to try spreading executors across agents before accepting any agent.
-const SPREAD: Duration = Duration::from_secs(3);
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long executors may be unplaced before the shortage is reported.
-const SHORT: Duration = Duration::from_secs(5);
-const COUNTED_EVERY: Duration = Duration::from_secs(1);
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
+const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
 /// How long to wait for executors to exit when the job finishes.
-const FAREWELL: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const KILL_GRACE_MS: u64 = 1000;
 const FAILOVER_TIMEOUT_SECONDS: f64 = 3600.0;
 /// Maximum number of agents listed in a message about missing shared directories.
-const NAMED: usize = 3;
+const MAX_LISTED_AGENTS: usize = 3;
 
 /// Returns the `FrameworkInfo` of a job.
-pub(super) fn info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
+pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::FrameworkInfo {
     use v1::framework_info::capability::Type;
     let capability = |kind: Type| v1::framework_info::Capability { r#type: Some(kind as i32) };
     v1::FrameworkInfo {
@@ -63,36 +63,36 @@ fn user() -> String {
 }
 
 /// Keeps executors running through a scheduler driver.
-pub(super) struct Framework {
+pub(super) struct FrameworkScheduler {
     job: Job,
     environment: DriverEnvironment,
     /// Name of this driver's sentinel file in the shared directories.
     mark: Option<String>,
     /// The shared directory from which the sentinel file has disappeared, if any.
-    lost: Option<Shared>,
+    lost_dir: Option<SharedDir>,
     fleet: Fleet,
-    roster: Roster,
-    waits: Waits,
+    connected: ConnectedExecutors,
+    stalls: StallTracker,
     pool: mpsc::Sender<PoolEvent>,
     handle: Handle,
-    began: Instant,
+    started_at: Instant,
     /// When launching may begin. Set on subscription.
-    settled_at: Option<Instant>,
+    launch_after: Option<Instant>,
     /// Since when executors have been missing.
     missing_since: Option<Instant>,
     /// Offers have been revived for the current shortage.
-    asked: bool,
+    revived: bool,
     /// When the receivers' disks were last counted.
-    counted: Option<Instant>,
+    disks_counted_at: Option<Instant>,
 }
 
-impl Framework {
+impl FrameworkScheduler {
     pub(super) fn new(
         job: &Job,
         environment: &DriverEnvironment,
         mark: Option<String>,
-        roster: Roster,
-        waits: Waits,
+        connected: ConnectedExecutors,
+        stalls: StallTracker,
         pool: mpsc::Sender<PoolEvent>,
         handle: Handle,
     ) -> Self {
@@ -100,23 +100,23 @@ impl Framework {
             job: job.clone(),
             environment: environment.clone(),
             mark,
-            lost: None,
+            lost_dir: None,
             fleet: Fleet::new(&job.name, environment.generation, job.executors.count),
-            roster,
-            waits,
+            connected,
+            stalls,
             pool,
             handle,
-            began: Instant::now(),
-            settled_at: None,
+            started_at: Instant::now(),
+            launch_after: None,
             missing_since: None,
-            asked: false,
-            counted: None,
+            revived: false,
+            disks_counted_at: None,
         }
     }
 
     /// Marks the job as one that has not committed anything yet.
-    pub(super) fn beginning(self) -> Self {
-        Self { fleet: self.fleet.begins_on(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
+    pub(super) fn for_new_job(self) -> Self {
+        Self { fleet: self.fleet.with_driver_agent(std::env::var("MESOS_SLAVE_ID").ok()), ..self }
     }
 
     /// Runs until `finished` is canceled, then shuts down all executors.
@@ -124,38 +124,38 @@ impl Framework {
     /// # Errors
     /// If the master rejects this framework.
     pub(super) async fn run(mut self, mut events: Events, finished: CancellationToken) -> Result<(), String> {
-        let mut look = interval(LOOK_INTERVAL);
-        let mut changes = self.roster.changes();
+        let mut ticks = interval(TICK_INTERVAL);
+        let mut changes = self.connected.changes();
         loop {
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err("the subscription has ended".to_owned()) };
                     self.on_event(event).await?;
                 }
-                _ = look.tick() => {}
+                _ = ticks.tick() => {}
                 _ = changes.changed() => {}
                 () = finished.cancelled() => break,
             }
-            self.look().await.map_err(gone)?;
+            self.tick().await.map_err(driver_gone)?;
         }
-        self.farewell(&mut events).await;
+        self.shut_down(&mut events).await;
         Ok(())
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     async fn on_event(&mut self, event: Event) -> Result<(), String> {
         match event {
             Event::Subscribed { again, .. } => {
-                let wait = if self.environment.generation > 1 { SETTLE } else { Duration::ZERO };
-                self.settled_at.get_or_insert_with(|| Instant::now() + wait);
+                let wait = if self.environment.generation > 1 { RECONCILE_DELAY } else { Duration::ZERO };
+                self.launch_after.get_or_insert_with(|| Instant::now() + wait);
                 // Decline filters outlive a connection, so revive again.
-                self.asked = false;
+                self.revived = false;
                 info!(again, "subscribed");
             }
-            Event::Offers(offers) => self.on_offers(offers).await.map_err(gone)?,
+            Event::Offers(offers) => self.on_offers(offers).await.map_err(driver_gone)?,
             Event::Update(status) => {
                 let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
                 let agent = status.agent_id.as_ref().map(|id| id.value().to_owned());
@@ -165,8 +165,10 @@ impl Framework {
                     message = status.message(),
                     "executor status update"
                 );
-                if let Some((folder, agent)) = Shared::missed(status.message()).zip(agent.as_deref()) {
-                    self.on_missed(agent, folder).await;
+                if let Some((dir, agent)) =
+                    SharedDir::from_status_message(status.message()).zip(agent.as_deref())
+                {
+                    self.on_missing_dir(agent, dir).await;
                 }
                 self.fleet.on_status(self.now_ms(), &task, agent, status.state());
                 if was_killed(&status) {
@@ -193,119 +195,124 @@ impl Framework {
 
     /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
     /// gone here too.
-    async fn on_missed(&mut self, agent: &str, folder: Shared) {
-        self.lost = shared::lacking(&self.job, self.mark.as_deref()).await;
-        if self.lost.is_none() {
-            let folder_there = folder.describe(&self.job);
-            warn!(agent, "{folder_there} is missing or not shared on this agent; its executor cannot work");
-            self.fleet.on_estranged(self.now_ms(), agent, folder);
+    async fn on_missing_dir(&mut self, agent: &str, dir: SharedDir) {
+        self.lost_dir = shared::find_unshared_dir(&self.job, self.mark.as_deref()).await;
+        if self.lost_dir.is_none() {
+            let description = dir.describe(&self.job);
+            warn!(agent, "{description} is missing or not shared on this agent; its executor cannot work");
+            self.fleet.on_unshared(self.now_ms(), agent, dir);
         }
     }
 
-    fn standing(&self, now_ms: u64) -> Standing {
-        if let Some(folder) = self.lost {
-            let folder = folder.describe(&self.job);
+    fn pool_health(&self, now_ms: u64) -> PoolHealth {
+        if let Some(dir) = self.lost_dir {
+            let dir = dir.describe(&self.job);
             return Err(SlotFailure::transient(format!(
-                "{folder} was replaced or emptied after this driver started"
+                "{dir} was replaced or emptied after this driver started"
             )));
         }
-        let estranged = self.fleet.estranged();
-        let count = estranged.len();
+        let unshared = self.fleet.unshared_agents();
+        let count = unshared.len();
         if count == 0 {
-            return Ok(self.shortage().filter(|_| !self.roster.executors().is_empty()));
+            return Ok(self.shortage().filter(|_| !self.connected.executors().is_empty()));
         }
-        let named: Vec<String> = estranged
-            .take(NAMED)
-            .map(|(agent, folder)| format!("{} on agent {agent}", folder.describe(&self.job)))
+        let named: Vec<String> = unshared
+            .take(MAX_LISTED_AGENTS)
+            .map(|(agent, dir)| format!("{} on agent {agent}", dir.describe(&self.job)))
             .collect();
-        let more = if count > NAMED { format!(" and {} more", count - NAMED) } else { String::new() };
+        let more = if count > MAX_LISTED_AGENTS {
+            format!(" and {} more", count - MAX_LISTED_AGENTS)
+        } else {
+            String::new()
+        };
         let text = format!(
             "executors did not find the driver's directories, which all agents must share: {}{more}",
             named.join(", ")
         );
-        if self.fleet.is_hopeless(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
+        if self.fleet.has_no_usable_agent(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
     }
 
     /// Describes the executor shortage, if no offer has fit the missing executors for a while.
     fn shortage(&self) -> Option<String> {
-        self.missing_since.filter(|since| since.elapsed() >= SHORT)?;
-        let (there, wanted) = (self.roster.executors().len(), self.fleet.wanted());
-        let agent = if self.receives() { "no other agent" } else { "no agent" };
+        self.missing_since.filter(|since| since.elapsed() >= SHORTAGE_REPORT_DELAY)?;
+        let (running, wanted) = (self.connected.executors().len(), self.fleet.desired());
+        let agent = if self.has_receivers() { "no other agent" } else { "no agent" };
         Some(format!(
-            "{there} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
+            "{running} of {wanted} executors run: {agent} offers `executors.cpus` and `executors.mem`"
         ))
     }
 
-    async fn look(&mut self) -> Result<(), DriverGone> {
+    async fn tick(&mut self) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
-        if self.receives() && self.counted.is_none_or(|at| at.elapsed() >= COUNTED_EVERY) {
+        if self.has_receivers() && self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL)
+        {
             // Every agent with WALs needs an executor, because no other process can read its disk.
-            if let Ok(disks) = receiver::known(&self.job.checkpoint.path) {
-                self.counted = Some(Instant::now());
+            if let Ok(disks) = receiver::read_endpoints(&self.job.checkpoint.path) {
+                self.disks_counted_at = Some(Instant::now());
                 let disks = u32::try_from(disks.len()).unwrap_or(u32::MAX);
-                self.fleet.want(self.job.executors.count.max(disks));
+                self.fleet.set_desired(self.job.executors.count.max(disks));
             }
         }
-        self.fleet.on_connected(now_ms, self.roster.executors());
-        self.roster.report(self.standing(now_ms));
+        self.fleet.on_connected(now_ms, self.connected.executors());
+        self.connected.set_health(self.pool_health(now_ms));
         if let Input::Received(receiver) = &self.job.source.input {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
-            let too_few = (self.roster.executors().len() as u64) < receiver.copies;
-            self.waits.set(Awaited::Receivers, self.shortage().filter(|_| too_few).as_deref());
+            let too_few = (self.connected.executors().len() as u64) < receiver.copies;
+            self.stalls.set(StallReason::Receivers, self.shortage().filter(|_| too_few).as_deref());
         }
-        for (task, agent) in self.fleet.surplus(now_ms) {
+        for (task, agent) in self.fleet.take_surplus(now_ms) {
             info!(task, "killing executor that is surplus or did not connect");
             self.kill(&task, agent).await?;
         }
         if self.fleet.missing(now_ms) == 0 {
             self.missing_since = None;
-            self.asked = false;
-        } else if self.is_settled() {
+            self.revived = false;
+        } else if self.may_launch() {
             self.missing_since.get_or_insert_with(Instant::now);
-            if !self.asked {
-                self.asked = true;
+            if !self.revived {
+                self.revived = true;
                 self.handle.revive(Vec::new()).await?;
             }
         }
         Ok(())
     }
 
-    fn receives(&self) -> bool {
+    fn has_receivers(&self) -> bool {
         matches!(self.job.source.input, Input::Received(_))
     }
 
-    fn is_settled(&self) -> bool {
-        self.settled_at.is_some_and(|at| Instant::now() >= at)
+    fn may_launch(&self) -> bool {
+        self.launch_after.is_some_and(|at| Instant::now() >= at)
     }
 
     async fn on_offers(&mut self, offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
-        self.fleet.on_connected(now_ms, self.roster.executors());
-        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD);
+        self.fleet.on_connected(now_ms, self.connected.executors());
+        let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
         // Spread over at least two agents if possible. Only one receiver can use an agent's disk.
         let per_agent = match spread {
-            _ if self.receives() => 1,
-            true => self.fleet.wanted().div_ceil(2),
+            _ if self.has_receivers() => 1,
+            true => self.fleet.desired().div_ceil(2),
             false => u32::MAX,
         };
         for offer in offers {
             let Some(id) = offer.id.clone() else { continue };
             let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
-            let mut left = Resources::from_proto(&offer.resources).unwrap_or_default();
+            let mut remaining = Resources::from_proto(&offer.resources).unwrap_or_default();
             let mut tasks = Vec::new();
-            while self.is_settled()
+            while self.may_launch()
                 && self.fleet.missing(now_ms) > 0
-                && self.fleet.trusts(now_ms, &agent)
-                && self.fleet.on_agent(&agent) < per_agent
+                && self.fleet.may_launch_on(now_ms, &agent)
+                && self.fleet.count_on_agent(&agent) < per_agent
             {
-                let Some(taken) = resources::take(&left, &self.job.executors) else { break };
-                let Some(rest) = left.checked_sub(&taken) else { break };
-                left = rest;
+                let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
+                let Some(rest) = remaining.checked_sub(&taken) else { break };
+                remaining = rest;
                 let task = self.fleet.launch(now_ms, Some(agent.clone()));
-                tasks.push(self.task(&task, &offer, &taken));
+                tasks.push(self.task_info(&task, &offer, &taken));
             }
             if tasks.is_empty() {
-                let wanted = self.fleet.missing(now_ms) > 0 || !self.is_settled();
+                let wanted = self.fleet.missing(now_ms) > 0 || !self.may_launch();
                 self.handle.decline(vec![id], Some(if wanted { 1.0 } else { REFUSE_SECONDS })).await?;
             } else {
                 info!(agent, count = tasks.len(), "executors launched");
@@ -315,20 +322,20 @@ impl Framework {
         Ok(())
     }
 
-    fn task(&self, task: &str, offer: &v1::Offer, resources: &Resources) -> v1::TaskInfo {
+    fn task_info(&self, task: &str, offer: &v1::Offer, resources: &Resources) -> v1::TaskInfo {
         let variables = [
             (MASTERS, self.environment.masters.join(",")),
             (DRIVER_NAME, self.environment.name.clone()),
             (environment::JOB, environment::encode(&self.job)),
         ];
         let mut command = environment::command("stream-executor", variables);
-        fail_point::hand_on(self.environment.generation, &mut command);
+        fail_point::forward_to_executor(self.environment.generation, &mut command);
         v1::TaskInfo {
             name: Some(format!("{} executor", self.job.name)),
             task_id: Some(v1::TaskId { value: Some(task.to_owned()) }),
             agent_id: offer.agent_id.clone(),
             resources: resources.to_proto(),
-            command: Some(ship(&self.job, command)),
+            command: Some(attach_program(&self.job, command)),
             ..v1::TaskInfo::default()
         }
     }
@@ -341,20 +348,20 @@ impl Framework {
 
     // Asks executors to exit, and kills those that do not. Any that remain are removed with the framework, which the
     // masters tear down when its driver has finished.
-    async fn farewell(&mut self, events: &mut Events) {
+    async fn shut_down(&mut self, events: &mut Events) {
         self.fleet.retire();
-        self.roster.dismiss("the job has finished");
-        let mut kill_at = Some(Instant::now() + FAREWELL / 2);
-        let ends_at = Instant::now() + FAREWELL;
-        while !self.fleet.all().is_empty() && Instant::now() < ends_at {
-            let wait = tokio::time::sleep_until(kill_at.unwrap_or(ends_at));
+        self.connected.stop_all("the job has finished");
+        let mut kill_at = Some(Instant::now() + SHUTDOWN_TIMEOUT / 2);
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        while !self.fleet.tasks().is_empty() && Instant::now() < deadline {
+            let wait = tokio::time::sleep_until(kill_at.unwrap_or(deadline));
             tokio::select! {
                 event = events.next() => match event {
                     Some(event) => if self.on_event(event).await.is_err() { return },
                     None => return,
                 },
                 () = wait => if kill_at.take().is_some() {
-                    for (task, agent) in self.fleet.all() {
+                    for (task, agent) in self.fleet.tasks() {
                         if self.kill(&task, agent).await.is_err() {
                             return;
                         }
@@ -370,10 +377,10 @@ impl Framework {
 fn was_killed(status: &v1::TaskStatus) -> bool {
     let limited = status.reason() == v1::task_status::Reason::ContainerLimitationMemory;
     let message = status.message();
-    let signalled = message.contains("terminated with signal") && !message.ends_with("SIGTERM");
-    status.state() == v1::TaskState::TaskFailed && (limited || signalled)
+    let signaled = message.contains("terminated with signal") && !message.ends_with("SIGTERM");
+    status.state() == v1::TaskState::TaskFailed && (limited || signaled)
 }
 
-fn gone(error: DriverGone) -> String {
+fn driver_gone(error: DriverGone) -> String {
     error.to_string()
 }

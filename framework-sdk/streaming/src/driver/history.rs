@@ -9,14 +9,14 @@ use tracing::debug;
 use crate::register::{BatchStats, HISTORY_KEY, LAGS_KEY, MAX_STATS, RegisterStore};
 
 /// Number of batches kept.
-const KEPT: usize = 1_000;
+const MAX_BATCHES: usize = 1_000;
 
 /// The statistics of one batch. Older builds wrote fewer columns.
 type Row = Vec<Option<u64>>;
 
 /// The value of each history register. Dashboards and the CLI depend on its field names and column order.
 #[derive(Default, Serialize, Deserialize)]
-struct Document {
+struct HistoryDocument {
     format: u32,
     /// Oldest first.
     batches: Vec<Row>,
@@ -24,31 +24,31 @@ struct Document {
 
 /// Buffers batch statistics until they are written.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct BatchHistory {
     batches: Vec<BatchStats>,
-    read: bool,
+    loaded: bool,
 }
 
-impl History {
+impl BatchHistory {
     /// Collects the recent batch statistics from the job's register, and writes the history before that register drops
     /// any.
-    pub(super) async fn look(&mut self, stats: &[BatchStats], store: &impl RegisterStore) {
-        let known = self.batches.last().map_or(0, |last| last.batch);
+    pub(super) async fn record(&mut self, stats: &[BatchStats], store: &impl RegisterStore) {
+        let last_saved = self.batches.last().map_or(0, |last| last.batch);
         // Skip the newest batch, whose commit latency is not known yet.
-        let news = stats.iter().rev().skip(1).take_while(|one| one.batch > known).count();
-        if news < MAX_STATS / 2 {
+        let unsaved = stats.iter().rev().skip(1).take_while(|entry| entry.batch > last_saved).count();
+        if unsaved < MAX_STATS / 2 {
             return;
         }
-        if !self.read {
+        if !self.loaded {
             let Some(before) = read(store).await else { return };
             let first = stats.first().map_or(0, |first| first.batch);
-            self.batches = before.into_iter().filter(|one| one.batch < first).collect();
-            self.read = true;
+            self.batches = before.into_iter().filter(|entry| entry.batch < first).collect();
+            self.loaded = true;
         }
-        let known = self.batches.last().map_or(0, |last| last.batch);
+        let last_saved = self.batches.last().map_or(0, |last| last.batch);
         let older = &stats[..stats.len() - 1];
-        self.batches.extend(older.iter().filter(|one| one.batch > known).cloned());
-        let excess = self.batches.len().saturating_sub(KEPT);
+        self.batches.extend(older.iter().filter(|entry| entry.batch > last_saved).cloned());
+        let excess = self.batches.len().saturating_sub(MAX_BATCHES);
         self.batches.drain(..excess);
         write(store, LAGS_KEY, self.batches.iter().map(lags_of).collect()).await;
         write(store, HISTORY_KEY, self.batches.iter().map(times_of).collect()).await;
@@ -56,15 +56,15 @@ impl History {
 }
 
 async fn write(store: &impl RegisterStore, key: &str, batches: Vec<Row>) {
-    let text =
-        serde_json::to_vec(&Document { format: 1, batches }).expect("plain data always serializes to JSON");
+    let text = serde_json::to_vec(&HistoryDocument { format: 1, batches })
+        .expect("plain data always serializes to JSON");
     if let Err(error) = store.note(key, text).await {
         debug!(%error, key, "failed to write batch history; will retry");
     }
 }
 
 async fn read(store: &impl RegisterStore) -> Option<Vec<BatchStats>> {
-    let rows = |text: Vec<u8>| serde_json::from_slice::<Document>(&text).unwrap_or_default().batches;
+    let rows = |text: Vec<u8>| serde_json::from_slice::<HistoryDocument>(&text).unwrap_or_default().batches;
     let times = rows(store.read_note(HISTORY_KEY).await.ok()?);
     let lags = rows(store.read_note(LAGS_KEY).await.ok()?);
     // Rows may be missing: a driver may have died between the two writes, or predate the second register.
@@ -75,13 +75,15 @@ async fn read(store: &impl RegisterStore) -> Option<Vec<BatchStats>> {
     Some(times.iter().map(|row| stats_of(row, lags_at(row))).collect())
 }
 
-fn times_of(one: &BatchStats) -> Row {
-    let at = u64::try_from(one.at).unwrap_or_default();
-    [one.batch, one.records, one.ms, one.commit_ms, at, one.generation, one.delay_ms].map(Some).to_vec()
+fn times_of(entry: &BatchStats) -> Row {
+    let at = u64::try_from(entry.at).unwrap_or_default();
+    [entry.batch, entry.records, entry.ms, entry.commit_ms, at, entry.generation, entry.delay_ms]
+        .map(Some)
+        .to_vec()
 }
 
-fn lags_of(one: &BatchStats) -> Row {
-    vec![Some(one.batch), one.watermark_lag_ms, one.ahead, one.ahead_bytes, one.state_bytes]
+fn lags_of(entry: &BatchStats) -> Row {
+    vec![Some(entry.batch), entry.watermark_lag_ms, entry.ahead, entry.ahead_bytes, entry.state_bytes]
 }
 
 fn stats_of(times: &[Option<u64>], lags: &[Option<u64>]) -> BatchStats {
@@ -124,22 +126,22 @@ mod tests {
             ahead_bytes: Some(1 << 40),
             state_bytes: Some((1 << 34) + batch),
         };
-        let mut history = History::default();
+        let mut history = BatchHistory::default();
         for last in 1..=1_500u64 {
             if last == 700 {
-                history = History::default();
+                history = BatchHistory::default();
             }
             let recent: Vec<_> =
                 (last.saturating_sub(MAX_STATS as u64 - 1).max(1)..=last).map(stats).collect();
-            history.look(&recent, &store).await;
+            history.record(&recent, &store).await;
         }
         for key in [HISTORY_KEY, LAGS_KEY] {
             // Leave room for batch numbers with six more digits.
-            let bytes = store.read_note(key).await.unwrap().len() + 6 * KEPT;
+            let bytes = store.read_note(key).await.unwrap().len() + 6 * MAX_BATCHES;
             assert!(bytes < crate::register::MAX_REGISTER_BYTES, "{key}: {bytes}");
         }
         let kept = read(&store).await.unwrap();
-        assert!(kept.iter().all(|one| *one == stats(one.batch)), "all statistics are preserved");
+        assert!(kept.iter().all(|entry| *entry == stats(entry.batch)), "all statistics are preserved");
         store.note(HISTORY_KEY, br#"{"format":1,"batches":[[8,1,2,3,4,5]]}"#.to_vec()).await.unwrap();
         let short = read(&store).await.unwrap().remove(0);
         assert_eq!(
@@ -147,9 +149,9 @@ mod tests {
             (8, 5, 0, None),
             "a row from an older build"
         );
-        let numbers: Vec<u64> = kept.iter().map(|one| one.batch).collect();
-        let last = numbers[KEPT - 1];
+        let numbers: Vec<u64> = kept.iter().map(|entry| entry.batch).collect();
+        let last = numbers[MAX_BATCHES - 1];
         assert!(last > 1_500 - MAX_STATS as u64, "{last}");
-        assert_eq!(numbers, (last + 1 - KEPT as u64..=last).collect::<Vec<_>>());
+        assert_eq!(numbers, (last + 1 - MAX_BATCHES as u64..=last).collect::<Vec<_>>());
     }
 }

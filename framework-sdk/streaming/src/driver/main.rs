@@ -13,13 +13,13 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::engine::{Engine, Setup};
+use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
 use super::fail_point::FailPoint;
-use super::framework::{self, Framework};
+use super::framework::{self, FrameworkScheduler};
 use super::masters_register::MastersRegister;
-use super::pool::{self, Gate, Listener, PoolSlots, Roster};
-use crate::environment::{self, Orders};
+use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
+use crate::environment::{self, DriverOptions};
 use crate::files::Disk;
 use crate::job::Job;
 use crate::program::Program;
@@ -69,115 +69,121 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         }
     };
     info!(job = job.name, generation = environment.generation, "driver starting");
-    let code = Box::pin(run(&job, &environment, environment::orders())).await?;
+    let code = Box::pin(run(&job, &environment, environment::driver_options())).await?;
     info!(code, "driver exiting");
     Ok(code)
 }
 
 /// Runs one driver generation and returns its exit code.
-pub(super) async fn run(job: &Job, environment: &DriverEnvironment, orders: Orders) -> anyhow::Result<u8> {
+pub(super) async fn run(
+    job: &Job,
+    environment: &DriverEnvironment,
+    options: DriverOptions,
+) -> anyhow::Result<u8> {
     let probe = FailPoint::from_env(environment.generation)?;
-    let rests = orders.rests;
+    let publish_only = options.publish_only;
     let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
         .await
         .context("listen for executors")?;
     let address = listener.local_addr().context("get the listen address")?.to_string();
-    let (reports, inbox) = pool::events();
-    let roster = Roster::default();
+    let (pool_events, inbox) = pool::event_channel();
+    let connected = ConnectedExecutors::default();
     let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
-    let mut engine = Engine::new(Setup {
+    let mut engine = Engine::new(EngineSetup {
         job: job.clone(),
         store: store()?,
-        slots: PoolSlots::new(inbox, job.batch.slot_timeout, job.supervision, probe, roster.clone()),
+        slots: PoolSlots::new(inbox, job.batch.slot_timeout, job.supervision, probe, connected.clone()),
         probe,
         disk: Disk::DURABLE,
         generation: environment.generation,
         address: Some(address),
-        orders,
+        options,
     });
-    let (lease, waits, notes) = (Lease::from_environment(environment)?, engine.waits(), store()?);
+    let (lease, stalls, stall_store) = (Lease::from_environment(environment)?, engine.stalls(), store()?);
     // Lease renewal and stall reporting must continue while the engine is blocked.
     let lease = async {
         tokio::select! {
-            code = probe.muffle(Box::pin(keep_lease(lease))) => code,
-            never = waits.tell(&notes, environment.generation) => match never {},
+            code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
+            never = stalls.run_reporter(&stall_store, environment.generation) => match never {},
         }
     };
     tokio::pin!(lease);
-    let checkpoint = job.checkpoint.place();
+    let checkpoint = job.checkpoint.location();
     if let Some(bucket) = &checkpoint.bucket {
-        bucket.wait_and_tell(waits.clone());
+        bucket.retry_forever(stalls.clone());
     }
     let key = tokio::select! {
-        key = checkpoint.apart(JobKey::load_or_create) => key,
+        key = checkpoint.run_blocking(JobKey::load_or_create) => key,
         code = &mut lease => return Ok(code),
     };
     let key = match key {
-        Err(fault) if fault.is_final() => {
-            error!(%fault, "failed to load or create the job key");
+        Err(key_error) if key_error.is_final() => {
+            error!(error = %key_error, "failed to load or create the job key");
             return Ok(EXIT_DATA);
         }
         key => key?,
     };
-    let gate = Gate::new(job, environment.generation, key);
-    let listener = Listener::new(listener, gate, roster.clone(), reports.clone());
+    let admission = Admission::new(job, environment.generation, key);
+    let listener = Listener::new(listener, admission, connected.clone(), pool_events.clone());
     // Claim first: that fences older generations, and a finished job needs no framework.
     let claimed = tokio::select! {
         claimed = engine.claim() => claimed,
         code = &mut lease => return Ok(code),
     };
     match claimed {
-        Ok(false) if !rests => {}
+        Ok(false) if !publish_only => {}
         Ok(_) => {
             // The last output may still need publishing, which needs no executors.
             return tokio::select! {
-                end = engine.run() => Ok(exit_code(end)),
+                result = engine.run() => Ok(exit_code(result)),
                 code = &mut lease => Ok(code),
             };
         }
         Err(error) => return Ok(exit_code(Err(error))),
     }
-    let (subscription, handle, events) = scheduler::Driver::builder(framework::info(job, environment))
-        .masters(environment.masters.clone())
-        .driver_token(environment.token.clone())
-        .build()?;
+    let (subscription, handle, events) =
+        scheduler::Driver::builder(framework::framework_info(job, environment))
+            .masters(environment.masters.clone())
+            .driver_token(environment.token.clone())
+            .build()?;
     let finished = CancellationToken::new();
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
-    let framework = Framework::new(job, environment, mark, roster, waits.clone(), reports, handle);
-    let framework = if engine.register().committed.batch == 0 { framework.beginning() } else { framework };
+    let framework =
+        FrameworkScheduler::new(job, environment, mark, connected, stalls.clone(), pool_events, handle);
+    let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
     let framework = framework.run(events, finished.clone());
     let work = async {
-        let end = engine.run().await;
-        if end.is_ok() {
+        let result = engine.run().await;
+        if result.is_ok() {
             finished.cancel();
         }
-        end
+        result
     };
     // Only a finished job shuts down its executors. In every other case the next generation reuses them.
-    let framework_ends = async {
+    let scheduling = async {
         tokio::select! {
             ended = framework => ended,
             ended = subscription.run() => match ended {
-                Err(refused) => Err(refused.to_string()),
+                Err(rejection) => Err(rejection.to_string()),
                 Ok(()) => Ok(()),
             },
         }
     };
     let listening = listener.run();
-    tokio::pin!(framework_ends, listening);
-    let end = tokio::select! {
-        end = work => end,
+    tokio::pin!(scheduling, listening);
+    let result = tokio::select! {
+        result = work => result,
         code = &mut lease => return Ok(code),
-        ended = probe.muffle(&mut framework_ends) => {
+        ended = probe.suppress_if_paused(&mut scheduling) => {
             warn!(reason = ended.err().unwrap_or_default(), "the master rejected this driver");
             return Ok(EXIT_REPLACED);
         }
         () = &mut listening => return Ok(EXIT_FAILED),
     };
-    let code = exit_code(end);
+    let code = exit_code(result);
     if code == EXIT_FINISHED {
         tokio::select! {
-            ended = framework_ends => if let Err(reason) = ended {
+            ended = scheduling => if let Err(reason) = ended {
                 // The work is done, and the masters remove the framework with its remaining tasks.
                 info!(reason, "could not confirm that all executors exited");
             },
@@ -208,8 +214,8 @@ async fn keep_lease(lease: Lease) -> u8 {
     }
 }
 
-fn exit_code(end: Result<(), EngineError>) -> u8 {
-    let Err(error) = end else { return EXIT_FINISHED };
+fn exit_code(result: Result<(), EngineError>) -> u8 {
+    let Err(error) = result else { return EXIT_FINISHED };
     error!(%error, "the stream stops");
     match error {
         EngineError::Fenced { .. } | EngineError::Superseded { .. } => EXIT_REPLACED,

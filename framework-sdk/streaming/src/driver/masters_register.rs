@@ -9,7 +9,7 @@ use super::fail_point::FailPoint;
 use crate::register::{CasOutcome, REGISTER_KEY, RegisterStore, StoreError, Versioned};
 
 /// Retry interval while the masters are unreachable. The client also retries internally, at shorter intervals.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reads and writes the register through the masters, retrying without a limit. Nothing can be committed without them,
 /// but running work continues. A replaced driver finds out through its lease.
@@ -32,7 +32,7 @@ impl RegisterStore for MastersRegister {
                 Ok(found) => {
                     return Ok(Some(Versioned { version: found.version, value: found.value.to_vec() }));
                 }
-                Err(error) => wait(&error).await?,
+                Err(error) => wait_to_retry(&error).await?,
             }
         }
     }
@@ -40,8 +40,8 @@ impl RegisterStore for MastersRegister {
     async fn cas(&self, expected: u64, value: Vec<u8>) -> Result<CasOutcome, StoreError> {
         let value = bytes::Bytes::from(value);
         if self.fail_point == FailPoint::Unanswered {
-            let answer = self.client.cas(REGISTER_KEY, expected, value.clone()).await;
-            warn!("fail point: response lost on purpose: {answer:?}");
+            let response = self.client.cas(REGISTER_KEY, expected, value.clone()).await;
+            warn!("fail point: response lost on purpose: {response:?}");
         }
         loop {
             // Retrying the same bytes is idempotent: the masters recognize a write whose response was lost.
@@ -49,7 +49,7 @@ impl RegisterStore for MastersRegister {
                 Ok(Cas::Ok(version)) => return Ok(CasOutcome::Ok { version }),
                 Ok(Cas::Conflict { version }) => return Ok(CasOutcome::Conflict { version }),
                 Ok(Cas::Fenced { generation }) => return Ok(CasOutcome::Fenced { generation }),
-                Err(error) => wait(&error).await?,
+                Err(error) => wait_to_retry(&error).await?,
             }
         }
     }
@@ -64,16 +64,16 @@ impl RegisterStore for MastersRegister {
         let found = self.client.get(key).await.map_err(failed)?;
         match self.client.cas(key, found.version, value.into()).await.map_err(failed)? {
             Cas::Ok(_) => Ok(()),
-            refused => Err(StoreError(format!("failed to write register `{key}`: {refused:?}"))),
+            rejected => Err(StoreError(format!("failed to write register `{key}`: {rejected:?}"))),
         }
     }
 }
 
-async fn wait(error: &tepui_sdk::state::RegisterError) -> Result<(), StoreError> {
+async fn wait_to_retry(error: &tepui_sdk::state::RegisterError) -> Result<(), StoreError> {
     if let tepui_sdk::state::RegisterError::TooLarge(_) = error {
         return Err(StoreError(error.to_string()));
     }
     warn!(%error, "register request to the masters failed; retrying");
-    tokio::time::sleep(RETRY).await;
+    tokio::time::sleep(RETRY_INTERVAL).await;
     Ok(())
 }

@@ -2,10 +2,10 @@
 //! the decisions.
 
 use super::error::EngineError;
-use crate::batch::{Outcome, SlotDone};
+use crate::batch::{BatchOutcome, SlotResult};
 use crate::files::Disk;
 use crate::sink::files::FileSink;
-use crate::state::Shards;
+use crate::state::ShardedState;
 
 /// The parameters of one batch's merge.
 pub(super) struct Merger {
@@ -17,11 +17,15 @@ pub(super) struct Merger {
 }
 
 impl Merger {
-    /// Merges the deltas of `done` into `shards`, closes the windows that have ended at the watermark, and stages their
+    /// Merges the deltas of `results` into `shards`, closes the windows that have ended at the watermark, and stages their
     /// rows.
-    pub(super) fn merge(&self, shards: &mut Shards, done: Vec<SlotDone>) -> Result<Outcome, EngineError> {
+    pub(super) fn merge(
+        &self,
+        shards: &mut ShardedState,
+        results: Vec<SlotResult>,
+    ) -> Result<BatchOutcome, EngineError> {
         let mut deltas: Vec<_> =
-            done.iter().filter_map(|answer| Some((answer.slot, answer.delta.as_ref()?))).collect();
+            results.iter().filter_map(|result| Some((result.slot, result.delta.as_ref()?))).collect();
         deltas.sort_by_key(|(slot, _)| *slot);
         for (_, reference) in deltas {
             shards.add(reference)?;
@@ -31,6 +35,6 @@ impl Merger {
         let rows = shards.aggregator().rows(&closed)?;
         let closed_output = self.sink.stage(self.batch, self.generation, 0, &rows)?;
         let state = shards.save(self.disk, self.batch, self.generation)?;
-        Ok(Outcome { done, state, closed_output, windows_closed, watermark_ms: self.watermark_ms })
+        Ok(BatchOutcome { results, state, closed_output, windows_closed, watermark_ms: self.watermark_ms })
     }
 }

@@ -8,7 +8,7 @@
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
 //! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
-//! probe.rs             named points between the steps, for crash tests; fail_point.rs kills real drivers there
+//! probe.rs             named points between the steps, for crash tests and fail points
 //! error.rs             errors that stop the engine
 //! ```
 
@@ -28,7 +28,7 @@ mod resources;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use engine::{BatchWork, Engine, Setup, Slots};
+pub(crate) use engine::{BatchWork, Engine, EngineSetup, SlotExecutor};
 pub use error::EngineError;
 pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
 pub use probe::{NoProbe, Point, Probe, Stopped};

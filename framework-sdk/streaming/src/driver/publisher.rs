@@ -9,17 +9,17 @@ use super::probe::{Point, Probe};
 use crate::files::Disk;
 use crate::job::{Job, SinkTarget};
 use crate::register::{OutputFile, Register, RegisterStore};
-use crate::sink::Patience;
+use crate::sink::PublishRetry;
 use crate::sink::files::FileSink;
 use crate::sink::kafka::KafkaPublisher;
 use crate::sink::postgres::PostgresPublisher;
 use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
-use crate::waits::Waits;
+use crate::waits::StallTracker;
 
 /// Number of files published concurrently. Each waits for an fsync.
-const FILES_AT_ONCE: usize = 8;
+const MAX_CONCURRENT_FILES: usize = 8;
 
 /// The publisher for a job's sink. With every variant it is safe to publish a batch again.
 pub(super) enum Publisher {
@@ -36,14 +36,17 @@ impl Publisher {
         let staging = sink.staging().to_owned();
         match &job.sink.target {
             SinkTarget::Files => Self::Files(sink.clone()),
-            SinkTarget::Postgres(table) => {
-                Self::Postgres(Box::new(PostgresPublisher::new(job, table, staging, !disk.replaces())))
-            }
+            SinkTarget::Postgres(table) => Self::Postgres(Box::new(PostgresPublisher::new(
+                job,
+                table,
+                staging,
+                !disk.allows_overwrite(),
+            ))),
             SinkTarget::Webhook(webhook) => Self::Webhook(WebhookPublisher::new(webhook, staging)),
             SinkTarget::Table(key) => Self::Table(TablePublisher::new(key, staging)),
             SinkTarget::Stdout => Self::Stdout(StdoutPublisher::new(staging)),
             SinkTarget::Kafka(target) => {
-                Self::Kafka(Box::new(KafkaPublisher::new(job, target, staging, !disk.replaces())))
+                Self::Kafka(Box::new(KafkaPublisher::new(job, target, staging, !disk.allows_overwrite())))
             }
         }
     }
@@ -57,16 +60,16 @@ impl Publisher {
         register: &Register,
         store: &impl RegisterStore,
         probe: &impl Probe,
-        waits: &Waits,
+        stalls: &StallTracker,
     ) -> Result<(), EngineError> {
         let batch = register.committed.batch;
-        let mut patience = Patience::new(waits);
+        let mut retry = PublishRetry::new(stalls);
         match self {
             Self::Files(sink) => {
                 if batch == 0 {
                     // Check that publishing works before anything is committed.
                     let (sink, generation) = (sink.clone(), register.generation);
-                    blocking(move || sink.try_out(generation)).await??;
+                    blocking(move || sink.check_publishable(generation)).await??;
                 }
                 let files = &register.committed.outputs;
                 let (first, others) = files.split_at(files.len().min(1));
@@ -74,48 +77,48 @@ impl Publisher {
                 if !others.is_empty() {
                     probe.reach(Point::MidPublish, batch).await?;
                 }
-                for some in others.chunks(FILES_AT_ONCE) {
-                    publish_files(sink, some).await?;
+                for group in others.chunks(MAX_CONCURRENT_FILES) {
+                    publish_files(sink, group).await?;
                 }
             }
             Self::Postgres(sink) => loop {
-                let filled = match sink.fill(register).await {
-                    Ok(Some(filled)) => filled,
+                let loaded = match sink.load(register).await {
+                    Ok(Some(loaded)) => loaded,
                     Ok(None) => break,
-                    Err(trouble) => {
-                        patience.after(trouble).await?;
+                    Err(error) => {
+                        retry.back_off(error).await?;
                         continue;
                     }
                 };
                 probe.reach(Point::MidPublish, batch).await?;
-                match filled.apply().await {
+                match loaded.apply().await {
                     Ok(()) => break,
-                    Err(trouble) => patience.after(trouble).await?,
+                    Err(error) => retry.back_off(error).await?,
                 }
             },
             Self::Kafka(sink) => loop {
                 match sink.send(register).await {
                     Ok(true) => {}
                     Ok(false) => break,
-                    Err(trouble) => {
-                        patience.after(trouble).await?;
+                    Err(error) => {
+                        retry.back_off(error).await?;
                         continue;
                     }
                 }
                 probe.reach(Point::MidPublish, batch).await?;
                 match sink.commit(register).await {
                     Ok(()) => break,
-                    Err(trouble) => patience.after(trouble).await?,
+                    Err(error) => retry.back_off(error).await?,
                 }
             },
             Self::Table(sink) => {
-                while let Err(trouble) = sink.write(register, store).await {
-                    patience.after(trouble).await?;
+                while let Err(error) = sink.write(register, store).await {
+                    retry.back_off(error).await?;
                 }
             }
             Self::Stdout(sink) => {
-                while let Err(trouble) = sink.print(register).await {
-                    patience.after(trouble).await?;
+                while let Err(error) = sink.print(register).await {
+                    retry.back_off(error).await?;
                 }
             }
             Self::Webhook(sink) => {
@@ -123,13 +126,13 @@ impl Publisher {
                     if part == 1 {
                         probe.reach(Point::MidPublish, batch).await?;
                     }
-                    while let Err(trouble) = sink.send(register, part).await {
-                        patience.after(trouble).await?;
+                    while let Err(error) = sink.send(register, part).await {
+                        retry.back_off(error).await?;
                     }
                 }
             }
         }
-        patience.ends();
+        retry.finish();
         Ok(())
     }
 }

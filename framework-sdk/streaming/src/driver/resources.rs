@@ -13,11 +13,11 @@ pub(super) fn take(offered: &Resources, executors: &Executors) -> Option<Resourc
     for (name, wanted) in [("cpus", Millis::from_f64(executors.cpus)?), ("mem", mem)] {
         let mut left = wanted;
         for (identity, amount) in offered.iter() {
-            let Amount::Scalar(there) = amount else { continue };
+            let Amount::Scalar(available) = amount else { continue };
             if identity.name() != name || identity.is_revocable() || left <= Millis::ZERO {
                 continue;
             }
-            let part = left.min(*there);
+            let part = left.min(*available);
             taken.insert(identity.clone(), Amount::Scalar(part));
             left -= part;
         }

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{EXIT_DATA, EXIT_FINISHED, EXIT_REPLACED};
-use crate::environment::Orders;
-use crate::executor::{ExecutorEnd, MastersLocate, TestGeneration, serve_driver};
+use crate::environment::DriverOptions;
+use crate::executor::{ExecutorExit, MastersLocator, TestGeneration, serve_driver};
 use crate::files::Disk;
 use crate::job::Job;
 use crate::local::published_files;
@@ -25,26 +25,27 @@ use crate::wire::auth::{self, JobKey};
 use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 
 const TOKEN: &str = "secret";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a driver until it exits.
 async fn run(job: &Job, environment: &DriverEnvironment) -> u8 {
-    let end = timeout(PATIENCE, Box::pin(super::main::run(job, environment, Orders::default()))).await;
-    end.expect("the driver is stuck").unwrap()
+    let result =
+        timeout(TIMEOUT, Box::pin(super::main::run(job, environment, DriverOptions::default()))).await;
+    result.expect("the driver is stuck").unwrap()
 }
 
 /// The job's register, as the masters' log would hold it.
 #[derive(Default)]
-struct Log {
+struct MockRegister {
     generation: u64,
     version: u64,
     value: bytes::Bytes,
 }
 
-fn answer(log: &Mutex<Log>, call: &tepui::Call, token: Option<&str>) -> tepui::Response {
+fn respond(log: &Mutex<MockRegister>, call: &tepui::Call, token: Option<&str>) -> tepui::Response {
     let mut log = log.lock().unwrap();
     // Writes to the job's other registers are discarded.
-    let mut other = Log { generation: log.generation, ..Log::default() };
+    let mut other = MockRegister { generation: log.generation, ..MockRegister::default() };
     let key =
         call.state_get.as_ref().map(call::StateGet::key).or(call.state_cas.as_ref().map(call::StateCas::key));
     let log = if key == Some(crate::register::REGISTER_KEY) { &mut *log } else { &mut other };
@@ -81,11 +82,11 @@ fn answer(log: &Mutex<Log>, call: &tepui::Call, token: Option<&str>) -> tepui::R
     tepui::Response { r#type: kind(response::Type::RenewLease), renew_lease, ..Default::default() }
 }
 
-async fn master(generation: u64) -> (ScriptedMaster, Arc<Mutex<Log>>) {
+async fn master(generation: u64) -> (ScriptedMaster, Arc<Mutex<MockRegister>>) {
     let master = ScriptedMaster::start().await.unwrap();
-    let log = Arc::new(Mutex::new(Log { generation, ..Log::default() }));
+    let log = Arc::new(Mutex::new(MockRegister { generation, ..MockRegister::default() }));
     let shared = log.clone();
-    master.on_tepui(move |call, token| Ok(answer(&shared, call, token)));
+    master.on_tepui(move |call, token| Ok(respond(&shared, call, token)));
     (master, log)
 }
 
@@ -135,8 +136,8 @@ fn running(task: &v1::TaskInfo) -> v1::TaskStatus {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_driver_launches_executors_and_shuts_them_down() {
-    let folder = tempfile::tempdir().unwrap();
-    let job = job(folder.path(), true);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(dir.path(), true);
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let mut executors = JoinSet::new();
@@ -158,13 +159,13 @@ async fn a_driver_launches_executors_and_shuts_them_down() {
                     for task in launched {
                         master.update(running(&task));
                         let name = task.task_id.as_ref().unwrap().value().to_owned();
-                        let sandbox = folder.path().join(&name);
+                        let sandbox = dir.path().join(&name);
                         std::fs::create_dir_all(&sandbox).unwrap();
                         let client = Client::new(environment.masters.clone()).unwrap();
-                        let (job, locate) = (job.clone(), MastersLocate::new(client, "whole"));
+                        let (job, locate) = (job.clone(), MastersLocator::new(client, "whole"));
                         executors.spawn(async move {
                             let mut highest = TestGeneration::load(&sandbox).unwrap();
-                            serve_driver(&job, &name, &locate, &mut highest, Disk::VOLATILE, PATIENCE).await
+                            serve_driver(&job, &name, &locate, &mut highest, Disk::VOLATILE, TIMEOUT).await
                         });
                         tasks.push(task);
                     }
@@ -179,8 +180,8 @@ async fn a_driver_launches_executors_and_shuts_them_down() {
     };
     let (code, ()) = tokio::join!(run(&job, &environment), script);
     assert_eq!(code, EXIT_FINISHED);
-    while let Some(end) = timeout(PATIENCE, executors.join_next()).await.expect("executors exit") {
-        assert_eq!(end.unwrap(), ExecutorEnd::Dismissed);
+    while let Some(result) = timeout(TIMEOUT, executors.join_next()).await.expect("executors exit") {
+        assert_eq!(result.unwrap(), ExecutorExit::Dismissed);
     }
     let mut seen: Vec<String> = Vec::new();
     for file in published_files(&job.sink.path).unwrap() {
@@ -203,8 +204,8 @@ async fn a_driver_launches_executors_and_shuts_them_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_driver_revives_offers_after_resubscribing() {
-    let folder = tempfile::tempdir().unwrap();
-    let job = job(folder.path(), false);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(dir.path(), false);
     let (mut master, _log) = master(1).await;
     let environment = environment(&master, 1);
     let script = async {
@@ -222,8 +223,8 @@ async fn a_driver_revives_offers_after_resubscribing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_driver_exits() {
-    let folder = tempfile::tempdir().unwrap();
-    let job = job(folder.path(), false);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(dir.path(), false);
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let replace = async {
@@ -237,8 +238,8 @@ async fn a_replaced_driver_exits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_whose_directories_no_executor_sees_stops_and_names_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let job = job(folder.path(), true);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(dir.path(), true);
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let script = async {
@@ -265,14 +266,14 @@ async fn a_job_whose_directories_no_executor_sees_stops_and_names_them() {
     };
     assert_eq!(code, EXIT_DATA);
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
-    let trouble = register["trouble"].as_str().unwrap();
+    let last_error = register["trouble"].as_str().unwrap();
     for part in ["`checkpoint.path`", job.checkpoint.path.to_str().unwrap(), "agent a1", "agent a2"] {
-        assert!(trouble.contains(part), "{part}: {trouble}");
+        assert!(last_error.contains(part), "{part}: {last_error}");
     }
 }
 
 /// Connects as executor `name`, receives a slot, and disconnects.
-async fn take_a_slot(job: &Job, name: &str, log: &Mutex<Log>) {
+async fn take_a_slot(job: &Job, name: &str, log: &Mutex<MockRegister>) {
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
     let mut stream = TcpStream::connect(register["driver"]["address"].as_str().unwrap()).await.unwrap();
     let hello = FromExecutor::Hello {
@@ -286,16 +287,16 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<Log>) {
     };
     write_frame(&mut stream, &hello).await.unwrap();
     let Ok(ToExecutor::Welcome { nonce, .. }) = read_frame(&mut stream).await else { panic!("no welcome") };
-    let key = JobKey::load(&job.checkpoint.place()).unwrap();
-    let mac = key.mac(&auth::proof_parts(&job.name, name, &nonce, "mine"));
+    let key = JobKey::load(&job.checkpoint.location()).unwrap();
+    let mac = key.mac(&auth::executor_mac_input(&job.name, name, &nonce, "mine"));
     write_frame(&mut stream, &FromExecutor::Proof { mac }).await.unwrap();
     while !matches!(read_frame(&mut stream).await.unwrap(), ToExecutor::Run { .. }) {}
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slot_that_kills_every_executor_stops_the_job_and_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let job = job(folder.path(), true);
+    let dir = tempfile::tempdir().unwrap();
+    let job = job(dir.path(), true);
     let (mut master, log) = master(1).await;
     let environment = environment(&master, 1);
     let script = async {
@@ -323,16 +324,16 @@ async fn a_slot_that_kills_every_executor_stops_the_job_and_is_named() {
     };
     assert_eq!(code, EXIT_DATA);
     let register: serde_json::Value = serde_json::from_slice(&log.lock().unwrap().value).unwrap();
-    let trouble = register["trouble"].as_str().unwrap();
+    let last_error = register["trouble"].as_str().unwrap();
     for part in ["batch 1,", "(a.csv from ", "SIGKILL", "`executors.mem`"] {
-        assert!(trouble.contains(part), "{part}: {trouble}");
+        assert!(last_error.contains(part), "{part}: {last_error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_permanent_sink_error_exits_with_the_data_error_code() {
-    let folder = tempfile::tempdir().unwrap();
-    let text = job(folder.path(), false).as_toml().to_owned();
+    let dir = tempfile::tempdir().unwrap();
+    let text = job(dir.path(), false).as_toml().to_owned();
     let (head, tail) = text.split_once("[sink]").unwrap();
     let (_, tail) = tail.split_once("[checkpoint]").unwrap();
     let sink = "[sink]\nkind = 'postgres'\n\

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::FileFault;
 
-const FILE: &str = "stream-generation.json";
+const FILE_NAME: &str = "stream-generation.json";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct GenerationFile {
     format: u32,
     generation: u64,
 }
@@ -30,12 +30,12 @@ pub(crate) struct HighestGeneration {
 impl HighestGeneration {
     /// Loads the value from the sandbox. A missing file means generation 0.
     pub(crate) fn load(sandbox: &Path) -> Result<Self, FileFault> {
-        let path = sandbox.join(FILE);
+        let path = sandbox.join(FILE_NAME);
         let generation = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(FileFault::io("read", &path)(error)),
             Ok(bytes) => {
-                let content: Content =
+                let content: GenerationFile =
                     serde_json::from_slice(&bytes).map_err(|e| FileFault::corrupt(&path, e.to_string()))?;
                 if content.format != FORMAT {
                     let detail = format!("unsupported format {}, expected format {FORMAT}", content.format);
@@ -56,14 +56,14 @@ impl HighestGeneration {
         if generation <= self.generation {
             return Ok(generation == self.generation);
         }
-        let content = serde_json::to_vec(&Content { format: FORMAT, generation })
+        let content = serde_json::to_vec(&GenerationFile { format: FORMAT, generation })
             .map_err(|e| FileFault::corrupt(&self.path, e.to_string()))?;
-        let draft = self.path.with_extension("draft");
+        let temp_path = self.path.with_extension("draft");
         let write = || -> io::Result<()> {
-            let mut file = fs::File::create(&draft)?;
+            let mut file = fs::File::create(&temp_path)?;
             file.write_all(&content)?;
             file.sync_all()?;
-            fs::rename(&draft, &self.path)
+            fs::rename(&temp_path, &self.path)
         };
         write().map_err(FileFault::io("write", &self.path))?;
         self.generation = generation;
@@ -85,7 +85,7 @@ mod tests {
         assert!(!highest.raise(2).unwrap());
         let again = HighestGeneration::load(sandbox.path()).unwrap();
         assert_eq!(again.get(), 3);
-        fs::write(sandbox.path().join(FILE), r#"{"format":4,"generation":9}"#).unwrap();
+        fs::write(sandbox.path().join(FILE_NAME), r#"{"format":4,"generation":9}"#).unwrap();
         assert!(HighestGeneration::load(sandbox.path()).unwrap_err().to_string().contains("format 4"));
     }
 }

@@ -9,7 +9,7 @@ use crate::register::REGISTER_KEY;
 
 /// The driver's location according to the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Location {
+pub(crate) enum DriverLocation {
     Driver {
         address: String,
         generation: u64,
@@ -17,44 +17,44 @@ pub(crate) enum Location {
         mark: Option<String>,
     },
     /// No driver has written the register yet.
-    Nowhere,
+    Unknown,
     /// The job has finished, so executors are no longer needed.
     Finished,
 }
 
 /// Finds the driver.
-pub(crate) trait Locate: Send + Sync {
+pub(crate) trait DriverLocator: Send + Sync {
     /// Returns the driver's location, or why the lookup failed.
-    fn locate(&self) -> impl Future<Output = Result<Location, String>> + Send;
+    fn locate(&self) -> impl Future<Output = Result<DriverLocation, String>> + Send;
 }
 
 /// Reads the job's register at the masters.
-pub(crate) struct MastersLocate {
+pub(crate) struct MastersLocator {
     client: Client,
     job: String,
 }
 
-impl MastersLocate {
+impl MastersLocator {
     pub(crate) fn new(client: Client, job: &str) -> Self {
         Self { client, job: job.to_owned() }
     }
 }
 
-impl Locate for MastersLocate {
-    async fn locate(&self) -> Result<Location, String> {
+impl DriverLocator for MastersLocator {
+    async fn locate(&self) -> Result<DriverLocation, String> {
         let found =
             self.client.state_get(&self.job, REGISTER_KEY).await.map_err(|error| error.to_string())?;
         if found.version.unwrap_or(0) == 0 {
-            return Ok(Location::Nowhere);
+            return Ok(DriverLocation::Unknown);
         }
-        read(&found.value.unwrap_or_default())
+        parse_location(&found.value.unwrap_or_default())
     }
 }
 
 /// Parses only the register fields that executors need, since the rest may be in a newer format.
-fn read(value: &[u8]) -> Result<Location, String> {
+fn parse_location(value: &[u8]) -> Result<DriverLocation, String> {
     #[derive(Deserialize)]
-    struct Part {
+    struct RegisterFields {
         driver: Option<Driver>,
         finished: bool,
     }
@@ -64,12 +64,12 @@ fn read(value: &[u8]) -> Result<Location, String> {
         generation: u64,
         mark: Option<String>,
     }
-    let part: Part =
+    let part: RegisterFields =
         serde_json::from_slice(value).map_err(|error| format!("failed to parse the register: {error}"))?;
     Ok(match part.driver {
-        _ if part.finished => Location::Finished,
-        None => Location::Nowhere,
-        Some(Driver { address, generation, mark }) => Location::Driver { address, generation, mark },
+        _ if part.finished => DriverLocation::Finished,
+        None => DriverLocation::Unknown,
+        Some(Driver { address, generation, mark }) => DriverLocation::Driver { address, generation, mark },
     })
 }
 
@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn the_driver_location_is_read_from_the_register() {
-        let at = |text: &str| read(text.as_bytes());
+        let at = |text: &str| parse_location(text.as_bytes());
         let found = at(r#"{"format":9,"finished":false,"driver":{"address":"h:1","generation":3},"new":1}"#);
-        assert_eq!(found, Ok(Location::Driver { address: "h:1".into(), generation: 3, mark: None }));
+        assert_eq!(found, Ok(DriverLocation::Driver { address: "h:1".into(), generation: 3, mark: None }));
         let found = at(r#"{"finished":false,"driver":{"address":"h:1","generation":3,"mark":"m"}}"#);
-        assert!(matches!(found, Ok(Location::Driver { mark: Some(mark), .. }) if mark == "m"));
-        assert_eq!(at(r#"{"finished":false,"driver":null}"#), Ok(Location::Nowhere));
-        assert_eq!(at(r#"{"finished":true,"driver":null}"#), Ok(Location::Finished));
+        assert!(matches!(found, Ok(DriverLocation::Driver { mark: Some(mark), .. }) if mark == "m"));
+        assert_eq!(at(r#"{"finished":false,"driver":null}"#), Ok(DriverLocation::Unknown));
+        assert_eq!(at(r#"{"finished":true,"driver":null}"#), Ok(DriverLocation::Finished));
         assert!(at("nonsense").is_err());
     }
 }

@@ -12,34 +12,34 @@ use tepui_sdk::operator::Client;
 use tokio::time::Instant;
 use tracing::{debug, error, info};
 
-use super::locate::MastersLocate;
+use super::locate::MastersLocator;
 use super::session::{SessionEnd, Worker};
-use super::{HighestGeneration, Locate, Location};
+use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::environment;
 use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::program::Program;
-use crate::receiver::receive;
-use crate::shared::{self, Shared};
+use crate::receiver::run_receiver;
+use crate::shared::{self, SharedDir};
 
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// After this long without a driver, the executor exits to release its resources.
-const ORPHANED: Duration = Duration::from_secs(15 * 60);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long to wait for the driver's sentinel file. Network file systems may show a new file only after some seconds.
-const HESITATION: Duration = Duration::from_secs(10);
+const SENTINEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an executor keeps running slots after its receiver has failed.
-const FAILED: Duration = Duration::from_secs(5);
+const RECEIVER_FAILURE_DELAY: Duration = Duration::from_secs(5);
 
 /// Why an executor exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ExecutorEnd {
+pub(crate) enum ExecutorExit {
     /// It is no longer needed: the job has finished, or the driver dismissed it.
     Dismissed,
     Orphaned,
     /// On this agent, the path does not lead to the directory that the driver uses.
-    Estranged(Shared),
+    DirNotShared(SharedDir),
 }
 
 /// Runs the hidden `stream-executor` subcommand of `program`, configured by environment variables. Returns the exit
@@ -69,31 +69,32 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let client = Client::new(masters).context("create the master client")?.patience(Duration::from_secs(3));
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
     info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
-    let locate = MastersLocate::new(client, &scope);
+    let locator = MastersLocator::new(client, &scope);
     let receiving = async {
         let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
         let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
-        let reason = receive(&job, receiver, &agent, environment::own_address().await, Disk::DURABLE).await;
+        let reason =
+            run_receiver(&job, receiver, &agent, environment::own_address().await, Disk::DURABLE).await;
         // Delay the exit: the driver relaunches immediately, and the problem may persist.
-        tokio::time::sleep(FAILED).await;
+        tokio::time::sleep(RECEIVER_FAILURE_DELAY).await;
         reason
     };
-    let end = tokio::select! {
-        end = serve_driver(&job, &name, &locate, &mut highest, Disk::DURABLE, ORPHANED) => end,
+    let exit = tokio::select! {
+        exit = serve_driver(&job, &name, &locator, &mut highest, Disk::DURABLE, ORPHAN_TIMEOUT) => exit,
         reason = receiving => anyhow::bail!("the receiver of this agent has failed: {reason}"),
     };
-    info!(?end, "executor exiting");
-    Ok(match end {
-        ExecutorEnd::Dismissed => 0,
-        ExecutorEnd::Orphaned => 1,
-        ExecutorEnd::Estranged(folder) => {
+    info!(?exit, "executor exiting");
+    Ok(match exit {
+        ExecutorExit::Dismissed => 0,
+        ExecutorExit::Orphaned => 1,
+        ExecutorExit::DirNotShared(dir) => {
             let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
-            let folder_here = folder.describe(&job);
+            let description = dir.describe(&job);
             error!(
                 agent,
-                "{folder_here} is not the directory that the driver uses; all agents must share it"
+                "{description} is not the directory that the driver uses; all agents must share it"
             );
-            folder.exit_code()
+            dir.exit_code()
         }
     })
 }
@@ -102,41 +103,41 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
 pub(crate) async fn serve_driver(
     job: &Job,
     name: &str,
-    locate: &impl Locate,
+    locator: &impl DriverLocator,
     highest: &mut HighestGeneration,
     disk: Disk,
-    orphaned: Duration,
-) -> ExecutorEnd {
+    orphan_timeout: Duration,
+) -> ExecutorExit {
     let worker = Worker::new(job, name, capacity(job), disk);
-    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-    let mut wanted_at = Instant::now();
-    let mut lacking_since = None;
-    while wanted_at.elapsed() < orphaned {
-        match locate.locate().await {
-            Ok(Location::Finished) => return ExecutorEnd::Dismissed,
-            Ok(Location::Driver { address, generation, mark }) if generation >= highest.get() => {
-                if let Some(folder) = shared::lacking(job, mark.as_deref()).await {
-                    let since = *lacking_since.get_or_insert_with(Instant::now);
-                    if since.elapsed() >= HESITATION {
-                        return ExecutorEnd::Estranged(folder);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut last_connected_at = Instant::now();
+    let mut missing_since = None;
+    while last_connected_at.elapsed() < orphan_timeout {
+        match locator.locate().await {
+            Ok(DriverLocation::Finished) => return ExecutorExit::Dismissed,
+            Ok(DriverLocation::Driver { address, generation, mark }) if generation >= highest.get() => {
+                if let Some(dir) = shared::find_unshared_dir(job, mark.as_deref()).await {
+                    let since = *missing_since.get_or_insert_with(Instant::now);
+                    if since.elapsed() >= SENTINEL_TIMEOUT {
+                        return ExecutorExit::DirNotShared(dir);
                     }
-                    debug!(?folder, "the driver's sentinel file is not visible yet");
-                    tokio::time::sleep(RETRY_MAX).await;
+                    debug!(?dir, "the driver's sentinel file is not visible yet");
+                    tokio::time::sleep(MAX_RETRY_DELAY).await;
                     continue;
                 }
-                lacking_since = None;
-                let mut proved = false;
-                match worker.serve(&address, highest, || proved = true).await {
+                missing_since = None;
+                let mut authenticated = false;
+                match worker.serve(&address, highest, || authenticated = true).await {
                     SessionEnd::Dismissed(reason) => {
                         info!(reason, "dismissed");
-                        return ExecutorEnd::Dismissed;
+                        return ExecutorExit::Dismissed;
                     }
                     // Log a lost driver at info level. Failed connection attempts are frequent, so use debug level.
-                    SessionEnd::Lost(reason) if proved => info!(address, reason, "driver lost"),
+                    SessionEnd::Lost(reason) if authenticated => info!(address, reason, "driver lost"),
                     SessionEnd::Lost(reason) => debug!(address, reason, "failed to connect to the driver"),
                 }
-                if proved {
-                    wanted_at = Instant::now();
+                if authenticated {
+                    last_connected_at = Instant::now();
                     backoff.reset();
                 }
             }
@@ -145,7 +146,7 @@ pub(crate) async fn serve_driver(
         }
         tokio::time::sleep(backoff.next(rand::random())).await;
     }
-    ExecutorEnd::Orphaned
+    ExecutorExit::Orphaned
 }
 
 /// Returns the number of concurrent slots: one per whole CPU, and at least one.

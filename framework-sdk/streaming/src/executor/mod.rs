@@ -13,14 +13,14 @@ mod main;
 mod session;
 
 use generation::HighestGeneration;
-use locate::{Locate, Location};
+use locate::{DriverLocation, DriverLocator};
 pub use main::executor_main;
 
 #[cfg(test)]
 pub(crate) use {
     generation::HighestGeneration as TestGeneration,
-    locate::MastersLocate,
-    main::{ExecutorEnd, serve_driver},
+    locate::MastersLocator,
+    main::{ExecutorExit, serve_driver},
 };
 
 #[cfg(test)]

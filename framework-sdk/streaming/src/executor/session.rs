@@ -18,12 +18,12 @@ use crate::files::Disk;
 use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{
-    FrameError, FromExecutor, HANDSHAKE_TIMEOUT, SILENCE, ToExecutor, read_frame, write_frame,
+    FrameError, FromExecutor, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, ToExecutor, read_frame, write_frame,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Capacity of the queue of messages to the driver.
-const OUTBOX: usize = 64;
+const OUTBOX_CAPACITY: usize = 64;
 
 /// How a session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,12 +49,12 @@ impl Worker {
         Self { job: job.clone(), name: name.to_owned(), capacity, disk, idle: Arc::default() }
     }
 
-    /// Connects to a driver and serves it until the connection ends. Calls `proved` once the handshake has succeeded.
+    /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` once the handshake has succeeded.
     pub(super) async fn serve(
         &self,
         address: &str,
         highest: &mut HighestGeneration,
-        proved: impl FnOnce(),
+        on_authenticated: impl FnOnce(),
     ) -> SessionEnd {
         let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => stream,
@@ -62,25 +62,31 @@ impl Worker {
             Err(_) => return SessionEnd::Lost(format!("failed to connect to {address}: timed out")),
         };
         drop(stream.set_nodelay(true));
-        match timeout(HANDSHAKE_TIMEOUT, self.greet(stream, highest)).await {
+        match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, highest)).await {
             Ok(Ok((stream, generation))) => {
                 info!(address, generation, "connected to the driver");
-                proved();
-                self.work(stream, generation).await
+                on_authenticated();
+                self.run_session(stream, generation).await
             }
             Ok(Err(reason)) => SessionEnd::Lost(reason),
             Err(_) => SessionEnd::Lost("the handshake with the driver timed out".to_owned()),
         }
     }
 
-    async fn greet(
+    async fn handshake(
         &self,
         mut stream: TcpStream,
         highest: &mut HighestGeneration,
     ) -> Result<(TcpStream, u64), String> {
-        let broken = |error: FrameError| error.to_string();
-        let key = self.job.checkpoint.place().apart(JobKey::load).await.map_err(|error| error.to_string())?;
-        let mine = auth::nonce();
+        let frame_error = |error: FrameError| error.to_string();
+        let key = self
+            .job
+            .checkpoint
+            .location()
+            .run_blocking(JobKey::load)
+            .await
+            .map_err(|error| error.to_string())?;
+        let own_nonce = auth::nonce();
         let hello = FromExecutor::Hello {
             job: self.job.name.clone(),
             job_hash: self.job.text_hash(),
@@ -88,30 +94,30 @@ impl Worker {
             executor: self.name.clone(),
             capacity: self.capacity,
             highest_generation: highest.get(),
-            nonce: mine.clone(),
+            nonce: own_nonce.clone(),
         };
-        write_frame(&mut stream, &hello).await.map_err(broken)?;
-        let welcome = read_frame(&mut stream).await.map_err(broken)?;
-        let ToExecutor::Welcome { generation, nonce: theirs, mac } = welcome else {
+        write_frame(&mut stream, &hello).await.map_err(frame_error)?;
+        let welcome = read_frame(&mut stream).await.map_err(frame_error)?;
+        let ToExecutor::Welcome { generation, nonce: peer_nonce, mac } = welcome else {
             return Err("the driver's first message is not Welcome".to_owned());
         };
         let text = generation.to_string();
-        if !key.verify(&auth::welcome_parts(&self.job.name, &text, &mine, &theirs), &mac) {
+        if !key.verify(&auth::driver_mac_input(&self.job.name, &text, &own_nonce, &peer_nonce), &mac) {
             return Err("the driver does not have the job key".to_owned());
         }
         if !highest.raise(generation).map_err(|error| error.to_string())? {
             return Err(format!("driver generation {generation} is stale, already saw {}", highest.get()));
         }
-        let mac = key.mac(&auth::proof_parts(&self.job.name, &self.name, &theirs, &mine));
-        write_frame(&mut stream, &FromExecutor::Proof { mac }).await.map_err(broken)?;
+        let mac = key.mac(&auth::executor_mac_input(&self.job.name, &self.name, &peer_nonce, &own_nonce));
+        write_frame(&mut stream, &FromExecutor::Proof { mac }).await.map_err(frame_error)?;
         Ok((stream, generation))
     }
 
-    async fn work(&self, stream: TcpStream, generation: u64) -> SessionEnd {
+    async fn run_session(&self, stream: TcpStream, generation: u64) -> SessionEnd {
         let (reader, writer) = stream.into_split();
-        let (answers, outbox) = mpsc::channel(OUTBOX);
+        let (responses, outbox) = mpsc::channel(OUTBOX_CAPACITY);
         tokio::select! {
-            end = self.receive(reader, generation, answers) => end,
+            end = self.receive(reader, generation, responses) => end,
             reason = send(writer, outbox) => SessionEnd::Lost(reason),
         }
     }
@@ -120,7 +126,7 @@ impl Worker {
         &self,
         mut reader: OwnedReadHalf,
         generation: u64,
-        answers: mpsc::Sender<FromExecutor>,
+        responses: mpsc::Sender<FromExecutor>,
     ) -> SessionEnd {
         // Dropped with the session, which discards the results of slots that are still running.
         let mut slots = JoinSet::new();
@@ -130,19 +136,21 @@ impl Worker {
                     warn!(%error, "slot task failed");
                 }
             }
-            let message = match timeout(SILENCE, read_frame(&mut reader)).await {
-                Err(_) => return SessionEnd::Lost(format!("no message from the driver for {SILENCE:?}")),
+            let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
+                Err(_) => {
+                    return SessionEnd::Lost(format!("no message from the driver for {IDLE_TIMEOUT:?}"));
+                }
                 Ok(Err(error)) => return SessionEnd::Lost(error.to_string()),
                 Ok(Ok(message)) => message,
             };
             match message {
                 ToExecutor::Ping => {
                     // If the queue is full, its messages serve as heartbeats.
-                    let _ = answers.try_send(FromExecutor::Pong);
+                    let _ = responses.try_send(FromExecutor::Pong);
                 }
                 ToExecutor::Run { task } if task.generation == generation => {
                     debug!(batch = task.batch, slot = task.slot, "slot started");
-                    slots.spawn(self.run(task, answers.clone()));
+                    slots.spawn(self.run_slot(task, responses.clone()));
                 }
                 ToExecutor::Run { task } => {
                     return SessionEnd::Lost(format!("received a task of generation {}", task.generation));
@@ -156,25 +164,29 @@ impl Worker {
         }
     }
 
-    fn run(&self, task: SlotTask, answers: mpsc::Sender<FromExecutor>) -> impl Future<Output = ()> + use<> {
+    fn run_slot(
+        &self,
+        task: SlotTask,
+        responses: mpsc::Sender<FromExecutor>,
+    ) -> impl Future<Output = ()> + use<> {
         let (idle, job, disk) = (Arc::clone(&self.idle), self.job.clone(), self.disk);
         async move {
             let attempt = task.attempt.clone();
-            let ran = tokio::task::spawn_blocking(move || {
-                let kept = lock(&idle).pop();
-                let mut runner = kept.unwrap_or_else(|| SlotRunner::new(&job, disk));
+            let handle = tokio::task::spawn_blocking(move || {
+                let cached = lock(&idle).pop();
+                let mut runner = cached.unwrap_or_else(|| SlotRunner::new(&job, disk));
                 let result = runner.run(&task);
                 lock(&idle).push(runner);
                 result
             });
-            let result = ran
+            let result = handle
                 .await
                 .unwrap_or_else(|error| Err(SlotFailure::fatal(format!("the slot panicked: {error}"))));
-            let answer = match result {
+            let response = match result {
                 Ok(done) => FromExecutor::Done { done },
                 Err(failure) => FromExecutor::Failed { attempt, failure },
             };
-            if answers.send(answer).await.is_err() {
+            if responses.send(response).await.is_err() {
                 debug!("the session has ended; dropping the slot result");
             }
         }

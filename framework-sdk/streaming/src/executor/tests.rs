@@ -15,21 +15,21 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use super::HighestGeneration;
-use super::locate::{Locate, Location};
-use super::main::{ExecutorEnd, serve_driver};
-use crate::driver::pool::{self, Gate, Listener, PoolSlots, Roster};
-use crate::driver::{Engine, EngineError, Point, Probe, Setup, Stopped};
-use crate::environment::Orders;
+use super::locate::{DriverLocation, DriverLocator};
+use super::main::{ExecutorExit, serve_driver};
+use crate::driver::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
+use crate::driver::{Engine, EngineError, EngineSetup, Point, Probe, Stopped};
+use crate::environment::DriverOptions;
 use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, published_files};
 use crate::register::{DriverAddress, Register, RegisterStore};
-use crate::shared::{self, Shared};
+use crate::shared::{self, SharedDir};
 use crate::wire::auth::JobKey;
 use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 
 const RECORDS: i64 = 600;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stops a driver when it reaches a point of a batch.
 #[derive(Clone, Copy)]
@@ -47,9 +47,9 @@ impl Probe for StopAt {
 /// Pauses a driver of this generation until the executor with this sandbox has connected. Otherwise another executor
 /// might do all the work first.
 #[derive(Clone, Copy)]
-struct Meets<'a>(u64, &'a Path);
+struct AwaitExecutor<'a>(u64, &'a Path);
 
-impl Probe for Meets<'_> {
+impl Probe for AwaitExecutor<'_> {
     async fn reach(&self, _: Point, _: u64) -> Result<(), Stopped> {
         while !HighestGeneration::load(self.1).is_ok_and(|highest| highest.get() >= self.0) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -59,37 +59,37 @@ impl Probe for Meets<'_> {
 }
 
 /// Finds the driver in the register, as executors do, but without masters.
-struct MemoryLocate(MemoryRegister);
+struct MemoryLocator(MemoryRegister);
 
-impl Locate for MemoryLocate {
-    async fn locate(&self) -> Result<Location, String> {
+impl DriverLocator for MemoryLocator {
+    async fn locate(&self) -> Result<DriverLocation, String> {
         let found = self.0.writer(0).get().await.map_err(|error| error.to_string())?;
-        let Some(found) = found else { return Ok(Location::Nowhere) };
+        let Some(found) = found else { return Ok(DriverLocation::Unknown) };
         let register: Register = serde_json::from_slice(&found.value).map_err(|error| error.to_string())?;
         Ok(match register.driver {
-            _ if register.finished => Location::Finished,
+            _ if register.finished => DriverLocation::Finished,
             Some(DriverAddress { address, generation, mark }) => {
-                Location::Driver { address, generation, mark }
+                DriverLocation::Driver { address, generation, mark }
             }
-            None => Location::Nowhere,
+            None => DriverLocation::Unknown,
         })
     }
 }
 
-struct World {
-    folder: TempDir,
+struct Fixture {
+    dir: TempDir,
     job: Job,
     register: MemoryRegister,
-    executors: JoinSet<ExecutorEnd>,
+    executors: JoinSet<ExecutorExit>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().display();
-        std::fs::create_dir_all(folder.path().join("in")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().display();
+        std::fs::create_dir_all(dir.path().join("in")).unwrap();
         let lines: String = (0..RECORDS).map(|n| format!("{n},k{},{}\n", n % 7, n * 10)).collect();
-        std::fs::write(folder.path().join("in/a.csv"), format!("seq,key,time\n{lines}")).unwrap();
+        std::fs::write(dir.path().join("in/a.csv"), format!("seq,key,time\n{lines}")).unwrap();
         let text = format!(
             "name = 'net'\nslots = 4\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
              columns = [{{ name = 'seq', type = 'int' }}, {{ name = 'key' }}, {{ name = 'time', type = 'int' }}]\n\
@@ -100,45 +100,45 @@ impl World {
              [batch]\ninterval_ms = 20\nmax_records = 40\n[backpressure]\nenabled = false\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        Self { folder, job, register: MemoryRegister::default(), executors: JoinSet::new() }
+        Self { dir, job, register: MemoryRegister::default(), executors: JoinSet::new() }
     }
 
     fn start_executor(&mut self, name: &str) -> AbortHandle {
-        let (job, locate, name) = (self.job.clone(), MemoryLocate(self.register.clone()), name.to_owned());
-        let sandbox = self.folder.path().join(&name);
+        let (job, locator, name) = (self.job.clone(), MemoryLocator(self.register.clone()), name.to_owned());
+        let sandbox = self.dir.path().join(&name);
         std::fs::create_dir_all(&sandbox).unwrap();
         self.executors.spawn(async move {
             let mut highest = HighestGeneration::load(&sandbox).unwrap();
-            serve_driver(&job, &name, &locate, &mut highest, Disk::VOLATILE, PATIENCE).await
+            serve_driver(&job, &name, &locator, &mut highest, Disk::VOLATILE, TIMEOUT).await
         })
     }
 
     /// Runs one driver generation until it ends.
-    async fn drive(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
+    async fn run_driver(&self, stop: impl Probe + Copy) -> (Result<(), EngineError>, Register) {
         let generation = self.register.next_generation();
-        let key = JobKey::load_or_create(&self.job.checkpoint.place()).unwrap();
+        let key = JobKey::load_or_create(&self.job.checkpoint.location()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (events, inbox) = pool::events();
-        let gate = Gate::new(&self.job, generation, key);
-        let roster = Roster::default();
-        let listener = Listener::new(listener, gate, roster.clone(), events);
-        let mut engine = Engine::new(Setup {
+        let (events, inbox) = pool::event_channel();
+        let admission = Admission::new(&self.job, generation, key);
+        let connected = ConnectedExecutors::default();
+        let listener = Listener::new(listener, admission, connected.clone(), events);
+        let mut engine = Engine::new(EngineSetup {
             job: self.job.clone(),
             store: self.register.writer(generation),
-            slots: PoolSlots::new(inbox, Duration::from_secs(5), self.job.supervision, stop, roster),
+            slots: PoolSlots::new(inbox, Duration::from_secs(5), self.job.supervision, stop, connected),
             probe: stop,
             disk: Disk::VOLATILE,
             generation,
             address: Some(address),
-            orders: Orders::default(),
+            options: DriverOptions::default(),
         });
         engine.claim().await.unwrap();
-        let end = tokio::select! {
-            end = timeout(PATIENCE, engine.run()) => end.expect("the driver is stuck"),
+        let result = tokio::select! {
+            result = timeout(TIMEOUT, engine.run()) => result.expect("the driver is stuck"),
             () = listener.run() => unreachable!("it runs until it is dropped"),
         };
-        (end, engine.register().clone())
+        (result, engine.register().clone())
     }
 
     fn assert_counted_once(&self) {
@@ -160,26 +160,26 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn executors_outlive_their_drivers() {
-    let mut world = World::new();
-    world.start_executor("e1");
-    world.start_executor("e2");
+    let mut fixture = Fixture::new();
+    fixture.start_executor("e1");
+    fixture.start_executor("e2");
     for (point, batch) in [(Point::MidSlots, 3), (Point::BeforeCommit, 5), (Point::Committed, 9)] {
-        let (end, _) = world.drive(StopAt(Some((point, batch)))).await;
-        assert!(end.is_err(), "the driver should have stopped at {point:?}");
+        let (result, _) = fixture.run_driver(StopAt(Some((point, batch)))).await;
+        assert!(result.is_err(), "the driver should have stopped at {point:?}");
     }
-    let (end, register) = world.drive(Meets(4, &world.folder.path().join("e1"))).await;
-    end.unwrap();
+    let (result, register) = fixture.run_driver(AwaitExecutor(4, &fixture.dir.path().join("e1"))).await;
+    result.unwrap();
     assert_eq!(register.totals.records, RECORDS as u64);
-    world.assert_counted_once();
-    while let Some(end) = timeout(PATIENCE, world.executors.join_next()).await.expect("executors exit") {
-        assert_eq!(end.unwrap(), ExecutorEnd::Dismissed, "the same executors served all four drivers");
+    fixture.assert_counted_once();
+    while let Some(result) = timeout(TIMEOUT, fixture.executors.join_next()).await.expect("executors exit") {
+        assert_eq!(result.unwrap(), ExecutorExit::Dismissed, "the same executors served all four drivers");
     }
-    let highest = HighestGeneration::load(&world.folder.path().join("e1")).unwrap();
+    let highest = HighestGeneration::load(&fixture.dir.path().join("e1")).unwrap();
     assert_eq!(highest.get(), 4);
 }
 
-async fn something_published(sink: &Path) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_for_output(sink: &Path) {
+    let deadline = Instant::now() + TIMEOUT;
     while published_files(sink).map_or(0, |files| files.len()) == 0 {
         assert!(Instant::now() < deadline, "nothing is published");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -188,99 +188,99 @@ async fn something_published(sink: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_executors_slots_are_run_by_the_others() {
-    let mut world = World::new();
-    let first = world.start_executor("e1");
-    let sink = world.job.sink.path.clone();
+    let mut fixture = Fixture::new();
+    let first = fixture.start_executor("e1");
+    let sink = fixture.job.sink.path.clone();
     let replace = async {
-        something_published(&sink).await;
+        wait_for_output(&sink).await;
         first.abort();
     };
-    let locate = MemoryLocate(world.register.clone());
-    let (job, sandbox) = (world.job.clone(), tempfile::tempdir().unwrap());
+    let locator = MemoryLocator(fixture.register.clone());
+    let (job, sandbox) = (fixture.job.clone(), tempfile::tempdir().unwrap());
     let second = async {
         replace.await;
         let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
-        serve_driver(&job, "e2", &locate, &mut highest, Disk::VOLATILE, PATIENCE).await
+        serve_driver(&job, "e2", &locator, &mut highest, Disk::VOLATILE, TIMEOUT).await
     };
-    let ((end, _), end_of_second) = tokio::join!(world.drive(StopAt(None)), second);
-    end.unwrap();
-    assert_eq!(end_of_second, ExecutorEnd::Dismissed);
-    world.assert_counted_once();
+    let ((result, _), second_exit) = tokio::join!(fixture.run_driver(StopAt(None)), second);
+    result.unwrap();
+    assert_eq!(second_exit, ExecutorExit::Dismissed);
+    fixture.assert_counted_once();
 }
 
 /// Locates the driver through a relay.
-struct Detour(MemoryLocate, String);
+struct RelayLocator(MemoryLocator, String);
 
-impl Locate for Detour {
-    async fn locate(&self) -> Result<Location, String> {
+impl DriverLocator for RelayLocator {
+    async fn locate(&self) -> Result<DriverLocation, String> {
         Ok(match self.0.locate().await? {
-            Location::Driver { generation, mark, .. } => {
-                Location::Driver { address: self.1.clone(), generation, mark }
+            DriverLocation::Driver { generation, mark, .. } => {
+                DriverLocation::Driver { address: self.1.clone(), generation, mark }
             }
             other => other,
         })
     }
 }
 
-/// Relays traffic between executors and the driver until `silent` is set. Connections then stay open, as behind a
+/// Relays traffic between executors and the driver until `blackholed` is set. Connections then stay open, as behind a
 /// firewall that drops packets.
-async fn relay(listener: TcpListener, locate: MemoryLocate, silent: Arc<AtomicBool>) {
-    async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, silent: Arc<AtomicBool>) {
-        let mut piece = [0; 4096];
-        while let Ok(length @ 1..) = from.read(&mut piece).await {
-            if silent.load(Ordering::Relaxed) {
+async fn relay(listener: TcpListener, locator: MemoryLocator, blackholed: Arc<AtomicBool>) {
+    async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, blackholed: Arc<AtomicBool>) {
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            if blackholed.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
-            if to.write_all(&piece[..length]).await.is_err() {
+            if to.write_all(&buffer[..length]).await.is_err() {
                 return;
             }
         }
     }
-    let mut ways = JoinSet::new();
+    let mut pipes = JoinSet::new();
     loop {
         let (executor, _) = listener.accept().await.unwrap();
-        let Ok(Location::Driver { address, .. }) = locate.locate().await else { continue };
+        let Ok(DriverLocation::Driver { address, .. }) = locator.locate().await else { continue };
         let Ok(driver) = TcpStream::connect(address).await else { continue };
         let ((from_executor, to_executor), (from_driver, to_driver)) =
             (executor.into_split(), driver.into_split());
-        ways.spawn(pass(from_executor, to_driver, silent.clone()));
-        ways.spawn(pass(from_driver, to_executor, silent.clone()));
+        pipes.spawn(forward(from_executor, to_driver, blackholed.clone()));
+        pipes.spawn(forward(from_driver, to_executor, blackholed.clone()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slots_of_an_executor_that_is_cut_off_from_its_driver_run_elsewhere() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let silent = Arc::new(AtomicBool::new(false));
-    let relay = relay(listener, MemoryLocate(world.register.clone()), silent.clone());
-    let detour = Detour(MemoryLocate(world.register.clone()), address);
+    let blackholed = Arc::new(AtomicBool::new(false));
+    let relay = relay(listener, MemoryLocator(fixture.register.clone()), blackholed.clone());
+    let relayed = RelayLocator(MemoryLocator(fixture.register.clone()), address);
     let (job, first, second) =
-        (world.job.clone(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    world.executors.spawn(async move {
+        (fixture.job.clone(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fixture.executors.spawn(async move {
         let mut highest = HighestGeneration::load(first.path()).unwrap();
-        serve_driver(&job, "e1", &detour, &mut highest, Disk::VOLATILE, PATIENCE).await
+        serve_driver(&job, "e1", &relayed, &mut highest, Disk::VOLATILE, TIMEOUT).await
     });
-    let locate = MemoryLocate(world.register.clone());
+    let locator = MemoryLocator(fixture.register.clone());
     let other = async {
-        something_published(&world.job.sink.path).await;
-        silent.store(true, Ordering::Relaxed);
+        wait_for_output(&fixture.job.sink.path).await;
+        blackholed.store(true, Ordering::Relaxed);
         let mut highest = HighestGeneration::load(second.path()).unwrap();
-        serve_driver(&world.job, "e2", &locate, &mut highest, Disk::VOLATILE, PATIENCE).await
+        serve_driver(&fixture.job, "e2", &locator, &mut highest, Disk::VOLATILE, TIMEOUT).await
     };
-    let both = async { tokio::join!(world.drive(StopAt(None)), other) };
-    let ((end, _), end_of_other) = tokio::select! {
+    let both = async { tokio::join!(fixture.run_driver(StopAt(None)), other) };
+    let ((result, _), other_exit) = tokio::select! {
         ended = both => ended,
         () = relay => unreachable!("it runs until it is dropped"),
     };
-    end.unwrap();
-    assert_eq!(end_of_other, ExecutorEnd::Dismissed);
-    world.assert_counted_once();
-    let end = timeout(PATIENCE, world.executors.join_next()).await.expect("the executor exits");
+    result.unwrap();
+    assert_eq!(other_exit, ExecutorExit::Dismissed);
+    fixture.assert_counted_once();
+    let result = timeout(TIMEOUT, fixture.executors.join_next()).await.expect("the executor exits");
     assert_eq!(
-        end.unwrap().unwrap(),
-        ExecutorEnd::Dismissed,
+        result.unwrap().unwrap(),
+        ExecutorExit::Dismissed,
         "it learns from the register that the job has finished"
     );
 }
@@ -298,12 +298,17 @@ fn hello(job: &Job, highest_generation: u64, nonce: &str) -> FromExecutor {
 }
 
 /// Runs a handshake with a listener of generation 5. Returns its message after the proof, or `None` if it disconnects.
-async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String) -> Option<ToExecutor> {
-    let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
+async fn try_handshake(
+    job: &Job,
+    greeting: FromExecutor,
+    proof: impl Fn(&str) -> String,
+) -> Option<ToExecutor> {
+    let key = JobKey::load_or_create(&job.checkpoint.location()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (events, _inbox) = pool::events();
-    let listener = Listener::new(listener, Gate::new(job, 5, key), Roster::default(), events);
+    let (events, _inbox) = pool::event_channel();
+    let listener =
+        Listener::new(listener, Admission::new(job, 5, key), ConnectedExecutors::default(), events);
     let client = async {
         let mut stream = TcpStream::connect(address).await.unwrap();
         write_frame(&mut stream, &greeting).await.unwrap();
@@ -314,25 +319,26 @@ async fn knock(job: &Job, greeting: FromExecutor, proof: impl Fn(&str) -> String
         read_frame(&mut stream).await.ok()
     };
     tokio::select! {
-        answer = timeout(PATIENCE, client) => answer.expect("the listener is stuck"),
+        response = timeout(TIMEOUT, client) => response.expect("the listener is stuck"),
         () = listener.run() => unreachable!("it runs until it is dropped"),
     }
 }
 
 #[tokio::test]
 async fn unauthenticated_and_newer_executors_are_rejected() {
-    let world = World::new();
-    let job = &world.job;
-    let key = JobKey::load_or_create(&job.checkpoint.place()).unwrap();
-    let knows = |nonce: &str| key.mac(&crate::wire::auth::proof_parts("net", "x", nonce, "mine"));
-    let guesses = |_: &str| "guess".to_owned();
-    let replayed = |_: &str| knows("an older nonce");
+    let fixture = Fixture::new();
+    let job = &fixture.job;
+    let key = JobKey::load_or_create(&job.checkpoint.location()).unwrap();
+    let valid_proof =
+        |nonce: &str| key.mac(&crate::wire::auth::executor_mac_input("net", "x", nonce, "mine"));
+    let wrong_proof = |_: &str| "guess".to_owned();
+    let replayed = |_: &str| valid_proof("an older nonce");
 
-    assert_eq!(knock(job, hello(job, 5, "mine"), knows).await, Some(ToExecutor::Ping));
-    assert_eq!(knock(job, hello(job, 0, "mine"), guesses).await, None);
-    assert_eq!(knock(job, hello(job, 0, "mine"), replayed).await, None);
-    assert_eq!(knock(job, FromExecutor::Pong, knows).await, None);
-    let newer = knock(job, hello(job, 6, "mine"), knows).await;
+    assert_eq!(try_handshake(job, hello(job, 5, "mine"), valid_proof).await, Some(ToExecutor::Ping));
+    assert_eq!(try_handshake(job, hello(job, 0, "mine"), wrong_proof).await, None);
+    assert_eq!(try_handshake(job, hello(job, 0, "mine"), replayed).await, None);
+    assert_eq!(try_handshake(job, FromExecutor::Pong, valid_proof).await, None);
+    let newer = try_handshake(job, hello(job, 6, "mine"), valid_proof).await;
     assert!(
         matches!(newer, Some(ToExecutor::Stop { exit: false, .. })),
         "the driver is the stale side: {newer:?}"
@@ -347,20 +353,20 @@ async fn unauthenticated_and_newer_executors_are_rejected() {
         nonce: "mine".into(),
     };
     for work_hash in [None, Some("other".into())] {
-        let other = knock(job, changed(work_hash), knows).await;
+        let other = try_handshake(job, changed(work_hash), valid_proof).await;
         assert!(matches!(other, Some(ToExecutor::Stop { exit: true, .. })), "{other:?}");
     }
-    let scaled = knock(job, changed(Some(job.work_hash())), knows).await;
+    let scaled = try_handshake(job, changed(Some(job.work_hash())), valid_proof).await;
     assert_eq!(scaled, Some(ToExecutor::Ping), "only the executor count differs");
 }
 
 #[tokio::test]
 async fn a_driver_of_a_lower_generation_is_rejected() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let sandbox = tempfile::tempdir().unwrap();
     let mut highest = HighestGeneration::load(sandbox.path()).unwrap();
     highest.raise(7).unwrap();
-    let key = JobKey::load_or_create(&world.job.checkpoint.place()).unwrap();
+    let key = JobKey::load_or_create(&fixture.job.checkpoint.location()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let driver = async {
@@ -369,39 +375,43 @@ async fn a_driver_of_a_lower_generation_is_rejected() {
         else {
             panic!("expected Hello")
         };
-        let mac = key.mac(&crate::wire::auth::welcome_parts("net", "6", &nonce, "mine"));
+        let mac = key.mac(&crate::wire::auth::driver_mac_input("net", "6", &nonce, "mine"));
         let welcome = ToExecutor::Welcome { generation: 6, nonce: "mine".into(), mac };
         write_frame(&mut stream, &welcome).await.unwrap();
         read_frame::<FromExecutor>(&mut stream).await.is_err()
     };
-    let worker = super::session::Worker::new(&world.job, "x", 1, Disk::VOLATILE);
+    let worker = super::session::Worker::new(&fixture.job, "x", 1, Disk::VOLATILE);
     let serve = worker.serve(&address, &mut highest, || panic!("the handshake must not succeed"));
-    let (hung_up, end) = tokio::join!(driver, serve);
+    let (hung_up, result) = tokio::join!(driver, serve);
     assert!(hung_up);
-    assert!(format!("{end:?}").contains("is stale"), "{end:?}");
+    assert!(format!("{result:?}").contains("is stale"), "{result:?}");
 }
 
 /// Locates an unreachable driver that has written this sentinel file.
-struct Marked(String);
+struct SentinelLocator(String);
 
-impl Locate for Marked {
-    async fn locate(&self) -> Result<Location, String> {
-        Ok(Location::Driver { address: "127.0.0.1:1".into(), generation: 1, mark: Some(self.0.clone()) })
+impl DriverLocator for SentinelLocator {
+    async fn locate(&self) -> Result<DriverLocation, String> {
+        Ok(DriverLocation::Driver {
+            address: "127.0.0.1:1".into(),
+            generation: 1,
+            mark: Some(self.0.clone()),
+        })
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_executor_that_does_not_share_the_drivers_directories_exits() {
-    let (driver, here) = (World::new(), World::new());
-    for world in [&driver, &here] {
-        std::fs::create_dir_all(world.job.checkpoint.state_folder().path).unwrap();
-        std::fs::create_dir_all(world.job.sink.path.join(".staging")).unwrap();
+    let (driver, here) = (Fixture::new(), Fixture::new());
+    for fixture in [&driver, &here] {
+        std::fs::create_dir_all(fixture.job.checkpoint.state_dir().path).unwrap();
+        std::fs::create_dir_all(fixture.job.sink.path.join(".staging")).unwrap();
     }
-    let locate = Marked(shared::leave_mark(&driver.job, Disk::VOLATILE, 0, 1).unwrap());
-    let mut ends = Vec::new();
-    for world in [&driver, &here] {
-        let mut highest = HighestGeneration::load(world.folder.path()).unwrap();
-        ends.push(serve_driver(&world.job, "x", &locate, &mut highest, Disk::VOLATILE, PATIENCE).await);
+    let locator = SentinelLocator(shared::write_sentinels(&driver.job, Disk::VOLATILE, 0, 1).unwrap());
+    let mut exits = Vec::new();
+    for fixture in [&driver, &here] {
+        let mut highest = HighestGeneration::load(fixture.dir.path()).unwrap();
+        exits.push(serve_driver(&fixture.job, "x", &locator, &mut highest, Disk::VOLATILE, TIMEOUT).await);
     }
-    assert_eq!(ends, [ExecutorEnd::Orphaned, ExecutorEnd::Estranged(Shared::Checkpoint)]);
+    assert_eq!(exits, [ExecutorExit::Orphaned, ExecutorExit::DirNotShared(SharedDir::Checkpoint)]);
 }

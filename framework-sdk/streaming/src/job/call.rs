@@ -1,7 +1,7 @@
 //! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
 //! the job.
 
-use super::check::{MAX_COLUMNS, column_type};
+use super::check::{MAX_COLUMNS, read_column_type};
 use super::error::{JobError, Problem};
 use super::section::Section;
 use super::{Job, Operator};
@@ -20,49 +20,53 @@ impl Call {
     pub(super) fn read(section: &mut Section<'_>) -> Self {
         let function = section.text("call");
         let columns: Vec<Column> = section.section("columns", |s| {
-            let names = s.keys().into_iter();
-            names.map(|name| Column { kind: column_type(s, &name).unwrap_or(Type::Text), name }).collect()
+            let names = s.unread_keys().into_iter();
+            names
+                .map(|name| Column { kind: read_column_type(s, &name).unwrap_or(Type::Text), name })
+                .collect()
         });
         if columns.is_empty() || columns.len() > MAX_COLUMNS {
             let message = format!("must list 1 to {MAX_COLUMNS} columns, such as {{ word = \"text\" }}");
-            section.problem("columns", message);
+            section.report("columns", message);
         }
         Self { function, columns }
     }
 }
 
-/// Reads `binary`, the URI from which agents fetch the job's program.
-pub(super) fn binary(root: &mut Section<'_>) -> Option<String> {
-    let address = root.optional_text("binary")?;
-    if !["http://", "https://", "file:///"].iter().any(|scheme| address.starts_with(scheme)) {
-        root.problem("binary", "expected a URI that starts with http://, https:// or file:///");
+/// Reads `read_binary`, the URI from which agents fetch the job's program.
+pub(super) fn read_binary(root: &mut Section<'_>) -> Option<String> {
+    let uri = root.optional_text("binary")?;
+    if !["http://", "https://", "file:///"].iter().any(|scheme| uri.starts_with(scheme)) {
+        root.report("binary", "expected a URI that starts with http://, https:// or file:///");
     }
-    Some(address)
+    Some(uri)
 }
 
 impl Job {
     /// Binds the job to the functions of `program`.
     pub(crate) fn with_program(self, program: &Program) -> Result<Self, JobError> {
-        self.fits(program)?;
+        self.validate_functions(program)?;
         Ok(Self { program: program.clone(), ..self })
     }
 
     /// Checks that `program` defines every function that the job calls, with matching input and output columns.
-    pub(crate) fn fits(&self, program: &Program) -> Result<(), JobError> {
+    pub(crate) fn validate_functions(&self, program: &Program) -> Result<(), JobError> {
         let mut columns = self.source.columns.clone();
         let mut problems = Vec::new();
         for (index, operator) in self.operators.iter().enumerate() {
             if let Operator::Call(call) = operator {
-                let (taken, returned) = match program.get(&call.function) {
-                    Some(function) => ((function.takes)(&columns), (function.returns)(&call.columns)),
-                    None => (vec![program.lacks(&call.function)], Vec::new()),
+                let (input_errors, output_errors) = match program.get(&call.function) {
+                    Some(function) => {
+                        ((function.check_input)(&columns), (function.check_output)(&call.columns))
+                    }
+                    None => (vec![program.unknown_function_error(&call.function)], Vec::new()),
                 };
                 let problem =
                     |key: &str, message| Problem { key: format!("operators[{index}].{key}"), message };
-                problems.extend(taken.into_iter().map(|message| problem("call", message)));
-                problems.extend(returned.into_iter().map(|message| problem("columns", message)));
+                problems.extend(input_errors.into_iter().map(|message| problem("call", message)));
+                problems.extend(output_errors.into_iter().map(|message| problem("columns", message)));
             }
-            operator.shape(&mut columns);
+            operator.apply_schema(&mut columns);
         }
         if problems.is_empty() { Ok(()) } else { Err(JobError { problems }) }
     }
@@ -91,8 +95,8 @@ mod tests {
             ("call = ''\ncolumns = { a = 'int' }", "operators[0].call: must not be empty"),
             ("call = 'words'\ncolumns = { a = 'float' }", "operators[0].columns.a: unknown type `float`"),
         ] {
-            let found = job("", call).unwrap_err().to_string();
-            assert!(found.starts_with(problem), "{found}");
+            let error = job("", call).unwrap_err().to_string();
+            assert!(error.starts_with(problem), "{error}");
         }
     }
 

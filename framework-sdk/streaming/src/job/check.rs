@@ -14,8 +14,8 @@ use super::join::{self, LookupTable};
 use super::parser;
 use super::section::Section;
 use super::selection::Selection;
-use super::sink::sink;
-use super::source::{Input, source};
+use super::sink::read_sink;
+use super::source::{Input, read_source};
 use super::spec::*;
 use super::split::Split;
 use crate::program::Program;
@@ -34,45 +34,45 @@ const MAX_BATCH_BYTES: u64 = 256 << 20;
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
 /// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
-const MAX_WINDOWS_OF_A_RECORD: u128 = 1000;
+const MAX_WINDOWS_PER_RECORD: u128 = 1000;
 
-pub(super) fn job(text: &str) -> Result<Job, JobError> {
+pub(super) fn parse_job(text: &str) -> Result<Job, JobError> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(JobError::one("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
+        return Err(JobError::single("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
     }
     let table: Table =
-        toml::from_str(text).map_err(|e| JobError::one("", e.to_string().trim_end().to_owned()))?;
+        toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
     let mut problems = Vec::new();
-    let job = read(Section::root(table, &mut problems), text);
+    let job = read_job(Section::root(table, &mut problems), text);
     if problems.is_empty() { Ok(job) } else { Err(JobError { problems }) }
 }
 
-fn read(mut root: Section<'_>, text: &str) -> Job {
+fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let name = root.text("name");
-    if !name.is_empty() && !valid_job_name(&name) {
-        root.problem(
+    if !name.is_empty() && !is_valid_job_name(&name) {
+        root.report(
             "name",
             "must be 1 to 63 characters from a-z, 0-9 and `-`, and start and end with a letter or digit",
         );
     }
     let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
     if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
-        root.problem("role", "must not be empty, longer than 255 bytes or contain whitespace");
+        root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
     }
     let slots = root.integer("slots", 4, 1, MAX_SLOTS);
-    let source = root.section("source", source);
+    let source = root.section("source", read_source);
     let mut columns = source.columns.clone();
-    let tables = root.named_sections("tables", MAX_TABLES, join::table);
+    let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
     let operators = root.sections("operators", MAX_OPERATORS, |section| {
-        let operator = operator(section, &columns, &tables)?;
-        operator.shape(&mut columns);
+        let operator = read_operator(section, &columns, &tables)?;
+        operator.apply_schema(&mut columns);
         Some(operator)
     });
-    let aggregate = aggregate(&mut root, &columns, source.event_time.is_some());
+    let aggregate = read_aggregate(&mut root, &columns, source.event_time.is_some());
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
     let output = output_columns(columns, aggregate.as_ref());
-    let sink = root.section("sink", |s| sink(s, &output, &checkpoint.path));
-    let batch = root.section("batch", batch);
+    let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
+    let batch = root.section("batch", read_batch);
     let executors = root.section("executors", |s| Executors {
         count: to_u32(s.integer("count", 2, 1, 1000)),
         cpus: s.number("cpus", 0.5, 0.01, 1024.0),
@@ -81,14 +81,14 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
     if let Input::Received(receiver) = &source.input
         && u64::from(executors.count) < receiver.copies
     {
-        root.problem(
+        root.report(
             "executors.count",
             format!("must be at least {}, the value of `source.copies`", receiver.copies),
         );
     }
-    let back_pressure = root.section("backpressure", |s| back_pressure(s, &batch));
-    let supervision = root.section("supervision", super::receiver::one_for_one);
-    let binary = call::binary(&mut root);
+    let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
+    let supervision = root.section("supervision", super::receiver::read_one_for_one);
+    let binary = call::read_binary(&mut root);
     root.finish();
     Job {
         name,
@@ -110,7 +110,7 @@ fn read(mut root: Section<'_>, text: &str) -> Job {
 }
 
 /// Job names are also used in task IDs, file names and register scopes.
-fn valid_job_name(name: &str) -> bool {
+fn is_valid_job_name(name: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     name.len() <= 63 && name.bytes().all(allowed) && !name.starts_with('-') && !name.ends_with('-')
 }
@@ -119,38 +119,38 @@ fn to_u32(value: u64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-pub(super) fn path(section: &mut Section<'_>, key: &str) -> PathBuf {
+pub(super) fn read_path(section: &mut Section<'_>, key: &str) -> PathBuf {
     let text = section.text(key);
-    folder(section, key, &text, "local paths and file:// URIs")
+    parse_local_path(section, key, &text, "local paths and file:// URIs")
 }
 
 /// Parses `text` as a local path or `file://` URI. `forms` lists the forms that `key` accepts, for the error message.
-pub(super) fn folder(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
-    let plain = match text.strip_prefix("file://") {
+pub(super) fn parse_local_path(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
+    let path = match text.strip_prefix("file://") {
         Some(rest) if !rest.starts_with('/') => {
-            section.problem(key, "a file URI needs an absolute path, as in file:///data/in");
+            section.report(key, "a file URI needs an absolute path, as in file:///data/in");
             rest
         }
         Some(rest) => rest,
         None if text.contains("://") => {
-            section.problem(key, format!("only {forms} are supported"));
+            section.report(key, format!("only {forms} are supported"));
             ""
         }
         None => text,
     };
-    PathBuf::from(plain)
+    PathBuf::from(path)
 }
 
-pub(super) fn column_type(section: &mut Section<'_>, key: &str) -> Option<Type> {
+pub(super) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<Type> {
     let text = section.optional_text(key)?;
     let kind = Type::from_name(&text);
     if kind.is_none() {
-        section.problem(key, format!("unknown type `{text}`, expected one of {}", Type::NAMES.join(", ")));
+        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::NAMES.join(", ")));
     }
     kind
 }
 
-fn operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Operator> {
+fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Operator> {
     let forms = ["filter", "map", "split", "call", "project", "join"];
     let forms: Vec<&str> = forms.into_iter().filter(|key| section.has(key)).collect();
     match forms.as_slice() {
@@ -159,7 +159,7 @@ fn operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable
             match Expr::parse(&text, columns) {
                 Ok(expr) => return Some(Operator::Filter(expr)),
                 Err(_) if text.is_empty() => {}
-                Err(message) => section.problem("filter", message),
+                Err(message) => section.report("filter", message),
             }
         }
         ["map"] => {
@@ -167,31 +167,33 @@ fn operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable
             match parser::parse_term(&text, columns) {
                 Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
                 Err(_) if text.is_empty() => {}
-                Err(message) => section.problem("map", message),
+                Err(message) => section.report("map", message),
             }
         }
         ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
         ["call"] => return Some(Operator::Call(Call::read(section))),
-        ["join"] => return join::join(section, columns, tables).map(|join| Operator::Join(Box::new(join))),
+        ["join"] => {
+            return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
+        }
         ["project"] => {
-            let projections = section.sections("project", MAX_COLUMNS, |s| projection(s, columns));
+            let projections = section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns));
             if projections.is_empty() {
-                section.problem("project", "must list at least one column");
+                section.report("project", "must list at least one column");
             }
             let mut names = BTreeSet::new();
             for projection in &projections {
                 if !names.insert(projection.output.name.clone()) {
                     section
-                        .problem("project", format!("column `{}` is defined twice", projection.output.name));
+                        .report("project", format!("column `{}` is defined twice", projection.output.name));
                 }
             }
             return Some(Operator::Project(projections));
         }
-        [] => section.problem("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
-        [one, other, ..] => {
-            section.problem(
+        [] => section.report("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
+        [first, second, ..] => {
+            section.report(
                 "",
-                format!("has both `{one}` and `{other}`; put each in its own [[operators]] entry"),
+                format!("has both `{first}` and `{second}`; put each in its own [[operators]] entry"),
             );
         }
         [_] => {}
@@ -199,51 +201,51 @@ fn operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable
     None
 }
 
-fn projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
+fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
     let input = section.text("column");
     let name = section.optional_text("as").unwrap_or_else(|| input.clone());
-    let cast = column_type(section, "cast");
+    let cast = read_column_type(section, "cast");
     let found = columns.iter().find(|c| c.name == input);
     if found.is_none() && !input.is_empty() {
-        section.problem("column", format!("unknown column `{input}`{}", expr::known(columns)));
+        section.report("column", format!("unknown column `{input}`{}", expr::available_columns(columns)));
     }
     if name.is_empty() {
-        section.problem("as", "must not be empty");
+        section.report("as", "must not be empty");
     }
     let kind = cast.or(found.map(|c| c.kind)).unwrap_or(Type::Text);
     Projection { input, output: Column { name, kind } }
 }
 
-fn aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -> Option<Aggregate> {
+fn read_aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -> Option<Aggregate> {
     match (root.has("window"), root.has("aggregate")) {
         (false, false) => return None,
-        (true, false) => root.problem("aggregate", "missing: a job with [window] also needs [aggregate]"),
-        (false, true) => root.problem("window", "missing: a job with [aggregate] also needs [window]"),
+        (true, false) => root.report("aggregate", "missing: a job with [window] also needs [aggregate]"),
+        (false, true) => root.report("window", "missing: a job with [aggregate] also needs [window]"),
         (true, true) => {}
     }
     if !has_event_time {
-        root.problem("source.event_time", "missing: windows need an event-time column");
+        root.report("source.event_time", "missing: windows need an event-time column");
     }
-    let window = root.section("window", window);
+    let window = root.section("window", read_window);
     let aggregate = root.section("aggregate", |s| {
         let keys = s.texts("keys", MAX_KEYS).unwrap_or_default();
         for (index, key) in keys.iter().enumerate() {
             if !columns.iter().any(|c| c.name == *key) {
-                s.problem(
+                s.report(
                     &format!("keys[{index}]"),
-                    format!("unknown column `{key}`{}", expr::known(columns)),
+                    format!("unknown column `{key}`{}", expr::available_columns(columns)),
                 );
             }
         }
-        let values = s.sections("values", MAX_AGGREGATES, |s| aggregate_value(s, columns));
+        let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
         if values.is_empty() {
-            s.problem("values", "must list at least one value");
+            s.report("values", "must list at least one value");
         }
         let mut names: BTreeSet<&str> = BTreeSet::from(["window_start", "window_end"]);
         let all = keys.iter().map(String::as_str).chain(values.iter().map(|v| v.name.as_str()));
-        let twice: Vec<&str> = all.filter(|name| !names.insert(name)).collect();
-        for name in twice {
-            s.problem("values", format!("output column `{name}` is defined twice"));
+        let duplicates: Vec<&str> = all.filter(|name| !names.insert(name)).collect();
+        for name in duplicates {
+            s.report("values", format!("output column `{name}` is defined twice"));
         }
         let all = Aggregate { window, keys, values, selection: Selection::default() };
         let output = output_columns(columns.to_vec(), Some(&all));
@@ -253,13 +255,13 @@ fn aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -
 }
 
 // The keys determine the window type. `kind` is optional and must agree with them.
-fn window(section: &mut Section<'_>) -> Window {
+fn read_window(section: &mut Section<'_>) -> Window {
     let shortest = Duration::from_millis(1);
     if section.has("session_gap") {
         section.choice("kind", &[("session", ())], Some(()));
         for key in ["size", "every", "offset"] {
             if section.optional_text(key).is_some() {
-                section.problem(key, "cannot be combined with `session_gap`");
+                section.report(key, "cannot be combined with `session_gap`");
             }
         }
         let gap = section.duration("session_gap", shortest, MAX_WINDOW).unwrap_or(DAY);
@@ -268,7 +270,7 @@ fn window(section: &mut Section<'_>) -> Window {
     let present = section.has("size");
     let size = section.duration("size", shortest, MAX_WINDOW);
     if !present {
-        section.problem("size", "missing: set `size`, or `session_gap` for session windows");
+        section.report("size", "missing: set `size`, or `session_gap` for session windows");
     }
     let size = size.unwrap_or(DAY);
     if !section.has("every") {
@@ -280,17 +282,17 @@ fn window(section: &mut Section<'_>) -> Window {
     let every = section.duration("every", shortest, size).unwrap_or(size);
     let offset = section.duration("offset", Duration::ZERO, every).unwrap_or_default();
     let windows = size.as_millis().div_ceil(every.as_millis());
-    if windows > MAX_WINDOWS_OF_A_RECORD {
+    if windows > MAX_WINDOWS_PER_RECORD {
         let message = format!(
-            "each record would be in {windows} windows, at most {MAX_WINDOWS_OF_A_RECORD} are allowed; \
+            "each record would be in {windows} windows, at most {MAX_WINDOWS_PER_RECORD} are allowed; \
              increase `every` or reduce `size`"
         );
-        section.problem("every", message);
+        section.report("every", message);
     }
     Window::Hopping { size_ms: millis(size), every_ms: millis(every), offset_ms: millis(offset) }
 }
 
-fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
+fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
     let function = section.choice(
         "function",
         &[
@@ -303,14 +305,14 @@ fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateVa
         None,
     );
     let name = section.text("as");
-    let given = section.optional_text("column");
-    let column = given.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
-    match (&given, &column) {
+    let column_name = section.optional_text("column");
+    let column = column_name.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
+    match (&column_name, &column) {
         (Some(name), None) => {
-            section.problem("column", format!("unknown column `{name}`{}", expr::known(columns)))
+            section.report("column", format!("unknown column `{name}`{}", expr::available_columns(columns)))
         }
         (None, _) if function != AggregateFunction::Count => {
-            section.problem("column", "missing: every function except `count` needs a column")
+            section.report("column", "missing: every function except `count` needs a column")
         }
         _ => {}
     }
@@ -319,7 +321,7 @@ fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateVa
         && column.is_some()
         && !matches!(kind, Type::Int | Type::Decimal)
     {
-        section.problem(
+        section.report(
             "column",
             format!("`sum` and `avg` need an int or decimal column, not {kind}; cast it with `project`"),
         );
@@ -332,7 +334,7 @@ fn aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateVa
     AggregateValue { name, function, column, output }
 }
 
-fn batch(section: &mut Section<'_>) -> Batch {
+fn read_batch(section: &mut Section<'_>) -> Batch {
     Batch {
         interval: Duration::from_millis(section.integer("interval_ms", 1000, 10, 3_600_000)),
         max_records: section.integer("max_records", 100_000, 1, MAX_BATCH_RECORDS),
@@ -341,7 +343,7 @@ fn batch(section: &mut Section<'_>) -> Batch {
     }
 }
 
-fn back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
+fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
     let interval_ms = u64::try_from(batch.interval.as_millis()).unwrap_or(u64::MAX);
     BackPressure {
         enabled: section.boolean("enabled", true),

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use reqwest::Url;
 
-use super::check::{folder, path};
+use super::check::{parse_local_path, read_path};
 use super::section::Section;
 use super::source::Input;
-use crate::bucket::{Access, Bucket};
-use crate::place::Place;
+use crate::bucket::{Bucket, BucketConfig};
+use crate::place::StorageLocation;
 
 /// Where state is stored: an S3 bucket, or a directory that every agent of the job mounts at the same path.
 #[derive(Clone, Debug)]
@@ -27,67 +27,67 @@ impl Checkpoint {
         let text = section.text("path");
         let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
         let Some(rest) = text.strip_prefix("s3://") else {
-            let path = folder(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
+            let path = parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
             return Self { path, shards, bucket: None };
         };
         if matches!(input, Input::Received(_)) {
-            section.problem(
+            section.report(
                 "path",
                 "must be a shared directory, not a bucket, for http and tcp sources: \
                  receivers discover each other through it",
             );
         }
-        let bucket = Some(Arc::new(Bucket::new(access(section, rest))));
+        let bucket = Some(Arc::new(Bucket::new(read_bucket_access(section, rest))));
         Self { path: text.into(), shards, bucket }
     }
 
     /// Returns the local paths in this section, each with its job file key.
     pub(super) fn paths(&self) -> Vec<(&'static str, &Path)> {
         let Some(bucket) = &self.bucket else { return vec![("checkpoint.path", &self.path)] };
-        let Access { credentials_file, ca_file, .. } = &bucket.access;
+        let BucketConfig { credentials_file, ca_file, .. } = &bucket.config;
         let files = [("checkpoint.credentials_file", credentials_file), ("checkpoint.ca_file", ca_file)];
         files.into_iter().filter_map(|(key, file)| Some((key, file.as_deref()?))).collect()
     }
 
-    pub(crate) fn place(&self) -> Place {
-        Place { path: self.path.clone(), bucket: self.bucket.clone() }
+    pub(crate) fn location(&self) -> StorageLocation {
+        StorageLocation { path: self.path.clone(), bucket: self.bucket.clone() }
     }
 
-    pub(crate) fn state_folder(&self) -> Place {
-        self.place().below("state")
+    pub(crate) fn state_dir(&self) -> StorageLocation {
+        self.location().join("state")
     }
 
-    pub(crate) fn dead_letter_folder(&self) -> Place {
-        self.place().below("dead-letters")
+    pub(crate) fn dead_letter_dir(&self) -> StorageLocation {
+        self.location().join("dead-letters")
     }
 }
 
 /// Reads the S3 settings. `rest` is the path after `s3://`.
-fn access(section: &mut Section<'_>, rest: &str) -> Access {
+fn read_bucket_access(section: &mut Section<'_>, rest: &str) -> BucketConfig {
     let is_name = |part: &str| {
-        let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_.=".contains(letter);
-        !matches!(part, "" | "." | "..") && part.chars().all(fits)
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.=".contains(letter);
+        !matches!(part, "" | "." | "..") && part.chars().all(is_allowed)
     };
     if !rest.strip_suffix('/').unwrap_or(rest).split('/').all(is_name) {
-        section.problem("path", "expected s3://bucket/prefix, using only letters, digits and `-_.=`");
+        section.report("path", "expected s3://bucket/prefix, using only letters, digits and `-_.=`");
     }
     let endpoint = section.optional_text("endpoint").and_then(|text| {
         let is_server = |url: &Url| {
-            let alone = url.as_str().strip_suffix('/') == Some(&url.origin().ascii_serialization());
-            alone && matches!(url.scheme(), "http" | "https")
+            let is_origin = url.as_str().strip_suffix('/') == Some(&url.origin().ascii_serialization());
+            is_origin && matches!(url.scheme(), "http" | "https")
         };
         let url = Url::parse(&text).ok().filter(is_server);
         if url.is_none() {
-            section.problem("endpoint", "expected http(s)://host:port, without credentials, path or query");
+            section.report("endpoint", "expected http(s)://host:port, without credentials, path or query");
         }
         url
     });
     let region = section.optional_text("region").unwrap_or_else(|| "us-east-1".to_owned());
     if !is_name(&region) {
-        section.problem("region", "expected a region name such as `eu-west-1`");
+        section.report("region", "expected a region name such as `eu-west-1`");
     }
     let [credentials_file, ca_file] =
-        ["credentials_file", "ca_file"].map(|key| section.has(key).then(|| path(section, key)));
+        ["credentials_file", "ca_file"].map(|key| section.has(key).then(|| read_path(section, key)));
     let bucket = rest.split('/').next().unwrap_or_default().to_owned();
-    Access { bucket, endpoint, region, credentials_file, ca_file }
+    BucketConfig { bucket, endpoint, region, credentials_file, ca_file }
 }

@@ -9,8 +9,8 @@ use super::error::JobError;
 /// # Errors
 /// If `text` is not TOML, or a parent of a key is not a table.
 pub fn edit(text: &str, changes: &[(&str, Value)]) -> Result<String, JobError> {
-    let mut root: Table =
-        toml::from_str(text).map_err(|error| JobError::one("", error.to_string().trim_end().to_owned()))?;
+    let mut root: Table = toml::from_str(text)
+        .map_err(|error| JobError::single("", error.to_string().trim_end().to_owned()))?;
     for (key, value) in changes {
         let mut table = &mut root;
         let mut parts: Vec<&str> = key.split('.').collect();
@@ -19,12 +19,12 @@ pub fn edit(text: &str, changes: &[(&str, Value)]) -> Result<String, JobError> {
             let entry = table.entry(part.to_owned()).or_insert_with(|| Value::Table(Table::new()));
             table = match entry {
                 Value::Table(table) => table,
-                _ => return Err(JobError::one(*key, format!("`{part}` is not a table"))),
+                _ => return Err(JobError::single(*key, format!("`{part}` is not a table"))),
             };
         }
         table.insert(last.to_owned(), value.clone());
     }
-    toml::to_string(&root).map_err(|error| JobError::one("", error.to_string()))
+    toml::to_string(&root).map_err(|error| JobError::single("", error.to_string()))
 }
 
 #[cfg(test)]

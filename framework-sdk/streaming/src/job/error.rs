@@ -22,18 +22,18 @@ impl fmt::Display for Problem {
 
 /// An invalid job file, with every problem that was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", lines(.problems))]
+#[error("{}", join_lines(.problems))]
 pub struct JobError {
     pub problems: Vec<Problem>,
 }
 
 impl JobError {
-    pub(crate) fn one(key: impl Into<String>, message: impl Into<String>) -> Self {
+    pub(crate) fn single(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self { problems: vec![Problem { key: key.into(), message: message.into() }] }
     }
 }
 
-fn lines(problems: &[Problem]) -> String {
+fn join_lines(problems: &[Problem]) -> String {
     let lines: Vec<String> = problems.iter().map(Problem::to_string).collect();
     lines.join("\n")
 }

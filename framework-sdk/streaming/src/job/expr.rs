@@ -1,7 +1,7 @@
-//! Boolean expressions (predicates) over rows, produced by `parser.rs`.
+//! Boolean expressions (predicates) over rows, produced by `expr/parser.rs`.
 //!
 //! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
-//! Evaluation runs left to right and short-circuits. Only arithmetic can fail; see `term.rs`.
+//! Evaluation runs left to right and short-circuits. Only arithmetic can fail; see `expr/term.rs`.
 
 use std::cmp::Ordering;
 
@@ -62,7 +62,7 @@ impl Operator {
 impl Expr {
     /// Parses a predicate over `columns`. The error describes what was expected and where.
     pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, String> {
-        parser::parse_test(text, columns)
+        parser::parse_predicate(text, columns)
     }
 
     /// Returns whether the predicate is true for `row`. Unknown counts as false.
@@ -102,15 +102,15 @@ impl Expr {
             },
             Self::CompareTerms { left, operator, right } => {
                 let (left, right) = (left.evaluate(row)?, right.evaluate(row)?);
-                let known = !left.is_null() && !right.is_null();
-                known.then(|| operator.holds(left.compare(&right)))
+                let comparable = !left.is_null() && !right.is_null();
+                comparable.then(|| operator.holds(left.compare(&right)))
             }
         })
     }
 }
 
 /// Lists the available columns, as a suffix for an error message.
-pub(crate) fn known(columns: &[Column]) -> String {
+pub(crate) fn available_columns(columns: &[Column]) -> String {
     let names: Vec<&str> = columns.iter().take(30).map(|c| c.name.as_str()).collect();
     if names.is_empty() { String::new() } else { format!("; available columns: {}", names.join(", ")) }
 }

@@ -7,7 +7,7 @@ use super::check::MAX_TABLES;
 use super::error::JobError;
 use super::join::{self, LookupTable};
 use super::section::Section;
-use super::source::{Source, source};
+use super::source::{Source, read_source};
 
 /// The source of a job, and the lookup tables that its records can be joined with.
 #[derive(Clone, Debug)]
@@ -23,15 +23,15 @@ impl Inputs {
     /// All problems found in these two sections, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
         let table: Table =
-            toml::from_str(text).map_err(|e| JobError::one("", e.to_string().trim_end().to_owned()))?;
+            toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
         let mut problems = Vec::new();
         let inputs = Self::read(Section::root(table, &mut problems));
         if problems.is_empty() { Ok(inputs) } else { Err(JobError { problems }) }
     }
 
     fn read(mut root: Section<'_>) -> Self {
-        let source = root.section("source", source);
-        Self { source, tables: root.named_sections("tables", MAX_TABLES, join::table) }
+        let source = root.section("source", read_source);
+        Self { source, tables: root.named_sections("tables", MAX_TABLES, join::read_table) }
     }
 }
 

@@ -1,11 +1,11 @@
-//! Lookup tables and the `join` operator: their types and validation.
+//! Lookup tables and the `read_join` operator: their types and validation.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::check::{MAX_COLUMNS, column_type, path};
+use super::check::{MAX_COLUMNS, read_column_type, read_path};
 use super::expr;
 use super::section::Section;
 use crate::value::{Column, Type};
@@ -40,41 +40,45 @@ pub enum Missing {
     Drop,
 }
 
-pub(super) fn table(name: &str, section: &mut Section<'_>) -> LookupTable {
-    let path = path(section, "path");
+pub(super) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
+    let path = read_path(section, "path");
     let key = section.text("key");
     let columns = section.sections("columns", MAX_COLUMNS, |s| Column {
         name: s.text("name"),
-        kind: column_type(s, "type").unwrap_or(Type::Text),
+        kind: read_column_type(s, "type").unwrap_or(Type::Text),
     });
     if columns.is_empty() {
-        section.problem("columns", "must list at least one column");
+        section.report("columns", "must list at least one column");
     }
     let mut names = BTreeSet::new();
     for column in columns.iter().filter(|column| !names.insert(&column.name)) {
-        section.problem("columns", format!("column `{}` is declared twice", column.name));
+        section.report("columns", format!("column `{}` is declared twice", column.name));
     }
     LookupTable { name: name.to_owned(), path, key, columns }
 }
 
-pub(super) fn join(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Join> {
+pub(super) fn read_join(
+    section: &mut Section<'_>,
+    columns: &[Column],
+    tables: &[LookupTable],
+) -> Option<Join> {
     let name = section.text("join");
     let table = tables.iter().find(|table| table.name == name);
     if table.is_none() && !name.is_empty() {
-        section.problem("join", format!("unknown table; declare it in [tables.{name}]"));
+        section.report("join", format!("unknown table; declare it in [tables.{name}]"));
     }
     let on = section.optional_text("on").or_else(|| Some(table?.key.clone())).unwrap_or_default();
     let missing =
         section.choice("missing", &[("null", Missing::Null), ("drop", Missing::Drop)], Some(Missing::Null));
     let table = table?.clone();
     let Some(on) = columns.iter().find(|column| column.name == on).cloned() else {
-        section.problem("on", format!("unknown column `{on}`{}", expr::known(columns)));
+        section.report("on", format!("unknown column `{on}`{}", expr::available_columns(columns)));
         return None;
     };
     for column in &table.columns {
-        if columns.iter().any(|known| known.name == column.name) {
+        if columns.iter().any(|existing| existing.name == column.name) {
             section
-                .problem("join", format!("column `{}` exists in both the table and the stream", column.name));
+                .report("join", format!("column `{}` exists in both the table and the stream", column.name));
         }
     }
     Some(Join { table, on, missing })

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::check::path;
+use super::check::read_path;
 use super::section::Section;
 
 /// Connection settings of a Kafka cluster.
@@ -90,12 +90,12 @@ impl KafkaCluster {
             parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0))
         };
         if !brokers.is_empty() && !brokers.split(',').all(is_address) {
-            section.problem("brokers", "expected `host:port`, or a comma-separated list of them");
+            section.report("brokers", "expected `host:port`, or a comma-separated list of them");
         }
-        let ca_file = section.has("ca_file").then(|| path(section, "ca_file"));
+        let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
         let tls = section.boolean("tls", ca_file.is_some());
         if ca_file.is_some() && !tls {
-            section.problem("ca_file", "cannot be combined with `tls = false`");
+            section.report("ca_file", "cannot be combined with `tls = false`");
         }
         let login = section.has("user").then(|| KafkaLogin {
             mechanism: section.choice(
@@ -108,7 +108,7 @@ impl KafkaCluster {
                 Some(KafkaMechanism::ScramSha512),
             ),
             user: section.text("user"),
-            password_file: path(section, "password_file"),
+            password_file: read_path(section, "password_file"),
         });
         Self { brokers, tls, ca_file, login }
     }
@@ -126,7 +126,7 @@ impl KafkaTopic {
     pub(super) fn read(section: &mut Section<'_>) -> Self {
         Self {
             cluster: KafkaCluster::read(section),
-            topic: topic(section),
+            topic: read_topic(section),
             format: section.choice(
                 "format",
                 &[("json", MessageFormat::Json), ("csv", MessageFormat::Csv)],
@@ -148,11 +148,11 @@ impl KafkaTopic {
 }
 
 /// Reads a topic name and validates it by Kafka's rules.
-pub(super) fn topic(section: &mut Section<'_>) -> String {
+pub(super) fn read_topic(section: &mut Section<'_>) -> String {
     let topic = section.text("topic");
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if topic.len() > 249 || !topic.bytes().all(allowed) || topic == "." || topic == ".." {
-        section.problem("topic", "must be 1 to 249 characters from a-z, A-Z, 0-9, `.`, `_` and `-`");
+        section.report("topic", "must be 1 to 249 characters from a-z, A-Z, 0-9, `.`, `_` and `-`");
     }
     topic
 }

@@ -4,16 +4,16 @@
 //! keys are rejected. The rest of the crate sees only validated jobs.
 //!
 //! ```text
-//! TOML ── section.rs: typed access with key paths ── check.rs: rules and limits ──▶ Job
-//!                                                     ├─ parser.rs: expressions; expr.rs: predicates; term.rs: values
-//!                                                     ├─ join.rs: lookup joins; split.rs: the split operator
-//!                                                     ├─ call.rs: user-defined functions
-//!                                                     ├─ selection.rs: `having` and `top`
-//!                                                     ├─ source.rs: the source
-//!                                                     ├─ sink.rs: the sink; checkpoint.rs: where state is stored
-//!                                                     ├─ kafka.rs: clusters and topics, for source and sink
-//!                                                     ├─ receiver.rs: HTTP and TCP sources
-//!                                                     └─ units.rs: "500ms", "8MiB"
+//! parse/       TOML → Job: typed access with key paths, rules and limits, units, key overrides
+//! spec/        the validated job, with the types and validation of each section
+//!   source.rs, sink.rs, checkpoint.rs   the source, the sink, and where state is stored
+//!   kafka.rs, receiver.rs               Kafka clusters and topics; HTTP and TCP sources
+//!   join.rs, split.rs, call.rs          lookup joins, the split operator, user-defined functions
+//!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
+//! expr/        predicates, value expressions and their parser
+//! topology.rs  the hash of the settings that committed state depends on
+//! explain.rs   the human-readable plan
+//! error.rs     validation errors
 //! ```
 
 mod call;

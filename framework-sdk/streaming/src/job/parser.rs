@@ -3,8 +3,8 @@
 //! ```text
 //! or      := and ("or" and)*
 //! and     := unary ("and" unary)*
-//! unary   := "not" unary | "(" or ")" | test
-//! test    := sum ("==" | "=" | "!=" | "<" | "<=" | ">" | ">=") (literal | sum) | column "is" ["not"] "null"
+//! unary   := "not" unary | "(" or ")" | compare
+//! compare := sum ("==" | "=" | "!=" | "<" | "<=" | ">" | ">=") (literal | sum) | column "is" ["not"] "null"
 //! sum     := product (("+" | "-") product)*
 //! product := factor (("*" | "/" | "%") factor)*
 //! factor  := column | number | 'text' | "(" sum ")"
@@ -13,17 +13,17 @@
 //!
 //! Columns are resolved and types are checked here, so only arithmetic can fail at run time.
 
-use super::expr::{Expr, Operator, known};
+use super::expr::{Expr, Operator, available_columns};
 use super::term::{Arithmetic, Term};
 use crate::value::{Column, Type, Value};
 
-const MAX_TEXT: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 const MAX_DEPTH: usize = 32;
 /// Maximum number of arithmetic operators. Each can add a level to the evaluated tree.
-const MAX_ARITHMETIC: usize = 64;
+const MAX_OPERATIONS: usize = 64;
 
 /// Parses a predicate over `columns`. The error describes what was expected and where.
-pub(super) fn parse_test(text: &str, columns: &[Column]) -> Result<Expr, String> {
+pub(super) fn parse_predicate(text: &str, columns: &[Column]) -> Result<Expr, String> {
     parse(text, columns, |parser| parser.or(0))
 }
 
@@ -37,15 +37,15 @@ fn parse<T>(
     columns: &[Column],
     rule: impl FnOnce(&mut Parser<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
-    if text.len() > MAX_TEXT {
-        return Err(format!("expression is longer than {MAX_TEXT} bytes"));
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(format!("expression is longer than {MAX_TEXT_BYTES} bytes"));
     }
     let tokens = lex(text)?;
-    let mut parser = Parser { tokens: &tokens, at: 0, columns, arithmetic: 0 };
+    let mut parser = Parser { tokens: &tokens, position: 0, columns, operations: 0 };
     let parsed = rule(&mut parser)?;
     match parser.peek() {
         None => Ok(parsed),
-        Some(token) => Err(format!("unexpected `{}`", token.show())),
+        Some(token) => Err(format!("unexpected `{}`", token.as_str())),
     }
 }
 
@@ -58,7 +58,7 @@ enum Token {
 }
 
 impl Token {
-    fn show(&self) -> &str {
+    fn as_str(&self) -> &str {
         match self {
             Self::Word(text) | Self::Number(text) | Self::Text(text) => text,
             Self::Symbol(symbol) => symbol,
@@ -113,30 +113,30 @@ fn lex(text: &str) -> Result<Vec<Token>, String> {
 
 struct Parser<'a> {
     tokens: &'a [Token],
-    at: usize,
+    position: usize,
     columns: &'a [Column],
     /// Number of arithmetic operators parsed so far.
-    arithmetic: usize,
+    operations: usize,
 }
 
 impl Parser<'_> {
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at)
+        self.tokens.get(self.position)
     }
 
     fn next(&mut self, expected: &str) -> Result<Token, String> {
         let token = self
             .tokens
-            .get(self.at)
+            .get(self.position)
             .cloned()
             .ok_or_else(|| format!("expected {expected}, found the end of the expression"))?;
-        self.at += 1;
+        self.position += 1;
         Ok(token)
     }
 
     fn take_word(&mut self, word: &str) -> bool {
         let found = matches!(self.peek(), Some(Token::Word(w)) if w.eq_ignore_ascii_case(word));
-        self.at += usize::from(found);
+        self.position += usize::from(found);
         found
     }
 
@@ -166,19 +166,19 @@ impl Parser<'_> {
         if self.take_word("not") {
             return Ok(Expr::Not(Box::new(self.unary(depth + 1)?)));
         }
-        if self.peek() == Some(&Token::Symbol("(")) && self.holds_test() {
-            self.at += 1;
+        if self.peek() == Some(&Token::Symbol("(")) && self.encloses_predicate() {
+            self.position += 1;
             let inner = self.or(depth + 1)?;
-            self.close()?;
+            self.expect_close()?;
             return Ok(inner);
         }
-        self.test(depth)
+        self.comparison(depth)
     }
 
     /// Returns whether the parentheses that open here enclose a predicate rather than a value.
-    fn holds_test(&self) -> bool {
+    fn encloses_predicate(&self) -> bool {
         let mut open = 0;
-        for token in &self.tokens[self.at..] {
+        for token in &self.tokens[self.position..] {
             match token {
                 Token::Symbol("(") => open += 1,
                 Token::Symbol(")") if open == 1 => return false,
@@ -191,14 +191,14 @@ impl Parser<'_> {
         true
     }
 
-    fn close(&mut self) -> Result<(), String> {
+    fn expect_close(&mut self) -> Result<(), String> {
         match self.next("`)`")? {
             Token::Symbol(")") => Ok(()),
-            other => Err(format!("expected `)`, found `{}`", other.show())),
+            other => Err(format!("expected `)`, found `{}`", other.as_str())),
         }
     }
 
-    fn test(&mut self, depth: usize) -> Result<Expr, String> {
+    fn comparison(&mut self, depth: usize) -> Result<Expr, String> {
         let (left, kind) = self.sum(depth)?;
         let columns = self.columns;
         let column = match left {
@@ -222,19 +222,19 @@ impl Parser<'_> {
             Token::Symbol("<=") => Operator::LessOrEqual,
             Token::Symbol(">") => Operator::Greater,
             Token::Symbol(">=") => Operator::GreaterOrEqual,
-            other => return Err(format!("expected a comparison, found `{}`", other.show())),
+            other => return Err(format!("expected a comparison, found `{}`", other.as_str())),
         };
         if let Some((column, name)) = column
             && self.is_lone_literal(kind)
         {
             let token = self.next("a value")?;
-            let literal = literal(&token, kind).ok_or_else(|| {
-                format!("`{}` is not a valid value for column `{name}` of type {kind}", token.show())
+            let literal = parse_literal(&token, kind).ok_or_else(|| {
+                format!("`{}` is not a valid value for column `{name}` of type {kind}", token.as_str())
             })?;
             return Ok(Expr::Compare { column, operator, literal });
         }
         let (right, other) = self.sum(depth)?;
-        if kind != other && Arithmetic::output(kind, other).is_none() {
+        if kind != other && Arithmetic::result_type(kind, other).is_none() {
             return Err(format!("{kind} cannot be compared with {other}"));
         }
         Ok(Expr::CompareTerms { left, operator, right })
@@ -245,7 +245,7 @@ impl Parser<'_> {
         match self.peek() {
             Some(Token::Word(word)) => kind == Type::Bool && matches!(word.as_str(), "true" | "false"),
             Some(Token::Symbol(_)) => false,
-            Some(Token::Number(_) | Token::Text(_)) => match self.tokens.get(self.at + 1) {
+            Some(Token::Number(_) | Token::Text(_)) => match self.tokens.get(self.position + 1) {
                 Some(Token::Symbol(symbol)) => Arithmetic::from_symbol(symbol).is_none(),
                 _ => true,
             },
@@ -257,7 +257,7 @@ impl Parser<'_> {
         let mut left = self.product(depth)?;
         while let Some(symbol) = self.take_symbol(&["+", "-"]) {
             let right = self.product(depth)?;
-            left = self.compute(left, symbol, right)?;
+            left = self.build_arithmetic(left, symbol, right)?;
         }
         Ok(left)
     }
@@ -266,7 +266,7 @@ impl Parser<'_> {
         let mut left = self.factor(depth)?;
         while let Some(symbol) = self.take_symbol(&["*", "/", "%"]) {
             let right = self.factor(depth)?;
-            left = self.compute(left, symbol, right)?;
+            left = self.build_arithmetic(left, symbol, right)?;
         }
         Ok(left)
     }
@@ -278,20 +278,20 @@ impl Parser<'_> {
         match self.next("a column")? {
             Token::Symbol("(") => {
                 let inner = self.sum(depth + 1)?;
-                self.close()?;
+                self.expect_close()?;
                 Ok(inner)
             }
             Token::Word(name) => match self.columns.iter().position(|c| c.name == name) {
                 Some(index) => Ok((Term::Column(index), self.columns[index].kind)),
-                None => Err(format!("unknown column `{name}`{}", known(self.columns))),
+                None => Err(format!("unknown column `{name}`{}", available_columns(self.columns))),
             },
             Token::Text(text) => Ok((Term::Literal(Value::Text(text)), Type::Text)),
             token @ Token::Number(_) => {
                 let mut kinds = [Type::Int, Type::Decimal].into_iter();
-                let number = kinds.find_map(|kind| Some((Term::Literal(literal(&token, kind)?), kind)));
-                number.ok_or_else(|| format!("`{}` is not a valid number", token.show()))
+                let number = kinds.find_map(|kind| Some((Term::Literal(parse_literal(&token, kind)?), kind)));
+                number.ok_or_else(|| format!("`{}` is not a valid number", token.as_str()))
             }
-            other => Err(format!("expected a column, found `{}`", other.show())),
+            other => Err(format!("expected a column, found `{}`", other.as_str())),
         }
     }
 
@@ -299,24 +299,24 @@ impl Parser<'_> {
         match self.peek() {
             Some(Token::Symbol(symbol)) if symbols.contains(symbol) => {
                 let symbol = *symbol;
-                self.at += 1;
+                self.position += 1;
                 Some(symbol)
             }
             _ => None,
         }
     }
 
-    fn compute(
+    fn build_arithmetic(
         &mut self,
         (left, left_type): (Term, Type),
         symbol: &str,
         (right, right_type): (Term, Type),
     ) -> Result<(Term, Type), String> {
-        self.arithmetic += 1;
-        if self.arithmetic > MAX_ARITHMETIC {
-            return Err(format!("expression has more than {MAX_ARITHMETIC} arithmetic operators"));
+        self.operations += 1;
+        if self.operations > MAX_OPERATIONS {
+            return Err(format!("expression has more than {MAX_OPERATIONS} arithmetic operators"));
         }
-        let output = Arithmetic::output(left_type, right_type);
+        let output = Arithmetic::result_type(left_type, right_type);
         let (Some(function), Some(output)) = (Arithmetic::from_symbol(symbol), output) else {
             return Err(format!(
                 "`{symbol}` needs int or decimal operands, not {left_type} and {right_type}"
@@ -326,7 +326,7 @@ impl Parser<'_> {
     }
 }
 
-fn literal(token: &Token, kind: Type) -> Option<Value> {
+fn parse_literal(token: &Token, kind: Type) -> Option<Value> {
     match (token, kind) {
         (Token::Text(text), Type::Text | Type::Time) => kind.parse(text),
         (Token::Number(text), Type::Int | Type::Decimal) => kind.parse(text),

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::check::{DAY, path};
+use super::check::{DAY, read_path};
 use super::kafka::{MessageFormat, OnGap, Taken};
 use super::section::Section;
 use crate::receiver::{OnExhausted, RestartPolicy, Strategy};
 
 /// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
-const AGENT: &str = "{agent}";
+const AGENT_PLACEHOLDER: &str = "{agent}";
 
 /// Settings of a receiver: where it listens and where it keeps its write-ahead logs (WALs).
 #[derive(Clone, Debug)]
@@ -45,17 +45,17 @@ impl Receiver {
         let address = section.text("listen");
         let listen = address.parse().unwrap_or_else(|_| {
             if !address.is_empty() {
-                section.problem("listen", "expected an IP address and a port, such as `0.0.0.0:8088`");
+                section.report("listen", "expected an IP address and a port, such as `0.0.0.0:8088`");
             }
             SocketAddr::from(([127, 0, 0, 1], 0))
         });
-        let wal = path(section, "wal");
+        let wal = read_path(section, "wal");
         let formats = [("json", MessageFormat::Json), ("csv", MessageFormat::Csv)];
         let gaps = [("fail", OnGap::Fail), ("skip", OnGap::Skip)];
         let (numbered, token_file) = match protocol {
             Protocol::Http => (
                 section.boolean("numbered", false),
-                section.has("token_file").then(|| path(section, "token_file")),
+                section.has("token_file").then(|| read_path(section, "token_file")),
             ),
             Protocol::Tcp => (false, None),
         };
@@ -70,29 +70,29 @@ impl Receiver {
             on_gap: section.choice("on_gap", &gaps, Some(OnGap::Fail)),
             format: section.choice("format", &formats, Some(MessageFormat::Json)),
             taken: Vec::new(),
-            restarts: section.section("supervision", restarts),
+            restarts: section.section("supervision", read_restart_policy),
         }
     }
 
     /// Returns the WAL directory of one agent.
-    pub(crate) fn wal_of(&self, agent: &str) -> PathBuf {
-        PathBuf::from(self.wal.to_string_lossy().replace(AGENT, agent))
+    pub(crate) fn wal_dir(&self, agent: &str) -> PathBuf {
+        PathBuf::from(self.wal.to_string_lossy().replace(AGENT_PLACEHOLDER, agent))
     }
 }
 
-fn restarts(section: &mut Section<'_>) -> RestartPolicy {
+fn read_restart_policy(section: &mut Section<'_>) -> RestartPolicy {
     RestartPolicy {
         strategy: section.choice(
             "strategy",
             &[("one_for_one", Strategy::OneForOne), ("all_for_one", Strategy::AllForOne)],
             Some(Strategy::OneForOne),
         ),
-        ..one_for_one(section)
+        ..read_one_for_one(section)
     }
 }
 
 /// Reads a one-for-one restart policy: how many restarts are allowed, and what happens after that.
-pub(super) fn one_for_one(section: &mut Section<'_>) -> RestartPolicy {
+pub(super) fn read_one_for_one(section: &mut Section<'_>) -> RestartPolicy {
     RestartPolicy {
         max_restarts: section.integer("max_restarts", 10, 0, 1_000_000),
         within: section.duration("within", Duration::from_secs(1), DAY).unwrap_or(Duration::from_secs(60)),

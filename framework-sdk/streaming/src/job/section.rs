@@ -21,12 +21,12 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the full dotted path of `key`.
-    pub(super) fn key(&self, key: &str) -> String {
+    pub(super) fn full_key(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    pub(super) fn problem(&mut self, key: &str, message: impl Into<String>) {
-        let key = if key.is_empty() { self.path.clone() } else { self.key(key) };
+    pub(super) fn report(&mut self, key: &str, message: impl Into<String>) {
+        let key = if key.is_empty() { self.path.clone() } else { self.full_key(key) };
         self.problems.push(Problem { key, message: message.into() });
     }
 
@@ -35,7 +35,7 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the keys that have not been read yet.
-    pub(super) fn keys(&self) -> Vec<String> {
+    pub(super) fn unread_keys(&self) -> Vec<String> {
         self.table.keys().cloned().collect()
     }
 
@@ -45,11 +45,11 @@ impl<'a> Section<'a> {
             None => Table::new(),
             Some(Value::Table(table)) => table,
             Some(other) => {
-                self.problem(key, format!("expected a table, found {}", other.type_str()));
+                self.report(key, format!("expected a table, found {}", other.type_str()));
                 Table::new()
             }
         };
-        let mut section = Section { path: self.key(key), table, problems: self.problems };
+        let mut section = Section { path: self.full_key(key), table, problems: self.problems };
         let result = read(&mut section);
         section.finish();
         result
@@ -65,11 +65,11 @@ impl<'a> Section<'a> {
         self.section(key, |section| {
             let names: Vec<String> = section.table.keys().cloned().collect();
             if names.len() > limit {
-                section.problem("", format!("has {} entries, at most {limit} are allowed", names.len()));
+                section.report("", format!("has {} entries, at most {limit} are allowed", names.len()));
             }
-            let plain = |name: &str| !name.is_empty() && !name.contains('.');
-            for name in names.iter().filter(|name| !plain(name)) {
-                section.problem("", format!("invalid name `{name}`: must not be empty or contain dots"));
+            let is_valid = |name: &str| !name.is_empty() && !name.contains('.');
+            for name in names.iter().filter(|name| !is_valid(name)) {
+                section.report("", format!("invalid name `{name}`: must not be empty or contain dots"));
             }
             names.iter().take(limit).map(|name| section.section(name, |s| read(name, s))).collect()
         })
@@ -86,16 +86,16 @@ impl<'a> Section<'a> {
             None => Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
-                self.problem(key, format!("expected an array of tables, found {}", other.type_str()));
+                self.report(key, format!("expected an array of tables, found {}", other.type_str()));
                 Vec::new()
             }
         };
         if items.len() > limit {
-            self.problem(key, format!("has {} entries, at most {limit} are allowed", items.len()));
+            self.report(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
         let mut results = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
-            let path = format!("{}[{index}]", self.key(key));
+            let path = format!("{}[{index}]", self.full_key(key));
             let Value::Table(table) = item else {
                 let message = format!("expected a table, found {}", item.type_str());
                 self.problems.push(Problem { key: path, message });
@@ -112,7 +112,7 @@ impl<'a> Section<'a> {
         match self.table.remove(key)? {
             Value::String(text) => Some(text),
             other => {
-                self.problem(key, format!("expected a string, found {}", other.type_str()));
+                self.report(key, format!("expected a string, found {}", other.type_str()));
                 None
             }
         }
@@ -123,8 +123,8 @@ impl<'a> Section<'a> {
         let present = self.has(key);
         match self.optional_text(key) {
             Some(text) if !text.is_empty() => return text,
-            Some(_) => self.problem(key, "must not be empty"),
-            None if !present => self.problem(key, "missing"),
+            Some(_) => self.report(key, "must not be empty"),
+            None if !present => self.report(key, "missing"),
             None => {}
         }
         String::new()
@@ -135,7 +135,7 @@ impl<'a> Section<'a> {
         let fallback = default.unwrap_or(choices[0].1);
         if !self.has(key) {
             if default.is_none() {
-                self.problem(key, format!("missing, expected {}", one_of(choices)));
+                self.report(key, format!("missing, expected {}", one_of(choices)));
             }
             return fallback;
         }
@@ -143,7 +143,7 @@ impl<'a> Section<'a> {
         match choices.iter().find(|(name, _)| *name == text) {
             Some((_, value)) => *value,
             None => {
-                self.problem(key, format!("unknown value `{text}`, expected {}", one_of(choices)));
+                self.report(key, format!("unknown value `{text}`, expected {}", one_of(choices)));
                 fallback
             }
         }
@@ -154,7 +154,7 @@ impl<'a> Section<'a> {
             None => default,
             Some(Value::Boolean(value)) => value,
             Some(other) => {
-                self.problem(key, format!("expected true or false, found {}", other.type_str()));
+                self.report(key, format!("expected true or false, found {}", other.type_str()));
                 default
             }
         }
@@ -165,14 +165,14 @@ impl<'a> Section<'a> {
             None => return default,
             Some(Value::Integer(value)) => u64::try_from(value).ok(),
             Some(other) => {
-                self.problem(key, format!("expected an integer, found {}", other.type_str()));
+                self.report(key, format!("expected an integer, found {}", other.type_str()));
                 return default;
             }
         };
         match value {
             Some(value) if (min..=max).contains(&value) => value,
             _ => {
-                self.problem(key, format!("must be between {min} and {max}"));
+                self.report(key, format!("must be between {min} and {max}"));
                 default
             }
         }
@@ -185,14 +185,14 @@ impl<'a> Section<'a> {
             Some(Value::Integer(value)) => value as f64,
             Some(Value::Float(value)) => value,
             Some(other) => {
-                self.problem(key, format!("expected a number, found {}", other.type_str()));
+                self.report(key, format!("expected a number, found {}", other.type_str()));
                 return default;
             }
         };
         if value >= min && value <= max {
             return value;
         }
-        self.problem(key, format!("must be between {min} and {max}"));
+        self.report(key, format!("must be between {min} and {max}"));
         default
     }
 
@@ -204,11 +204,11 @@ impl<'a> Section<'a> {
             return match parsed {
                 Some(value) if (min..=max).contains(&value) => value,
                 Some(_) => {
-                    self.problem(key, format!("must be between {min} and {max} bytes"));
+                    self.report(key, format!("must be between {min} and {max} bytes"));
                     default
                 }
                 None => {
-                    self.problem(key, "expected a size such as 65536, \"64KiB\" or \"8MiB\"");
+                    self.report(key, "expected a size such as 65536, \"64KiB\" or \"8MiB\"");
                     default
                 }
             };
@@ -221,10 +221,10 @@ impl<'a> Section<'a> {
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
             None => {
-                self.problem(key, "expected a duration such as \"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"")
+                self.report(key, "expected a duration such as \"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"")
             }
             Some(value) if value < min || value > max => {
-                self.problem(key, format!("must be between {min:?} and {max:?}"));
+                self.report(key, format!("must be between {min:?} and {max:?}"));
             }
             Some(value) => return Some(value),
         }
@@ -235,12 +235,12 @@ impl<'a> Section<'a> {
         let items = match self.table.remove(key)? {
             Value::Array(items) => items,
             other => {
-                self.problem(key, format!("expected an array of strings, found {}", other.type_str()));
+                self.report(key, format!("expected an array of strings, found {}", other.type_str()));
                 return None;
             }
         };
         if items.len() > limit {
-            self.problem(key, format!("has {} entries, at most {limit} are allowed", items.len()));
+            self.report(key, format!("has {} entries, at most {limit} are allowed", items.len()));
         }
         let mut texts = Vec::new();
         for (index, item) in items.into_iter().take(limit).enumerate() {
@@ -248,7 +248,7 @@ impl<'a> Section<'a> {
                 Value::String(text) => texts.push(text),
                 other => {
                     let message = format!("expected a string, found {}", other.type_str());
-                    self.problem(&format!("{key}[{index}]"), message);
+                    self.report(&format!("{key}[{index}]"), message);
                 }
             }
         }

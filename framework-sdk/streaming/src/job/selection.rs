@@ -33,19 +33,19 @@ impl Selection {
         let having = section.has("having").then(|| {
             let text = section.text("having");
             let parsed = Expr::parse(&text, output);
-            parsed.map_err(|message| section.problem("having", message)).ok()
+            parsed.map_err(|message| section.report("having", message)).ok()
         });
         let top = section.has("top").then(|| {
             if matches!(window, Window::Session { .. }) {
                 section
-                    .problem("top", "cannot be combined with `session_gap`: each session is its own window");
+                    .report("top", "cannot be combined with `session_gap`: each session is its own window");
             }
             section.section("top", |s| {
                 let groups = s.integer("n", 1, 1, MAX_TOP);
                 let name = s.text("by");
                 let by = output.iter().position(|column| column.name == name);
                 if by.is_none() && !name.is_empty() {
-                    s.problem("by", format!("unknown column `{name}`{}", expr::known(output)));
+                    s.report("by", format!("unknown column `{name}`{}", expr::available_columns(output)));
                 }
                 Some(Top { groups: usize::try_from(groups).unwrap_or(usize::MAX), by: by? })
             })
@@ -57,20 +57,20 @@ impl Selection {
     ///
     /// # Errors
     /// If `having` cannot be evaluated for a row.
-    pub(crate) fn choose(
+    pub(crate) fn select(
         &self,
         rows: impl Iterator<Item = Vec<Value>>,
     ) -> Result<Vec<Vec<Value>>, Uncomputable> {
-        let mut chosen = Vec::new();
+        let mut selected = Vec::new();
         for row in rows {
             if self.having.as_ref().map_or(Ok(true), |having| having.accepts(&row))? {
-                chosen.push(row);
+                selected.push(row);
             }
         }
-        let Some(Top { groups, by }) = self.top else { return Ok(chosen) };
+        let Some(Top { groups, by }) = self.top else { return Ok(selected) };
         let mut best = Vec::new();
         // The first column is the window start.
-        for window in chosen.chunk_by_mut(|a, b| a.first() == b.first()) {
+        for window in selected.chunk_by_mut(|a, b| a.first() == b.first()) {
             // The sort is stable, so ties stay in key order.
             window.sort_by(|a, b| b[by].compare(&a[by]));
             best.extend(window.iter_mut().take(groups).map(std::mem::take));
@@ -104,8 +104,11 @@ mod tests {
         ]);
         let top = |groups| Selection { having: None, top: Some(Top { groups, by: 2 }) };
         let keys = |selection: &Selection| -> String {
-            let chosen = selection.choose(all.iter().cloned()).unwrap();
-            chosen.iter().map(|row| if let Value::Text(key) = &row[1] { key.as_str() } else { "?" }).collect()
+            let selected = selection.select(all.iter().cloned()).unwrap();
+            selected
+                .iter()
+                .map(|row| if let Value::Text(key) = &row[1] { key.as_str() } else { "?" })
+                .collect()
         };
         assert_eq!(keys(&Selection::default()), "abcdabc");
         assert_eq!(keys(&top(1)), "bb");
@@ -116,6 +119,6 @@ mod tests {
         let having = |text| Some(Expr::parse(text, &columns).unwrap());
         assert_eq!(keys(&Selection { having: having("k != 'b' and v > 0"), ..top(1) }), "dc");
         let faulty = Selection { having: having("1 / (v - 1) > 0"), top: None };
-        assert_eq!(faulty.choose(all.iter().cloned()), Err(Uncomputable::DivisionByZero));
+        assert_eq!(faulty.select(all.iter().cloned()), Err(Uncomputable::DivisionByZero));
     }
 }

@@ -8,9 +8,9 @@ use std::str::FromStr as _;
 use serde::Serialize;
 use tokio_postgres::config::SslMode;
 
-use super::check::path;
+use super::check::read_path;
 use super::expr;
-use super::kafka::{KafkaCluster, topic};
+use super::kafka::{KafkaCluster, read_topic};
 use super::section::Section;
 use crate::value::Column;
 
@@ -106,7 +106,7 @@ impl Sink {
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum SinkKind {
     Files,
     Postgres,
     Webhook,
@@ -116,19 +116,19 @@ enum Kind {
 }
 
 /// Reads the section. `columns` are the output columns. Sinks without their own directory stage under `checkpoint`.
-pub(super) fn sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
+pub(super) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &Path) -> Sink {
     let kinds = [
-        ("files", Kind::Files),
-        ("postgres", Kind::Postgres),
-        ("kafka", Kind::Kafka),
-        ("webhook", Kind::Webhook),
-        ("register", Kind::Table),
-        ("stdout", Kind::Stdout),
+        ("files", SinkKind::Files),
+        ("postgres", SinkKind::Postgres),
+        ("kafka", SinkKind::Kafka),
+        ("webhook", SinkKind::Webhook),
+        ("register", SinkKind::Table),
+        ("stdout", SinkKind::Stdout),
     ];
     let staged = checkpoint.join("output");
     match section.choice("kind", &kinds, None) {
-        Kind::Files => Sink {
-            path: path(section, "path"),
+        SinkKind::Files => Sink {
+            path: read_path(section, "path"),
             format: section.choice(
                 "format",
                 &[("csv", SinkFormat::Csv), ("jsonl", SinkFormat::Jsonl)],
@@ -136,52 +136,54 @@ pub(super) fn sink(section: &mut Section<'_>, columns: &[Column], checkpoint: &P
             ),
             target: SinkTarget::Files,
         },
-        Kind::Postgres => Sink {
+        SinkKind::Postgres => Sink {
             path: staged,
             format: SinkFormat::Copy,
-            target: SinkTarget::Postgres(Box::new(postgres(section, columns))),
+            target: SinkTarget::Postgres(Box::new(read_postgres(section, columns))),
         },
-        Kind::Webhook => {
-            Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Webhook(webhook(section)) }
-        }
-        Kind::Table => {
-            let key = key(section, columns);
+        SinkKind::Webhook => Sink {
+            path: staged,
+            format: SinkFormat::Jsonl,
+            target: SinkTarget::Webhook(read_webhook(section)),
+        },
+        SinkKind::Table => {
+            let key = read_key(section, columns);
             if key.is_empty() {
-                section.problem("key", "missing: list the columns that identify a row");
+                section.report("key", "missing: list the columns that identify a row");
             }
             Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Table(key) }
         }
-        Kind::Stdout => Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Stdout },
-        Kind::Kafka => {
+        SinkKind::Stdout => Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Stdout },
+        SinkKind::Kafka => {
             let target = KafkaTarget {
                 cluster: KafkaCluster::read(section),
-                topic: topic(section),
-                key: key(section, columns),
+                topic: read_topic(section),
+                key: read_key(section, columns),
             };
             Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Kafka(Box::new(target)) }
         }
     }
 }
 
-fn postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
-    let password_file = section.has("password_file").then(|| path(section, "password_file"));
-    let mut server = server(section, password_file.is_some());
-    let ca_file = section.has("ca_file").then(|| path(section, "ca_file"));
-    let wanted = ca_file.is_some() || server.get_ssl_mode() == SslMode::Require;
-    let tls = section.boolean("tls", wanted);
-    if wanted && !tls {
-        section.problem("tls", "cannot be false with `ca_file`, or with `sslmode=require` in `url`");
+fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
+    let password_file = section.has("password_file").then(|| read_path(section, "password_file"));
+    let mut server = read_postgres_url(section, password_file.is_some());
+    let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
+    let needs_tls = ca_file.is_some() || server.get_ssl_mode() == SslMode::Require;
+    let tls = section.boolean("tls", needs_tls);
+    if needs_tls && !tls {
+        section.report("tls", "cannot be false with `ca_file`, or with `sslmode=require` in `url`");
     }
     server.ssl_mode(if tls { SslMode::Require } else { SslMode::Disable });
     let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
     if table.len() > 2 || table.iter().any(|name| name.contains('\0') || (table.len() > 1 && name.is_empty()))
     {
-        section.problem("table", "expected `table` or `schema.table`");
+        section.report("table", "expected `table` or `schema.table`");
     }
     if matches!(table.last().map(String::as_str), Some("tepui_stream_rows" | "tepui_stream_commit")) {
-        section.problem("table", "this name is reserved for an internal table of the sink");
+        section.report("table", "this name is reserved for an internal table of the sink");
     }
-    let key = key(section, columns);
+    let key = read_key(section, columns);
     PostgresTable {
         server,
         password_file,
@@ -193,18 +195,18 @@ fn postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
     }
 }
 
-fn key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
+fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
     let key = section.texts("key", MAX_KEY_COLUMNS).unwrap_or_default();
     for (index, name) in key.iter().enumerate() {
         if !columns.iter().any(|column| column.name == *name) {
-            let message = format!("unknown column `{name}`{}", expr::known(columns));
-            section.problem(&format!("key[{index}]"), message);
+            let message = format!("unknown column `{name}`{}", expr::available_columns(columns));
+            section.report(&format!("key[{index}]"), message);
         }
     }
     key
 }
 
-fn server(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres::Config {
+fn read_postgres_url(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres::Config {
     let text = section.text("url");
     if text.is_empty() {
         return tokio_postgres::Config::new();
@@ -214,7 +216,7 @@ fn server(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres:
         Err(error) => {
             let cause =
                 std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
-            section.problem(
+            section.report(
                 "url",
                 format!("expected `host=… user=… dbname=…` or postgres://user@host/dbname{cause}"),
             );
@@ -228,23 +230,23 @@ fn server(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres:
         (server.get_dbname().is_none(), "database"),
     ] {
         if missing {
-            section.problem("url", format!("does not specify a {part}"));
+            section.report("url", format!("does not specify a {part}"));
         }
     }
     if has_password_file && server.get_password().is_some() {
-        section.problem("password_file", "cannot be combined with a password in `url`");
+        section.report("password_file", "cannot be combined with a password in `url`");
     }
     server
 }
 
-fn webhook(section: &mut Section<'_>) -> Webhook {
+fn read_webhook(section: &mut Section<'_>) -> Webhook {
     let text = section.text("url");
     let parsed = reqwest::Url::parse(&text).ok();
     match parsed.filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host()) {
         Some(url) => Webhook { url },
         None => {
             if !text.is_empty() {
-                section.problem("url", "expected a URL that starts with http:// or https://");
+                section.report("url", "expected a URL that starts with http:// or https://");
             }
             Webhook { url: reqwest::Url::parse("http://localhost").expect("the literal is a valid URL") }
         }

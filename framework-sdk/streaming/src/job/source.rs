@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::check::{DAY, MAX_COLUMNS, column_type, path};
+use super::check::{DAY, MAX_COLUMNS, read_column_type, read_path};
 use super::expr;
 use super::kafka::{Begin, KafkaTopic, Taken};
 use super::receiver::{Protocol, Receiver};
@@ -113,7 +113,7 @@ impl Source {
     /// Returns the paths in this section, each with its key.
     pub(super) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.input {
-            Input::Files(folder) => vec![("source.path", &folder.path)],
+            Input::Files(dir) => vec![("source.path", &dir.path)],
             Input::Generator(_) => Vec::new(),
             Input::Kafka(topic) => topic.cluster.paths(["source.ca_file", "source.password_file"]),
             Input::Received(receiver) => {
@@ -125,7 +125,7 @@ impl Source {
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum SourceKind {
     Files,
     Generator,
     Nexmark,
@@ -133,48 +133,48 @@ enum Kind {
     Received(Protocol),
 }
 
-pub(super) fn source(section: &mut Section<'_>) -> Source {
+pub(super) fn read_source(section: &mut Section<'_>) -> Source {
     let kinds = [
-        ("files", Kind::Files),
-        ("generator", Kind::Generator),
-        ("nexmark", Kind::Nexmark),
-        ("kafka", Kind::Kafka),
-        ("http", Kind::Received(Protocol::Http)),
-        ("tcp", Kind::Received(Protocol::Tcp)),
+        ("files", SourceKind::Files),
+        ("generator", SourceKind::Generator),
+        ("nexmark", SourceKind::Nexmark),
+        ("kafka", SourceKind::Kafka),
+        ("http", SourceKind::Received(Protocol::Http)),
+        ("tcp", SourceKind::Received(Protocol::Tcp)),
     ];
     let mut input = match section.choice("kind", &kinds, None) {
-        Kind::Files => Input::Files(folder(section)),
-        Kind::Generator => return generated(section, false),
-        Kind::Nexmark => return generated(section, true),
-        Kind::Kafka => Input::Kafka(Box::new(KafkaTopic::read(section))),
-        Kind::Received(protocol) => Input::Received(Box::new(Receiver::read(section, protocol))),
+        SourceKind::Files => Input::Files(read_directory(section)),
+        SourceKind::Generator => return read_generator(section, false),
+        SourceKind::Nexmark => return read_generator(section, true),
+        SourceKind::Kafka => Input::Kafka(Box::new(KafkaTopic::read(section))),
+        SourceKind::Received(protocol) => Input::Received(Box::new(Receiver::read(section, protocol))),
     };
     let finite = section.boolean("finite", false);
     if let Input::Kafka(topic) = &input
         && finite
         && topic.from == Begin::Latest
     {
-        section.problem("from", "`latest` cannot be combined with `finite = true`: nothing would be read");
+        section.report("from", "`latest` cannot be combined with `finite = true`: nothing would be read");
     }
     if finite && matches!(input, Input::Received(_)) {
-        section.problem("finite", "not supported for http and tcp sources, which are unbounded");
+        section.report("finite", "not supported for http and tcp sources, which are unbounded");
     }
     // CSV can only express null as an empty field.
-    let nothing = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
-    let null_values = section.texts("null_values", 16).unwrap_or(nothing);
+    let default_nulls = if matches!(input, Input::Files(_)) { vec![String::new()] } else { Vec::new() };
+    let null_values = section.texts("null_values", 16).unwrap_or(default_nulls);
     let on_bad_record = section.choice(
         "on_bad_record",
         &[("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)],
         Some(OnBadRecord::Fail),
     );
-    let columns = columns(section, &mut input);
+    let columns = read_columns(section, &mut input);
     let event_time =
-        section.has("event_time").then(|| section.section("event_time", |s| event_time(s, &columns)));
+        section.has("event_time").then(|| section.section("event_time", |s| read_event_time(s, &columns)));
     Source { input, finite, columns, null_values, event_time, on_bad_record }
 }
 
-fn folder(section: &mut Section<'_>) -> Folder {
-    let path = path(section, "path");
+fn read_directory(section: &mut Section<'_>) -> Folder {
+    let path = read_path(section, "path");
     section.choice("format", &[("csv", ())], Some(()));
     let compression = section.choice(
         "compression",
@@ -184,14 +184,14 @@ fn folder(section: &mut Section<'_>) -> Folder {
     Folder { path, compression }
 }
 
-fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
+fn read_columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
     let present = section.has("columns");
     let mut names = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
         let name = s.text("name");
-        let mut kind = column_type(s, "type");
+        let mut kind = read_column_type(s, "type");
         if !name.is_empty() && !names.insert(name.clone()) {
-            s.problem("name", format!("column `{name}` is declared twice"));
+            s.report("name", format!("column `{name}` is declared twice"));
         }
         if let Input::Kafka(topic) = input {
             let parts = [
@@ -201,12 +201,12 @@ fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
                 ("offset", (Taken::Offset, Some(Type::Int))),
                 ("timestamp", (Taken::Timestamp, Some(Type::Time))),
             ];
-            let (taken, fixed) = s.choice("from", &parts, Some(parts[0].1));
+            let (part, fixed) = s.choice("from", &parts, Some(parts[0].1));
             if let (Some(fixed), Some(found)) = (fixed, kind.filter(|kind| Some(*kind) != fixed)) {
-                s.problem("type", format!("must be {fixed} for this value of `from`, not {found}"));
+                s.report("type", format!("must be {fixed} for this value of `from`, not {found}"));
             }
             kind = fixed.or(kind);
-            topic.taken.push(taken);
+            topic.taken.push(part);
         }
         Column { name, kind: kind.unwrap_or(Type::Text) }
     });
@@ -214,13 +214,13 @@ fn columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
         receiver.taken = vec![Taken::Value; columns.len()];
     }
     if columns.is_empty() {
-        section.problem("columns", if present { "must list at least one column" } else { "missing" });
+        section.report("columns", if present { "must list at least one column" } else { "missing" });
     }
     columns
 }
 
 // The schema of generated records is fixed, so the job file cannot configure it.
-fn generated(section: &mut Section<'_>, nexmark: bool) -> Source {
+fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
     let generator = Generator {
         records_per_second: section.integer("records_per_second", 1000, 1, MAX_GENERATED_PER_SECOND),
         // NEXMark events refer to each other, so they form a single sequence.
@@ -245,7 +245,7 @@ fn generated(section: &mut Section<'_>, nexmark: bool) -> Source {
     }
 }
 
-fn event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
+fn read_event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
     let column = section.text("column");
     let format = section.choice(
         "format",
@@ -260,15 +260,17 @@ fn event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
     let watermark_delay = section.duration("watermark_delay", Duration::ZERO, DAY * 366).unwrap_or_default();
     match columns.iter().find(|c| c.name == column) {
         None if column.is_empty() => {}
-        None => section.problem("column", format!("unknown column `{column}`{}", expr::known(columns))),
+        None => {
+            section.report("column", format!("unknown column `{column}`{}", expr::available_columns(columns)))
+        }
         Some(found) => {
-            let fits = match format {
+            let matches_format = match format {
                 TimeFormat::Rfc3339 => matches!(found.kind, Type::Text | Type::Time),
                 TimeFormat::DateTimeUtc => found.kind == Type::Text,
                 TimeFormat::UnixMs | TimeFormat::UnixS => matches!(found.kind, Type::Text | Type::Int),
             };
-            if !fits {
-                section.problem(
+            if !matches_format {
+                section.report(
                     "column",
                     format!(
                         "column `{column}` of type {} does not match `format`: rfc3339 needs time or text, \

@@ -1,4 +1,4 @@
-//! The validated job specification. Only `check.rs` constructs these types, so their users can rely on its rules.
+//! The validated job specification. Only validation constructs these types, so their users can rely on its rules.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Job {
     /// # Errors
     /// All problems found, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
-        check::job(text)
+        check::parse_job(text)
     }
 
     /// Returns the job with relative paths resolved against `base`.
@@ -89,7 +89,7 @@ impl Job {
     /// Returns the columns that reach the sink or the aggregation, in order.
     pub fn pipeline_columns(&self) -> Vec<Column> {
         let mut columns = self.source.columns.clone();
-        self.operators.iter().for_each(|operator| operator.shape(&mut columns));
+        self.operators.iter().for_each(|operator| operator.apply_schema(&mut columns));
         columns
     }
 
@@ -113,8 +113,8 @@ impl Job {
     }
 
     /// Returns whether this job can resume from state written under `topology_hash`.
-    pub(crate) fn continues(&self, topology_hash: &str) -> bool {
-        topology::is_known(self, topology_hash)
+    pub(crate) fn can_resume(&self, topology_hash: &str) -> bool {
+        topology::is_compatible(self, topology_hash)
     }
 
     /// Returns the job file keys that make the state of the two jobs incompatible.
@@ -161,12 +161,12 @@ pub enum Operator {
 
 impl Operator {
     /// Transforms the operator's input columns into its output columns.
-    pub(crate) fn shape(&self, columns: &mut Vec<Column>) {
+    pub(crate) fn apply_schema(&self, columns: &mut Vec<Column>) {
         match self {
             Self::Filter(_) => {}
-            Self::Map(made, _) => match columns.iter_mut().find(|column| column.name == made.name) {
-                Some(column) => *column = made.clone(),
-                None => columns.push(made.clone()),
+            Self::Map(output, _) => match columns.iter_mut().find(|column| column.name == output.name) {
+                Some(column) => *column = output.clone(),
+                None => columns.push(output.clone()),
             },
             Self::Split(split) => {
                 if let Some(column) = columns.iter_mut().find(|column| column.name == split.column) {
@@ -255,7 +255,7 @@ pub struct BackPressure {
     pub target: Duration,
     /// Batches are never made smaller than this.
     pub min_records: u64,
-    /// Proportional, integral and derivative gains of the PID controller in `batch/pressure.rs`.
+    /// Proportional, integral and derivative gains of the PID controller in `batch/backpressure.rs`.
     pub proportional: f64,
     pub integral: f64,
     pub derivative: f64,

@@ -20,17 +20,20 @@ impl Split {
         let column = section.text("column");
         let into = if section.has("into") { section.text("into") } else { column.clone() };
         let separator = section.has("separator").then(|| section.text("separator"));
-        match columns.iter().find(|known| known.name == column) {
+        match columns.iter().find(|existing| existing.name == column) {
             Some(found) if found.kind != Type::Text => {
-                section.problem("column", format!("column `{column}` is {}, not text", found.kind));
+                section.report("column", format!("column `{column}` is {}, not text", found.kind));
             }
             None if !column.is_empty() => {
-                section.problem("column", format!("unknown column `{column}`{}", expr::known(columns)));
+                section.report(
+                    "column",
+                    format!("unknown column `{column}`{}", expr::available_columns(columns)),
+                );
             }
             _ => {}
         }
-        if into != column && columns.iter().any(|known| known.name == into) {
-            section.problem("into", format!("column `{into}` already exists"));
+        if into != column && columns.iter().any(|existing| existing.name == into) {
+            section.report("into", format!("column `{into}` already exists"));
         }
         Self { column, into, separator }
     }

@@ -22,10 +22,10 @@ impl Job {
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         let mut add = |part, text| steps.push(Step { part, text });
-        add("source", source(&self.source));
-        add("columns", columns(&self.source.columns));
+        add("source", describe_source(&self.source));
+        add("columns", describe_columns(&self.source.columns));
         if let Some(event_time) = &self.source.event_time {
-            let delay = seconds(event_time.watermark_delay.as_millis());
+            let delay = format_duration(event_time.watermark_delay.as_millis());
             add(
                 "event time",
                 format!("column {}, watermark {delay} behind the latest event time", event_time.column),
@@ -46,7 +46,7 @@ impl Job {
                     add("split", format!("a record for each {part} of {}, as {}", split.column, split.into));
                 }
                 Operator::Call(call) => {
-                    let returned = columns(&call.columns);
+                    let returned = describe_columns(&call.columns);
                     add("call", format!("user-defined function {}, returns {returned}", call.function));
                 }
                 Operator::Project(projections) => {
@@ -60,13 +60,16 @@ impl Job {
                     let (table, only) = (&join.table, join.missing == Missing::Drop);
                     let only = if only { "; rows without a match are dropped" } else { "" };
                     let path = table.path.display();
-                    add("join", format!("{} of {path} by {}{only}", columns(&table.columns), join.on.name));
+                    add(
+                        "join",
+                        format!("{} of {path} by {}{only}", describe_columns(&table.columns), join.on.name),
+                    );
                 }
             }
         }
         if let Some(aggregate) = &self.aggregate {
-            add("window", window(aggregate.window));
-            let values: Vec<String> = aggregate.values.iter().map(value).collect();
+            add("window", describe_window(aggregate.window));
+            let values: Vec<String> = aggregate.values.iter().map(describe_value).collect();
             let by =
                 if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
             add("aggregate", format!("{} by {by}", values.join(", ")));
@@ -78,9 +81,9 @@ impl Job {
                 add("top", format!("{} per window, largest {by} first", top.groups));
             }
         }
-        add("sink", sink(&self.sink));
+        add("sink", describe_sink(&self.sink));
         add("state", self.checkpoint.path.display().to_string());
-        let interval = seconds(self.batch.interval.as_millis());
+        let interval = format_duration(self.batch.interval.as_millis());
         add(
             "batches",
             format!("every {interval}, at most {} records, in {} slots", self.batch.max_records, self.slots),
@@ -102,17 +105,17 @@ impl Job {
     }
 }
 
-fn source(source: &Source) -> String {
+fn describe_source(source: &Source) -> String {
     let mut text = match &source.input {
-        Input::Files(folder) => format!("CSV files in {}", folder.path.display()),
-        Input::Generator(generator) => generated(generator),
+        Input::Files(dir) => format!("CSV files in {}", dir.path.display()),
+        Input::Generator(generator) => describe_generator(generator),
         Input::Kafka(topic) => {
             let format = match topic.format {
                 MessageFormat::Json => "JSON",
                 MessageFormat::Csv => "CSV",
             };
             let from = if topic.from == Begin::Latest { ", from the latest offset" } else { "" };
-            format!("{format} in Kafka topic {}{from}, {}", topic.topic, cluster(&topic.cluster))
+            format!("{format} in Kafka topic {}{from}, {}", topic.topic, describe_cluster(&topic.cluster))
         }
         Input::Received(receiver) => {
             let format = match receiver.format {
@@ -133,7 +136,7 @@ fn source(source: &Source) -> String {
     text
 }
 
-fn generated(generator: &Generator) -> String {
+fn describe_generator(generator: &Generator) -> String {
     let (rate, partitions) = (generator.records_per_second, generator.partitions);
     let mut text = match generator.nexmark_seed {
         Some(_) => format!("generated NEXMark auction events, {rate} per second"),
@@ -145,31 +148,31 @@ fn generated(generator: &Generator) -> String {
     text
 }
 
-fn cluster(cluster: &KafkaCluster) -> String {
+fn describe_cluster(cluster: &KafkaCluster) -> String {
     format!("brokers {}{}", cluster.brokers, if cluster.tls { " with TLS" } else { "" })
 }
 
-fn columns(columns: &[Column]) -> String {
+fn describe_columns(columns: &[Column]) -> String {
     let each = columns.iter().map(|column| format!("{} {}", column.name, column.kind));
     each.collect::<Vec<_>>().join(", ")
 }
 
-fn window(window: Window) -> String {
-    let time = |ms: i64| seconds(u128::from(ms.unsigned_abs()));
-    let with = |offset_ms: i64| match offset_ms {
+fn describe_window(window: Window) -> String {
+    let time = |ms: i64| format_duration(u128::from(ms.unsigned_abs()));
+    let shift = |offset_ms: i64| match offset_ms {
         0 => String::new(),
         offset_ms => format!(", shifted by {}", time(offset_ms)),
     };
     match window {
-        Window::Tumbling { size_ms, offset_ms } => format!("{}{}", time(size_ms), with(offset_ms)),
+        Window::Tumbling { size_ms, offset_ms } => format!("{}{}", time(size_ms), shift(offset_ms)),
         Window::Hopping { size_ms, every_ms, offset_ms } => {
-            format!("{}, one every {}{}", time(size_ms), time(every_ms), with(offset_ms))
+            format!("{}, one every {}{}", time(size_ms), time(every_ms), shift(offset_ms))
         }
         Window::Session { session_gap_ms } => format!("sessions with a gap of {}", time(session_gap_ms)),
     }
 }
 
-fn value(value: &AggregateValue) -> String {
+fn describe_value(value: &AggregateValue) -> String {
     let function = match value.function {
         AggregateFunction::Count => "count",
         AggregateFunction::Sum => "sum",
@@ -181,13 +184,13 @@ fn value(value: &AggregateValue) -> String {
     format!("{function}({column}) as {}", value.name)
 }
 
-fn sink(sink: &Sink) -> String {
+fn describe_sink(sink: &Sink) -> String {
     match &sink.target {
         SinkTarget::Files => format!("{} files in {}", sink.format.extension(), sink.path.display()),
         SinkTarget::Postgres(table) => {
             let hosts = table.server.get_hosts().iter().map(|host| match host {
                 Host::Tcp(name) => name.clone(),
-                Host::Unix(folder) => folder.display().to_string(),
+                Host::Unix(dir) => dir.display().to_string(),
             });
             let database = table.server.get_dbname().unwrap_or_default();
             let hosts = hosts.collect::<Vec<_>>().join(", ");
@@ -198,11 +201,13 @@ fn sink(sink: &Sink) -> String {
         SinkTarget::Webhook(webhook) => {
             format!("POST to {}", webhook.url.origin().ascii_serialization())
         }
-        SinkTarget::Kafka(target) => format!("Kafka topic {}, {}", target.topic, cluster(&target.cluster)),
+        SinkTarget::Kafka(target) => {
+            format!("Kafka topic {}, {}", target.topic, describe_cluster(&target.cluster))
+        }
     }
 }
 
-fn seconds(ms: u128) -> String {
+fn format_duration(ms: u128) -> String {
     match ms {
         0 => "0 s".to_owned(),
         ms if ms % 86_400_000 == 0 => format!("{} d", ms / 86_400_000),

@@ -71,7 +71,7 @@ impl Arithmetic {
     }
 
     /// Returns the result type, or `None` if the operand types do not support arithmetic.
-    pub(super) fn output(left: Type, right: Type) -> Option<Type> {
+    pub(super) fn result_type(left: Type, right: Type) -> Option<Type> {
         match (left, right) {
             (Type::Int, Type::Int) => Some(Type::Int),
             (Type::Int | Type::Decimal, Type::Int | Type::Decimal) => Some(Type::Decimal),
@@ -81,16 +81,16 @@ impl Arithmetic {
 
     fn apply(self, left: &Value, right: &Value) -> Result<Value, Uncomputable> {
         if let (Value::Int(left), Value::Int(right)) = (left, right) {
-            return self.whole(*left, *right).map(Value::Int);
+            return self.apply_int(*left, *right).map(Value::Int);
         }
         match (left.millionths(), right.millionths()) {
-            (Some(left), Some(right)) => self.decimal(left, right).map(Value::Decimal),
+            (Some(left), Some(right)) => self.apply_decimal(left, right).map(Value::Decimal),
             // Validation rejects non-numeric operands, so one of them is null.
             _ => Ok(Value::Null),
         }
     }
 
-    fn whole(self, left: i64, right: i64) -> Result<i64, Uncomputable> {
+    fn apply_int(self, left: i64, right: i64) -> Result<i64, Uncomputable> {
         let result = match self {
             Self::Add => left.checked_add(right),
             Self::Subtract => left.checked_sub(right),
@@ -103,14 +103,16 @@ impl Arithmetic {
     }
 
     /// Applies the operation to decimals, given in millionths.
-    fn decimal(self, left: i128, right: i128) -> Result<i128, Uncomputable> {
-        let one = value::scale_of(Type::Decimal);
+    fn apply_decimal(self, left: i128, right: i128) -> Result<i128, Uncomputable> {
+        let scale = value::scale_of(Type::Decimal);
         let result = match self {
             Self::Add => left.checked_add(right),
             Self::Subtract => left.checked_sub(right),
-            Self::Multiply => left.checked_mul(right).and_then(|product| value::divide_rounded(product, one)),
+            Self::Multiply => {
+                left.checked_mul(right).and_then(|product| value::divide_rounded(product, scale))
+            }
             Self::Divide | Self::Remainder if right == 0 => return Err(Uncomputable::DivisionByZero),
-            Self::Divide => left.checked_mul(one).and_then(|scaled| value::divide_rounded(scaled, right)),
+            Self::Divide => left.checked_mul(scale).and_then(|scaled| value::divide_rounded(scaled, right)),
             Self::Remainder => Some(left.wrapping_rem(right)),
         };
         result
@@ -160,11 +162,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arithmetic_never_panics(left in any::<i128>(), right in any::<i128>(), whole in any::<(i64, i64)>()) {
+        fn arithmetic_never_panics(left in any::<i128>(), right in any::<i128>(), integer in any::<(i64, i64)>()) {
             for (symbol, function) in ALL {
                 prop_assert_eq!(Arithmetic::from_symbol(symbol), Some(function));
-                let _ = function.decimal(left, right);
-                let _ = function.whole(whole.0, whole.1);
+                let _ = function.apply_decimal(left, right);
+                let _ = function.apply_int(integer.0, integer.1);
             }
         }
 
@@ -173,9 +175,9 @@ mod tests {
             for (_, function) in ALL {
                 // Only a quotient has a fraction.
                 let left = if function == Arithmetic::Divide { left / right * right } else { left };
-                let whole = function.apply(&Value::Int(left), &Value::Int(right)).unwrap();
+                let integer = function.apply(&Value::Int(left), &Value::Int(right)).unwrap();
                 let decimal = function.apply(&Value::Int(left), &Value::Int(right).cast(Type::Decimal).unwrap());
-                prop_assert_eq!(whole.cast(Type::Decimal), decimal.ok());
+                prop_assert_eq!(integer.cast(Type::Decimal), decimal.ok());
             }
         }
     }

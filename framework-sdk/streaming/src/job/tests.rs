@@ -8,7 +8,7 @@ use toml::Value;
 use super::*;
 use crate::value::{Column, Type};
 
-const GOOD: &str = include_str!("../../../../examples/flights.toml");
+const VALID_JOB: &str = include_str!("../../../../examples/flights.toml");
 
 /// Returns one column of each type, for expression tests.
 pub(super) fn columns() -> Vec<Column> {
@@ -23,7 +23,7 @@ fn problems(text: &str) -> Vec<String> {
 
 #[test]
 fn the_example_job_is_parsed() {
-    let job = Job::from_toml_str(GOOD).unwrap();
+    let job = Job::from_toml_str(VALID_JOB).unwrap();
     assert_eq!((job.name.as_str(), job.slots, job.role.as_str()), ("flights", 4, "*"));
     assert!(job.source.finite);
     assert_eq!(job.source.event_time.as_ref().unwrap().watermark_delay, Duration::from_secs(3600));
@@ -114,7 +114,7 @@ fn every_problem_names_its_key() {
         ),
     ];
     for (key, value, expected) in cases {
-        let found = problems(&edit(GOOD, &[(key, value.clone())]).unwrap());
+        let found = problems(&edit(VALID_JOB, &[(key, value.clone())]).unwrap());
         assert!(found.iter().any(|problem| problem.contains(expected)), "{key} = {value}: {found:?}");
     }
 }
@@ -125,7 +125,7 @@ fn receivers_are_validated_and_report_their_guarantee() {
     let job = Job::from_toml_str(events).unwrap();
     assert_eq!(job.guarantee(), Guarantee::ExactlyOnce);
     let Input::Received(receiver) = &job.source.input else { panic!("unexpected input kind") };
-    assert_eq!(receiver.wal_of("a1").display().to_string(), "/var/lib/tepui/received/a1");
+    assert_eq!(receiver.wal_dir("a1").display().to_string(), "/var/lib/tepui/received/a1");
     assert_eq!((receiver.copies, receiver.restarts.max_restarts), (2, 10));
     let text = |v: &str| Value::String(v.to_owned());
     for (key, value, expected) in [
@@ -151,8 +151,8 @@ fn receivers_are_validated_and_report_their_guarantee() {
 #[test]
 fn operators_and_aggregates_are_validated_against_their_input_columns() {
     let with = |old: &str, new: &str| {
-        assert!(GOOD.contains(old), "{old}");
-        GOOD.replace(old, new)
+        assert!(VALID_JOB.contains(old), "{old}");
+        VALID_JOB.replace(old, new)
     };
     for (text, expected) in [
         (
@@ -216,7 +216,7 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
 
 #[test]
 fn external_sinks_are_validated_and_report_their_guarantee() {
-    let (head, tail) = GOOD.split_once("[sink]").unwrap();
+    let (head, tail) = VALID_JOB.split_once("[sink]").unwrap();
     let (_, tail) = tail.split_once("[checkpoint]").unwrap();
     let with = |sink: &str| format!("{head}[sink]\n{sink}\n[checkpoint]{tail}");
     let postgres = "kind = 'postgres'\ntable = 't'\nurl = ";
@@ -257,7 +257,7 @@ fn external_sinks_are_validated_and_report_their_guarantee() {
     let table =
         job(&format!("{postgres}'postgres://u@h/d'\nkey = ['window_start', 'carrier']\npassword_file = 'p'"));
     let hook = job("kind = 'webhook'\nurl = 'http://h/x'");
-    let files = Job::from_toml_str(GOOD).unwrap();
+    let files = Job::from_toml_str(VALID_JOB).unwrap();
     Job::from_toml_str(include_str!("../../../../examples/flights-postgres.toml")).unwrap();
     assert_eq!(table.guarantee().to_string(), "exactly-once");
     assert_eq!(files.guarantee(), Guarantee::ExactlyOnce);
@@ -273,13 +273,13 @@ fn external_sinks_are_validated_and_report_their_guarantee() {
 
 #[test]
 fn kafka_settings_are_validated_and_their_paths_resolved() {
-    let with = |more: &str, column: &str| {
+    let with = |extra: &str, column: &str| {
         format!(
-            "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\n{more}\ncolumns = [{{ name = 'x', {column} }}]\n\
+            "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\n{extra}\ncolumns = [{{ name = 'x', {column} }}]\n\
              [sink]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 'u'\nca_file = 'ca'\n[checkpoint]\npath = 'c'\n"
         )
     };
-    for (more, column, expected) in [
+    for (extra, column, expected) in [
         (
             "finite = true\nfrom = 'latest'",
             "type = 'int'",
@@ -294,7 +294,7 @@ fn kafka_settings_are_validated_and_their_paths_resolved() {
         ("", "from = 'header'", "source.columns[0].from: unknown value `header`"),
         ("path = 'in'", "type = 'int'", "source.path: unknown key"),
     ] {
-        let found = problems(&with(more, column));
+        let found = problems(&with(extra, column));
         assert!(found.iter().any(|problem| problem.starts_with(expected)), "{expected}: {found:?}");
     }
     let job = Job::from_toml_str(&with("user = 'u'\npassword_file = 'p'", "from = 'timestamp'")).unwrap();
@@ -321,16 +321,16 @@ fn all_problems_are_reported_together() {
 }
 
 /// The example as it was released, before one of its output columns was renamed.
-fn released() -> String {
-    GOOD.replace(r#"as = "departed""#, r#"as = "delayed_departures""#)
+fn released_job() -> String {
+    VALID_JOB.replace(r#"as = "departed""#, r#"as = "delayed_departures""#)
 }
 
 #[test]
 fn the_topology_hash_covers_only_settings_that_affect_state() {
     let hash = |key: &str, value: Value| {
-        Job::from_toml_str(&edit(&released(), &[(key, value)]).unwrap()).unwrap().topology_hash()
+        Job::from_toml_str(&edit(&released_job(), &[(key, value)]).unwrap()).unwrap().topology_hash()
     };
-    let original = Job::from_toml_str(&released()).unwrap().topology_hash();
+    let original = Job::from_toml_str(&released_job()).unwrap().topology_hash();
     // The registers of running jobs store this hash.
     assert_eq!(original, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
     for (key, value) in [
@@ -356,17 +356,17 @@ fn the_topology_hash_covers_only_settings_that_affect_state() {
 
 #[test]
 fn the_topology_hash_of_released_jobs_is_stable() {
-    let hash = Job::from_toml_str(&released()).unwrap().topology_hash();
+    let hash = Job::from_toml_str(&released_job()).unwrap().topology_hash();
     assert_eq!(hash, "28421789b129607936b37e9935b6417434631df1ce232b8f4af6a1a2f4a1a427");
-    let skips = edit(&released(), &[("source.on_bad_record", Value::String("skip".into()))]).unwrap();
+    let skips = edit(&released_job(), &[("source.on_bad_record", Value::String("skip".into()))]).unwrap();
     let skips = Job::from_toml_str(&skips).unwrap();
-    assert!(skips.topology_hash() == hash && skips.continues(&hash) && !skips.continues("another"));
+    assert!(skips.topology_hash() == hash && skips.can_resume(&hash) && !skips.can_resume("another"));
 }
 
 proptest! {
     #[test]
     fn checking_never_panics(line in 0usize..80, junk in "[a-z0-9 =\"\\[\\]{}.,_-]{0,20}") {
-        let mut lines: Vec<&str> = GOOD.lines().collect();
+        let mut lines: Vec<&str> = VALID_JOB.lines().collect();
         let at = line.min(lines.len() - 1);
         lines[at] = &junk;
         let _ = Job::from_toml_str(&lines.join("\n"));
@@ -378,20 +378,20 @@ fn s3_checkpoints_are_validated_and_not_resolved_as_paths() {
     let with = |job: &str, key: &str, value: &str| {
         edit(job, &[("checkpoint.path", "s3://b/jobs/".into()), (key, value.into())]).unwrap()
     };
-    let job = Job::from_toml_str(&with(GOOD, "checkpoint.credentials_file", "keys")).unwrap();
+    let job = Job::from_toml_str(&with(VALID_JOB, "checkpoint.credentials_file", "keys")).unwrap();
     let job = job.with_base("/base".as_ref()).unwrap();
     assert_eq!((job.checkpoint.path.to_str(), job.relative_path()), (Some("s3://b/jobs/"), None));
     assert!(job.as_toml().contains("/base/keys"));
     for (job, key, value) in [
-        (GOOD, "checkpoint.path", "s3://"),
-        (GOOD, "checkpoint.path", "s3://b/../c"),
-        (GOOD, "checkpoint.path", "gs://b"),
-        (GOOD, "checkpoint.endpoint", "host:9000"),
-        (GOOD, "checkpoint.endpoint", "https://user:secret@host"),
-        (GOOD, "checkpoint.region", "far away"),
+        (VALID_JOB, "checkpoint.path", "s3://"),
+        (VALID_JOB, "checkpoint.path", "s3://b/../c"),
+        (VALID_JOB, "checkpoint.path", "gs://b"),
+        (VALID_JOB, "checkpoint.endpoint", "host:9000"),
+        (VALID_JOB, "checkpoint.endpoint", "https://user:secret@host"),
+        (VALID_JOB, "checkpoint.region", "far away"),
         (include_str!("../../../../examples/events.toml"), "checkpoint.path", "s3://b"),
     ] {
         let found = problems(&with(job, key, value));
-        assert!(matches!(&found[..], [one] if one.starts_with(key)), "{value}: {found:?}");
+        assert!(matches!(&found[..], [problem] if problem.starts_with(key)), "{value}: {found:?}");
     }
 }

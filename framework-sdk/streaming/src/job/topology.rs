@@ -57,19 +57,19 @@ pub(super) fn hash(job: &Job) -> String {
 }
 
 /// Returns whether state written under `hash` belongs to `job`. Older builds included `on_bad_record` in the hash.
-pub(super) fn is_known(job: &Job, hash: &str) -> bool {
+pub(super) fn is_compatible(job: &Job, hash: &str) -> bool {
     [OnBadRecord::Fail, OnBadRecord::Skip, OnBadRecord::DeadLetter]
         .into_iter()
-        .any(|way| hash_with(job, way) == hash)
+        .any(|policy| hash_with(job, policy) == hash)
 }
 
 /// Returns the job file keys that make the state of the two jobs incompatible.
-pub(super) fn differences(one: &Job, other: &Job) -> Vec<&'static str> {
+pub(super) fn differences(left: &Job, right: &Job) -> Vec<&'static str> {
     let parts = |job: &Job| -> serde_json::Value {
-        serde_json::from_slice(&bytes(job, OnBadRecord::Fail)).unwrap_or_default()
+        serde_json::from_slice(&serialize(job, OnBadRecord::Fail)).unwrap_or_default()
     };
-    let (one, other) = (parts(one), parts(other));
-    KEYS.iter().filter(|(part, _)| one.get(part) != other.get(part)).map(|(_, key)| *key).collect()
+    let (left, right) = (parts(left), parts(right));
+    KEYS.iter().filter(|(part, _)| left.get(part) != right.get(part)).map(|(_, key)| *key).collect()
 }
 
 /// Fields of [`Topology`], and the corresponding job file keys.
@@ -89,10 +89,10 @@ const KEYS: [(&str, &str); 12] = [
 ];
 
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
-    hex_sha256(&bytes(job, on_bad_record))
+    hex_sha256(&serialize(job, on_bad_record))
 }
 
-fn bytes(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
+fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
     let source = &job.source;
     let topology = Topology {
         format: FORMAT,

@@ -17,70 +17,70 @@ use crate::testing::{EACH_ONCE, recount_lines};
 
 /// Probe that calls a function at every point. Returning `true` stops the engine.
 #[derive(Clone)]
-struct Watch(Arc<Mutex<dyn FnMut(Point, u64) -> bool + Send>>);
+struct FnProbe(Arc<Mutex<dyn FnMut(Point, u64) -> bool + Send>>);
 
-impl Watch {
-    fn new(stops: impl FnMut(Point, u64) -> bool + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(stops)))
+impl FnProbe {
+    fn new(should_stop: impl FnMut(Point, u64) -> bool + Send + 'static) -> Self {
+        Self(Arc::new(Mutex::new(should_stop)))
     }
 }
 
-impl Probe for Watch {
+impl Probe for FnProbe {
     async fn reach(&self, point: Point, batch: u64) -> Result<(), Stopped> {
         if (self.0.lock().unwrap())(point, batch) { Err(Stopped(point)) } else { Ok(()) }
     }
 }
 
-struct World {
-    folder: TempDir,
+struct Fixture {
+    dir: TempDir,
     register: MemoryRegister,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir_all(folder.path().join("in")).unwrap();
-        Self { folder, register: MemoryRegister::default() }
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("in")).unwrap();
+        Self { dir, register: MemoryRegister::default() }
     }
 
     fn input(&self, name: &str) -> PathBuf {
-        self.folder.path().join("in").join(name)
+        self.dir.path().join("in").join(name)
     }
 
-    async fn run(&self, changes: &[(&str, Value)], probe: Watch) -> Result<Register, EngineError> {
+    async fn run(&self, changes: &[(&str, Value)], probe: FnProbe) -> Result<Register, EngineError> {
         let job =
-            Job::from_toml_str(&edit(JOB, changes).unwrap()).unwrap().with_base(self.folder.path()).unwrap();
+            Job::from_toml_str(&edit(JOB, changes).unwrap()).unwrap().with_base(self.dir.path()).unwrap();
         let generation = self.register.next_generation();
         run_generation(&job, &self.register, generation, probe, Disk::VOLATILE).await
     }
 
-    async fn peace(&self, changes: &[(&str, Value)]) -> Result<Register, EngineError> {
-        self.run(changes, Watch::new(|_, _| false)).await
+    async fn run_to_end(&self, changes: &[(&str, Value)]) -> Result<Register, EngineError> {
+        self.run(changes, FnProbe::new(|_, _| false)).await
     }
 
-    async fn stored(&self) -> serde_json::Value {
+    async fn stored_register(&self) -> serde_json::Value {
         let found = self.register.writer(0).get().await.unwrap().unwrap();
         serde_json::from_slice(&found.value).unwrap()
     }
 
     /// Returns every published file and dead-letter file, with its content.
     fn output(&self) -> BTreeMap<PathBuf, String> {
-        let root = self.folder.path();
+        let root = self.dir.path();
         let files = published_files(&root.join("out")).unwrap().into_iter().chain(self.dead_letters());
         files.map(|f| (f.strip_prefix(root).unwrap().to_owned(), fs::read_to_string(&f).unwrap())).collect()
     }
 
     fn dead_letters(&self) -> Vec<PathBuf> {
-        let Ok(folder) = fs::read_dir(self.folder.path().join("state/dead-letters")) else {
+        let Ok(dir) = fs::read_dir(self.dir.path().join("state/dead-letters")) else {
             return Vec::new();
         };
-        folder.map(|file| file.unwrap().path()).collect()
+        dir.map(|file| file.unwrap().path()).collect()
     }
 
     /// Returns (count, sum) per key, over all windows.
     fn sums(&self) -> BTreeMap<String, (i64, i64)> {
         let mut sums: BTreeMap<String, (i64, i64)> = BTreeMap::new();
-        for file in published_files(&self.folder.path().join("out")).unwrap() {
+        for file in published_files(&self.dir.path().join("out")).unwrap() {
             for record in csv::Reader::from_path(file).unwrap().records() {
                 let record = record.unwrap();
                 let sum = sums.entry(record[2].to_owned()).or_default();
@@ -105,37 +105,37 @@ fn write(path: &Path, body: &str) {
 
 #[tokio::test]
 async fn late_records_are_counted_and_dropped() {
-    let world = World::new();
+    let fixture = Fixture::new();
     // The first batch reaches time 1000. The second has two out-of-order records, one in a window that is still open.
     let body = records(0..9, |n| n * 10) + "9,k1,1000\n10,k0,899\n11,k0,995\n" + &records(12..20, |_| 1000);
-    write(&world.input("a.csv"), &body);
-    let register = world.peace(&[]).await.unwrap();
+    write(&fixture.input("a.csv"), &body);
+    let register = fixture.run_to_end(&[]).await.unwrap();
     assert_eq!((register.totals.records, register.totals.dropped_late), (20, 1));
     let expected: i64 = (0..20).filter(|n| n % 2 == 0 && *n != 10).sum::<i64>() + 11;
-    assert_eq!(world.sums()["k0"], (10, expected));
+    assert_eq!(fixture.sums()["k0"], (10, expected));
 }
 
 #[tokio::test]
 async fn bad_records_stop_the_job_or_are_counted() {
-    let world = World::new();
-    write(&world.input("a.csv"), "1,k0,5\nx,k0,6\n3,k0,\n4\n5,k0,7\n");
-    let error = world.peace(&[]).await.unwrap_err();
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), "1,k0,5\nx,k0,6\n3,k0,\n4\n5,k0,7\n");
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(matches!(&error, EngineError::Slot(failure) if !failure.transient), "{error}");
     let reason = "a.csv, record at byte 13: column `n`: `x` is not a valid int";
     assert!(error.to_string().contains(reason), "{error}");
-    let told = world.stored().await["trouble"].to_string();
-    assert!(told.contains(reason), "the register must hold the error too: {told}");
+    let last_error = fixture.stored_register().await["trouble"].to_string();
+    assert!(last_error.contains(reason), "the register must hold the error too: {last_error}");
 
-    let other = World::new();
-    fs::copy(world.input("a.csv"), other.input("a.csv")).unwrap();
-    let register = other.peace(&[("source.on_bad_record", text("skip"))]).await.unwrap();
+    let other = Fixture::new();
+    fs::copy(fixture.input("a.csv"), other.input("a.csv")).unwrap();
+    let register = other.run_to_end(&[("source.on_bad_record", text("skip"))]).await.unwrap();
     assert_eq!((register.totals.records, register.totals.bad_records), (5, 3));
     assert_eq!(other.sums()["k0"], (2, 6));
     assert!(other.dead_letters().is_empty());
 
-    let kept = World::new();
-    fs::copy(world.input("a.csv"), kept.input("a.csv")).unwrap();
-    let register = kept.peace(&[("source.on_bad_record", text("dead_letter"))]).await.unwrap();
+    let kept = Fixture::new();
+    fs::copy(fixture.input("a.csv"), kept.input("a.csv")).unwrap();
+    let register = kept.run_to_end(&[("source.on_bad_record", text("dead_letter"))]).await.unwrap();
     assert_eq!((register.totals.records, register.totals.bad_records), (5, 3));
     let mut letters: Vec<String> =
         kept.dead_letters().iter().map(|f| fs::read_to_string(f).unwrap()).collect();
@@ -153,125 +153,130 @@ async fn bad_records_stop_the_job_or_are_counted() {
 
 #[tokio::test]
 async fn too_many_dead_letters_stop_the_job_until_it_is_set_to_skip() {
-    let world = World::new();
-    write(&world.input("a.csv"), &"x,k0,5\n".repeat(10_001));
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &"x,k0,5\n".repeat(10_001));
     let changes = [("batch.max_records", Value::Integer(20_000)), ("slots", Value::Integer(1))];
-    let with = |what| [&changes[..], &[("source.on_bad_record", text(what))]].concat();
-    let error = world.peace(&with("dead_letter")).await.unwrap_err().to_string();
+    let with = |policy| [&changes[..], &[("source.on_bad_record", text(policy))]].concat();
+    let error = fixture.run_to_end(&with("dead_letter")).await.unwrap_err().to_string();
     assert!(error.contains("record at byte 70006") && error.contains("10000 dead letters"), "{error}");
-    assert_eq!(world.peace(&with("skip")).await.unwrap().totals.bad_records, 10_001);
+    assert_eq!(fixture.run_to_end(&with("skip")).await.unwrap().totals.bad_records, 10_001);
 }
 
 #[tokio::test]
 async fn a_dead_letter_has_the_offset_of_its_line() {
-    let world = World::new();
-    fs::write(world.input("a.csv"), "n,k,t\r\n1,k0,5\r\n\r\nx,k0,5\r\ny,k0,5\r\n").unwrap();
-    world.peace(&[("source.on_bad_record", text("dead_letter"))]).await.unwrap();
-    let letters: String = world.dead_letters().iter().map(|f| fs::read_to_string(f).unwrap()).collect();
+    let fixture = Fixture::new();
+    fs::write(fixture.input("a.csv"), "n,k,t\r\n1,k0,5\r\n\r\nx,k0,5\r\ny,k0,5\r\n").unwrap();
+    fixture.run_to_end(&[("source.on_bad_record", text("dead_letter"))]).await.unwrap();
+    let letters: String = fixture.dead_letters().iter().map(|f| fs::read_to_string(f).unwrap()).collect();
     assert!(letters.contains("\"offset\":17,") && letters.contains("\"offset\":25,"), "{letters}");
 }
 
 #[tokio::test]
 async fn publishing_works_without_hard_links_or_fails_before_the_first_commit() {
-    async fn run(world: &World, disk: Disk) -> Result<Register, EngineError> {
-        write(&world.input("a.csv"), &records(0..40, |n| n * 9));
-        let job = Job::from_toml_str(JOB).unwrap().with_base(world.folder.path()).unwrap();
-        let generation = world.register.next_generation();
-        run_generation(&job, &world.register, generation, Watch::new(|_, _| false), disk).await
+    async fn run(fixture: &Fixture, disk: Disk) -> Result<Register, EngineError> {
+        write(&fixture.input("a.csv"), &records(0..40, |n| n * 9));
+        let job = Job::from_toml_str(JOB).unwrap().with_base(fixture.dir.path()).unwrap();
+        let generation = fixture.register.next_generation();
+        run_generation(&job, &fixture.register, generation, FnProbe::new(|_, _| false), disk).await
     }
-    let (usual, without_links, without_either) = (World::new(), World::new(), World::new());
-    run(&usual, Disk::VOLATILE).await.unwrap();
+    let (with_links, without_links, without_either) = (Fixture::new(), Fixture::new(), Fixture::new());
+    run(&with_links, Disk::VOLATILE).await.unwrap();
     run(&without_links, Disk::WITHOUT_LINKS).await.unwrap();
-    assert_eq!(without_links.output(), usual.output());
+    assert_eq!(without_links.output(), with_links.output());
 
     let error = run(&without_either, Disk::WITHOUT_EITHER).await.unwrap_err();
     assert!(error.is_final(), "no other driver could publish there: {error}");
-    let register = without_either.stored().await;
-    let told = register["trouble"].as_str().unwrap();
-    let folder = without_either.folder.path().join("out");
-    assert!(told.contains(folder.to_str().unwrap()) && told.contains("hard link"), "{told}");
+    let register = without_either.stored_register().await;
+    let last_error = register["trouble"].as_str().unwrap();
+    let dir = without_either.dir.path().join("out");
+    assert!(last_error.contains(dir.to_str().unwrap()) && last_error.contains("hard link"), "{last_error}");
     assert_eq!((register["committed"]["batch"].as_u64(), without_either.output().len()), (Some(0), 0));
 }
 
 #[tokio::test]
 async fn a_file_without_a_declared_column_is_named() {
-    let world = World::new();
-    fs::write(world.input("a.csv"), "n,key,t\n1,k0,5\n").unwrap();
-    let error = world.peace(&[]).await.unwrap_err();
+    let fixture = Fixture::new();
+    fs::write(fixture.input("a.csv"), "n,key,t\n1,k0,5\n").unwrap();
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(error.to_string().contains("a.csv has no column `k`"), "{error}");
 }
 
 #[tokio::test]
 async fn a_file_that_changes_after_it_was_planned_is_named() {
-    let world = World::new();
-    write(&world.input("a.csv"), &records(0..40, |n| n));
-    let stopped = world.run(&[], Watch::new(|point, batch| point == Point::Planned && batch == 2)).await;
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &records(0..40, |n| n));
+    let stopped = fixture.run(&[], FnProbe::new(|point, batch| point == Point::Planned && batch == 2)).await;
     assert!(matches!(stopped, Err(EngineError::Stopped(_))));
-    let changed = fs::read_to_string(world.input("a.csv")).unwrap().replace("15,k1", "99,k1");
-    fs::write(world.input("a.csv"), changed).unwrap();
-    let error = world.peace(&[]).await.unwrap_err();
+    let changed = fs::read_to_string(fixture.input("a.csv")).unwrap().replace("15,k1", "99,k1");
+    fs::write(fixture.input("a.csv"), changed).unwrap();
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(error.to_string().contains("a.csv has changed after it was read: bytes"), "{error}");
-    fs::remove_file(world.input("a.csv")).unwrap();
-    let error = world.peace(&[]).await.unwrap_err();
+    fs::remove_file(fixture.input("a.csv")).unwrap();
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(error.to_string().contains("a.csv"), "{error}");
 }
 
 #[tokio::test]
 async fn a_file_deleted_before_it_was_read_stops_the_job() {
-    let world = World::new();
-    write(&world.input("a.csv"), &records(0..5, |n| n));
-    world.run(&[], Watch::new(|point, _| point == Point::Planned)).await.unwrap_err();
-    fs::remove_file(world.input("a.csv")).unwrap();
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &records(0..5, |n| n));
+    fixture.run(&[], FnProbe::new(|point, _| point == Point::Planned)).await.unwrap_err();
+    fs::remove_file(fixture.input("a.csv")).unwrap();
     // An empty directory may be an unmounted mount point.
-    let error = world.peace(&[]).await.unwrap_err();
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(!error.is_final(), "{error}");
-    write(&world.input("other.txt"), "");
-    let error = world.peace(&[]).await.unwrap_err();
+    write(&fixture.input("other.txt"), "");
+    let error = fixture.run_to_end(&[]).await.unwrap_err();
     assert!(error.is_final() && error.to_string().contains("a.csv was removed"), "{error}");
 }
 
 #[tokio::test]
 async fn an_incompatible_job_file_cannot_resume_the_register() {
-    let world = World::new();
-    write(&world.input("a.csv"), &records(0..40, |n| n));
-    world.run(&[], Watch::new(|point, batch| point == Point::Published && batch == 1)).await.unwrap_err();
-    let error = world.peace(&[("window.size", text("50ms"))]).await.unwrap_err();
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &records(0..40, |n| n));
+    fixture.run(&[], FnProbe::new(|point, batch| point == Point::Published && batch == 1)).await.unwrap_err();
+    let error = fixture.run_to_end(&[("window.size", text("50ms"))]).await.unwrap_err();
     assert!(matches!(error, EngineError::OtherTopology { .. }), "{error}");
-    let register =
-        world.peace(&[("slots", Value::Integer(1)), ("batch.max_records", Value::Integer(7))]).await.unwrap();
+    let register = fixture
+        .run_to_end(&[("slots", Value::Integer(1)), ("batch.max_records", Value::Integer(7))])
+        .await
+        .unwrap();
     assert_eq!(register.totals.records, 40, "batches and slots may change");
 }
 
 #[tokio::test]
 async fn state_is_compacted_and_survives_a_restart() {
-    let world = World::new();
+    let fixture = Fixture::new();
     // One window that stays open over 30 batches.
-    write(&world.input("a.csv"), &records(0..300, |n| n));
+    write(&fixture.input("a.csv"), &records(0..300, |n| n));
     let long = [("window.size", text("1h")), ("checkpoint.shards", Value::Integer(1))];
-    world.run(&long, Watch::new(|point, batch| point == Point::Published && batch == 27)).await.unwrap_err();
-    let stored = world.stored().await;
+    fixture
+        .run(&long, FnProbe::new(|point, batch| point == Point::Published && batch == 27))
+        .await
+        .unwrap_err();
+    let stored = fixture.stored_register().await;
     let state = &stored["committed"]["state"];
     let (base, deltas) =
         (state["shards"][0]["batch"].as_u64().unwrap(), state["deltas"].as_array().unwrap().len());
     assert!((20..=21).contains(&base), "a base after twenty batches: {base}");
     assert_eq!(deltas as u64, (27 - base) * 3);
-    let files = fs::read_dir(world.folder.path().join("state/state")).unwrap().count();
+    let files = fs::read_dir(fixture.dir.path().join("state/state")).unwrap().count();
     assert!(files <= 1 + deltas + 2 * 3, "{files} files are left");
     // Rewrite the register in format 1, which has no shards. The next two drivers use eight.
     let mut old = stored.clone();
     old["format"] = 1.into();
     old["committed"]["state"] = serde_json::json!({ "base": state["shards"][0]["base"], "base_batch": base, "deltas": state["deltas"] });
-    world.register.replace(&old);
-    world
-        .run(&long[..1], Watch::new(|point, batch| point == Point::Published && batch == 29))
+    fixture.register.replace(&old);
+    fixture
+        .run(&long[..1], FnProbe::new(|point, batch| point == Point::Published && batch == 29))
         .await
         .unwrap_err();
-    let stored = world.stored().await;
+    let stored = fixture.stored_register().await;
     assert_eq!(stored["format"], 2);
     assert_eq!(stored["committed"]["state"]["shards"].as_array().unwrap().len(), 8);
-    world.peace(&long[..1]).await.unwrap();
+    fixture.run_to_end(&long[..1]).await.unwrap();
     let sum = |parity: i64| (0..300).filter(|n| n % 2 == parity).sum::<i64>();
-    assert_eq!(world.sums(), BTreeMap::from([("k0".into(), (150, sum(0))), ("k1".into(), (150, sum(1)))]));
+    assert_eq!(fixture.sums(), BTreeMap::from([("k0".into(), (150, sum(0))), ("k1".into(), (150, sum(1)))]));
 }
 
 #[tokio::test]
@@ -281,25 +286,25 @@ async fn a_driver_crash_at_any_point_leaves_the_output_unchanged() {
     for mut changes in [vec![], hopping, session] {
         changes.push(("source.on_bad_record", text("dead_letter")));
         let body = records(0..60, |n| n * 9 + n % 7).replace("17,k1,", "17,k1,x").replace("44,k0,", "x,k0,");
-        let undisturbed = World::new();
-        write(&undisturbed.input("a.csv"), &body);
-        undisturbed.peace(&changes).await.unwrap();
-        let expected = undisturbed.output();
+        let baseline = Fixture::new();
+        write(&baseline.input("a.csv"), &body);
+        baseline.run_to_end(&changes).await.unwrap();
+        let expected = baseline.output();
         assert!(expected.len() > 5);
-        assert_eq!(undisturbed.dead_letters().len(), 2);
+        assert_eq!(baseline.dead_letters().len(), 2);
         for stop in Point::ALL {
-            let world = World::new();
-            write(&world.input("a.csv"), &body);
+            let fixture = Fixture::new();
+            write(&fixture.input("a.csv"), &body);
             let mut generations = 0;
             // Only every other generation advances by one batch.
             loop {
                 generations += 1;
                 let mut reached = BTreeSet::new();
                 let last = 1 + (generations + 1) % 2;
-                let watch = Watch::new(move |point, batch| {
+                let probe = FnProbe::new(move |point, batch| {
                     point == stop && reached.insert(batch) && reached.len() == last
                 });
-                match world.run(&changes, watch).await {
+                match fixture.run(&changes, probe).await {
                     Ok(register) => {
                         assert_eq!(register.totals.records, 60);
                         break;
@@ -308,19 +313,19 @@ async fn a_driver_crash_at_any_point_leaves_the_output_unchanged() {
                 }
                 assert!(generations < 30, "{stop:?}: the job makes no progress");
             }
-            assert_eq!(world.output(), expected, "{stop:?}, {changes:?}");
+            assert_eq!(fixture.output(), expected, "{stop:?}, {changes:?}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_far_future_event_time_is_a_bad_record_and_makes_no_record_late() {
-    let world = World::new();
+    let fixture = Fixture::new();
     // Microseconds instead of milliseconds.
-    write(&world.input("a.csv"), &records(0..40, |n| if n == 3 { 1_734_701_000_000_000 } else { n }));
-    let error = world.peace(&[]).await.unwrap_err().to_string();
+    write(&fixture.input("a.csv"), &records(0..40, |n| if n == 3 { 1_734_701_000_000_000 } else { n }));
+    let error = fixture.run_to_end(&[]).await.unwrap_err().to_string();
     assert!(error.contains("column `t`") && error.contains("max_ahead"), "{error}");
-    let totals = world.peace(&[("source.on_bad_record", text("skip"))]).await.unwrap().totals;
+    let totals = fixture.run_to_end(&[("source.on_bad_record", text("skip"))]).await.unwrap().totals;
     assert_eq!((totals.records, totals.bad_records, totals.dropped_late), (40, 1, 0));
 }
 
@@ -328,32 +333,32 @@ async fn a_far_future_event_time_is_a_bad_record_and_makes_no_record_late() {
 #[tokio::test]
 async fn without_the_durable_plan_dead_letters_are_duplicated() {
     for plan_is_kept in [true, false] {
-        let world = World::new();
+        let fixture = Fixture::new();
         // No event time can be parsed, so every record is a dead letter.
         write(
-            &world.input("a.csv"),
+            &fixture.input("a.csv"),
             &records(1..41, |n| n).replace(",k0,", ",k0,x").replace(",k1,", ",k1,x"),
         );
         let mut changes = vec![("source.on_bad_record", text("dead_letter"))];
-        let dies = Watch::new(|point, batch| point == Point::BeforeCommit && batch == 2);
-        world.run(&changes, dies).await.unwrap_err();
+        let crash = FnProbe::new(|point, batch| point == Point::BeforeCommit && batch == 2);
+        fixture.run(&changes, crash).await.unwrap_err();
         if !plan_is_kept {
-            let mut stored = world.stored().await;
+            let mut stored = fixture.stored_register().await;
             stored["plan"] = serde_json::Value::Null;
-            world.register.replace(&stored);
+            fixture.register.replace(&stored);
         }
         changes.push(("batch.max_records", Value::Integer(7)));
-        world.peace(&changes).await.unwrap();
+        fixture.run_to_end(&changes).await.unwrap();
         let letters: String =
-            world.dead_letters().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+            fixture.dead_letters().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
         let number = |letter: &str| {
             let letter: serde_json::Value = serde_json::from_str(letter).unwrap();
             format!("0,{}", letter["record"].as_str().unwrap().split(',').next().unwrap())
         };
         let numbers: Vec<String> = letters.lines().map(number).collect();
         assert_eq!(numbers.len() > 40, !plan_is_kept, "{letters}");
-        if let Some(said) = recount_lines("records", &numbers, 40) {
-            assert!(if plan_is_kept { said == EACH_ONCE } else { said.contains("twice") }, "{said}");
+        if let Some(verdict) = recount_lines("records", &numbers, 40) {
+            assert!(if plan_is_kept { verdict == EACH_ONCE } else { verdict.contains("twice") }, "{verdict}");
         }
     }
 }
@@ -371,40 +376,44 @@ async fn the_generator_resumes_from_its_position() {
         ("aggregate.values", values["list"].clone()),
     ];
     for stop in [Point::Planned, Point::MidSlots, Point::BeforeCommit, Point::Committed] {
-        let world = World::new();
+        let fixture = Fixture::new();
         for batch in [1, 4, 5] {
-            let end = world.run(&changes, Watch::new(move |point, at| point == stop && at == batch)).await;
-            assert!(end.is_err(), "{stop:?} {batch}");
+            let result =
+                fixture.run(&changes, FnProbe::new(move |point, at| point == stop && at == batch)).await;
+            assert!(result.is_err(), "{stop:?} {batch}");
         }
-        let register = world.peace(&changes).await.unwrap();
+        let register = fixture.run_to_end(&changes).await.unwrap();
         assert_eq!((register.totals.records, register.totals.dropped_late), (150, 0));
         let sums = ["0", "1", "2"].map(|partition| (partition.to_owned(), (50, 50 * 51 / 2)));
-        assert_eq!(world.sums(), BTreeMap::from(sums), "{stop:?}");
+        assert_eq!(fixture.sums(), BTreeMap::from(sums), "{stop:?}");
     }
 }
 
 #[tokio::test]
 async fn a_corrupt_state_file_stops_the_job_and_is_named() {
-    let world = World::new();
-    write(&world.input("a.csv"), &records(0..40, |n| n));
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &records(0..40, |n| n));
     let long = [("window.size", text("1h"))];
-    world.run(&long, Watch::new(|point, batch| point == Point::Published && batch == 2)).await.unwrap_err();
-    let stored = world.stored().await;
+    fixture
+        .run(&long, FnProbe::new(|point, batch| point == Point::Published && batch == 2))
+        .await
+        .unwrap_err();
+    let stored = fixture.stored_register().await;
     let name = stored["committed"]["state"]["deltas"][0]["name"].as_str().unwrap().to_owned();
-    let path = world.folder.path().join("state/state").join(&name);
+    let path = fixture.dir.path().join("state/state").join(&name);
     let mut content = fs::read(&path).unwrap();
     content[10] ^= 1;
     fs::write(&path, content).unwrap();
-    let error = world.peace(&long).await.unwrap_err();
+    let error = fixture.run_to_end(&long).await.unwrap_err();
     assert!(error.to_string().contains(&name) && error.to_string().contains("SHA-256"), "{error}");
 }
 
 #[tokio::test]
 async fn an_unbounded_source_reads_new_and_growing_files() {
-    let world = World::new();
-    write(&world.input("a.csv"), &(records(0..5, |n| n) + "5,k1"));
-    let (grown, later) = (world.input("a.csv"), world.input("b.csv"));
-    let watch = Watch::new(move |point, batch| {
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &(records(0..5, |n| n) + "5,k1"));
+    let (grown, later) = (fixture.input("a.csv"), fixture.input("b.csv"));
+    let probe = FnProbe::new(move |point, batch| {
         match (point, batch) {
             // The partial record is completed, more follow, and a second file appears.
             (Point::Published, 1) => {
@@ -416,36 +425,42 @@ async fn an_unbounded_source_reads_new_and_growing_files() {
         }
         false
     });
-    let end = world.run(&[("source.finite", Value::Boolean(false))], watch).await;
-    assert!(matches!(end, Err(EngineError::Stopped(_))));
+    let result = fixture.run(&[("source.finite", Value::Boolean(false))], probe).await;
+    assert!(matches!(result, Err(EngineError::Stopped(_))));
     // The register holds the last commit, regardless of what happened after it.
-    let register = world.peace(&[]).await.unwrap();
+    let register = fixture.run_to_end(&[]).await.unwrap();
     assert_eq!((register.totals.records, register.finished), (20, true));
     let sum = |parity: i64| (0..20).filter(|n| n % 2 == parity).sum::<i64>();
-    assert_eq!(world.sums(), BTreeMap::from([("k0".into(), (10, sum(0))), ("k1".into(), (10, sum(1)))]));
+    assert_eq!(fixture.sums(), BTreeMap::from([("k0".into(), (10, sum(0))), ("k1".into(), (10, sum(1)))]));
 }
 
 #[tokio::test]
 async fn the_position_of_many_files_spills_out_of_the_register() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for file in 0..900 {
-        write(&world.input(&format!("part-of-a-longer-name-{file:06}.csv")), &records(file..file + 1, |n| n));
+        write(
+            &fixture.input(&format!("part-of-a-longer-name-{file:06}.csv")),
+            &records(file..file + 1, |n| n),
+        );
     }
     let large = [("batch.max_records", Value::Integer(1000))];
-    world.run(&large, Watch::new(|point, batch| point == Point::Committed && batch == 14)).await.unwrap_err();
-    let stored = world.stored().await;
+    fixture
+        .run(&large, FnProbe::new(|point, batch| point == Point::Committed && batch == 14))
+        .await
+        .unwrap_err();
+    let stored = fixture.stored_register().await;
     assert!(stored["committed"]["position"]["$file"]["sha256"].is_string(), "the position was spilled");
-    let register = world.peace(&large).await.unwrap();
+    let register = fixture.run_to_end(&large).await.unwrap();
     assert_eq!((register.totals.records, register.committed.position.len()), (900, 900));
-    let sums = world.sums();
+    let sums = fixture.sums();
     assert_eq!(sums.values().map(|sum| sum.0).sum::<i64>(), 900);
 }
 
 #[tokio::test]
 async fn a_join_appends_the_columns_of_a_table() {
-    let world = World::new();
-    write(&world.input("a.csv"), &records(0..20, |n| n));
-    let table = world.folder.path().join("names.csv");
+    let fixture = Fixture::new();
+    write(&fixture.input("a.csv"), &records(0..20, |n| n));
+    let table = fixture.dir.path().join("names.csv");
     fs::write(&table, "id,name,weight\nk1,one,3\nk7,seven,\n").unwrap();
     let tables: toml::Table = toml::toml! {
         [names]
@@ -462,8 +477,8 @@ async fn a_join_appends_the_columns_of_a_table() {
             ("aggregate.keys", Value::Array(vec![text("k"), text("name")])),
         ]
     };
-    let rows = |world: &World| -> BTreeSet<(String, String)> {
-        let files = published_files(&world.folder.path().join("out")).unwrap();
+    let rows = |fixture: &Fixture| -> BTreeSet<(String, String)> {
+        let files = published_files(&fixture.dir.path().join("out")).unwrap();
         let records = files.iter().flat_map(|file| {
             csv::Reader::from_path(file)
                 .unwrap()
@@ -474,18 +489,18 @@ async fn a_join_appends_the_columns_of_a_table() {
         records.map(|record| (record[2].to_owned(), record[3].to_owned())).collect()
     };
     let pair = |key: &str, name: &str| (key.to_owned(), name.to_owned());
-    let register = world.peace(&with("null")).await.unwrap();
+    let register = fixture.run_to_end(&with("null")).await.unwrap();
     assert_eq!((register.totals.records, register.totals.filtered), (20, 0));
-    assert_eq!(rows(&world), BTreeSet::from([pair("k0", ""), pair("k1", "one")]));
+    assert_eq!(rows(&fixture), BTreeSet::from([pair("k0", ""), pair("k1", "one")]));
 
-    let other = World::new();
+    let other = Fixture::new();
     write(&other.input("a.csv"), &records(0..20, |n| n));
-    let error = other.peace(&with("drop")).await.unwrap_err().to_string();
+    let error = other.run_to_end(&with("drop")).await.unwrap_err().to_string();
     assert!(error.contains("names.csv: No such file"), "{error}");
-    fs::write(other.folder.path().join("names.csv"), "id,name,weight\nk1,one,x\n").unwrap();
-    let error = other.peace(&with("drop")).await.unwrap_err().to_string();
+    fs::write(other.dir.path().join("names.csv"), "id,name,weight\nk1,one,x\n").unwrap();
+    let error = other.run_to_end(&with("drop")).await.unwrap_err().to_string();
     assert!(error.contains("names.csv: line 2: `x` is not a valid int"), "{error}");
-    fs::copy(&table, other.folder.path().join("names.csv")).unwrap();
-    assert_eq!(other.peace(&with("drop")).await.unwrap().totals.filtered, 10);
+    fs::copy(&table, other.dir.path().join("names.csv")).unwrap();
+    assert_eq!(other.run_to_end(&with("drop")).await.unwrap().totals.filtered, 10);
     assert_eq!(rows(&other), BTreeSet::from([pair("k1", "one")]));
 }

@@ -10,7 +10,7 @@ use crate::job::{Job, edit};
 
 #[tokio::test]
 async fn the_sums_match_their_closed_forms() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/numbers.toml");
     // The example's one minute of records, with event times compressed by a factor of 100.
     let changes = [
@@ -21,7 +21,7 @@ async fn the_sums_match_their_closed_forms() {
     let text = edit(&std::fs::read_to_string(example).unwrap(), &changes).unwrap();
     let job = Job::from_toml_str(&text).unwrap();
     assert_eq!(job.relative_path().unwrap().0, "sink.path");
-    let job = job.with_base(folder.path()).unwrap();
+    let job = job.with_base(dir.path()).unwrap();
     let register = run(&job).await.unwrap();
     assert_eq!((register.totals.records, register.totals.dropped_late), (4 * 60_000, 0));
     assert_eq!(register.totals.windows_closed, 6);

@@ -20,14 +20,14 @@ struct Inner {
     /// False only in negative-control tests.
     fenced: bool,
     /// Number of writes rejected because of a stale generation.
-    refused: u64,
-    notes: BTreeMap<String, Vec<u8>>,
+    rejected: u64,
+    side_registers: BTreeMap<String, Vec<u8>>,
 }
 
 impl Default for MemoryRegister {
     fn default() -> Self {
-        let (value, notes) = (Vec::new(), BTreeMap::new());
-        let inner = Inner { version: 0, generation: 0, value, fenced: true, refused: 0, notes };
+        let (value, side_registers) = (Vec::new(), BTreeMap::new());
+        let inner = Inner { version: 0, generation: 0, value, fenced: true, rejected: 0, side_registers };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 }
@@ -64,8 +64,8 @@ impl MemoryRegister {
         self.lock().value = register.to_string().into_bytes();
     }
 
-    pub(crate) fn refused(&self) -> u64 {
-        self.lock().refused
+    pub(crate) fn rejected_writes(&self) -> u64 {
+        self.lock().rejected
     }
 }
 
@@ -85,7 +85,7 @@ impl RegisterStore for MemoryWriter {
     async fn cas(&self, expected: u64, value: Vec<u8>) -> Result<CasOutcome, StoreError> {
         let mut inner = self.register.lock();
         if inner.fenced && self.generation != inner.generation {
-            inner.refused += 1;
+            inner.rejected += 1;
             return Ok(CasOutcome::Fenced { generation: inner.generation });
         }
         if inner.fenced && expected != inner.version {
@@ -96,7 +96,7 @@ impl RegisterStore for MemoryWriter {
         Ok(CasOutcome::Ok { version: inner.version })
     }
     async fn read_note(&self, key: &str) -> Result<Vec<u8>, StoreError> {
-        Ok(self.register.lock().notes.get(key).cloned().unwrap_or_default())
+        Ok(self.register.lock().side_registers.get(key).cloned().unwrap_or_default())
     }
 
     async fn note(&self, key: &str, value: Vec<u8>) -> Result<(), StoreError> {
@@ -104,7 +104,7 @@ impl RegisterStore for MemoryWriter {
         if inner.fenced && self.generation != inner.generation {
             return Err(StoreError(format!("register `{key}` is fenced by generation {}", inner.generation)));
         }
-        inner.notes.insert(key.to_owned(), value);
+        inner.side_registers.insert(key.to_owned(), value);
         Ok(())
     }
 }

@@ -28,15 +28,15 @@ mod webhook;
 use std::path::PathBuf;
 
 use crate::batch::SlotFailure;
-use crate::driver::{Engine, EngineError, NoProbe, Probe, Setup, Slots};
-use crate::environment::Orders;
+use crate::driver::{Engine, EngineError, EngineSetup, NoProbe, Probe, SlotExecutor};
+use crate::environment::DriverOptions;
 use crate::files::Disk;
 use crate::job::Job;
 use crate::register::Register;
 
 pub use memory_register::MemoryRegister;
 pub(crate) use slots::LocalSlots;
-use twice::Twice;
+use twice::DeterminismCheck;
 
 /// The base job of most tests here: counts and sums by key in 100 ms windows.
 #[cfg(test)]
@@ -72,7 +72,7 @@ const JOB: &str = r#"
 /// # Errors
 /// Any error that stops the engine, or if the job calls functions that its program lacks.
 pub async fn run(job: &Job) -> Result<Register, EngineError> {
-    run_alone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
+    run_standalone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
 }
 
 /// Runs a finite job like `run`, but runs every slot twice, to test that user-defined functions are deterministic.
@@ -81,14 +81,15 @@ pub async fn run(job: &Job) -> Result<Register, EngineError> {
 /// As for `run`, and if a slot's output, state or counts differ between the two runs.
 pub async fn check(job: &Job) -> Result<Register, EngineError> {
     let slots = || LocalSlots::new(job, Disk::DURABLE, NoProbe);
-    run_alone(job, Twice(slots(), slots())).await
+    run_standalone(job, DeterminismCheck(slots(), slots())).await
 }
 
-async fn run_alone(job: &Job, slots: impl Slots) -> Result<Register, EngineError> {
-    job.fits(&job.program).map_err(|error| SlotFailure::fatal(error.to_string()))?;
+async fn run_standalone(job: &Job, slots: impl SlotExecutor) -> Result<Register, EngineError> {
+    job.validate_functions(&job.program).map_err(|error| SlotFailure::fatal(error.to_string()))?;
     let register = MemoryRegister::default();
     let generation = register.next_generation();
-    Box::pin(run_on(job, &register, generation, slots, NoProbe, Disk::DURABLE, Orders::default())).await
+    Box::pin(run_engine(job, &register, generation, slots, NoProbe, Disk::DURABLE, DriverOptions::default()))
+        .await
 }
 
 /// Runs a job as one driver generation. The probe may stop it as if its process had died, and the next generation
@@ -103,32 +104,32 @@ pub async fn run_generation<P: Probe + Clone>(
     probe: P,
     disk: Disk,
 ) -> Result<Register, EngineError> {
-    run_ordered(job, register, generation, probe, disk, Orders::default()).await
+    run_with_options(job, register, generation, probe, disk, DriverOptions::default()).await
 }
 
 /// Runs one driver generation with start options.
-pub(crate) async fn run_ordered<P: Probe + Clone>(
+pub(crate) async fn run_with_options<P: Probe + Clone>(
     job: &Job,
     register: &MemoryRegister,
     generation: u64,
     probe: P,
     disk: Disk,
-    orders: Orders,
+    options: DriverOptions,
 ) -> Result<Register, EngineError> {
     let slots = LocalSlots::new(job, disk, probe.clone());
-    Box::pin(run_on(job, register, generation, slots, probe, disk, orders)).await
+    Box::pin(run_engine(job, register, generation, slots, probe, disk, options)).await
 }
 
-async fn run_on(
+async fn run_engine(
     job: &Job,
     register: &MemoryRegister,
     generation: u64,
-    slots: impl Slots,
+    slots: impl SlotExecutor,
     probe: impl Probe,
     disk: Disk,
-    orders: Orders,
+    options: DriverOptions,
 ) -> Result<Register, EngineError> {
-    let mut engine = Engine::new(Setup {
+    let mut engine = Engine::new(EngineSetup {
         job: job.clone(),
         store: register.writer(generation),
         slots,
@@ -136,7 +137,7 @@ async fn run_on(
         disk,
         generation,
         address: None,
-        orders,
+        options,
     });
     engine.claim().await?;
     engine.run().await?;

@@ -9,7 +9,7 @@ use toml::Value;
 
 use super::{published_files, run};
 use crate::job::{Job, edit};
-use crate::source::{Piece, Range, RangeReader};
+use crate::source::{Range, RangeReader, RawRecords};
 use crate::time::{format_rfc3339_ms, parse_rfc3339_ms};
 
 /// 30 seconds of events.
@@ -25,14 +25,14 @@ struct Event {
     ms: i64,
 }
 
-fn examples() -> PathBuf {
+fn examples_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples")
 }
 
 /// Runs an example in small batches. Returns the job and its output lines, in order.
-async fn output(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| Value::String(folder.path().join(name).display().to_string());
+async fn run_example(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| Value::String(dir.path().join(name).display().to_string());
     let small = [
         ("sink.path", path("out")),
         ("checkpoint.path", path("state")),
@@ -40,7 +40,7 @@ async fn output(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) 
         ("batch.max_records", Value::Integer(4000)),
         ("backpressure.enabled", Value::Boolean(false)),
     ];
-    let text = fs::read_to_string(examples().join(example)).unwrap();
+    let text = fs::read_to_string(examples_dir().join(example)).unwrap();
     let job = Job::from_toml_str(&edit(&text, &[&small[..], changes].concat()).unwrap()).unwrap();
     let register = run(&job).await.unwrap();
     assert_eq!((register.finished, register.totals.dropped_late, register.totals.bad_records), (true, 0, 0));
@@ -52,23 +52,23 @@ async fn output(example: &str, changes: &[(&str, Value)]) -> (Job, Vec<String>) 
 }
 
 /// Runs a query and returns its input and its output.
-async fn query(name: &str) -> (Vec<Event>, Vec<String>) {
+async fn run_query(name: &str) -> (Vec<Event>, Vec<String>) {
     let count = i64::try_from(EVENTS).unwrap();
     let changes = [
         ("source.records", Value::Integer(count)),
         ("source.records_per_second", Value::Integer(1000)),
         ("source.paced", Value::Boolean(false)),
     ];
-    let (job, lines) = output(&format!("nexmark/{name}.toml"), &changes).await;
+    let (job, lines) = run_example(&format!("nexmark/{name}.toml"), &changes).await;
     let range = Range { file: "generator".into(), start: 0, end: EVENTS, records: EVENTS, crc: 0 };
-    let Piece::Lines(read) = RangeReader::new(&job).read(&range, &mut 0).unwrap() else {
+    let RawRecords::Lines(read) = RangeReader::new(&job).read(&range, &mut 0).unwrap() else {
         panic!("expected lines")
     };
-    let events = String::from_utf8(read.data).unwrap().lines().map(event).collect();
+    let events = String::from_utf8(read.data).unwrap().lines().map(parse_event).collect();
     (events, lines)
 }
 
-fn event(line: &str) -> Event {
+fn parse_event(line: &str) -> Event {
     let fields: Vec<&str> = line.split(',').collect();
     let number = |index: usize| fields[index].parse().unwrap_or_default();
     Event {
@@ -85,30 +85,31 @@ fn event(line: &str) -> Event {
 /// Returns the events of each ten-second window, with its formatted start and end.
 fn windows(events: &[Event], every_ms: usize) -> Vec<(String, Vec<&Event>)> {
     let starts = (-10_000..30_000).step_by(every_ms);
-    let within = |start: i64| events.iter().filter(move |event| (start..start + 10_000).contains(&event.ms));
+    let events_in =
+        |start: i64| events.iter().filter(move |event| (start..start + 10_000).contains(&event.ms));
     let name = |start: i64| format!("{},{}", format_rfc3339_ms(start), format_rfc3339_ms(start + 10_000));
-    let all = starts.map(|start| (name(start), within(start).collect::<Vec<_>>()));
+    let all = starts.map(|start| (name(start), events_in(start).collect::<Vec<_>>()));
     all.filter(|(_, events)| !events.is_empty()).collect()
 }
 
 #[tokio::test]
 async fn queries_0_to_2_pass_through_convert_and_filter() {
-    let (events, lines) = query("q0").await;
+    let (events, lines) = run_query("q0").await;
     assert!(lines.iter().eq(events.iter().map(|event| &event.line)));
-    let (events, lines) = query("q1").await;
+    let (events, lines) = run_query("q1").await;
     let bids = || events.iter().filter(|event| event.kind == "bid");
     let euros =
         |bid: &Event| format!("{},{},{},{}", bid.auction, bid.person, bid.price * 908 / 1000, bid.time);
     assert_eq!(lines, bids().map(euros).collect::<Vec<_>>());
-    let (_, lines) = query("q2").await;
-    let some = bids().filter(|bid| bid.auction.is_multiple_of(123));
-    assert_eq!(lines, some.map(|bid| format!("{},{}", bid.auction, bid.price)).collect::<Vec<_>>());
+    let (_, lines) = run_query("q2").await;
+    let matching = bids().filter(|bid| bid.auction.is_multiple_of(123));
+    assert_eq!(lines, matching.map(|bid| format!("{},{}", bid.auction, bid.price)).collect::<Vec<_>>());
     assert!(lines.len() > 10);
 }
 
 #[tokio::test]
 async fn query_5_finds_the_hottest_auction_of_each_window() {
-    let (events, lines) = query("q5").await;
+    let (events, lines) = run_query("q5").await;
     let hottest = |(window, events): (String, Vec<&Event>)| {
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
         for bid in events.iter().filter(|event| event.kind == "bid") {
@@ -125,7 +126,7 @@ async fn query_5_finds_the_hottest_auction_of_each_window() {
 
 #[tokio::test]
 async fn query_7_finds_the_highest_bid_of_each_window() {
-    let (events, lines) = query("q7").await;
+    let (events, lines) = run_query("q7").await;
     let highest = |(window, events): (String, Vec<&Event>)| {
         let bids = events.iter().filter(|event| event.kind == "bid");
         let best = bids.max_by_key(|bid| (bid.price, Reverse((bid.auction, bid.person)))).unwrap();
@@ -138,7 +139,7 @@ async fn query_7_finds_the_highest_bid_of_each_window() {
 
 #[tokio::test]
 async fn query_8_finds_who_registers_and_sells_in_one_window() {
-    let (events, lines) = query("q8").await;
+    let (events, lines) = run_query("q8").await;
     let mut expected = Vec::new();
     for (window, events) in windows(&events, 10_000) {
         let of = |kind: &'static str| events.iter().filter(move |event| event.kind == kind);
@@ -155,9 +156,9 @@ async fn query_8_finds_who_registers_and_sells_in_one_window() {
 
 #[tokio::test]
 async fn words_are_counted() {
-    let input = examples().join("data/lines");
+    let input = examples_dir().join("data/lines");
     let (_, lines) =
-        output("words.toml", &[("source.path", Value::String(input.display().to_string()))]).await;
+        run_example("words.toml", &[("source.path", Value::String(input.display().to_string()))]).await;
     let rhymes = fs::read_to_string(input.join("rhymes.csv")).unwrap();
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for (_, line) in rhymes.lines().skip(1).filter_map(|record| record.split_once(',')) {

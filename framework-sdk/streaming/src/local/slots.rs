@@ -1,11 +1,11 @@
-//! The engine's `Slots` implementation for local mode: runs slots in this process, one at a time.
+//! The engine's `SlotExecutor` implementation for local mode: runs slots in this process, one at a time.
 
 use crate::batch::slot::SlotRunner;
-use crate::batch::{SlotDone, SlotFailure};
-use crate::driver::{BatchWork, Point, Probe, Slots};
+use crate::batch::{SlotFailure, SlotResult};
+use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
 use crate::files::Disk;
 use crate::job::Job;
-use crate::waits::Waits;
+use crate::waits::StallTracker;
 
 /// Runs slots on a thread of this process.
 pub(crate) struct LocalSlots<P> {
@@ -21,22 +21,22 @@ impl<P> LocalSlots<P> {
     }
 }
 
-impl<P: Probe> Slots for LocalSlots<P> {
-    async fn run(&mut self, work: BatchWork, _: &Waits) -> Result<Vec<SlotDone>, SlotFailure> {
-        let mut done = Vec::new();
+impl<P: Probe> SlotExecutor for LocalSlots<P> {
+    async fn run(&mut self, work: BatchWork, _: &StallTracker) -> Result<Vec<SlotResult>, SlotFailure> {
+        let mut results = Vec::new();
         for mut task in work.tasks {
             task.attempt = uuid::Uuid::new_v4().to_string();
             let mut runner = self.runner.take().unwrap_or_else(|| SlotRunner::new(&self.job, self.disk));
-            let ran = tokio::task::spawn_blocking(move || {
+            let handle = tokio::task::spawn_blocking(move || {
                 let result = runner.run(&task);
                 (runner, result)
             });
-            let (runner, result) = ran.await.map_err(|error| SlotFailure::transient(error.to_string()))?;
+            let (runner, result) = handle.await.map_err(|error| SlotFailure::transient(error.to_string()))?;
             self.runner = Some(runner);
-            done.push(result?);
+            results.push(result?);
             let stopped = self.probe.reach(Point::MidSlots, work.batch).await;
             stopped.map_err(|stopped| SlotFailure::transient(stopped.to_string()))?;
         }
-        Ok(done)
+        Ok(results)
     }
 }

@@ -23,12 +23,12 @@ impl Probe for StopAfterCommit {
 }
 
 async fn run(records: u64) -> (Result<(), EngineError>, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().display();
-    std::fs::create_dir_all(folder.path().join("in")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().display();
+    std::fs::create_dir_all(dir.path().join("in")).unwrap();
     let lines: String =
         (0..records).map(|n| format!("{n},k{},{}000000000.000001\n", n % (records / 6), n % 100)).collect();
-    std::fs::write(folder.path().join("in/a.csv"), format!("n,k,d\n{lines}")).unwrap();
+    std::fs::write(dir.path().join("in/a.csv"), format!("n,k,d\n{lines}")).unwrap();
     let text = format!(
         "name = 'table'\nslots = 3\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
          columns = [{{ name = 'n', type = 'int' }}, {{ name = 'k' }}, {{ name = 'd', type = 'decimal' }}]\n[sink]\nkind = 'register'\nkey = ['k']\n\
@@ -37,21 +37,21 @@ async fn run(records: u64) -> (Result<(), EngineError>, String) {
     );
     let job = Job::from_toml_str(&text).unwrap();
     let (register, probe) = (MemoryRegister::default(), StopAfterCommit::default());
-    let end = loop {
+    let result = loop {
         let generation = register.next_generation();
         match run_generation(&job, &register, generation, probe.clone(), Disk::VOLATILE).await {
             Err(EngineError::Stopped(_)) => {}
-            end => break end.map(drop),
+            result => break result.map(drop),
         }
     };
     let table = register.writer(0).read_note(TABLE_KEY).await.unwrap();
-    (end, String::from_utf8(table).unwrap())
+    (result, String::from_utf8(table).unwrap())
 }
 
 #[tokio::test]
 async fn the_table_holds_the_latest_row_of_each_key() {
-    let (end, text) = run(60).await;
-    end.unwrap();
+    let (result, text) = run(60).await;
+    result.unwrap();
     let table: Value = serde_json::from_str(&text).unwrap();
     let rows = table["rows"].as_object().unwrap();
     let numbers: Vec<(&str, u64)> =
@@ -63,7 +63,7 @@ async fn the_table_holds_the_latest_row_of_each_key() {
 
 #[tokio::test]
 async fn a_table_larger_than_a_register_is_rejected() {
-    let (end, _) = run(30_000).await;
-    let error = end.unwrap_err().to_string();
+    let (result, _) = run(30_000).await;
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("sink.key") && error.contains("exceed the register size limit"), "{error}");
 }

@@ -53,8 +53,8 @@ impl Accumulator {
                 *sum = sum.checked_add(addend).ok_or(Overflow)?;
                 *count = count.checked_add(1).ok_or(Overflow)?;
             }
-            Self::Min(least) => lower(least, value),
-            Self::Max(greatest) => raise(greatest, value),
+            Self::Min(min) => update_min(min, value),
+            Self::Max(max) => update_max(max, value),
         }
         Ok(())
     }
@@ -68,8 +68,8 @@ impl Accumulator {
                 *sum = sum.checked_add(*b).ok_or(Overflow)?;
                 *count = count.checked_add(*n).ok_or(Overflow)?;
             }
-            (Self::Min(a), Self::Min(b)) => lower(a, Some(b)),
-            (Self::Max(a), Self::Max(b)) => raise(a, Some(b)),
+            (Self::Min(a), Self::Min(b)) => update_min(a, Some(b)),
+            (Self::Max(a), Self::Max(b)) => update_max(a, Some(b)),
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
             _ => return Err(Overflow),
@@ -95,20 +95,20 @@ impl Accumulator {
     }
 }
 
-fn lower(least: &mut Value, value: Option<&Value>) {
+fn update_min(min: &mut Value, value: Option<&Value>) {
     if let Some(value) = value
         && !value.is_null()
-        && (least.is_null() || value < least)
+        && (min.is_null() || value < min)
     {
-        *least = value.clone();
+        *min = value.clone();
     }
 }
 
-fn raise(greatest: &mut Value, value: Option<&Value>) {
+fn update_max(max: &mut Value, value: Option<&Value>) {
     if let Some(value) = value
         && !value.is_null()
-        && (greatest.is_null() || value > greatest)
+        && (max.is_null() || value > max)
     {
-        *greatest = value.clone();
+        *max = value.clone();
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::accumulate::{Accumulator, Overflow};
 use super::fixed::FixedWindows;
-use super::sessions::Sessions;
+use super::sessions::SessionWindows;
 use crate::job::{Aggregate, Input, Job, Uncomputable, Window};
 use crate::source::Position;
 use crate::value::{Column, Value};
@@ -25,22 +25,22 @@ pub(crate) struct GroupKey {
 }
 
 /// Keyed state: the accumulators of all open groups.
-pub(crate) type Groups = BTreeMap<GroupKey, Vec<Accumulator>>;
+pub(crate) type KeyedState = BTreeMap<GroupKey, Vec<Accumulator>>;
 
 /// The partial aggregates that a slot adds its records to.
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct PartialAggregates {
     /// A hash map, because every record looks up its groups.
     windows: HashMap<GroupKey, Vec<Accumulator>>,
     /// Ordered, because sessions are found through their neighbors.
-    sessions: Groups,
+    sessions: KeyedState,
     /// Reusable lookup key, which avoids an allocation per record.
-    wanted: GroupKey,
+    lookup_key: GroupKey,
 }
 
-impl Tally {
+impl PartialAggregates {
     /// Returns all groups, sorted.
-    pub(crate) fn into_groups(self) -> Groups {
+    pub(crate) fn into_groups(self) -> KeyedState {
         self.windows.into_iter().chain(self.sessions).collect()
     }
 }
@@ -55,7 +55,7 @@ pub(crate) enum Observed {
 #[derive(Clone, Copy)]
 enum Windows {
     Fixed(FixedWindows),
-    Sessions(Sessions),
+    Sessions(SessionWindows),
 }
 
 impl From<Window> for Windows {
@@ -67,7 +67,7 @@ impl From<Window> for Windows {
             Window::Hopping { size_ms, every_ms, offset_ms } => {
                 Self::Fixed(FixedWindows { size_ms, every_ms, offset_ms })
             }
-            Window::Session { session_gap_ms } => Self::Sessions(Sessions { gap_ms: session_gap_ms }),
+            Window::Session { session_gap_ms } => Self::Sessions(SessionWindows { gap_ms: session_gap_ms }),
         }
     }
 }
@@ -95,14 +95,14 @@ impl Aggregator {
     }
 
     /// Returns the indices of the columns that the aggregation reads.
-    pub(crate) fn used(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn input_columns(&self) -> impl Iterator<Item = usize> {
         self.keys.iter().copied().chain(self.inputs.iter().flatten().copied())
     }
 
-    /// Adds one row to `tally`, unless it is late at `watermark_ms`.
+    /// Adds one row to `partials`, unless it is late at `watermark_ms`.
     pub(crate) fn observe(
         &self,
-        tally: &mut Tally,
+        partials: &mut PartialAggregates,
         row: &[Value],
         event_ms: i64,
         watermark_ms: Option<i64>,
@@ -111,19 +111,19 @@ impl Aggregator {
         match self.windows {
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
-                let Tally { windows: groups, wanted, .. } = tally;
-                wanted.keys.resize(self.keys.len(), Value::Null);
-                for (key, index) in wanted.keys.iter_mut().zip(&self.keys) {
+                let PartialAggregates { windows: groups, lookup_key, .. } = partials;
+                lookup_key.keys.resize(self.keys.len(), Value::Null);
+                for (key, index) in lookup_key.keys.iter_mut().zip(&self.keys) {
                     key.assign(&row[*index]);
                 }
                 for window_start in windows.covering(event_ms).take_while(is_open) {
-                    wanted.window_start = window_start;
-                    match groups.get_mut(wanted) {
-                        Some(results) => self.add(results, row)?,
+                    lookup_key.window_start = window_start;
+                    match groups.get_mut(lookup_key) {
+                        Some(accumulators) => self.add(accumulators, row)?,
                         None => {
-                            let mut results = self.no_results();
-                            self.add(&mut results, row)?;
-                            groups.insert(wanted.clone(), results);
+                            let mut accumulators = self.new_accumulators();
+                            self.add(&mut accumulators, row)?;
+                            groups.insert(lookup_key.clone(), accumulators);
                         }
                     }
                     observed = Observed::Added;
@@ -131,10 +131,10 @@ impl Aggregator {
             }
             Windows::Sessions(sessions) => {
                 if watermark_ms.is_none_or(|at| event_ms >= at) {
-                    let mut results = self.no_results();
-                    self.add(&mut results, row)?;
+                    let mut accumulators = self.new_accumulators();
+                    self.add(&mut accumulators, row)?;
                     let keys = self.keys.iter().map(|index| row[*index].clone()).collect();
-                    sessions.add(&mut tally.sessions, keys, event_ms, results)?;
+                    sessions.add(&mut partials.sessions, keys, event_ms, accumulators)?;
                     observed = Observed::Added;
                 }
             }
@@ -150,16 +150,16 @@ impl Aggregator {
     /// Merges `delta` into `groups`.
     pub(crate) fn merge(
         &self,
-        groups: &mut Groups,
+        groups: &mut KeyedState,
         delta: impl IntoIterator<Item = (GroupKey, Vec<Accumulator>)>,
     ) -> Result<(), Overflow> {
-        for (key, results) in delta {
+        for (key, accumulators) in delta {
             match self.windows {
-                Windows::Sessions(sessions) => sessions.join(groups, key, results)?,
+                Windows::Sessions(sessions) => sessions.merge(groups, key, accumulators)?,
                 Windows::Fixed(_) => match groups.entry(key) {
-                    Entry::Occupied(existing) => merge_results(existing.into_mut(), &results)?,
-                    Entry::Vacant(place) => {
-                        place.insert(results);
+                    Entry::Occupied(existing) => merge_accumulators(existing.into_mut(), &accumulators)?,
+                    Entry::Vacant(entry) => {
+                        entry.insert(accumulators);
                     }
                 },
             }
@@ -168,7 +168,7 @@ impl Aggregator {
     }
 
     /// Removes and returns the groups whose window has ended at `watermark_ms`, sorted.
-    pub(crate) fn close(&self, groups: &mut Groups, watermark_ms: i64) -> Groups {
+    pub(crate) fn close(&self, groups: &mut KeyedState, watermark_ms: i64) -> KeyedState {
         let windows = match self.windows {
             Windows::Fixed(windows) => windows,
             Windows::Sessions(sessions) => return sessions.close(groups, watermark_ms),
@@ -184,7 +184,7 @@ impl Aggregator {
     }
 
     /// Returns the number of distinct windows in `groups`. Each session counts as one.
-    pub(crate) fn count_windows(&self, groups: &Groups) -> u64 {
+    pub(crate) fn count_windows(&self, groups: &KeyedState) -> u64 {
         let count = match self.windows {
             Windows::Fixed(_) => groups.keys().map(|key| key.window_start).collect::<BTreeSet<_>>().len(),
             Windows::Sessions(_) => groups.len(),
@@ -196,28 +196,28 @@ impl Aggregator {
     ///
     /// # Errors
     /// If `aggregate.having` cannot be evaluated.
-    pub(crate) fn rows(&self, closed: &Groups) -> Result<Vec<Vec<Value>>, Uncomputable> {
-        self.spec.selection.choose(closed.iter().map(|(key, results)| self.row(key, results)))
+    pub(crate) fn rows(&self, closed: &KeyedState) -> Result<Vec<Vec<Value>>, Uncomputable> {
+        self.spec.selection.select(closed.iter().map(|(key, accumulators)| self.row(key, accumulators)))
     }
 
     /// Returns the output row of a closed group.
-    pub(crate) fn row(&self, key: &GroupKey, results: &[Accumulator]) -> Vec<Value> {
+    pub(crate) fn row(&self, key: &GroupKey, accumulators: &[Accumulator]) -> Vec<Value> {
         let (start, end) = match self.windows {
             Windows::Fixed(windows) => (key.window_start, windows.end(key.window_start)),
-            Windows::Sessions(sessions) => sessions.span(key, results),
+            Windows::Sessions(sessions) => sessions.span(key, accumulators),
         };
         let mut row = vec![Value::Time(start), Value::Time(end)];
         row.extend_from_slice(self.keys_of(key));
-        row.extend(results.iter().zip(&self.spec.values).map(|(a, spec)| a.result(spec)));
+        row.extend(accumulators.iter().zip(&self.spec.values).map(|(a, spec)| a.result(spec)));
         row
     }
 
-    fn no_results(&self) -> Vec<Accumulator> {
+    fn new_accumulators(&self) -> Vec<Accumulator> {
         self.spec.values.iter().map(|v| Accumulator::empty(v.function)).collect()
     }
 
-    fn add(&self, results: &mut [Accumulator], row: &[Value]) -> Result<(), Overflow> {
-        for (accumulator, input) in results.iter_mut().zip(&self.inputs) {
+    fn add(&self, accumulators: &mut [Accumulator], row: &[Value]) -> Result<(), Overflow> {
+        for (accumulator, input) in accumulators.iter_mut().zip(&self.inputs) {
             accumulator.add(input.map(|index| &row[index]))?;
         }
         Ok(())
@@ -225,23 +225,26 @@ impl Aggregator {
 }
 
 /// Merges accumulators of the same functions.
-pub(super) fn merge_results(results: &mut [Accumulator], others: &[Accumulator]) -> Result<(), Overflow> {
-    if results.len() != others.len() {
+pub(super) fn merge_accumulators(
+    accumulators: &mut [Accumulator],
+    others: &[Accumulator],
+) -> Result<(), Overflow> {
+    if accumulators.len() != others.len() {
         return Err(Overflow);
     }
-    results.iter_mut().zip(others).try_for_each(|(a, b)| a.merge(b))
+    accumulators.iter_mut().zip(others).try_for_each(|(a, b)| a.merge(b))
 }
 
 /// Returns the event time that drives the watermark, normally the latest one seen.
 ///
 /// Partitions are read in parallel, and one with a large backlog may lag far behind. While any partition has unread
 /// input, this is the minimum of the latest event times of those partitions.
-pub(crate) fn followed_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
+pub(crate) fn watermark_event_ms(job: &Job, position: &Position, newest_ms: Option<i64>) -> Option<i64> {
     if !matches!(job.source.input, Input::Kafka(_) | Input::Received(_)) {
         return newest_ms;
     }
-    let behind = position.values().filter(|at| !at.done).map(|at| at.event_ms);
-    behind.min().unwrap_or(newest_ms)
+    let lagging = position.values().filter(|progress| !progress.done).map(|progress| progress.event_ms);
+    lagging.min().unwrap_or(newest_ms)
 }
 
 /// Returns the watermark for the highest event time seen, `max_event_ms`. The end of input closes all windows.
@@ -291,11 +294,11 @@ mod tests {
     fn windows_end_at_the_watermark() {
         let job = Job::from_toml_str(JOB).unwrap();
         let aggregator = Aggregator::new(&job).unwrap();
-        let mut groups = Groups::new();
-        let add = |groups: &mut Groups, value, at, watermark| {
-            let mut tally = Tally::default();
-            let observed = aggregator.observe(&mut tally, &row(1, value), at, watermark).unwrap();
-            aggregator.merge(groups, tally.into_groups()).unwrap();
+        let mut groups = KeyedState::new();
+        let add = |groups: &mut KeyedState, value, at, watermark| {
+            let mut partials = PartialAggregates::default();
+            let observed = aggregator.observe(&mut partials, &row(1, value), at, watermark).unwrap();
+            aggregator.merge(groups, partials.into_groups()).unwrap();
             observed
         };
         assert_eq!(add(&mut groups, Some(1), 106, None), Observed::Added);
@@ -303,7 +306,7 @@ mod tests {
         assert_eq!(add(&mut groups, None, 206, Some(206)), Observed::Added);
         assert_eq!(add(&mut groups, Some(9), 206, Some(207)), Observed::Late);
         assert_eq!(add(&mut groups, Some(4), -1, Some(6)), Observed::Added);
-        let starts = |groups: &Groups| groups.keys().map(|k| k.window_start).collect::<Vec<_>>();
+        let starts = |groups: &KeyedState| groups.keys().map(|k| k.window_start).collect::<Vec<_>>();
         assert_eq!(starts(&groups), [-93, 7, 107]);
         assert!(aggregator.close(&mut groups, 6).is_empty());
         assert_eq!(starts(&aggregator.close(&mut groups, 107)), [-93, 7]);
@@ -331,9 +334,9 @@ mod tests {
     fn no_values_give_a_zero_sum_and_null_min_and_max() {
         let job = Job::from_toml_str(JOB).unwrap();
         let aggregator = Aggregator::new(&job).unwrap();
-        let mut tally = Tally::default();
-        aggregator.observe(&mut tally, &row(1, None), 50, None).unwrap();
-        let groups = tally.into_groups();
+        let mut partials = PartialAggregates::default();
+        aggregator.observe(&mut partials, &row(1, None), 50, None).unwrap();
+        let groups = partials.into_groups();
         let (key, accumulators) = groups.iter().next().unwrap();
         let result = &aggregator.row(key, accumulators)[3..];
         assert_eq!(
@@ -351,17 +354,17 @@ mod tests {
             let job = Job::from_toml_str(JOB).unwrap();
             let aggregator = Aggregator::new(&job).unwrap();
             let add = |rows: &[(u8, Option<i64>, i64)]| {
-                let mut tally = Tally::default();
+                let mut partials = PartialAggregates::default();
                 for (key, value, at) in rows {
-                    aggregator.observe(&mut tally, &row(*key, *value), *at, None).unwrap();
+                    aggregator.observe(&mut partials, &row(*key, *value), *at, None).unwrap();
                 }
-                tally.into_groups()
+                partials.into_groups()
             };
             let whole = add(&rows);
             let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(rows.len())).collect();
             cuts.extend([0, rows.len()]);
             cuts.sort_unstable();
-            let mut merged = Groups::new();
+            let mut merged = KeyedState::new();
             for pair in cuts.windows(2).rev() {
                 aggregator.merge(&mut merged, add(&rows[pair[0]..pair[1]])).unwrap();
             }

@@ -16,5 +16,7 @@ mod tests;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;
-pub(crate) use groups::{Aggregator, GroupKey, Groups, Observed, Tally, followed_ms, watermark_ms};
+pub(crate) use groups::{
+    Aggregator, GroupKey, KeyedState, Observed, PartialAggregates, watermark_event_ms, watermark_ms,
+};
 pub(crate) use pipeline::Pipeline;

@@ -1,6 +1,6 @@
 //! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
 
-use super::lookup::{Lookup, TableFault};
+use super::lookup::{Lookup, LookupError};
 use crate::job::{Call, Expr, Job, Missing, Operator, Term};
 use crate::program::Function;
 use crate::value::{Column, Type, Value};
@@ -13,7 +13,7 @@ enum Step {
     Map {
         term: Term,
         /// Index and name of the output column.
-        to: usize,
+        index: usize,
         name: String,
     },
     /// Index of the text column, and the separator.
@@ -48,7 +48,7 @@ impl Pipeline {
                 Operator::Filter(expr) => steps.push(Step::Filter(expr.clone())),
                 Operator::Map(Column { name, .. }, term) => steps.push(Step::Map {
                     term: term.clone(),
-                    to: columns.iter().position(|c| c.name == *name).unwrap_or(columns.len()),
+                    index: columns.iter().position(|c| c.name == *name).unwrap_or(columns.len()),
                     name: name.clone(),
                 }),
                 Operator::Split(split) => {
@@ -71,13 +71,13 @@ impl Pipeline {
                     width: join.table.columns.len(),
                 }),
             }
-            operator.shape(&mut columns);
+            operator.apply_schema(&mut columns);
         }
         Self { steps }
     }
 
     /// Reloads the lookup tables that have changed. Called before each slot.
-    pub(crate) fn refresh(&mut self) -> Result<(), TableFault> {
+    pub(crate) fn refresh(&mut self) -> Result<(), LookupError> {
         self.steps.iter_mut().try_for_each(|step| match step {
             Step::Join { lookup, .. } => lookup.refresh(),
             _ => Ok(()),
@@ -90,11 +90,11 @@ impl Pipeline {
     /// Names the column that cannot be converted or computed. The caller must then discard the appended rows.
     pub(crate) fn apply(&self, row: Vec<Value>, rows: &mut Vec<Vec<Value>>) -> Result<(), String> {
         let mut bytes_left = MAX_SPLIT_BYTES;
-        run(&self.steps, row, rows, &mut bytes_left)
+        run_steps(&self.steps, row, rows, &mut bytes_left)
     }
 }
 
-fn run(
+fn run_steps(
     steps: &[Step],
     mut row: Vec<Value>,
     rows: &mut Vec<Vec<Value>>,
@@ -103,12 +103,12 @@ fn run(
     for (index, step) in steps.iter().enumerate() {
         match step {
             Step::Filter(expr) => {
-                if !expr.accepts(&row).map_err(|fault| format!("filter: {fault}"))? {
+                if !expr.accepts(&row).map_err(|error| format!("filter: {error}"))? {
                     return Ok(());
                 }
             }
-            Step::Map { term, to, name } => {
-                let value = term.evaluate(&row).map_err(|fault| format!("column `{name}`: {fault}"))?;
+            Step::Map { term, index: to, name } => {
+                let value = term.evaluate(&row).map_err(|error| format!("column `{name}`: {error}"))?;
                 let value = value.into_owned();
                 match row.get_mut(*to) {
                     Some(old) => *old = value,
@@ -120,13 +120,13 @@ fn run(
                 let Value::Text(text) = std::mem::replace(&mut row[*column], Value::Null) else {
                     return Ok(());
                 };
-                let bytes = row.iter().map(memory).sum::<usize>();
+                let bytes = row.iter().map(memory_bytes).sum::<usize>();
                 let part = |part: &str| -> Result<(), String> {
                     let left = bytes_left.checked_sub(bytes + part.len());
                     *bytes_left = left.ok_or("splitting the record produces too much data")?;
                     let mut row = row.clone();
                     row[*column] = Value::Text(part.to_owned());
-                    run(&steps[index + 1..], row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], row, rows, bytes_left)
                 };
                 return match separator {
                     Some(separator) => {
@@ -136,19 +136,19 @@ fn run(
                 };
             }
             Step::Call { function, columns, call } => {
-                let made = (function.call)(columns, row, &call.columns);
-                let made = made.map_err(|fault| format!("{}: {fault}", call.function))?;
-                return made.into_iter().try_for_each(|row| -> Result<(), String> {
-                    let left = bytes_left.checked_sub(row.iter().map(memory).sum::<usize>());
+                let output = (function.call)(columns, row, &call.columns);
+                let output = output.map_err(|error| format!("{}: {error}", call.function))?;
+                return output.into_iter().try_for_each(|row| -> Result<(), String> {
+                    let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
                     *bytes_left = left
                         .ok_or_else(|| format!("{}: the function returned too much data", call.function))?;
-                    run(&steps[index + 1..], row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], row, rows, bytes_left)
                 });
             }
             Step::Project(project) => {
                 let cast = |(index, column): &(usize, Column)| {
                     let value = row.get(*index).unwrap_or(&Value::Null);
-                    value.cast(column.kind).ok_or_else(|| cannot_cast(value, column))
+                    value.cast(column.kind).ok_or_else(|| cast_error(value, column))
                 };
                 row = project.iter().map(cast).collect::<Result<_, String>>()?;
             }
@@ -168,11 +168,11 @@ fn index_of(columns: &[Column], name: &str) -> usize {
 }
 
 /// Returns a lower bound on the memory that a value occupies, in bytes.
-fn memory(value: &Value) -> usize {
+fn memory_bytes(value: &Value) -> usize {
     size_of::<Value>() + if let Value::Text(text) = value { text.len() } else { 0 }
 }
 
-fn cannot_cast(value: &Value, column: &Column) -> String {
+fn cast_error(value: &Value, column: &Column) -> String {
     let mut text = String::new();
     value.write_text(&mut text);
     let text: String = text.chars().take(60).collect();
@@ -235,8 +235,8 @@ mod tests {
         let both =
             "{ map = 'n * 2.5', as = 'more' }, { map = 'n / 2', as = 'n' }, { map = \"'eu'\", as = 'key' }";
         assert_eq!(apply(both, row("x")).unwrap(), ["eu|3|x|17.5|"]);
-        let fault = apply("{ map = 'n / (n - 7)', as = 'ratio' }", row("x"));
-        assert_eq!(fault, Err("column `ratio`: division by zero".to_owned()));
+        let error = apply("{ map = 'n / (n - 7)', as = 'ratio' }", row("x"));
+        assert_eq!(error, Err("column `ratio`: division by zero".to_owned()));
         assert_eq!(apply("{ filter = 'n % 0 == 1' }", row("x")), Err("filter: division by zero".to_owned()));
     }
 }

@@ -8,12 +8,12 @@ use crate::job::Window;
 pub(crate) type Record = (u8, i64, i64);
 
 /// Count and sum, by window start, window end and key.
-pub(crate) type Answer = BTreeMap<(i64, i64, u8), (i64, i64)>;
+pub(crate) type WindowSums = BTreeMap<(i64, i64, u8), (i64, i64)>;
 
-pub(crate) fn answer(window: Window, records: &[Record]) -> Answer {
-    let mut answer = Answer::new();
+pub(crate) fn window_sums(window: Window, records: &[Record]) -> WindowSums {
+    let mut windows = WindowSums::new();
     let mut add = |start, end, (key, _, amount): Record| {
-        let sums = answer.entry((start, end, key)).or_default();
+        let sums = windows.entry((start, end, key)).or_default();
         *sums = (sums.0 + 1, sums.1 + amount);
     };
     let (size, every, offset) = match window {
@@ -26,7 +26,7 @@ pub(crate) fn answer(window: Window, records: &[Record]) -> Answer {
                 let (start, end) = (session[0].1, session[session.len() - 1].1 + gap);
                 session.iter().for_each(|record| add(start, end, *record));
             }
-            return answer;
+            return windows;
         }
     };
     for record in records {
@@ -39,5 +39,5 @@ pub(crate) fn answer(window: Window, records: &[Record]) -> Answer {
             start += every;
         }
     }
-    answer
+    windows
 }

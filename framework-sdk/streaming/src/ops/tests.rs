@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 
-use super::plain::{Answer, Record, answer};
+use super::plain::{Record, WindowSums, window_sums};
 use super::*;
 use crate::job::{Job, Window, edit};
 use crate::value::Value;
@@ -44,9 +44,9 @@ fn job(window: Window) -> Job {
     job
 }
 
-fn collect(aggregator: &Aggregator, closed: &Groups, seen: &mut Answer) {
-    for (key, results) in closed {
-        let row = aggregator.row(key, results);
+fn collect(aggregator: &Aggregator, closed: &KeyedState, seen: &mut WindowSums) {
+    for (key, accumulators) in closed {
+        let row = aggregator.row(key, accumulators);
         let [Value::Time(start), Value::Time(end), Value::Text(key), Value::Int(count), Value::Int(sum)] =
             &row[..]
         else {
@@ -61,29 +61,29 @@ fn collect(aggregator: &Aggregator, closed: &Groups, seen: &mut Answer) {
 type Batch = (Vec<Vec<Record>>, bool);
 
 /// Processes the batches as slots and drivers would.
-fn run(job: &Job, batches: &[Batch]) -> Answer {
+fn run(job: &Job, batches: &[Batch]) -> WindowSums {
     let aggregator = Aggregator::new(job).unwrap();
-    let (mut groups, mut deltas, mut seen) = (Groups::new(), Vec::new(), Answer::new());
+    let (mut groups, mut deltas, mut seen) = (KeyedState::new(), Vec::new(), WindowSums::new());
     let (mut newest, mut watermark) = (None, None);
     for (slots, replaced) in batches {
         for slot in slots {
-            let mut tally = Tally::default();
+            let mut partials = PartialAggregates::default();
             for (key, at, amount) in slot {
                 let row = [Value::Text(key.to_string()), Value::Int(*amount), Value::Int(*at)];
-                assert_eq!(aggregator.observe(&mut tally, &row, *at, watermark), Ok(Observed::Added));
+                assert_eq!(aggregator.observe(&mut partials, &row, *at, watermark), Ok(Observed::Added));
                 newest = newest.max(Some(*at));
             }
-            let delta = tally.into_groups();
+            let delta = partials.into_groups();
             aggregator.merge(&mut groups, delta.clone()).unwrap();
             deltas.push(delta);
         }
         watermark = watermark_ms(job, newest, false);
         let close =
-            |groups: &mut Groups| watermark.map(|at| aggregator.close(groups, at)).unwrap_or_default();
+            |groups: &mut KeyedState| watermark.map(|at| aggregator.close(groups, at)).unwrap_or_default();
         collect(&aggregator, &close(&mut groups), &mut seen);
         if *replaced {
-            // Like `Shards::load`: replay every delta since the last base, including closed windows.
-            let mut loaded = Groups::new();
+            // Like `ShardedState::load`: replay every delta since the last base, including closed windows.
+            let mut loaded = KeyedState::new();
             deltas.iter().for_each(|delta| aggregator.merge(&mut loaded, delta.clone()).unwrap());
             close(&mut loaded);
             assert_eq!(loaded, groups);
@@ -131,7 +131,7 @@ proptest! {
     #[test]
     fn incremental_windows_match_the_reference_implementation(window in windows(), batches in batches()) {
         let records: Vec<Record> = batches.iter().flat_map(|(slots, _)| slots.iter().flatten()).copied().collect();
-        prop_assert_eq!(run(&job(window), &batches), answer(window, &records));
+        prop_assert_eq!(run(&job(window), &batches), window_sums(window, &records));
     }
 }
 
@@ -142,17 +142,19 @@ fn a_record_merges_two_sessions_of_its_key() {
     // The record at 115 merges the first two sessions. The one at 250 is a full gap after 150 and starts a new session.
     // Records of another key merge nothing.
     let batches = [slots(&[(1, 20, 1), (1, 150, 2), (2, 60, 8)]), slots(&[(1, 115, 4), (1, 250, 16)])];
-    let expected = Answer::from([((20, 250, 1), (3, 7)), ((60, 160, 2), (1, 8)), ((250, 350, 1), (1, 16))]);
+    let expected =
+        WindowSums::from([((20, 250, 1), (3, 7)), ((60, 160, 2), (1, 8)), ((250, 350, 1), (1, 16))]);
     assert_eq!(run(&job, &batches), expected);
 }
 
 #[test]
 fn records_behind_the_watermark_count_only_in_open_windows() {
     let add = |window, at, watermark| {
-        let mut tally = Tally::default();
+        let mut partials = PartialAggregates::default();
         let row = [Value::Text("1".into()), Value::Int(1), Value::Int(at)];
-        let observed = Aggregator::new(&job(window)).unwrap().observe(&mut tally, &row, at, Some(watermark));
-        (observed.unwrap(), tally.into_groups().len())
+        let observed =
+            Aggregator::new(&job(window)).unwrap().observe(&mut partials, &row, at, Some(watermark));
+        (observed.unwrap(), partials.into_groups().len())
     };
     let hopping = Window::Hopping { size_ms: 100, every_ms: 30, offset_ms: 0 };
     assert_eq!(add(hopping, 100, 100), (Observed::Added, 3), "the windows starting at 30, 60 and 90");

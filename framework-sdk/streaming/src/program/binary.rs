@@ -11,39 +11,39 @@ use crate::files::hex;
 use crate::job::Job;
 
 /// File name of the program in the sandbox.
-const FILE: &str = "program";
+const PROGRAM_FILE: &str = "program";
 /// Prefix of the URI fragment with the checksum that agents verify.
-const DIGEST: &str = "#sha256=";
+const DIGEST_PREFIX: &str = "#sha256=";
 
 /// Returns the URI of the running program with its checksum, so that the build that validates a job also runs it. A URI
 /// that already has a checksum is kept: it may point to a build for another platform.
-pub(super) fn address(given: Option<&str>) -> anyhow::Result<String> {
-    let own = std::env::current_exe().context("locate the running executable")?;
-    let address = given.map_or_else(|| format!("file://{}", own.display()), str::to_owned);
-    if address.contains(DIGEST) {
+pub(super) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
+    let executable = std::env::current_exe().context("locate the running executable")?;
+    let address = given.map_or_else(|| format!("file://{}", executable.display()), str::to_owned);
+    if address.contains(DIGEST_PREFIX) {
         return Ok(address);
     }
     let mut digest = Sha256::new();
-    let read = File::open(&own).and_then(|mut file| io::copy(&mut file, &mut digest));
-    read.with_context(|| format!("read {}", own.display()))?;
-    Ok(format!("{address}{DIGEST}{}", hex(&digest.finalize())))
+    let read = File::open(&executable).and_then(|mut file| io::copy(&mut file, &mut digest));
+    read.with_context(|| format!("read {}", executable.display()))?;
+    Ok(format!("{address}{DIGEST_PREFIX}{}", hex(&digest.finalize())))
 }
 
 /// Changes `command` to run the job's program, if it has one, instead of the agent's executable.
-pub(crate) fn ship(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
+pub(crate) fn attach_program(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
     let Some(address) = &job.binary else { return command };
     command.uris.push(v1::command_info::Uri {
         value: Some(address.clone()),
         executable: Some(true),
         extract: Some(false),
         // Without a checksum the content may change, so it must not be cached.
-        cache: Some(address.contains(DIGEST)),
-        output_file: Some(FILE.to_owned()),
+        cache: Some(address.contains(DIGEST_PREFIX)),
+        output_file: Some(PROGRAM_FILE.to_owned()),
     });
     // The command's variable overrides the agent's variable of the same name.
     command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
         name: Some("TEPUI_BIN".to_owned()),
-        value: Some(format!("./{FILE}")),
+        value: Some(format!("./{PROGRAM_FILE}")),
         ..v1::environment::Variable::default()
     });
     command
@@ -59,24 +59,29 @@ mod tests {
 
     #[test]
     fn the_address_has_the_checksum_of_this_program() {
-        let (own, given) = (address(None).unwrap(), address(Some("http://h/words")).unwrap());
-        let digest = own.split_once(DIGEST).unwrap().1;
+        let (own, given) = (program_uri(None).unwrap(), program_uri(Some("http://h/words")).unwrap());
+        let digest = own.split_once(DIGEST_PREFIX).unwrap().1;
         assert!(own.starts_with("file:///") && digest.len() == 64, "{own}");
-        assert_eq!(given, format!("http://h/words{DIGEST}{digest}"));
-        assert_eq!(address(Some(&given)).unwrap(), given);
+        assert_eq!(given, format!("http://h/words{DIGEST_PREFIX}{digest}"));
+        assert_eq!(program_uri(Some(&given)).unwrap(), given);
     }
 
     #[test]
     fn a_driver_runs_the_program_of_its_job() {
         let command = |text: &str| driver_spec(&Job::from_toml_str(text).unwrap()).unwrap().command.unwrap();
-        let (plain, own) = (command(JOB), command(&format!("binary = 'http://h/words{DIGEST}0'\n{JOB}")));
+        let (plain, own) =
+            (command(JOB), command(&format!("binary = 'http://h/words{DIGEST_PREFIX}0'\n{JOB}")));
         assert!(plain.uris.is_empty());
         assert_eq!(plain.value, own.value);
         let uri = &own.uris[0];
         assert_eq!((uri.value(), uri.output_file()), ("http://h/words#sha256=0", "program"));
         assert!(uri.executable() && uri.cache() && !uri.extract());
         let variables = own.environment.unwrap().variables;
-        assert!(variables.iter().any(|one| (one.name(), one.value()) == ("TEPUI_BIN", "./program")));
+        assert!(
+            variables
+                .iter()
+                .any(|variable| (variable.name(), variable.value()) == ("TEPUI_BIN", "./program"))
+        );
         let error = Job::from_toml_str(&format!("binary = './words'\n{JOB}")).unwrap_err();
         assert!(error.to_string().starts_with("binary: "), "{error}");
     }

@@ -16,10 +16,10 @@ use super::{Program, binary};
 use crate::driver::driver_main;
 use crate::executor::executor_main;
 use crate::job::{Job, edit};
-use crate::submit::{begin_as_before, begin_from, can_go_on, driver_spec, has_no_position};
+use crate::submit::{begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_savepoint};
 
 /// How long to look for a leading master.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Submit and run streaming jobs that call this program's functions.
 #[derive(Debug, Parser)]
@@ -68,13 +68,13 @@ pub(super) fn main(program: &Program) -> ExitCode {
     match run(Arguments::parse().command, program) {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            say(&format!("error: {error:#}"));
+            print_stderr(&format!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
-fn say(text: &str) {
+fn print_stderr(text: &str) {
     // If stderr is closed, there is nowhere to report the failure.
     let _ = writeln!(io::stderr(), "{text}");
 }
@@ -105,37 +105,39 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
     let job = read_job(args, program)?;
     let (name, mut spec) = (&job.name, driver_spec(&job)?);
-    let client = || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.patience(PATIENCE));
-    if let Some(folder) = &args.from {
+    let client =
+        || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.patience(LEADER_TIMEOUT));
+    if let Some(dir) = &args.from {
         // --check does not contact the cluster.
         if !args.check {
-            has_no_position(&client()?, name).await?;
+            ensure_not_started(&client()?, name).await?;
         }
-        begin_from(&mut spec, &job, folder)?;
+        begin_from(&mut spec, &job, dir)?;
     }
     if args.check {
-        say(&format!("{name} is a valid job, {}", job.guarantee()));
+        print_stderr(&format!("{name} is a valid job, {}", job.guarantee()));
         return Ok(());
     }
     let client = client()?;
-    can_go_on(&client, &spec).await?;
+    ensure_resumable(&client, &spec).await?;
     if args.from.is_none()
-        && let Some(folder) = begin_as_before(&client, &mut spec).await?
+        && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
     {
-        say(&format!("{name} has no position yet and still starts from savepoint {folder}"));
+        print_stderr(&format!("{name} has no position yet and still starts from savepoint {dir}"));
     }
     if args.replace {
-        let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
-        let ended = |driver: &Driver| matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled);
-        if known.first().is_some_and(|driver| !ended(driver)) {
+        let drivers = client.get_drivers(Some(name)).await.context("look up the driver")?;
+        let is_terminal =
+            |driver: &Driver| matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled);
+        if drivers.first().is_some_and(|driver| !is_terminal(driver)) {
             client.update_driver(spec, None).await.context("update the driver")?;
-            say(&format!("driver {name} continues with the new job file"));
+            print_stderr(&format!("driver {name} continues with the new job file"));
             return Ok(());
         }
     }
-    let answer = client.submit_driver(spec).await.context("submit the driver")?;
-    let verb = if answer.created() { "submitted" } else { "was already submitted" };
-    say(&format!("driver {name} {verb}"));
+    let response = client.submit_driver(spec).await.context("submit the driver")?;
+    let verb = if response.created() { "submitted" } else { "was already submitted" };
+    print_stderr(&format!("driver {name} {verb}"));
     Ok(())
 }
 
@@ -145,7 +147,7 @@ fn read_job(args: &SubmitArgs, program: &Program) -> anyhow::Result<Job> {
     let path = std::path::absolute(&args.job).with_context(|| format!("resolve the directory of {shown}"))?;
     let job = program.job(&text).and_then(|job| job.with_base(path.parent().unwrap_or(&path)));
     let job = job.with_context(|| format!("{shown} is not a valid job for this program"))?;
-    let binary = binary::address(args.binary.as_deref().or(job.binary.as_deref()))?;
+    let binary = binary::program_uri(args.binary.as_deref().or(job.binary.as_deref()))?;
     Ok(program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?)
 }
 
@@ -161,8 +163,8 @@ mod tests {
         for started in ["stream-driver", "stream-executor"] {
             assert!(Arguments::try_parse_from(["words", started]).is_ok(), "{started}");
         }
-        let begins = ["words", "submit", "job.toml", "--from", "savepoint"];
-        assert!(Arguments::try_parse_from(begins).is_ok());
-        assert!(Arguments::try_parse_from(begins.into_iter().chain(["--replace"])).is_err());
+        let args = ["words", "submit", "job.toml", "--from", "savepoint"];
+        assert!(Arguments::try_parse_from(args).is_ok());
+        assert!(Arguments::try_parse_from(args.into_iter().chain(["--replace"])).is_err());
     }
 }

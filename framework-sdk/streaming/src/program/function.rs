@@ -11,13 +11,13 @@ use super::record;
 use crate::value::{Column, Value};
 
 /// The rows that a function returns for one input row, or an error message.
-type Made = Result<Vec<Vec<Value>>, String>;
+type CallResult = Result<Vec<Vec<Value>>, String>;
 /// Takes the input columns, the input values and the output columns.
-type Call = dyn Fn(&[Column], Vec<Value>, &[Column]) -> Made + Send + Sync;
+type CallFn = dyn Fn(&[Column], Vec<Value>, &[Column]) -> CallResult + Send + Sync;
 
 /// Return type of a user-defined function: an `Option` or `Vec` of records, or a `Result` of either. An error makes the
 /// input a bad record.
-pub trait Returned {
+pub trait IntoRecords {
     /// The output record, with one field per column. It must be deserializable too, because that is the only way to
     /// learn its fields without an instance.
     type Record: Serialize + DeserializeOwned;
@@ -29,7 +29,7 @@ pub trait Returned {
     fn records(self) -> Result<Vec<Self::Record>, String>;
 }
 
-impl<T: Serialize + DeserializeOwned> Returned for Vec<T> {
+impl<T: Serialize + DeserializeOwned> IntoRecords for Vec<T> {
     type Record = T;
 
     fn records(self) -> Result<Vec<T>, String> {
@@ -37,7 +37,7 @@ impl<T: Serialize + DeserializeOwned> Returned for Vec<T> {
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Returned for Option<T> {
+impl<T: Serialize + DeserializeOwned> IntoRecords for Option<T> {
     type Record = T;
 
     fn records(self) -> Result<Vec<T>, String> {
@@ -45,7 +45,7 @@ impl<T: Serialize + DeserializeOwned> Returned for Option<T> {
     }
 }
 
-impl<R: Returned, E: Display> Returned for Result<R, E> {
+impl<R: IntoRecords, E: Display> IntoRecords for Result<R, E> {
     type Record = R::Record;
 
     fn records(self) -> Result<Vec<R::Record>, String> {
@@ -57,31 +57,31 @@ impl<R: Returned, E: Display> Returned for Result<R, E> {
 #[derive(Clone)]
 pub(crate) struct Function {
     /// Returns the mismatches between these columns and the function's input type.
-    pub(crate) takes: fn(&[Column]) -> Vec<String>,
+    pub(crate) check_input: fn(&[Column]) -> Vec<String>,
     /// Returns the mismatches between these columns and the function's output type.
-    pub(crate) returns: fn(&[Column]) -> Vec<String>,
-    pub(crate) call: Arc<Call>,
+    pub(crate) check_output: fn(&[Column]) -> Vec<String>,
+    pub(crate) call: Arc<CallFn>,
 }
 
 impl Function {
     pub(super) fn new<I, R>(function: impl Fn(I) -> R + Send + Sync + 'static) -> Self
     where
         I: DeserializeOwned + 'static,
-        R: Returned + 'static,
+        R: IntoRecords + 'static,
     {
-        let call = move |input: &[Column], row: Vec<Value>, output: &[Column]| -> Made {
+        let call = move |input: &[Column], row: Vec<Value>, output: &[Column]| -> CallResult {
             // Catch panics in the function and in its records' serde code, so that the error identifies the record.
             // Unwind safety is the responsibility of the function's author.
-            let made = catch_unwind(AssertUnwindSafe(|| -> Made {
+            let result = catch_unwind(AssertUnwindSafe(|| -> CallResult {
                 let record: I = record::read(input, row)?;
                 let records = function(record).records()?;
                 records.iter().map(|record| record::write(record, output)).collect()
             }));
-            made.unwrap_or_else(|_| Err("the function panicked; see the executor's log".to_owned()))
+            result.unwrap_or_else(|_| Err("the function panicked; see the executor's log".to_owned()))
         };
         Self {
-            takes: |columns| record::misfits::<I>(columns, false),
-            returns: |columns| record::misfits::<R::Record>(columns, true),
+            check_input: |columns| record::mismatches::<I>(columns, false),
+            check_output: |columns| record::mismatches::<R::Record>(columns, true),
             call: Arc::new(call),
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     fn a_panic_during_serialization_is_a_bad_record() {
         let columns = [Column { name: "n".to_owned(), kind: Type::Int }];
         let function = Function::new(|record: Fragile| vec![record]);
-        let made = (function.call)(&columns, vec![Value::Int(7)], &columns);
-        assert!(made.unwrap_err().starts_with("the function panicked"));
+        let result = (function.call)(&columns, vec![Value::Int(7)], &columns);
+        assert!(result.unwrap_err().starts_with("the function panicked"));
     }
 }

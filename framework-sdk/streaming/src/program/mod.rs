@@ -23,9 +23,9 @@ use serde::de::DeserializeOwned;
 
 use crate::job::{Job, JobError};
 
-pub(crate) use binary::ship;
+pub(crate) use binary::attach_program;
 pub(crate) use function::Function;
-pub use function::Returned;
+pub use function::IntoRecords;
 
 /// A program whose functions jobs can call, using `[[operators]]` with `call` and `columns`.
 ///
@@ -52,10 +52,10 @@ impl Program {
     pub fn function<I, R>(mut self, name: &str, function: impl Fn(I) -> R + Send + Sync + 'static) -> Self
     where
         I: DeserializeOwned + 'static,
-        R: Returned + 'static,
+        R: IntoRecords + 'static,
     {
-        let other = self.functions.insert(name.to_owned(), Function::new(function));
-        assert!(other.is_none(), "duplicate function `{name}`");
+        let previous = self.functions.insert(name.to_owned(), Function::new(function));
+        assert!(previous.is_none(), "duplicate function `{name}`");
         self
     }
 
@@ -78,7 +78,7 @@ impl Program {
     }
 
     /// Returns the error message for an unknown function, listing the known ones.
-    pub(crate) fn lacks(&self, name: &str) -> String {
+    pub(crate) fn unknown_function_error(&self, name: &str) -> String {
         let known: Vec<String> = self.functions.keys().map(|name| format!("`{name}`")).collect();
         match known.as_slice() {
             [] => format!(
@@ -129,12 +129,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_function_returns_zero_or_more_records_or_rejects_its_input() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder.path().join("in")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("in")).unwrap();
         let lines: String = (0..10).map(|n| format!("{n},x\n")).collect();
-        std::fs::write(folder.path().join("in/a.csv"), format!("n,more\n{lines}")).unwrap();
+        std::fs::write(dir.path().join("in/a.csv"), format!("n,more\n{lines}")).unwrap();
         let job = Program::new().function("parts", parts).job(JOB).unwrap();
-        let job = job.with_base(folder.path()).unwrap();
+        let job = job.with_base(dir.path()).unwrap();
         let totals = run(&job).await.unwrap().totals;
         assert_eq!((totals.records, totals.bad_records, totals.filtered), (10, 2, 2));
         let mut rows: Vec<String> = Vec::new();

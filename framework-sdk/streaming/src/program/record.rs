@@ -25,7 +25,7 @@ use crate::value::{Column, Type, Value, parse_decimal};
 
 /// Deserializes a row into a record. Columns without a matching field are ignored.
 pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> Result<T, String> {
-    T::deserialize(&mut Row::new(columns, row)).map_err(|fault| fault.to_string())
+    T::deserialize(&mut RowDeserializer::new(columns, row)).map_err(|error| error.to_string())
 }
 
 /// Serializes a record into a row. NaN, which JSON cannot represent, becomes null.
@@ -39,7 +39,7 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
     for Column { name, kind } in columns {
         let field = fields.remove(name).unwrap_or_default();
         row.push(
-            typed(field, *kind)
+            json_to_value(field, *kind)
                 .ok_or_else(|| format!("column `{name}`: the returned value is not a valid {kind}"))?,
         );
     }
@@ -49,7 +49,7 @@ pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<
     }
 }
 
-fn typed(field: Json, kind: Type) -> Option<Value> {
+fn json_to_value(field: Json, kind: Type) -> Option<Value> {
     match (kind, field) {
         (_, Json::Null) => Some(Value::Null),
         (Type::Text, Json::String(text)) => Some(Value::Text(text)),
@@ -64,35 +64,37 @@ fn typed(field: Json, kind: Type) -> Option<Value> {
     }
 }
 
-/// Returns the mismatches between record type `T` and `columns`. With `all`, every column must have a field.
-pub(super) fn misfits<T: DeserializeOwned>(columns: &[Column], all: bool) -> Vec<String> {
-    let mut nothing = Row::new(&[], Vec::new());
-    let read = T::deserialize(&mut nothing).map(drop);
-    if let Err(fault) = read
-        && fault.is_final
+/// Returns the mismatches between record type `T` and `columns`. With `require_all`, every column must have a field.
+pub(super) fn mismatches<T: DeserializeOwned>(columns: &[Column], require_all: bool) -> Vec<String> {
+    let mut empty_row = RowDeserializer::new(&[], Vec::new());
+    let read = T::deserialize(&mut empty_row).map(drop);
+    if let Err(error) = read
+        && error.is_final
     {
-        return vec![format!("the record type has no named fields: {fault}")];
+        return vec![format!("the record type has no named fields: {error}")];
     }
     // `None` for a type that accepts arbitrary field names, such as a map.
-    let fields = nothing.fields;
+    let fields = empty_row.fields;
     let missing = fields.unwrap_or_default().iter().filter(|field| columns.iter().all(|c| c.name != **field));
-    let mut misfits: Vec<String> =
+    let mut problems: Vec<String> =
         missing.map(|field| format!("record field `{field}` has no matching column")).collect();
     for column in columns {
         // Try one column at a time, so that every mismatch is reported. The missing fields are not type errors.
-        let mut row = Row::new(slice::from_ref(column), vec![sample(column.kind)]);
+        let mut row = RowDeserializer::new(slice::from_ref(column), vec![sample_value(column.kind)]);
         match T::deserialize(&mut row).map(drop) {
-            Err(fault) if fault.is_final => misfits.push(fault.to_string()),
-            _ if all && fields.is_some_and(|fields| fields.iter().all(|field| *field != column.name)) => {
-                misfits.push(format!("column `{}` has no matching record field", column.name));
+            Err(error) if error.is_final => problems.push(error.to_string()),
+            _ if require_all
+                && fields.is_some_and(|fields| fields.iter().all(|field| *field != column.name)) =>
+            {
+                problems.push(format!("column `{}` has no matching record field", column.name));
             }
             _ => {}
         }
     }
-    misfits
+    problems
 }
 
-fn sample(kind: Type) -> Value {
+fn sample_value(kind: Type) -> Value {
     match kind {
         Type::Text => Value::Text(String::new()),
         Type::Int => Value::Int(0),
@@ -105,13 +107,13 @@ fn sample(kind: Type) -> Value {
 /// An error converting a row into a record.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-struct Fault {
+struct RecordError {
     message: String,
     /// The names or types do not match, so every other value would fail too.
     is_final: bool,
 }
 
-impl de::Error for Fault {
+impl de::Error for RecordError {
     fn custom<T: Display>(message: T) -> Self {
         Self { message: message.to_string(), is_final: false }
     }
@@ -127,7 +129,7 @@ impl de::Error for Fault {
 }
 
 /// Serde deserializer for a row.
-struct Row<'a> {
+struct RowDeserializer<'a> {
     columns: slice::Iter<'a, Column>,
     values: std::vec::IntoIter<Value>,
     /// The column whose value is read next.
@@ -136,16 +138,16 @@ struct Row<'a> {
     fields: Option<&'static [&'static str]>,
 }
 
-impl<'a> Row<'a> {
+impl<'a> RowDeserializer<'a> {
     fn new(columns: &'a [Column], values: Vec<Value>) -> Self {
         Self { columns: columns.iter(), values: values.into_iter(), column: None, fields: None }
     }
 }
 
-impl<'de> Deserializer<'de> for &mut Row<'_> {
-    type Error = Fault;
+impl<'de> Deserializer<'de> for &mut RowDeserializer<'_> {
+    type Error = RecordError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         visitor.visit_map(self)
     }
 
@@ -154,7 +156,7 @@ impl<'de> Deserializer<'de> for &mut Row<'_> {
         _name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, RecordError> {
         self.fields = Some(fields);
         visitor.visit_map(self)
     }
@@ -165,37 +167,37 @@ impl<'de> Deserializer<'de> for &mut Row<'_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Row<'_> {
-    type Error = Fault;
+impl<'de> MapAccess<'de> for RowDeserializer<'_> {
+    type Error = RecordError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Fault> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, RecordError> {
         self.column = self.columns.next();
         let Some(column) = self.column else { return Ok(None) };
         seed.deserialize(StrDeserializer::new(&column.name)).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, RecordError> {
         let (Some(column), Some(value)) = (self.column, self.values.next()) else {
-            return Err(Fault::custom("the record has fewer values than columns"));
+            return Err(RecordError::custom("the record has fewer values than columns"));
         };
-        seed.deserialize(Field(value)).map_err(|fault| Fault {
-            message: format!("column `{}` ({}): {fault}", column.name, column.kind),
-            ..fault
+        seed.deserialize(FieldDeserializer(value)).map_err(|error| RecordError {
+            message: format!("column `{}` ({}): {error}", column.name, column.kind),
+            ..error
         })
     }
 }
 
 /// Serde deserializer for one value of a row.
-struct Field(Value);
+struct FieldDeserializer(Value);
 
-impl Field {
+impl FieldDeserializer {
     fn text(&self) -> String {
         let mut text = String::new();
         self.0.write_text(&mut text);
         text
     }
 
-    fn integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_integer<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         match self.0 {
             Value::Time(ms) => visitor.visit_i64(ms),
             _ => self.deserialize_any(visitor),
@@ -203,10 +205,10 @@ impl Field {
     }
 }
 
-impl<'de> Deserializer<'de> for Field {
-    type Error = Fault;
+impl<'de> Deserializer<'de> for FieldDeserializer {
+    type Error = RecordError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         match self.0 {
             Value::Null => visitor.visit_none(),
             Value::Bool(value) => visitor.visit_bool(value),
@@ -216,28 +218,28 @@ impl<'de> Deserializer<'de> for Field {
         }
     }
 
-    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
-        self.integer(visitor)
+    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+        self.deserialize_integer(visitor)
     }
 
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
-        self.integer(visitor)
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
+        self.deserialize_integer(visitor)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         match self.0 {
-            Value::Decimal(_) => visitor.visit_f64(self.text().parse::<f64>().map_err(Fault::custom)?),
+            Value::Decimal(_) => visitor.visit_f64(self.text().parse::<f64>().map_err(RecordError::custom)?),
             // An `f64` could be read from an int column, but not written back to one.
-            Value::Int(value) => Err(Fault::invalid_type(Unexpected::Signed(value), &visitor)),
+            Value::Int(value) => Err(RecordError::invalid_type(Unexpected::Signed(value), &visitor)),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         self.deserialize_f64(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RecordError> {
         if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
@@ -245,7 +247,7 @@ impl<'de> Deserializer<'de> for Field {
         self,
         _name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, RecordError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -254,7 +256,7 @@ impl<'de> Deserializer<'de> for Field {
         _name: &'static str,
         _variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, RecordError> {
         match self.0 {
             Value::Text(text) => visitor.visit_enum(StringDeserializer::new(text)),
             _ => self.deserialize_any(visitor),
@@ -285,7 +287,7 @@ mod tests {
     struct Number(u16);
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Every {
+    struct AllTypes {
         text: String,
         light: Light,
         int: i64,
@@ -304,7 +306,7 @@ mod tests {
         columns.iter().map(|(name, kind)| Column { name: (*name).to_owned(), kind: *kind }).collect()
     }
 
-    fn every() -> (Vec<Column>, Vec<Value>) {
+    fn all_types() -> (Vec<Column>, Vec<Value>) {
         use Type::{Bool, Decimal, Int, Text, Time};
         let text = |text: &str| Value::Text(text.to_owned());
         let all = [
@@ -327,9 +329,9 @@ mod tests {
 
     #[test]
     fn every_type_round_trips() {
-        let (columns, row) = every();
-        assert_eq!(misfits::<Every>(&columns, true), [""; 0]);
-        let record: Every = read(&columns, row.clone()).unwrap();
+        let (columns, row) = all_types();
+        assert_eq!(mismatches::<AllTypes>(&columns, true), [""; 0]);
+        let record: AllTypes = read(&columns, row.clone()).unwrap();
         assert_eq!((record.decimal, record.ms, &record.light), (-1.250_001, -1, &Light::DarkGreen));
         assert_eq!((&*record.exact, &*record.shown), ("999999999999.999999", "2013-01-01T10:00:00.500Z"));
         assert_eq!(write(&record, &columns).unwrap(), row);
@@ -337,19 +339,19 @@ mod tests {
 
     #[test]
     fn a_conversion_error_names_its_column() {
-        let (columns, row) = every();
+        let (columns, row) = all_types();
         let with = |index: usize, value: Value| {
             let mut row = row.clone();
             row[index] = value;
-            read::<Every>(&columns, row).unwrap_err()
+            read::<AllTypes>(&columns, row).unwrap_err()
         };
         assert_eq!(with(0, Value::Null), "column `text` (text): absent, expected a string");
         assert!(
             with(1, Value::Text("blue".into())).starts_with("column `light` (text): unknown variant `blue`")
         );
         assert!(with(3, Value::Int(-1)).starts_with("column `small` (int): invalid value"));
-        let written = |record: &Every| write(record, &columns).unwrap_err();
-        let mut record: Every = read(&columns, row.clone()).unwrap();
+        let written = |record: &AllTypes| write(record, &columns).unwrap_err();
+        let mut record: AllTypes = read(&columns, row.clone()).unwrap();
         record.exact = "1.2345678".to_owned();
         assert_eq!(written(&record), "column `exact`: the returned value is not a valid decimal");
         record.exact = "1".to_owned();
@@ -391,10 +393,10 @@ mod tests {
             "column `time` (time): expected a boolean",
             "column `light` (int): expected enum Light",
         ];
-        assert_eq!(misfits::<Wrong>(&columns, true), expected);
-        assert_eq!(misfits::<Strict>(&columns[..2], false), ["column `int` has no matching record field"]);
-        assert!(misfits::<String>(&columns, false)[0].starts_with("the record type has no named fields"));
-        assert_eq!(misfits::<std::collections::BTreeMap<String, Json>>(&columns, true), [""; 0]);
+        assert_eq!(mismatches::<Wrong>(&columns, true), expected);
+        assert_eq!(mismatches::<Strict>(&columns[..2], false), ["column `int` has no matching record field"]);
+        assert!(mismatches::<String>(&columns, false)[0].starts_with("the record type has no named fields"));
+        assert_eq!(mismatches::<std::collections::BTreeMap<String, Json>>(&columns, true), [""; 0]);
     }
 
     proptest! {

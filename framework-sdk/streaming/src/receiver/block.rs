@@ -6,11 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 /// First byte of a header line. No record may start with it.
-const MARK: u8 = 1;
+const HEADER_MARKER: u8 = 1;
 
 /// The header line of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Header {
+pub(crate) struct BlockHeader {
     /// Sender name and the request's sequence number, from 1. `None` if the sender does not number its requests.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<(String, u64)>,
@@ -36,7 +36,7 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
         if line.is_empty() {
             continue;
         }
-        if line[0] == MARK {
+        if line[0] == HEADER_MARKER {
             return Err("a record must not start with the byte 0x01");
         }
         lines.extend_from_slice(line);
@@ -45,8 +45,8 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
     }
     let mut crc = flate2::Crc::new();
     crc.update(&lines);
-    let header = Header { sender, records, bytes: lines.len() as u64, crc: crc.sum() };
-    let mut block = vec![MARK];
+    let header = BlockHeader { sender, records, bytes: lines.len() as u64, crc: crc.sum() };
+    let mut block = vec![HEADER_MARKER];
     block.extend(serde_json::to_vec(&header).expect("plain data always serializes to JSON"));
     block.push(b'\n');
     block.extend(lines);
@@ -55,9 +55,9 @@ pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<
 
 /// One line of a WAL.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Item<'a> {
+pub(crate) enum WalLine<'a> {
     /// A block header, and the length of its line.
-    Block(Header, usize),
+    Block(BlockHeader, usize),
     /// A record, without its newline.
     Record(&'a [u8]),
 }
@@ -66,23 +66,25 @@ pub(crate) enum Item<'a> {
 ///
 /// # Errors
 /// An item is an error if it is a header line that cannot be parsed.
-pub(crate) fn items(bytes: &[u8]) -> impl Iterator<Item = Result<Item<'_>, String>> {
-    let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    bytes[..whole].split_inclusive(|byte| *byte == b'\n').map(|line| match line {
-        [MARK, header @ ..] => {
+pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'_>, String>> {
+    let complete_len = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    bytes[..complete_len].split_inclusive(|byte| *byte == b'\n').map(|line| match line {
+        [HEADER_MARKER, header @ ..] => {
             let header =
                 serde_json::from_slice(header).map_err(|error| format!("invalid block header: {error}"))?;
-            Ok(Item::Block(header, line.len()))
+            Ok(WalLine::Block(header, line.len()))
         }
-        _ => Ok(Item::Record(&line[..line.len() - 1])),
+        _ => Ok(WalLine::Record(&line[..line.len() - 1])),
     })
 }
 
 /// Returns the length of the prefix that consists of complete blocks with valid checksums. The rest is a torn write.
-pub(super) fn whole(bytes: &[u8]) -> usize {
+pub(super) fn valid_prefix_len(bytes: &[u8]) -> usize {
     let mut at = 0;
     while let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n') {
-        let Some(Ok(Item::Block(header, first))) = items(&bytes[at..=at + length]).next() else { break };
+        let Some(Ok(WalLine::Block(header, first))) = parse_lines(&bytes[at..=at + length]).next() else {
+            break;
+        };
         let end = usize::try_from(header.bytes).ok().and_then(|records| (at + first).checked_add(records));
         let Some(records) = end.and_then(|end| bytes.get(at + first..end)) else { break };
         let mut crc = flate2::Crc::new();
@@ -103,10 +105,10 @@ mod tests {
     fn a_request_is_a_block_of_its_lines() {
         let (block, records) = encode(Some(("p".into(), 7)), b"a\r\n\n{\"b\":1}\nc").unwrap();
         assert_eq!(records, 3);
-        let found: Vec<_> = items(&block).map(Result::unwrap).collect();
-        let Item::Block(header, _) = &found[0] else { panic!("{found:?}") };
+        let found: Vec<_> = parse_lines(&block).map(Result::unwrap).collect();
+        let WalLine::Block(header, _) = &found[0] else { panic!("{found:?}") };
         assert_eq!((header.sender.clone(), header.records, header.bytes), (Some(("p".into(), 7)), 3, 12));
-        assert_eq!(found[1..], [Item::Record(b"a"), Item::Record(b"{\"b\":1}"), Item::Record(b"c")]);
+        assert_eq!(found[1..], [WalLine::Record(b"a"), WalLine::Record(b"{\"b\":1}"), WalLine::Record(b"c")]);
         assert!(encode(None, b"a\n\x01b").is_err());
         assert_eq!(encode(None, b"\r\n\n").unwrap().1, 0);
     }
@@ -116,13 +118,13 @@ mod tests {
         let mut log = encode(None, b"one\ntwo").unwrap().0;
         let first = log.len();
         log.extend(encode(Some(("p".into(), 1)), b"three").unwrap().0);
-        assert_eq!(whole(&log), log.len());
+        assert_eq!(valid_prefix_len(&log), log.len());
         for cut in first..log.len() {
-            assert_eq!(whole(&log[..cut]), first, "cut at {cut}");
+            assert_eq!(valid_prefix_len(&log[..cut]), first, "cut at {cut}");
         }
         let last = log.len() - 2;
         log[last] ^= 1;
-        assert_eq!(whole(&log), first);
-        assert_eq!(whole(b""), 0);
+        assert_eq!(valid_prefix_len(&log), first);
+        assert_eq!(valid_prefix_len(b""), 0);
     }
 }

@@ -14,19 +14,19 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde::Deserialize;
 
-use super::depots::{Depots, LogInfo};
-use super::shelf::{Shelf, ShelfError};
+use super::depots::{WalClient, WalInfo};
+use super::shelf::{WalStore, WalStoreError};
 use super::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 use crate::files::hex_sha256;
 
 /// Name of the WAL that this process is appending to, if any.
-pub(super) type Current = Arc<Mutex<Option<String>>>;
+pub(super) type CurrentWal = Arc<Mutex<Option<String>>>;
 
 #[derive(Clone)]
-struct Door {
-    shelf: Arc<Shelf>,
-    depots: Depots,
-    current: Current,
+struct WalServer {
+    store: Arc<WalStore>,
+    client: WalClient,
+    current: CurrentWal,
     address: String,
     /// Replica appends are rejected once the disk holds this many bytes.
     max_backlog: u64,
@@ -34,65 +34,65 @@ struct Door {
 
 /// Builds the router. Every path contains the disk ID, which detects an address that now belongs to another server.
 pub(super) fn router(
-    shelf: &Arc<Shelf>,
-    depots: &Depots,
-    current: &Current,
+    store: &Arc<WalStore>,
+    client: &WalClient,
+    current: &CurrentWal,
     address: String,
     max_backlog: u64,
 ) -> Router {
-    let (shelf, depots, current) = (Arc::clone(shelf), depots.clone(), Arc::clone(current));
-    let door = Door { shelf, depots, current, address, max_backlog };
+    let (store, client, current) = (Arc::clone(store), client.clone(), Arc::clone(current));
+    let server = WalServer { store, client, current, address, max_backlog };
     Router::new()
         .route("/{id}/logs", get(list))
-        .route("/{id}/logs/{log}", get(read).post(append).delete(forget))
+        .route("/{id}/logs/{log}", get(read).post(append).delete(delete))
         .route("/{id}/logs/{log}/close", post(close))
         .layer(DefaultBodyLimit::max(usize::try_from(MAX_APPEND_BYTES).unwrap_or(usize::MAX)))
-        .layer(middleware::from_fn_with_state(door.clone(), admit))
-        .with_state(door)
+        .layer(middleware::from_fn_with_state(server.clone(), authenticate))
+        .with_state(server)
 }
 
-async fn admit(State(door): State<Door>, request: Request, next: Next) -> Response {
-    let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let token = match door.depots.token(door.shelf.id(), &door.address) {
+async fn authenticate(State(server): State<WalServer>, request: Request, next: Next) -> Response {
+    let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let token = match server.client.token(server.store.id(), &server.address) {
         Ok(token) => format!("Bearer {token}"),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
     // Compare hashes, so that timing reveals nothing about the token.
-    if hex_sha256(shown.unwrap_or_default().as_bytes()) != hex_sha256(token.as_bytes()) {
+    if hex_sha256(presented.unwrap_or_default().as_bytes()) != hex_sha256(token.as_bytes()) {
         return (StatusCode::UNAUTHORIZED, "missing or invalid job token").into_response();
     }
-    if request.uri().path().split('/').nth(1) != Some(door.shelf.id()) {
+    if request.uri().path().split('/').nth(1) != Some(server.store.id()) {
         return (StatusCode::MISDIRECTED_REQUEST, "this server has a different disk ID").into_response();
     }
     next.run(request).await
 }
 
-async fn list(State(door): State<Door>) -> Response {
-    let current = door.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let logs = door.shelf.list().into_iter().map(|(name, size, closed)| {
+async fn list(State(server): State<WalServer>) -> Response {
+    let current = server.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let logs = server.store.list().into_iter().map(|(name, size, closed)| {
         let writing = !closed && current.as_ref() == Some(&name);
-        LogInfo { name, size, closed, writing }
+        WalInfo { name, size, closed, writing }
     });
-    json(&logs.collect::<Vec<_>>())
+    json_response(&logs.collect::<Vec<_>>())
 }
 
 #[derive(Deserialize)]
-struct Piece {
+struct ReadQuery {
     from: u64,
     to: u64,
 }
 
 async fn read(
-    State(door): State<Door>,
+    State(server): State<WalServer>,
     Path((_, log)): Path<(String, String)>,
-    Query(piece): Query<Piece>,
+    Query(query): Query<ReadQuery>,
 ) -> Response {
-    let to = piece.to.min(piece.from.saturating_add(MAX_READ_BYTES));
-    blocking(move || door.shelf.read(&log, piece.from, to)).await
+    let to = query.to.min(query.from.saturating_add(MAX_READ_BYTES));
+    blocking(move || server.store.read(&log, query.from, to)).await
 }
 
 #[derive(Deserialize)]
-struct Place {
+struct AppendQuery {
     at: u64,
     /// The request comes from the driver repairing a replica, not from the writer.
     #[serde(default)]
@@ -102,42 +102,42 @@ struct Place {
 }
 
 async fn append(
-    State(door): State<Door>,
+    State(server): State<WalServer>,
     Path((_, log)): Path<(String, String)>,
-    Query(place): Query<Place>,
+    Query(query): Query<AppendQuery>,
     headers: HeaderMap,
     blocks: Bytes,
 ) -> Response {
-    let told = headers.get("tepui-sha256").and_then(|value| value.to_str().ok());
-    if told != Some(hex_sha256(&blocks).as_str()) {
+    let checksum = headers.get("tepui-sha256").and_then(|value| value.to_str().ok());
+    if checksum != Some(hex_sha256(&blocks).as_str()) {
         return (StatusCode::BAD_REQUEST, "the body does not match its checksum").into_response();
     }
     blocking(move || {
-        let Place { at, complete, size } = place;
+        let AppendQuery { at, complete, size } = query;
         let added = match size {
-            Some(size) => door.shelf.copy(&log, at, size, &blocks),
-            None if complete => door.shelf.complete(&log, at, &blocks),
-            None if door.shelf.bytes() >= door.max_backlog => Err(ShelfError::Full),
-            None => door.shelf.append(&log, at, &blocks),
+            Some(size) => server.store.copy(&log, at, size, &blocks),
+            None if complete => server.store.complete(&log, at, &blocks),
+            None if server.store.bytes() >= server.max_backlog => Err(WalStoreError::BacklogFull),
+            None => server.store.append(&log, at, &blocks),
         };
         added.map(|()| Vec::new())
     })
     .await
 }
 
-async fn close(State(door): State<Door>, Path((_, log)): Path<(String, String)>) -> Response {
-    blocking(move || door.shelf.close(&log).map(|size| size.to_string().into_bytes())).await
+async fn close(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
+    blocking(move || server.store.close(&log).map(|size| size.to_string().into_bytes())).await
 }
 
-async fn forget(State(door): State<Door>, Path((_, log)): Path<(String, String)>) -> Response {
-    blocking(move || door.shelf.forget(&log).map(|()| Vec::new())).await
+async fn delete(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
+    blocking(move || server.store.delete(&log).map(|()| Vec::new())).await
 }
 
-async fn blocking(work: impl FnOnce() -> Result<Vec<u8>, ShelfError> + Send + 'static) -> Response {
-    let status = |error: &ShelfError| match error {
-        ShelfError::Unknown(_) => StatusCode::NOT_FOUND,
-        ShelfError::Closed(_) | ShelfError::Elsewhere { .. } => StatusCode::CONFLICT,
-        ShelfError::Full | ShelfError::File(_) => StatusCode::INSUFFICIENT_STORAGE,
+async fn blocking(work: impl FnOnce() -> Result<Vec<u8>, WalStoreError> + Send + 'static) -> Response {
+    let status = |error: &WalStoreError| match error {
+        WalStoreError::NotFound(_) => StatusCode::NOT_FOUND,
+        WalStoreError::Closed(_) | WalStoreError::SizeMismatch { .. } => StatusCode::CONFLICT,
+        WalStoreError::BacklogFull | WalStoreError::File(_) => StatusCode::INSUFFICIENT_STORAGE,
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(bytes)) => bytes.into_response(),
@@ -146,7 +146,7 @@ async fn blocking(work: impl FnOnce() -> Result<Vec<u8>, ShelfError> + Send + 's
     }
 }
 
-pub(super) fn json(value: &impl serde::Serialize) -> Response {
+pub(super) fn json_response(value: &impl serde::Serialize) -> Response {
     let text = serde_json::to_vec(value).expect("plain data always serializes to JSON");
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }

@@ -13,19 +13,19 @@ use tepui_sdk::transport::install_crypto;
 
 use crate::files::{FileFault, hex_sha256, remove_if_present};
 use crate::job::Job;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::wire::auth::JobKey;
 
 /// Subdirectory of the checkpoint directory that holds the endpoint files.
-const CARDS: &str = "receivers";
+const ENDPOINTS_DIR: &str = "receivers";
 /// A WAL server that does not accept a connection within this time is unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The endpoint of a WAL server, as stored in its endpoint file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Depot {
+pub(crate) struct WalEndpoint {
     /// Disk ID. Successive processes may serve the same disk.
     pub(crate) id: String,
     /// `host:port`.
@@ -39,7 +39,7 @@ pub(crate) struct Depot {
 
 /// Status of one WAL, as listed by a WAL server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogInfo {
+pub(crate) struct WalInfo {
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) closed: bool,
@@ -49,22 +49,22 @@ pub(crate) struct LogInfo {
 
 /// A failed request to a WAL server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DepotError {
+pub(crate) enum WalClientError {
     #[error("{address} is unreachable: {reason}")]
-    Away { address: String, reason: String },
+    Unreachable { address: String, reason: String },
     #[error("{address} returned status {status}: {reason}")]
-    Refused { address: String, status: u16, reason: String },
+    Rejected { address: String, status: u16, reason: String },
 }
 
 /// Client for all WAL servers of one job.
 #[derive(Clone)]
-pub(crate) struct Depots {
+pub(crate) struct WalClient {
     checkpoint: PathBuf,
     job: String,
     http: reqwest::Client,
 }
 
-impl Depots {
+impl WalClient {
     /// Creates the client.
     ///
     /// # Errors
@@ -77,7 +77,7 @@ impl Depots {
             .no_proxy()
             .retry(reqwest::retry::never())
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(ANSWER_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
         Ok(Self { checkpoint: job.checkpoint.path.clone(), job: job.name.clone(), http })
@@ -88,7 +88,7 @@ impl Depots {
     /// # Errors
     /// If the job key cannot be read.
     pub(super) fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
-        Ok(JobKey::load(&Place::local(&self.checkpoint))?.mac(&["depot", &self.job, id, address]))
+        Ok(JobKey::load(&StorageLocation::local(&self.checkpoint))?.mac(&["depot", &self.job, id, address]))
     }
 
     /// Writes an endpoint file and replaces older ones of the same agent, which has a new disk or a new serving
@@ -96,17 +96,19 @@ impl Depots {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(super) fn announce(&self, depot: &Depot) -> Result<(), FileFault> {
-        let folder = self.checkpoint.join(CARDS);
-        std::fs::create_dir_all(&folder).map_err(FileFault::io("create directory", &folder))?;
-        let path = folder.join(format!("{}.json", depot.id));
-        let draft = folder.join(format!(".{}-{}", depot.id, uuid::Uuid::new_v4().simple()));
-        let text = serde_json::to_vec(depot).expect("plain data always serializes to JSON");
-        std::fs::write(&draft, text)
-            .and_then(|()| std::fs::rename(&draft, &path))
+    pub(super) fn announce(&self, endpoint: &WalEndpoint) -> Result<(), FileFault> {
+        let dir = self.checkpoint.join(ENDPOINTS_DIR);
+        std::fs::create_dir_all(&dir).map_err(FileFault::io("create directory", &dir))?;
+        let path = dir.join(format!("{}.json", endpoint.id));
+        let temp_path = dir.join(format!(".{}-{}", endpoint.id, uuid::Uuid::new_v4().simple()));
+        let text = serde_json::to_vec(endpoint).expect("plain data always serializes to JSON");
+        std::fs::write(&temp_path, text)
+            .and_then(|()| std::fs::rename(&temp_path, &path))
             .map_err(FileFault::io("write", &path))?;
-        for old in self.known()?.into_iter().filter(|old| old.agent == depot.agent && old.id != depot.id) {
-            remove_if_present(&folder.join(format!("{}.json", old.id)))?;
+        for old in
+            self.endpoints()?.into_iter().filter(|old| old.agent == endpoint.agent && old.id != endpoint.id)
+        {
+            remove_if_present(&dir.join(format!("{}.json", old.id)))?;
         }
         Ok(())
     }
@@ -115,92 +117,101 @@ impl Depots {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub(crate) fn known(&self) -> Result<Vec<Depot>, FileFault> {
-        known(&self.checkpoint)
+    pub(crate) fn endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
+        read_endpoints(&self.checkpoint)
     }
 
-    pub(crate) async fn list(&self, depot: &Depot) -> Result<Vec<LogInfo>, DepotError> {
+    pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<Vec<WalInfo>, WalClientError> {
         // A slow server counts as unreachable for now.
-        let answer = self.ask(depot, self.http.get(self.url(depot, "")).timeout(LIST_TIMEOUT)).await?;
-        serde_json::from_slice(&answer).map_err(|error| away(depot, &error))
+        let response =
+            self.send(endpoint, self.http.get(self.url(endpoint, "")).timeout(LIST_TIMEOUT)).await?;
+        serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
     }
 
     /// Returns bytes `from` to `to` of a WAL, or fewer if this replica is shorter.
     pub(crate) async fn read(
         &self,
-        depot: &Depot,
+        endpoint: &WalEndpoint,
         log: &str,
         from: u64,
         to: u64,
-    ) -> Result<Bytes, DepotError> {
-        let url = format!("{}?from={from}&to={to}", self.url(depot, log));
-        self.ask(depot, self.http.get(url)).await
+    ) -> Result<Bytes, WalClientError> {
+        let url = format!("{}?from={from}&to={to}", self.url(endpoint, log));
+        self.send(endpoint, self.http.get(url)).await
     }
 
     pub(super) async fn append(
         &self,
-        depot: &Depot,
+        endpoint: &WalEndpoint,
         log: &str,
         at: u64,
         blocks: Bytes,
-    ) -> Result<(), DepotError> {
-        self.post(depot, format!("{}?at={at}", self.url(depot, log)), blocks).await
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}", self.url(endpoint, log)), blocks).await
     }
 
     /// Completes a replica that has `at` bytes with the rest, read from another replica.
     pub(crate) async fn complete(
         &self,
-        depot: &Depot,
+        endpoint: &WalEndpoint,
         log: &str,
         at: u64,
         bytes: Bytes,
-    ) -> Result<(), DepotError> {
-        self.post(depot, format!("{}?at={at}&complete=true", self.url(depot, log)), bytes).await
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}&complete=true", self.url(endpoint, log)), bytes).await
     }
 
     /// Uploads one piece of a full copy of a WAL of `size` bytes.
     pub(crate) async fn copy(
         &self,
-        depot: &Depot,
+        endpoint: &WalEndpoint,
         log: &str,
         at: u64,
         size: u64,
         bytes: Bytes,
-    ) -> Result<(), DepotError> {
-        self.post(depot, format!("{}?at={at}&size={size}", self.url(depot, log)), bytes).await
+    ) -> Result<(), WalClientError> {
+        self.post(endpoint, format!("{}?at={at}&size={size}", self.url(endpoint, log)), bytes).await
     }
 
-    async fn post(&self, depot: &Depot, url: String, bytes: Bytes) -> Result<(), DepotError> {
+    async fn post(&self, endpoint: &WalEndpoint, url: String, bytes: Bytes) -> Result<(), WalClientError> {
         let hash = hex_sha256(&bytes);
-        self.ask(depot, self.http.post(url).header("tepui-sha256", hash).body(bytes)).await.map(drop)
+        self.send(endpoint, self.http.post(url).header("tepui-sha256", hash).body(bytes)).await.map(drop)
     }
 
     /// Closes a WAL permanently and returns its size.
-    pub(crate) async fn close(&self, depot: &Depot, log: &str) -> Result<u64, DepotError> {
-        let answer = self.ask(depot, self.http.post(format!("{}/close", self.url(depot, log)))).await?;
-        serde_json::from_slice(&answer).map_err(|error| away(depot, &error))
+    pub(crate) async fn close(&self, endpoint: &WalEndpoint, log: &str) -> Result<u64, WalClientError> {
+        let response =
+            self.send(endpoint, self.http.post(format!("{}/close", self.url(endpoint, log)))).await?;
+        serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
     }
 
     /// Deletes a WAL.
-    pub(crate) async fn forget(&self, depot: &Depot, log: &str) -> Result<(), DepotError> {
-        self.ask(depot, self.http.delete(self.url(depot, log))).await.map(drop)
+    pub(crate) async fn delete(&self, endpoint: &WalEndpoint, log: &str) -> Result<(), WalClientError> {
+        self.send(endpoint, self.http.delete(self.url(endpoint, log))).await.map(drop)
     }
 
-    fn url(&self, depot: &Depot, log: &str) -> String {
-        let base = format!("http://{}/{}/logs", depot.address, depot.id);
+    fn url(&self, endpoint: &WalEndpoint, log: &str) -> String {
+        let base = format!("http://{}/{}/logs", endpoint.address, endpoint.id);
         if log.is_empty() { base } else { format!("{base}/{log}") }
     }
 
-    async fn ask(&self, depot: &Depot, request: reqwest::RequestBuilder) -> Result<Bytes, DepotError> {
-        let token = self.token(&depot.id, &depot.address).map_err(|error| away(depot, &error))?;
-        let answer = request.bearer_auth(token).send().await.map_err(|error| away(depot, &error))?;
-        let status = answer.status();
-        let body = answer.bytes().await.map_err(|error| away(depot, &error))?;
+    async fn send(
+        &self,
+        endpoint: &WalEndpoint,
+        request: reqwest::RequestBuilder,
+    ) -> Result<Bytes, WalClientError> {
+        let token = self
+            .token(&endpoint.id, &endpoint.address)
+            .map_err(|error| unreachable_error(endpoint, &error))?;
+        let response =
+            request.bearer_auth(token).send().await.map_err(|error| unreachable_error(endpoint, &error))?;
+        let status = response.status();
+        let body = response.bytes().await.map_err(|error| unreachable_error(endpoint, &error))?;
         if status.is_success() {
             return Ok(body);
         }
         let reason = String::from_utf8_lossy(&body).chars().take(200).collect();
-        Err(DepotError::Refused { address: depot.address.clone(), status: status.as_u16(), reason })
+        Err(WalClientError::Rejected { address: endpoint.address.clone(), status: status.as_u16(), reason })
     }
 }
 
@@ -208,31 +219,32 @@ impl Depots {
 ///
 /// # Errors
 /// If the directory cannot be read.
-pub(crate) fn known(checkpoint: &Path) -> Result<Vec<Depot>, FileFault> {
-    let folder = checkpoint.join(CARDS);
-    let entries = match std::fs::read_dir(&folder) {
+pub(crate) fn read_endpoints(checkpoint: &Path) -> Result<Vec<WalEndpoint>, FileFault> {
+    let dir = checkpoint.join(ENDPOINTS_DIR);
+    let entries = match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(FileFault::io("read", &folder))?,
+        entries => entries.map_err(FileFault::io("read", &dir))?,
     };
-    let mut depots = BTreeMap::new();
+    let mut endpoints = BTreeMap::new();
     for entry in entries {
-        let path = entry.map_err(FileFault::io("read", &folder))?.path();
+        let path = entry.map_err(FileFault::io("read", &dir))?.path();
         if path.extension().is_none_or(|extension| extension != "json") {
             continue;
         }
         // Skip a file that is being replaced; it reappears shortly.
-        let depot = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<Depot>(&text).ok());
-        if let Some(depot) = depot {
-            depots.insert(depot.id.clone(), depot);
+        let endpoint =
+            std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<WalEndpoint>(&text).ok());
+        if let Some(endpoint) = endpoint {
+            endpoints.insert(endpoint.id.clone(), endpoint);
         }
     }
-    Ok(depots.into_values().collect())
+    Ok(endpoints.into_values().collect())
 }
 
-fn away(depot: &Depot, error: &dyn std::error::Error) -> DepotError {
+fn unreachable_error(endpoint: &WalEndpoint, error: &dyn std::error::Error) -> WalClientError {
     let mut reason = error.to_string();
     if let Some(source) = error.source() {
         reason = format!("{reason}: {source}");
     }
-    DepotError::Away { address: depot.address.clone(), reason }
+    WalClientError::Unreachable { address: endpoint.address.clone(), reason }
 }

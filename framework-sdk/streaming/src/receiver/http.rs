@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
-use super::depot::json;
-use super::journal::Journal;
+use super::depot::json_response;
+use super::journal::WalHandle;
 use crate::driver::fail_point;
 use crate::files::hex_sha256;
 
@@ -30,73 +30,73 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_SENDER_BYTES: usize = 128;
 
 #[derive(Clone)]
-struct Counter {
-    journal: Journal,
+struct IngestState {
+    wal: WalHandle,
     numbered: bool,
     token: Option<String>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Builds the router. With `numbered`, requests without a sequence number are rejected.
-pub(super) fn router(journal: Journal, numbered: bool, token: Option<String>) -> Router {
-    let counter = Counter { journal, numbered, token, room: Arc::new(Semaphore::new(MAX_REQUESTS)) };
+pub(super) fn router(wal: WalHandle, numbered: bool, token: Option<String>) -> Router {
+    let state = IngestState { wal, numbered, token, permits: Arc::new(Semaphore::new(MAX_REQUESTS)) };
     Router::new()
-        .route("/records", post(records))
+        .route("/records", post(post_records))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
-        .layer(middleware::from_fn_with_state(counter.clone(), admit))
+        .layer(middleware::from_fn_with_state(state.clone(), authenticate))
         .route("/health", get(|| async { "ok\n" }))
-        .with_state(counter)
+        .with_state(state)
 }
 
-async fn admit(State(counter): State<Counter>, request: Request, next: Next) -> Response {
-    if let Some(token) = &counter.token {
-        let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        if hex_sha256(shown.unwrap_or_default().as_bytes())
+async fn authenticate(State(state): State<IngestState>, request: Request, next: Next) -> Response {
+    if let Some(token) = &state.token {
+        let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        if hex_sha256(presented.unwrap_or_default().as_bytes())
             != hex_sha256(format!("Bearer {token}").as_bytes())
         {
             return (StatusCode::UNAUTHORIZED, "missing or invalid bearer token\n").into_response();
         }
     }
-    let Ok(_room) = counter.room.try_acquire() else { return busy("too many concurrent requests") };
+    let Ok(_permit) = state.permits.try_acquire() else { return unavailable("too many concurrent requests") };
     match timeout(REQUEST_TIMEOUT, next.run(request)).await {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(_) => (StatusCode::REQUEST_TIMEOUT, "the request timed out; send it again\n").into_response(),
     }
 }
 
-fn busy(reason: &str) -> Response {
+fn unavailable(reason: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], format!("{reason}\n")).into_response()
 }
 
-async fn records(State(counter): State<Counter>, headers: HeaderMap, body: Bytes) -> Response {
-    let refuse = |reason: &str| (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response();
-    let sender = match sender(&headers) {
-        Ok(None) if counter.numbered => {
-            return refuse(
+async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body: Bytes) -> Response {
+    let reject = |reason: &str| (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response();
+    let sender = match parse_sender(&headers) {
+        Ok(None) if state.numbered => {
+            return reject(
                 "this job accepts only numbered requests; set the `Tepui-Sender` and `Tepui-Number` headers",
             );
         }
         Ok(sender) => sender,
-        Err(reason) => return refuse(reason),
+        Err(reason) => return reject(reason),
     };
     let (block, count) = match block::encode(sender.clone(), &body) {
         Ok(encoded) => encoded,
-        Err(reason) => return refuse(reason),
+        Err(reason) => return reject(reason),
     };
     // An empty request still consumes its sequence number.
     if (count > 0 || sender.is_some())
-        && let Err(reason) = counter.journal.write(block).await
+        && let Err(reason) = state.wal.write(block).await
     {
-        return busy(&reason.to_string());
+        return unavailable(&reason.to_string());
     }
     if headers.contains_key("tepui-fail-point") {
-        fail_point::appended();
+        fail_point::crash_after_append();
     }
-    json(&json!({ "records": count }))
+    json_response(&json!({ "records": count }))
 }
 
 /// Reads the sender name and sequence number from the headers.
-fn sender(headers: &HeaderMap) -> Result<Option<(String, u64)>, &'static str> {
+fn parse_sender(headers: &HeaderMap) -> Result<Option<(String, u64)>, &'static str> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (name, number) = match (text("tepui-sender"), text("tepui-number")) {
         (None, None) => return Ok(None),

@@ -14,80 +14,80 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::MAX_REQUEST_BYTES;
-use super::depot::Current;
-use super::depots::{Depot, Depots};
-use super::shelf::Shelf;
+use super::depot::CurrentWal;
+use super::depots::{WalClient, WalEndpoint};
+use super::shelf::WalStore;
 
 /// Capacity of the queue of requests waiting to be written.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 /// Size in bytes at which a new WAL is started. Only whole WALs can be deleted.
-const FULL: u64 = 64 << 20;
+const MAX_WAL_BYTES: u64 = 64 << 20;
 
 /// Why a request was not persisted. It is not acknowledged and may be sent again.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Busy {
+pub(super) enum WriteError {
     #[error("no other agent accepts a replica: {0}")]
-    NoCopy(String),
+    NoReplica(String),
     #[error("the backlog of {0} bytes has reached `source.max_backlog`")]
-    Full(u64),
+    BacklogFull(u64),
     #[error("failed to write to this agent's disk: {0}")]
     Disk(String),
     #[error("the receiver is shutting down")]
-    Ending,
+    ShuttingDown,
 }
 
-struct Entry {
+struct PendingWrite {
     block: Vec<u8>,
-    written: oneshot::Sender<Result<(), Busy>>,
+    written: oneshot::Sender<Result<(), WriteError>>,
 }
 
 /// Handle for submitting requests to the writer.
 #[derive(Clone)]
-pub(super) struct Journal {
-    entries: mpsc::Sender<Entry>,
+pub(super) struct WalHandle {
+    entries: mpsc::Sender<PendingWrite>,
 }
 
-impl Journal {
+impl WalHandle {
     /// Returns once the block is durable on the required number of disks.
-    pub(super) async fn write(&self, block: Vec<u8>) -> Result<(), Busy> {
+    pub(super) async fn write(&self, block: Vec<u8>) -> Result<(), WriteError> {
         let (written, wait) = oneshot::channel();
-        self.entries.send(Entry { block, written }).await.map_err(|_| Busy::Ending)?;
-        wait.await.map_err(|_| Busy::Ending)?
+        self.entries.send(PendingWrite { block, written }).await.map_err(|_| WriteError::ShuttingDown)?;
+        wait.await.map_err(|_| WriteError::ShuttingDown)?
     }
 }
 
 /// The WAL being written.
-struct Open {
+struct OpenWal {
     name: String,
     size: u64,
-    copy: Option<Depot>,
+    replica: Option<WalEndpoint>,
 }
 
 /// The task that writes queued requests.
-pub(super) struct Writer {
-    shelf: Arc<Shelf>,
-    depots: Depots,
-    current: Current,
+pub(super) struct WalWriter {
+    store: Arc<WalStore>,
+    client: WalClient,
+    current: CurrentWal,
     /// Number of replicas, including the local disk.
     copies: u64,
     max_backlog: u64,
-    entries: mpsc::Receiver<Entry>,
-    log: Option<Open>,
+    entries: mpsc::Receiver<PendingWrite>,
+    log: Option<OpenWal>,
     last_ms: u128,
 }
 
-impl Writer {
+impl WalWriter {
     pub(super) fn new(
-        shelf: &Arc<Shelf>,
-        depots: &Depots,
-        current: &Current,
+        store: &Arc<WalStore>,
+        client: &WalClient,
+        current: &CurrentWal,
         copies: u64,
         max_backlog: u64,
-    ) -> (Self, Journal) {
-        let (sender, entries) = mpsc::channel(QUEUE);
+    ) -> (Self, WalHandle) {
+        let (sender, entries) = mpsc::channel(QUEUE_CAPACITY);
         let writer = Self {
-            shelf: Arc::clone(shelf),
-            depots: depots.clone(),
+            store: Arc::clone(store),
+            client: client.clone(),
             current: Arc::clone(current),
             copies,
             max_backlog,
@@ -95,7 +95,7 @@ impl Writer {
             log: None,
             last_ms: 0,
         };
-        (writer, Journal { entries: sender })
+        (writer, WalHandle { entries: sender })
     }
 
     /// Writes requests until every handle has been dropped.
@@ -114,37 +114,37 @@ impl Writer {
                 let _ = sender.send(written.clone());
             }
         }
-        self.end();
+        self.end_wal();
     }
 
-    async fn write(&mut self, blocks: Bytes) -> Result<(), Busy> {
-        let backlog = self.shelf.bytes();
+    async fn write(&mut self, blocks: Bytes) -> Result<(), WriteError> {
+        let backlog = self.store.bytes();
         if backlog >= self.max_backlog {
             // End the WAL, because only ended WALs can be deleted.
-            self.end();
-            return Err(Busy::Full(backlog));
+            self.end_wal();
+            return Err(WriteError::BacklogFull(backlog));
         }
-        let mut refused = BTreeSet::new();
+        let mut failed_replicas = BTreeSet::new();
         loop {
             if self.log.is_none() {
-                self.begin(&refused).await?;
+                self.start_wal(&failed_replicas).await?;
             }
             let Some(log) = &mut self.log else { continue };
-            match put(&self.shelf, &self.depots, log, &blocks).await {
-                Ok(()) if log.size < FULL => return Ok(()),
+            match append_replicated(&self.store, &self.client, log, &blocks).await {
+                Ok(()) if log.size < MAX_WAL_BYTES => return Ok(()),
                 Ok(()) => {
-                    self.end();
+                    self.end_wal();
                     return Ok(());
                 }
-                Err(fault) => {
-                    warn!(log = log.name, %fault, "WAL write failed; ending this WAL");
-                    let copy = log.copy.as_ref().map(|copy| copy.id.clone());
-                    self.end();
-                    match fault {
+                Err(error) => {
+                    warn!(log = log.name, %error, "WAL write failed; ending this WAL");
+                    let replica = log.replica.as_ref().map(|replica| replica.id.clone());
+                    self.end_wal();
+                    match error {
                         // Try the other replicas, each once.
-                        Fault::Copy(_) => refused.extend(copy),
+                        AppendError::Replica(_) => failed_replicas.extend(replica),
                         // Another replica would not help, and would add a duplicate.
-                        Fault::Own(reason) => return Err(Busy::Disk(reason)),
+                        AppendError::Local(reason) => return Err(WriteError::Disk(reason)),
                     }
                 }
             }
@@ -152,42 +152,43 @@ impl Writer {
     }
 
     /// Starts a WAL, replicated to the first other WAL server that responds.
-    async fn begin(&mut self, refused: &BTreeSet<String>) -> Result<(), Busy> {
-        let mut copy = None;
+    async fn start_wal(&mut self, failed_replicas: &BTreeSet<String>) -> Result<(), WriteError> {
+        let mut replica = None;
         if self.copies > 1 {
-            let known = self.depots.known().map_err(|error| Busy::NoCopy(error.to_string()))?;
-            let mut others: Vec<Depot> = known
+            let endpoints =
+                self.client.endpoints().map_err(|error| WriteError::NoReplica(error.to_string()))?;
+            let mut others: Vec<WalEndpoint> = endpoints
                 .into_iter()
-                .filter(|one| one.id != self.shelf.id() && !refused.contains(&one.id))
+                .filter(|endpoint| endpoint.id != self.store.id() && !failed_replicas.contains(&endpoint.id))
                 .collect();
             // Each writer starts with the disk ID after its own, which spreads the replicas.
-            others.sort_by_key(|one| (one.id.as_str() < self.shelf.id(), one.id.clone()));
+            others.sort_by_key(|endpoint| (endpoint.id.as_str() < self.store.id(), endpoint.id.clone()));
             let mut reason = "no other receiver is running".to_owned();
             for other in others {
-                match self.depots.list(&other).await {
+                match self.client.list(&other).await {
                     Ok(_) => {
-                        copy = Some(other);
+                        replica = Some(other);
                         break;
                     }
                     Err(error) => reason = error.to_string(),
                 }
             }
-            if copy.is_none() {
-                return Err(Busy::NoCopy(reason));
+            if replica.is_none() {
+                return Err(WriteError::NoReplica(reason));
             }
         }
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         self.last_ms = now_ms.max(self.last_ms + 1);
-        let other = copy.as_ref().map_or("alone", |copy| copy.id.as_str());
-        let name = format!("{:013}-{}-{other}", self.last_ms, self.shelf.id());
+        let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
+        let name = format!("{:013}-{}-{other}", self.last_ms, self.store.id());
         info!(log = name, "started a new WAL");
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.clone());
-        self.log = Some(Open { name, size: 0, copy });
+        self.log = Some(OpenWal { name, size: 0, replica });
         Ok(())
     }
 
     /// Ends the WAL. The driver repairs and closes its replicas.
-    fn end(&mut self) {
+    fn end_wal(&mut self) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.log = None;
     }
@@ -195,21 +196,26 @@ impl Writer {
 
 /// Which disk failed, and why.
 #[derive(Debug, thiserror::Error)]
-enum Fault {
+enum AppendError {
     #[error("replica: {0}")]
-    Copy(String),
+    Replica(String),
     #[error("local disk: {0}")]
-    Own(String),
+    Local(String),
 }
 
-async fn put(shelf: &Arc<Shelf>, depots: &Depots, log: &mut Open, blocks: &Bytes) -> Result<(), Fault> {
-    if let Some(copy) = &log.copy {
-        let added = depots.append(copy, &log.name, log.size, blocks.clone()).await;
-        added.map_err(|error| Fault::Copy(error.to_string()))?;
+async fn append_replicated(
+    store: &Arc<WalStore>,
+    client: &WalClient,
+    log: &mut OpenWal,
+    blocks: &Bytes,
+) -> Result<(), AppendError> {
+    if let Some(replica) = &log.replica {
+        let added = client.append(replica, &log.name, log.size, blocks.clone()).await;
+        added.map_err(|error| AppendError::Replica(error.to_string()))?;
     }
-    let (shelf, name, at, own) = (Arc::clone(shelf), log.name.clone(), log.size, blocks.clone());
-    let written = tokio::task::spawn_blocking(move || shelf.append(&name, at, &own)).await;
-    let own = |error: &dyn std::error::Error| Fault::Own(error.to_string());
+    let (store, name, at, own) = (Arc::clone(store), log.name.clone(), log.size, blocks.clone());
+    let written = tokio::task::spawn_blocking(move || store.append(&name, at, &own)).await;
+    let own = |error: &dyn std::error::Error| AppendError::Local(error.to_string());
     written.map_err(|error| own(&error))?.map_err(|error| own(&error))?;
     log.size += blocks.len() as u64;
     Ok(())

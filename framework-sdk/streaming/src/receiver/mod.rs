@@ -5,15 +5,15 @@
 //! and executors read the planned ranges from any replica.
 //!
 //! ```text
-//!  sender ── POST ──▶ http.rs ─▶ journal.rs ── copy ──▶ depot.rs of another agent ─▶ shelf.rs
-//!    ▲                              │                        ▲
-//!    └── 200 ◀── on both disks ─────┴─▶ shelf.rs             └── depots.rs ◀── driver (listing), executors (ranges)
+//!  sender ── POST ──▶ http.rs ─▶ wal_writer.rs ── copy ──▶ wal_server.rs of another agent ─▶ wal_store.rs
+//!    ▲                              │                           ▲
+//!    └── 200 ◀── on both disks ─────┴─▶ wal_store.rs            └── wal_client.rs ◀── driver and executors
 //!
 //! block.rs       WAL block format: one block per request
-//! shelf.rs       WAL store: the WALs on one disk
-//! journal.rs     WAL writer: many requests share one replica write and one fsync
-//! depot.rs       WAL server, for the job's other processes
-//! depots.rs      discovery of WAL servers, and their client
+//! wal_store.rs   WAL store: the WALs on one disk
+//! wal_writer.rs  WAL writer: many requests share one replica write and one fsync
+//! wal_server.rs  WAL server, for the job's other processes
+//! wal_client.rs  discovery of WAL servers, and their client
 //! http.rs tcp.rs ingestion protocols
 //! supervision.rs restarts of failed components
 //! ```
@@ -35,10 +35,10 @@ mod tests;
 
 #[cfg(test)]
 pub(crate) use block::encode;
-pub(crate) use block::{Item, items};
-pub(crate) use depots::{Depot, DepotError, Depots, LogInfo, known};
-pub(crate) use main::receive;
-pub(crate) use supervision::{Directive, Fault, Intensity};
+pub(crate) use block::{WalLine, parse_lines};
+pub(crate) use depots::{WalClient, WalClientError, WalEndpoint, WalInfo, read_endpoints};
+pub(crate) use main::run_receiver;
+pub(crate) use supervision::{ComponentError, RestartDecision, RestartTracker};
 pub use supervision::{OnExhausted, RestartPolicy, Strategy};
 
 /// Maximum size of one request from a sender, in bytes.

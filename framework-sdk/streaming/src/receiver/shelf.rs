@@ -23,21 +23,21 @@ use crate::files::{Disk, FileFault, is_plain_name, remove_if_present};
 
 /// A failed WAL operation.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ShelfError {
+pub(crate) enum WalStoreError {
     #[error("WAL {0} does not exist on this disk")]
-    Unknown(String),
+    NotFound(String),
     #[error("WAL {0} is closed")]
     Closed(String),
-    #[error("WAL {log} has {has} bytes, expected {expected}")]
-    Elsewhere { log: String, has: u64, expected: u64 },
+    #[error("WAL {log} has {actual} bytes, expected {expected}")]
+    SizeMismatch { log: String, actual: u64, expected: u64 },
     #[error("the backlog on this disk has reached `source.max_backlog`")]
-    Full,
+    BacklogFull,
     #[error(transparent)]
     File(#[from] FileFault),
 }
 
 #[derive(Debug)]
-struct Log {
+struct WalFile {
     file: File,
     size: u64,
     closed: bool,
@@ -45,40 +45,40 @@ struct Log {
 
 /// All WALs of one job on one disk.
 #[derive(Debug)]
-pub(crate) struct Shelf {
-    folder: PathBuf,
+pub(crate) struct WalStore {
+    dir: PathBuf,
     id: String,
     disk: Disk,
-    logs: Mutex<BTreeMap<String, Log>>,
+    logs: Mutex<BTreeMap<String, WalFile>>,
     /// Dropping it releases the lock.
     _lock: Flock<File>,
 }
 
-impl Shelf {
-    /// Opens the WALs in `folder` and discards torn writes. Returns `None` if another process holds the lock.
+impl WalStore {
+    /// Opens the WALs in `dir` and discards torn writes. Returns `None` if another process holds the lock.
     ///
     /// # Errors
     /// If the directory cannot be used.
-    pub(crate) fn open(folder: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
-        fs::create_dir_all(folder).map_err(FileFault::io("create directory", folder))?;
-        let path = folder.join("lock");
+    pub(crate) fn open(dir: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
+        fs::create_dir_all(dir).map_err(FileFault::io("create directory", dir))?;
+        let path = dir.join("lock");
         let lock = File::create(&path).map_err(FileFault::io("create", &path))?;
         let lock = match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => lock,
             Err((_, Errno::EWOULDBLOCK)) => return Ok(None),
             Err((_, error)) => return Err(FileFault::io("lock", &path)(error.into())),
         };
-        let id = identity(folder, disk)?;
+        let id = load_or_create_id(dir, disk)?;
         let mut logs = BTreeMap::new();
-        for entry in fs::read_dir(folder).map_err(FileFault::io("read", folder))? {
-            let name = entry.map_err(FileFault::io("read", folder))?.file_name();
+        for entry in fs::read_dir(dir).map_err(FileFault::io("read", dir))? {
+            let name = entry.map_err(FileFault::io("read", dir))?.file_name();
             if name.to_str().is_some_and(|name| name.ends_with(".part")) {
-                remove_if_present(&folder.join(&name))?;
+                remove_if_present(&dir.join(&name))?;
             }
             let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".log")) else { continue };
-            logs.insert(name.to_owned(), open_log(folder, name)?);
+            logs.insert(name.to_owned(), open_log(dir, name)?);
         }
-        Ok(Some(Self { folder: folder.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
+        Ok(Some(Self { dir: dir.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
     }
 
     /// Returns the disk ID.
@@ -100,8 +100,8 @@ impl Shelf {
     ///
     /// # Errors
     /// If the WAL is closed or its size is not `at`. Nothing is appended in that case.
-    pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), ShelfError> {
-        self.add(name, at, blocks, false)
+    pub(crate) fn append(&self, name: &str, at: u64, blocks: &[u8]) -> Result<(), WalStoreError> {
+        self.write_at(name, at, blocks, false)
     }
 
     /// Writes one piece of a full copy of a closed WAL of `size` bytes. The copy replaces any local replica only with
@@ -109,14 +109,14 @@ impl Shelf {
     ///
     /// # Errors
     /// If earlier pieces are missing, or on an I/O error.
-    pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), ShelfError> {
+    pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
         let mut logs = self.lock();
-        let (path, part) = (self.path(name)?, self.folder.join(format!("{name}.part")));
+        let (path, part) = (self.path(name)?, self.dir.join(format!("{name}.part")));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(at == 0).open(&part);
         let file = file.map_err(FileFault::io("create", &part))?;
-        let has = file.metadata().map_err(FileFault::io("read", &part))?.len();
-        if has != at {
-            return Err(ShelfError::Elsewhere { log: name.to_owned(), has, expected: at });
+        let actual = file.metadata().map_err(FileFault::io("read", &part))?.len();
+        if actual != at {
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual, expected: at });
         }
         file.write_all_at(bytes, at).map_err(FileFault::io("write", &part))?;
         if at + (bytes.len() as u64) < size {
@@ -125,8 +125,8 @@ impl Shelf {
         self.disk.sync_file(&file).map_err(FileFault::io("fsync", &part))?;
         self.mark_closed(name)?;
         fs::rename(&part, &path).map_err(FileFault::io("rename", &part))?;
-        self.disk.sync_folder(&self.folder)?;
-        logs.insert(name.to_owned(), Log { file, size, closed: true });
+        self.disk.sync_dir(&self.dir)?;
+        logs.insert(name.to_owned(), WalFile { file, size, closed: true });
         Ok(())
     }
 
@@ -134,27 +134,27 @@ impl Shelf {
     ///
     /// # Errors
     /// If its size is not `at`, or on an I/O error.
-    pub(crate) fn complete(&self, name: &str, at: u64, bytes: &[u8]) -> Result<(), ShelfError> {
-        self.add(name, at, bytes, true)?;
+    pub(crate) fn complete(&self, name: &str, at: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
+        self.write_at(name, at, bytes, true)?;
         self.close(name).map(drop)
     }
 
-    fn add(&self, name: &str, at: u64, blocks: &[u8], closed_too: bool) -> Result<(), ShelfError> {
+    fn write_at(&self, name: &str, at: u64, blocks: &[u8], allow_closed: bool) -> Result<(), WalStoreError> {
         let mut logs = self.lock();
         let path = self.path(name)?;
         if at == 0 && !logs.contains_key(name) {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).open(&path);
             let file = file.map_err(FileFault::io("create", &path))?;
-            self.disk.sync_folder(&self.folder)?;
-            logs.insert(name.to_owned(), Log { file, size: 0, closed: false });
+            self.disk.sync_dir(&self.dir)?;
+            logs.insert(name.to_owned(), WalFile { file, size: 0, closed: false });
         }
-        let log = logs.get_mut(name).ok_or_else(|| ShelfError::Unknown(name.to_owned()))?;
-        if log.closed && !closed_too {
-            return Err(ShelfError::Closed(name.to_owned()));
+        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
+        if log.closed && !allow_closed {
+            return Err(WalStoreError::Closed(name.to_owned()));
         }
         if log.size != at {
-            return Err(ShelfError::Elsewhere { log: name.to_owned(), has: log.size, expected: at });
+            return Err(WalStoreError::SizeMismatch { log: name.to_owned(), actual: log.size, expected: at });
         }
         let written = log.file.write_all_at(blocks, at).and_then(|()| self.disk.sync_file(&log.file));
         if let Err(error) = written {
@@ -171,11 +171,11 @@ impl Shelf {
     ///
     /// # Errors
     /// If the WAL does not exist here, or cannot be read.
-    pub(crate) fn read(&self, name: &str, from: u64, to: u64) -> Result<Vec<u8>, ShelfError> {
+    pub(crate) fn read(&self, name: &str, from: u64, to: u64) -> Result<Vec<u8>, WalStoreError> {
         let (file, size) = {
             let logs = self.lock();
-            let log = logs.get(name).ok_or_else(|| ShelfError::Unknown(name.to_owned()))?;
-            (log.file.try_clone().map_err(FileFault::io("read", &self.folder))?, log.size)
+            let log = logs.get(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
+            (log.file.try_clone().map_err(FileFault::io("read", &self.dir))?, log.size)
         };
         let length = usize::try_from(to.min(size).saturating_sub(from)).unwrap_or(0);
         let mut bytes = vec![0; length];
@@ -187,9 +187,9 @@ impl Shelf {
     ///
     /// # Errors
     /// If the WAL does not exist here, or the `.closed` file cannot be written.
-    pub(crate) fn close(&self, name: &str) -> Result<u64, ShelfError> {
+    pub(crate) fn close(&self, name: &str) -> Result<u64, WalStoreError> {
         let mut logs = self.lock();
-        let log = logs.get_mut(name).ok_or_else(|| ShelfError::Unknown(name.to_owned()))?;
+        let log = logs.get_mut(name).ok_or_else(|| WalStoreError::NotFound(name.to_owned()))?;
         if !log.closed {
             self.mark_closed(name)?;
             log.closed = true;
@@ -198,41 +198,41 @@ impl Shelf {
     }
 
     fn mark_closed(&self, name: &str) -> Result<(), FileFault> {
-        let path = self.folder.join(format!("{name}.closed"));
+        let path = self.dir.join(format!("{name}.closed"));
         let file = File::create(&path).map_err(FileFault::io("create", &path))?;
         self.disk.sync_file(&file).map_err(FileFault::io("fsync", &path))?;
-        self.disk.sync_folder(&self.folder)
+        self.disk.sync_dir(&self.dir)
     }
 
     /// Deletes a WAL that has been consumed.
     ///
     /// # Errors
     /// If its files cannot be removed.
-    pub(crate) fn forget(&self, name: &str) -> Result<(), ShelfError> {
+    pub(crate) fn delete(&self, name: &str) -> Result<(), WalStoreError> {
         let path = self.path(name)?;
         let mut logs = self.lock();
         if logs.remove(name).is_some() {
             // Remove the `.closed` file last. Otherwise a crash could leave the WAL writable again.
             remove_if_present(&path)?;
-            remove_if_present(&self.folder.join(format!("{name}.closed")))?;
+            remove_if_present(&self.dir.join(format!("{name}.closed")))?;
         }
         Ok(())
     }
 
-    fn path(&self, name: &str) -> Result<PathBuf, ShelfError> {
+    fn path(&self, name: &str) -> Result<PathBuf, WalStoreError> {
         if !is_plain_name(name) {
-            return Err(ShelfError::Unknown(name.to_owned()));
+            return Err(WalStoreError::NotFound(name.to_owned()));
         }
-        Ok(self.folder.join(format!("{name}.log")))
+        Ok(self.dir.join(format!("{name}.log")))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Log>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, WalFile>> {
         self.logs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn identity(folder: &Path, disk: Disk) -> Result<String, FileFault> {
-    let path = folder.join("id");
+fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
+    let path = dir.join("id");
     match fs::read_to_string(&path) {
         Ok(id) if id.len() == 12 => return Ok(id),
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -247,64 +247,67 @@ fn identity(folder: &Path, disk: Disk) -> Result<String, FileFault> {
         disk.sync_file(&File::open(&path)?)
     };
     write().map_err(FileFault::io("write", &path))?;
-    disk.sync_folder(folder)?;
+    disk.sync_dir(dir)?;
     Ok(id)
 }
 
-fn open_log(folder: &Path, name: &str) -> Result<Log, FileFault> {
-    let path = folder.join(format!("{name}.log"));
+fn open_log(dir: &Path, name: &str) -> Result<WalFile, FileFault> {
+    let path = dir.join(format!("{name}.log"));
     let file = OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::io("open", &path))?;
     let bytes = fs::read(&path).map_err(FileFault::io("read", &path))?;
-    let size = block::whole(&bytes) as u64;
+    let size = block::valid_prefix_len(&bytes) as u64;
     if size < bytes.len() as u64 {
         file.set_len(size).map_err(FileFault::io("truncate", &path))?;
     }
-    Ok(Log { file, size, closed: folder.join(format!("{name}.closed")).exists() })
+    Ok(WalFile { file, size, closed: dir.join(format!("{name}.closed")).exists() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn open(folder: &Path) -> Shelf {
-        Shelf::open(folder, Disk::VOLATILE).unwrap().expect("the lock is free")
+    fn open(dir: &Path) -> WalStore {
+        WalStore::open(dir, Disk::VOLATILE).unwrap().expect("the lock is free")
     }
 
     #[test]
     fn wals_are_recovered_up_to_the_last_complete_block() {
-        let folder = tempfile::tempdir().unwrap();
-        let shelf = open(folder.path());
-        let (id, block) = (shelf.id().to_owned(), block::encode(None, b"a\nb").unwrap().0);
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        let (id, block) = (store.id().to_owned(), block::encode(None, b"a\nb").unwrap().0);
         let size = block.len() as u64;
-        assert!(Shelf::open(folder.path(), Disk::VOLATILE).unwrap().is_none(), "one process at a time");
-        shelf.append("x", 0, &block).unwrap();
-        shelf.append("x", size, &block).unwrap();
-        assert!(matches!(shelf.append("x", size, &block), Err(ShelfError::Elsewhere { .. })));
-        assert!(matches!(shelf.append("../x", 0, &block), Err(ShelfError::Unknown(_))));
-        drop(shelf);
-        let file = OpenOptions::new().write(true).open(folder.path().join("x.log")).unwrap();
+        assert!(WalStore::open(dir.path(), Disk::VOLATILE).unwrap().is_none(), "one process at a time");
+        store.append("x", 0, &block).unwrap();
+        store.append("x", size, &block).unwrap();
+        assert!(matches!(store.append("x", size, &block), Err(WalStoreError::SizeMismatch { .. })));
+        assert!(matches!(store.append("../x", 0, &block), Err(WalStoreError::NotFound(_))));
+        drop(store);
+        let file = OpenOptions::new().write(true).open(dir.path().join("x.log")).unwrap();
         file.set_len(2 * size - 1).unwrap();
 
-        let shelf = open(folder.path());
-        assert_eq!((shelf.id(), shelf.bytes()), (id.as_str(), size));
-        assert_eq!(shelf.read("x", size - 2, 99).unwrap(), b"b\n");
-        assert_eq!(shelf.close("x").unwrap(), size);
-        drop(shelf);
+        let store = open(dir.path());
+        assert_eq!((store.id(), store.bytes()), (id.as_str(), size));
+        assert_eq!(store.read("x", size - 2, 99).unwrap(), b"b\n");
+        assert_eq!(store.close("x").unwrap(), size);
+        drop(store);
 
-        let shelf = open(folder.path());
-        assert!(matches!(shelf.append("x", size, &block), Err(ShelfError::Closed(_))));
-        assert!(shelf.complete("x", 0, &block).is_err());
-        shelf.complete("x", size, &block).unwrap();
-        shelf.copy("y", 0, size, &block[..5]).unwrap();
-        assert!(matches!(shelf.read("y", 0, 1), Err(ShelfError::Unknown(_))), "a partial copy is invisible");
-        assert!(matches!(shelf.copy("y", 6, size, &block[6..]), Err(ShelfError::Elsewhere { .. })));
-        shelf.copy("y", 5, size, &block[5..]).unwrap();
-        assert!(matches!(shelf.append("y", size, &block), Err(ShelfError::Closed(_))));
-        assert_eq!(shelf.list(), [("x".to_owned(), 2 * size, true), ("y".to_owned(), size, true)]);
-        shelf.forget("y").unwrap();
-        shelf.forget("x").unwrap();
-        shelf.forget("x").unwrap();
-        assert!(matches!(shelf.read("x", 0, 1), Err(ShelfError::Unknown(_))));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "id and lock");
+        let store = open(dir.path());
+        assert!(matches!(store.append("x", size, &block), Err(WalStoreError::Closed(_))));
+        assert!(store.complete("x", 0, &block).is_err());
+        store.complete("x", size, &block).unwrap();
+        store.copy("y", 0, size, &block[..5]).unwrap();
+        assert!(
+            matches!(store.read("y", 0, 1), Err(WalStoreError::NotFound(_))),
+            "a partial copy is invisible"
+        );
+        assert!(matches!(store.copy("y", 6, size, &block[6..]), Err(WalStoreError::SizeMismatch { .. })));
+        store.copy("y", 5, size, &block[5..]).unwrap();
+        assert!(matches!(store.append("y", size, &block), Err(WalStoreError::Closed(_))));
+        assert_eq!(store.list(), [("x".to_owned(), 2 * size, true), ("y".to_owned(), size, true)]);
+        store.delete("y").unwrap();
+        store.delete("x").unwrap();
+        store.delete("x").unwrap();
+        assert!(matches!(store.read("x", 0, 1), Err(WalStoreError::NotFound(_))));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "id and lock");
     }
 }

@@ -14,24 +14,24 @@ use tracing::{debug, info};
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
-use super::journal::{Busy, Journal};
+use super::journal::{WalHandle, WriteError};
 
 /// Maximum number of concurrent senders. Further ones wait in the listen backlog.
 const MAX_SENDERS: usize = 64;
 /// Idle timeout of a sender's connection.
-const SILENCE: Duration = Duration::from_secs(10 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Accepts senders for as long as it is polled.
-pub(super) async fn serve(listener: &TcpListener, journal: &Journal) -> std::io::Error {
+pub(super) async fn serve(listener: &TcpListener, wal: &WalHandle) -> std::io::Error {
     let mut senders = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if senders.len() < MAX_SENDERS => match accepted {
                 Ok((stream, peer)) => {
-                    let journal = journal.clone();
+                    let wal = wal.clone();
                     senders.spawn(async move {
-                        let end = listen(stream, &journal).await;
-                        info!(%peer, ?end, "sender disconnected");
+                        let result = serve_connection(stream, &wal).await;
+                        info!(%peer, ?result, "sender disconnected");
                     });
                 }
                 Err(error) => return error,
@@ -43,21 +43,21 @@ pub(super) async fn serve(listener: &TcpListener, journal: &Journal) -> std::io:
     }
 }
 
-async fn listen(mut stream: TcpStream, journal: &Journal) -> std::io::Result<u64> {
-    let (mut heard, mut written) = (Vec::new(), 0u64);
+async fn serve_connection(mut stream: TcpStream, wal: &WalHandle) -> std::io::Result<u64> {
+    let (mut buffer, mut written) = (Vec::new(), 0u64);
     loop {
         // A sender whose host died never closes the connection.
-        let Ok(read) = timeout(SILENCE, stream.read_buf(&mut heard)).await else { return Ok(written) };
-        let ended = read? == 0;
+        let Ok(read) = timeout(IDLE_TIMEOUT, stream.read_buf(&mut buffer)).await else { return Ok(written) };
+        let at_eof = read? == 0;
         // A last line without a newline may be an incomplete record.
-        let whole = heard.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        if whole > 0 {
-            let rest = heard.split_off(whole);
-            let lines = std::mem::replace(&mut heard, rest);
+        let complete_len = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |result| result + 1);
+        if complete_len > 0 {
+            let rest = buffer.split_off(complete_len);
+            let lines = std::mem::replace(&mut buffer, rest);
             match block::encode(None, &lines) {
                 Ok((block, records)) => {
                     if records > 0 {
-                        write(journal, block).await;
+                        write_with_retries(wal, block).await;
                     }
                     written += u64::from(records);
                     stream.write_all(format!("{written}\n").as_bytes()).await?;
@@ -68,10 +68,10 @@ async fn listen(mut stream: TcpStream, journal: &Journal) -> std::io::Result<u64
                 }
             }
         }
-        if ended {
+        if at_eof {
             return Ok(written);
         }
-        if heard.len() > MAX_REQUEST_BYTES {
+        if buffer.len() > MAX_REQUEST_BYTES {
             stream.write_all(b"error: a record is too long\n").await?;
             return Ok(written);
         }
@@ -79,12 +79,12 @@ async fn listen(mut stream: TcpStream, journal: &Journal) -> std::io::Result<u64
 }
 
 /// Retries until the block is persisted. The socket is not read meanwhile, which applies back-pressure to the sender.
-async fn write(journal: &Journal, block: Vec<u8>) {
+async fn write_with_retries(wal: &WalHandle, block: Vec<u8>) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     loop {
-        match journal.write(block.clone()).await {
+        match wal.write(block.clone()).await {
             Ok(()) => return,
-            Err(Busy::Ending) => std::future::pending().await,
+            Err(WriteError::ShuttingDown) => std::future::pending().await,
             Err(reason) => debug!(%reason, "write failed; applying back-pressure to the sender"),
         }
         tokio::time::sleep(backoff.next(rand::random())).await;

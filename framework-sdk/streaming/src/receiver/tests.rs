@@ -15,21 +15,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Depots, receive};
-use crate::driver::{Engine, NoProbe, Setup};
-use crate::environment::Orders;
+use super::{WalClient, run_receiver};
+use crate::driver::{Engine, EngineSetup, NoProbe};
+use crate::environment::DriverOptions;
 use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::local::{LocalSlots, MemoryRegister, published_files};
 use crate::register::{Register, RegisterStore};
 use crate::wire::auth::JobKey;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const AGENTS: [&str; 3] = ["a1", "a2", "a3"];
 
 /// A job with running receivers, and a driver that the test starts and stops.
-struct World {
-    folder: TempDir,
+struct Fixture {
+    dir: TempDir,
     job: Job,
     register: MemoryRegister,
     http: reqwest::Client,
@@ -37,10 +37,10 @@ struct World {
     agents: BTreeMap<&'static str, Runtime>,
 }
 
-impl World {
+impl Fixture {
     fn new(source: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().display();
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().display();
         let text = format!(
             "name = 'r'\nslots = 3\n[source]\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\n{source}\n\
              columns = [{{ name = 'sender' }}, {{ name = 'n', type = 'int' }}]\n\
@@ -48,7 +48,7 @@ impl World {
              [batch]\ninterval_ms = 20\nmax_records = 50\n[backpressure]\nenabled = false\n"
         );
         let job = Job::from_toml_str(&text).unwrap();
-        JobKey::load_or_create(&job.checkpoint.place()).unwrap();
+        JobKey::load_or_create(&job.checkpoint.location()).unwrap();
         tepui_sdk::transport::install_crypto();
         let http = reqwest::Client::builder()
             .tls_certs_only([])
@@ -56,7 +56,7 @@ impl World {
             .timeout(Duration::from_secs(5))
             .build()
             .unwrap();
-        Self { folder, job, register: MemoryRegister::default(), http, agents: BTreeMap::new() }
+        Self { dir, job, register: MemoryRegister::default(), http, agents: BTreeMap::new() }
     }
 
     fn start(&mut self, agent: &'static str) {
@@ -67,8 +67,8 @@ impl World {
             let Input::Received(receiver) = &job.source.input else {
                 unreachable!("the job has a receiver source")
             };
-            let own = std::net::Ipv4Addr::LOCALHOST.into();
-            panic!("{agent}: {}", receive(&job, receiver, agent, own, Disk::VOLATILE).await);
+            let own_ip = std::net::Ipv4Addr::LOCALHOST.into();
+            panic!("{agent}: {}", run_receiver(&job, receiver, agent, own_ip, Disk::VOLATILE).await);
         });
         self.agents.insert(agent, runtime);
     }
@@ -77,14 +77,14 @@ impl World {
         self.agents.remove(agent).unwrap().shutdown_background();
     }
 
-    fn disk(&self, agent: &str) -> PathBuf {
-        self.folder.path().join(agent).join("r")
+    fn wal_dir(&self, agent: &str) -> PathBuf {
+        self.dir.path().join(agent).join("r")
     }
 
-    /// Runs one driver generation until it has processed `records` records or `at_most` has elapsed.
-    async fn drive(&self, records: u64, at_most: Duration) -> u64 {
+    /// Runs one driver generation until it has processed `records` records or `timeout` has elapsed.
+    async fn run_driver(&self, records: u64, timeout: Duration) -> u64 {
         let generation = self.register.next_generation();
-        let mut engine = Engine::new(Setup {
+        let mut engine = Engine::new(EngineSetup {
             job: self.job.clone(),
             store: self.register.writer(generation),
             slots: LocalSlots::new(&self.job, Disk::VOLATILE, NoProbe),
@@ -92,19 +92,19 @@ impl World {
             disk: Disk::VOLATILE,
             generation,
             address: None,
-            orders: Orders::default(),
+            options: DriverOptions::default(),
         });
         engine.claim().await.unwrap();
         let processed = async {
             // A committed batch may not be published yet.
-            let is_through = |register: Register| register.totals.records >= records && register.published;
-            while !is_through(self.committed().await) {
+            let is_done = |register: Register| register.totals.records >= records && register.published;
+            while !is_done(self.committed().await) {
                 sleep(Duration::from_millis(20)).await;
             }
         };
         tokio::select! {
-            end = engine.run() => panic!("{end:?}"),
-            () = sleep(at_most) => {}
+            result = engine.run() => panic!("{result:?}"),
+            () = sleep(timeout) => {}
             () = processed => {}
         }
         self.committed().await.totals.records
@@ -116,15 +116,19 @@ impl World {
     }
 
     /// Sends one record to this agent's receiver, retrying until it is acknowledged.
-    async fn tell(&self, agent: &str, n: u64) {
-        let deadline = Instant::now() + PATIENCE;
+    async fn send_record(&self, agent: &str, n: u64) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let known = Depots::new(&self.job).unwrap().known().unwrap();
-            if let Some(door) = known.into_iter().find(|one| one.agent == agent).and_then(|one| one.listens) {
-                let request = self.http.post(format!("http://{door}/records"));
+            let endpoints = WalClient::new(&self.job).unwrap().endpoints().unwrap();
+            if let Some(address) = endpoints
+                .into_iter()
+                .find(|endpoint| endpoint.agent == agent)
+                .and_then(|endpoint| endpoint.listens)
+            {
+                let request = self.http.post(format!("http://{address}/records"));
                 let request = request.header("tepui-sender", agent).header("tepui-number", 1);
-                let answer = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
-                if answer.is_ok_and(|answer| answer.status().is_success()) {
+                let response = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
+                if response.is_ok_and(|response| response.status().is_success()) {
                     return;
                 }
             }
@@ -145,7 +149,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
         for runtime in std::mem::take(&mut self.agents).into_values() {
             runtime.shutdown_background();
@@ -154,42 +158,48 @@ impl Drop for World {
 }
 
 /// Returns the current ingestion addresses.
-fn doors(job: &Job) -> Vec<String> {
-    let known = Depots::new(job).unwrap().known().unwrap();
-    known.into_iter().filter_map(|depot| depot.listens).collect()
+fn listen_addresses(job: &Job) -> Vec<String> {
+    let endpoints = WalClient::new(job).unwrap().endpoints().unwrap();
+    endpoints.into_iter().filter_map(|endpoint| endpoint.listens).collect()
 }
 
-async fn door(job: &Job) -> String {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_for_address(job: &Job) -> String {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(door) = doors(job).pop() {
-            return door;
+        if let Some(address) = listen_addresses(job).pop() {
+            return address;
         }
         assert!(Instant::now() < deadline, "no receiver is listening");
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Sends requests in sequence, retrying each until it is acknowledged: at least 100, and more until `enough` is
+/// Sends requests in sequence, retrying each until it is acknowledged: at least 100, and more until `stop` is
 /// canceled. Returns the number of records sent.
-async fn send(job: Job, http: reqwest::Client, name: String, enough: CancellationToken, seed: u64) -> u64 {
-    let mut random = StdRng::seed_from_u64(seed);
+async fn run_sender(
+    job: Job,
+    http: reqwest::Client,
+    name: String,
+    stop: CancellationToken,
+    seed: u64,
+) -> u64 {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut sent = 0;
-    for number in (1u64..).take_while(|number| *number <= 100 || !enough.is_cancelled()) {
-        let count = random.random_range(0..6);
+    for number in (1u64..).take_while(|number| *number <= 100 || !stop.is_cancelled()) {
+        let count = rng.random_range(0..6);
         let body: String =
             (0..count).map(|i| format!("{{\"sender\":\"{name}\",\"n\":{}}}\n", sent + i)).collect();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             assert!(Instant::now() < deadline, "request {number} of {name} was not acknowledged");
-            let doors = doors(&job);
-            if let Some(door) = doors.get(random.random_range(0..doors.len().max(1))) {
-                let request = http.post(format!("http://{door}/records")).body(body.clone());
+            let addresses = listen_addresses(&job);
+            if let Some(address) = addresses.get(rng.random_range(0..addresses.len().max(1))) {
+                let request = http.post(format!("http://{address}/records")).body(body.clone());
                 let request = request.header("tepui-sender", &name).header("tepui-number", number);
                 // A sender that times out does not know whether its request was stored.
-                let wait = Duration::from_millis(random.random_range(1..300));
-                if let Ok(Ok(answer)) = timeout(wait, request.send()).await
-                    && answer.status().is_success()
+                let wait = Duration::from_millis(rng.random_range(1..300));
+                if let Ok(Ok(response)) = timeout(wait, request.send()).await
+                    && response.status().is_success()
                 {
                     break;
                 }
@@ -203,146 +213,156 @@ async fn send(job: Job, http: reqwest::Client, name: String, enough: Cancellatio
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_record_counts_once_when_agents_die() {
-    let mut world = World::new("kind = 'http'\nnumbered = true");
+    let mut fixture = Fixture::new("kind = 'http'\nnumbered = true");
     for agent in AGENTS {
-        world.start(agent);
+        fixture.start(agent);
     }
-    let (mut senders, enough) = (JoinSet::new(), CancellationToken::new());
+    let (mut senders, stop) = (JoinSet::new(), CancellationToken::new());
     for seed in 0..4 {
-        senders.spawn(send(world.job.clone(), world.http.clone(), format!("s{seed}"), enough.clone(), seed));
+        senders.spawn(run_sender(
+            fixture.job.clone(),
+            fixture.http.clone(),
+            format!("s{seed}"),
+            stop.clone(),
+            seed,
+        ));
     }
-    let mut random = StdRng::seed_from_u64(7);
+    let mut rng = StdRng::seed_from_u64(7);
     let mut kills = 0;
     let mut sent = 0;
     while !senders.is_empty() {
         while let Some(done) = senders.try_join_next() {
             sent += done.unwrap();
         }
-        world.drive(u64::MAX, Duration::from_millis(random.random_range(50..400))).await;
-        let agent = AGENTS[random.random_range(0..3)];
-        world.kill(agent);
+        fixture.run_driver(u64::MAX, Duration::from_millis(rng.random_range(50..400))).await;
+        let agent = AGENTS[rng.random_range(0..3)];
+        fixture.kill(agent);
         kills += 1;
         // At least five kills happen while senders are active, however fast the machine is.
         if kills == 5 {
-            enough.cancel();
+            stop.cancel();
         }
-        sleep(Duration::from_millis(random.random_range(0..100))).await;
+        sleep(Duration::from_millis(rng.random_range(0..100))).await;
         if agent == "a3" {
             // Its data has a replica elsewhere. No other agent may lose its disk before that data is processed.
-            let disk = world.disk(agent);
-            let deadline = Instant::now() + PATIENCE;
+            let disk = fixture.wal_dir(agent);
+            let deadline = Instant::now() + TIMEOUT;
             while disk.exists() && std::fs::remove_dir_all(&disk).is_err() {
                 assert!(Instant::now() < deadline);
                 sleep(Duration::from_millis(5)).await;
             }
         }
-        world.start(agent);
+        fixture.start(agent);
     }
-    assert_eq!(world.drive(sent, PATIENCE).await, sent, "after {kills} kills");
-    let output = world.output();
+    assert_eq!(fixture.run_driver(sent, TIMEOUT).await, sent, "after {kills} kills");
+    let output = fixture.output();
     assert!(output.values().all(|count| *count == 1), "twice: {output:?}");
     assert_eq!(output.len() as u64, sent);
     assert!(kills > 3, "{kills} kills");
-    assert_eq!(crate::source::received::numbers(&world.committed().await.committed.position).len(), 4);
+    assert_eq!(
+        crate::source::received::sequence_numbers(&fixture.committed().await.committed.position).len(),
+        4
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_on_unreachable_agents_do_not_become_late() {
-    for away in [&["a1"][..], &["a1", "a2"]] {
-        let mut world =
-            World::new("kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms' }");
+    for unreachable in [&["a1"][..], &["a1", "a2"]] {
+        let mut fixture =
+            Fixture::new("kind = 'http'\nnumbered = true\nevent_time = { column = 'n', format = 'unix_ms' }");
         let counted = "[window]\nsize = '10ms'\n[aggregate]\nkeys = ['sender']\nvalues = [{ function = 'count', as = 'all' }]";
-        world.job = Job::from_toml_str(&format!("{}\n{counted}", world.job.as_toml())).unwrap();
-        ["a1", "a2"].into_iter().for_each(|agent| world.start(agent));
-        world.tell("a1", 5).await;
-        away.iter().for_each(|agent| world.kill(agent));
-        ["a3", "a4"].into_iter().for_each(|agent| world.start(agent));
-        world.tell("a3", 1_000).await;
-        world.drive(1, PATIENCE).await;
-        away.iter().for_each(|agent| world.start(agent));
-        assert_eq!(world.drive(2, PATIENCE).await, 2);
-        assert_eq!(world.committed().await.totals.dropped_late, 0, "without {away:?}");
-        let deadline = Instant::now() + PATIENCE;
-        while world.output().is_empty() {
-            assert!(Instant::now() < deadline, "the watermark still waits for {away:?}");
-            world.drive(u64::MAX, Duration::from_millis(500)).await;
+        fixture.job = Job::from_toml_str(&format!("{}\n{counted}", fixture.job.as_toml())).unwrap();
+        ["a1", "a2"].into_iter().for_each(|agent| fixture.start(agent));
+        fixture.send_record("a1", 5).await;
+        unreachable.iter().for_each(|agent| fixture.kill(agent));
+        ["a3", "a4"].into_iter().for_each(|agent| fixture.start(agent));
+        fixture.send_record("a3", 1_000).await;
+        fixture.run_driver(1, TIMEOUT).await;
+        unreachable.iter().for_each(|agent| fixture.start(agent));
+        assert_eq!(fixture.run_driver(2, TIMEOUT).await, 2);
+        assert_eq!(fixture.committed().await.totals.dropped_late, 0, "without {unreachable:?}");
+        let deadline = Instant::now() + TIMEOUT;
+        while fixture.output().is_empty() {
+            assert!(Instant::now() < deadline, "the watermark still waits for {unreachable:?}");
+            fixture.run_driver(u64::MAX, Duration::from_millis(500)).await;
         }
-        let rows: Vec<String> = world.output().into_keys().collect();
+        let rows: Vec<String> = fixture.output().into_keys().collect();
         assert!(matches!(&rows[..], [row] if row.ends_with("-a1-1")), "{rows:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreplicated_invalid_and_unauthenticated_requests_are_rejected() {
-    let mut world = World::new("kind = 'http'");
-    world.start("a1");
-    let door = door(&world.job).await;
-    let http = world.http.clone();
+    let mut fixture = Fixture::new("kind = 'http'");
+    fixture.start("a1");
+    let address = wait_for_address(&fixture.job).await;
+    let http = fixture.http.clone();
     let post = |path: &str, headers: &[(&'static str, &str)], body: &str| {
-        let mut request = http.post(format!("http://{door}{path}")).body(body.to_owned());
+        let mut request = http.post(format!("http://{address}{path}")).body(body.to_owned());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         async move {
-            let answer = request.send().await.unwrap();
-            (answer.status().as_u16(), answer.text().await.unwrap())
+            let response = request.send().await.unwrap();
+            (response.status().as_u16(), response.text().await.unwrap())
         }
     };
     let record = "{\"sender\":\"x\",\"n\":1}\n";
     let (status, text) = post("/records", &[], record).await;
     assert!(status == 503 && text.contains("no other agent accepts a replica"), "{status} {text}");
-    for (headers, body, word) in [
+    for (headers, body, expected) in [
         (&[("tepui-sender", "x")][..], record, "must be set together"),
         (&[("tepui-sender", "x/y"), ("tepui-number", "1")], record, "Tepui-Sender"),
         (&[("tepui-sender", "x"), ("tepui-number", "0")], record, "Tepui-Number"),
         (&[], "\x01", "byte 0x01"),
     ] {
         let (status, text) = post("/records", headers, body).await;
-        assert!(status == 400 && text.contains(word), "{status} {text}");
+        assert!(status == 400 && text.contains(expected), "{status} {text}");
     }
     assert_eq!(post("/records", &[], &"x".repeat(super::MAX_REQUEST_BYTES + 1)).await.0, 413);
 
-    world.start("a2");
-    let deadline = Instant::now() + PATIENCE;
+    fixture.start("a2");
+    let deadline = Instant::now() + TIMEOUT;
     while post("/records", &[], record).await.0 != 200 {
         assert!(Instant::now() < deadline, "no agent accepts replicas");
         sleep(Duration::from_millis(20)).await;
     }
     for agent in ["a1", "a2"] {
-        let logs = std::fs::read_dir(world.disk(agent)).unwrap().filter_map(Result::ok);
+        let logs = std::fs::read_dir(fixture.wal_dir(agent)).unwrap().filter_map(Result::ok);
         let with = logs.filter(|file| std::fs::read(file.path()).unwrap().ends_with(record.as_bytes()));
         assert_eq!(with.count(), 1, "{agent}");
     }
-    let known = Depots::new(&world.job).unwrap().known().unwrap();
-    for path in [format!("/{}/logs", known[0].id), "/other/logs".to_owned()] {
-        let answer = world.http.get(format!("http://{}{path}", known[0].address)).send().await.unwrap();
-        assert_eq!(answer.status().as_u16(), 401);
+    let endpoints = WalClient::new(&fixture.job).unwrap().endpoints().unwrap();
+    for path in [format!("/{}/logs", endpoints[0].id), "/other/logs".to_owned()] {
+        let response =
+            fixture.http.get(format!("http://{}{path}", endpoints[0].address)).send().await.unwrap();
+        assert_eq!(response.status().as_u16(), 401);
     }
-    assert_eq!(world.drive(1, PATIENCE).await, 1);
+    assert_eq!(fixture.run_driver(1, TIMEOUT).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tcp_lines_are_acknowledged_with_a_running_count() {
-    let mut world = World::new("kind = 'tcp'\ncopies = 1\nformat = 'csv'");
-    world.start("a1");
-    let mut stream = TcpStream::connect(door(&world.job).await).await.unwrap();
+    let mut fixture = Fixture::new("kind = 'tcp'\ncopies = 1\nformat = 'csv'");
+    fixture.start("a1");
+    let mut stream = TcpStream::connect(wait_for_address(&fixture.job).await).await.unwrap();
     stream.write_all(b"x,1\nx,2\nx,").await.unwrap();
     let mut counted = Vec::new();
     while !counted.ends_with(b"2\n") {
-        assert!(timeout(PATIENCE, stream.read_buf(&mut counted)).await.unwrap().unwrap() > 0);
+        assert!(timeout(TIMEOUT, stream.read_buf(&mut counted)).await.unwrap().unwrap() > 0);
     }
     stream.write_all(b"3\n").await.unwrap();
     while !counted.ends_with(b"3\n") {
-        assert!(timeout(PATIENCE, stream.read_buf(&mut counted)).await.unwrap().unwrap() > 0);
+        assert!(timeout(TIMEOUT, stream.read_buf(&mut counted)).await.unwrap().unwrap() > 0);
     }
-    assert_eq!(world.drive(3, PATIENCE).await, 3);
-    assert_eq!(world.output().into_keys().collect::<Vec<_>>(), ["x-1", "x-2", "x-3"]);
+    assert_eq!(fixture.run_driver(3, TIMEOUT).await, 3);
+    assert_eq!(fixture.output().into_keys().collect::<Vec<_>>(), ["x-1", "x-2", "x-3"]);
     // After its writer has exited, a fully read WAL is deleted when the next records arrive.
-    world.kill("a1");
-    world.start("a1");
-    let deadline = Instant::now() + PATIENCE;
+    fixture.kill("a1");
+    fixture.start("a1");
+    let deadline = Instant::now() + TIMEOUT;
     let mut sent = 3;
-    while std::fs::read_dir(world.disk("a1"))
+    while std::fs::read_dir(fixture.wal_dir("a1"))
         .unwrap()
         .filter_map(Result::ok)
         .filter(|file| file.path().extension().is_some_and(|e| e == "log"))
@@ -351,11 +371,11 @@ async fn tcp_lines_are_acknowledged_with_a_running_count() {
         || sent < 5
     {
         assert!(Instant::now() < deadline, "the old WAL was not deleted");
-        if let Ok(mut stream) = TcpStream::connect(door(&world.job).await).await {
+        if let Ok(mut stream) = TcpStream::connect(wait_for_address(&fixture.job).await).await {
             sent += 1;
             stream.write_all(format!("x,{sent}\n").as_bytes()).await.unwrap();
             let _ = timeout(Duration::from_secs(5), stream.read_u8()).await;
         }
-        world.drive(u64::MAX, Duration::from_millis(200)).await;
+        fixture.run_driver(u64::MAX, Duration::from_millis(200)).await;
     }
 }

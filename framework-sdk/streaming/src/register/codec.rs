@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::document::Register;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::place::Place;
+use crate::place::StorageLocation;
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state.
 pub const FORMAT: u32 = 2;
@@ -33,11 +33,11 @@ pub enum CodecError {
     Part(#[from] FileFault),
 }
 
-/// Encodes a register. `spill_name` returns a new file name in `folder` for each spilled part.
+/// Encodes a register. `spill_name` returns a new file name in `dir` for each spilled part.
 pub(crate) fn encode(
     register: &Register,
     disk: Disk,
-    folder: &Place,
+    dir: &StorageLocation,
     mut spill_name: impl FnMut() -> String,
 ) -> Result<Vec<u8>, CodecError> {
     let mut bytes = serde_json::to_vec(register)?;
@@ -52,7 +52,7 @@ pub(crate) fn encode(
         }
         let Some(part) = value.pointer_mut(pointer).filter(|part| !part.is_null()) else { continue };
         let content = serde_json::to_vec(part)?;
-        let reference = disk.write_new(folder, &spill_name(), &content)?;
+        let reference = disk.write_new(dir, &spill_name(), &content)?;
         *part = serde_json::json!({ FILE_KEY: reference });
         bytes = serde_json::to_vec(&value)?;
     }
@@ -60,7 +60,7 @@ pub(crate) fn encode(
 }
 
 /// Decodes a register and loads its spilled parts.
-pub(crate) fn decode(bytes: &[u8], folder: &Place) -> Result<Register, CodecError> {
+pub(crate) fn decode(bytes: &[u8], dir: &StorageLocation) -> Result<Register, CodecError> {
     let mut value: Value = serde_json::from_slice(bytes)?;
     let found = value.get("format").and_then(Value::as_u64).unwrap_or(0);
     if !(1..=u64::from(FORMAT)).contains(&found) {
@@ -70,7 +70,7 @@ pub(crate) fn decode(bytes: &[u8], folder: &Place) -> Result<Register, CodecErro
         let Some(part) = value.pointer_mut(pointer) else { continue };
         let Some(reference) = part.get(FILE_KEY) else { continue };
         let reference: FileRef = serde_json::from_value(reference.clone())?;
-        *part = serde_json::from_slice(&read_verified(folder, &reference)?)?;
+        *part = serde_json::from_slice(&read_verified(dir, &reference)?)?;
     }
     Ok(Register { format: FORMAT, ..serde_json::from_value(value)? })
 }
@@ -88,7 +88,7 @@ mod tests {
              [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n",
         )
         .unwrap();
-        let mut register = Register::begin(&job);
+        let mut register = Register::initial(&job);
         let at = FilePosition { offset: 1, records: 2, size: 3, done: true, event_ms: None };
         let position: Position = (0..files).map(|n| (format!("file-{n:06}.csv"), at.clone())).collect();
         let range = |n| Range { file: format!("file-{n:06}.csv"), start: 0, end: 1, records: 1, crc: 7 };
@@ -106,23 +106,28 @@ mod tests {
 
     #[test]
     fn large_parts_are_spilled_to_files_and_restored() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for (files, spilled) in [(3, 0), (5000, 1)] {
             let register = register(files);
             let mut count = 0;
-            let bytes = encode(&register, Disk::VOLATILE, &Place::local(folder.path()), || {
+            let bytes = encode(&register, Disk::VOLATILE, &StorageLocation::local(dir.path()), || {
                 count += 1;
                 format!("part-{files}-{count}")
             })
             .unwrap();
             assert!(bytes.len() <= SPILL_ABOVE_BYTES);
-            assert_eq!((decode(&bytes, &Place::local(folder.path())).unwrap(), count), (register, spilled));
+            assert_eq!(
+                (decode(&bytes, &StorageLocation::local(dir.path())).unwrap(), count),
+                (register, spilled)
+            );
         }
         let bytes =
-            encode(&register(5000), Disk::VOLATILE, &Place::local(folder.path()), || "changed".into())
+            encode(&register(5000), Disk::VOLATILE, &StorageLocation::local(dir.path()), || "changed".into())
                 .unwrap();
-        std::fs::write(folder.path().join("changed"), "{}").unwrap();
-        assert!(decode(&bytes, &Place::local(folder.path())).unwrap_err().to_string().contains("changed"));
+        std::fs::write(dir.path().join("changed"), "{}").unwrap();
+        assert!(
+            decode(&bytes, &StorageLocation::local(dir.path())).unwrap_err().to_string().contains("changed")
+        );
     }
 
     #[test]
@@ -137,11 +142,12 @@ mod tests {
 
     #[test]
     fn an_unknown_format_is_rejected_with_its_number() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut value = serde_json::to_value(register(1)).unwrap();
         value["format"] = 7.into();
-        let error = decode(&serde_json::to_vec(&value).unwrap(), &Place::local(folder.path())).unwrap_err();
+        let error =
+            decode(&serde_json::to_vec(&value).unwrap(), &StorageLocation::local(dir.path())).unwrap_err();
         assert!(error.to_string().contains("format 7"), "{error}");
-        assert!(decode(b"nonsense", &Place::local(folder.path())).is_err());
+        assert!(decode(b"nonsense", &StorageLocation::local(dir.path())).is_err());
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::FORMAT;
 use crate::files::{FileRef, hex_sha256};
 use crate::job::{Job, SinkTarget};
-use crate::source::{FORGOTTEN, FilePosition, Position, Range};
+use crate::source::{FilePosition, Position, Range, TOMBSTONE};
 use crate::state::StateRefs;
 
 /// Number of recent batches whose statistics the register keeps.
@@ -206,7 +206,7 @@ impl Register {
     }
 
     /// Returns the initial register of a job, with a new run ID if its sink needs one.
-    pub(crate) fn begin(job: &Job) -> Self {
+    pub(crate) fn initial(job: &Job) -> Self {
         let needs_run = !matches!(job.sink.target, SinkTarget::Files);
         Self { run: needs_run.then(|| uuid::Uuid::new_v4().to_string()), ..Self::new(job) }
     }
@@ -220,9 +220,9 @@ impl Register {
         let mut position = self.committed.position.clone();
         for (name, after) in self.plan.iter().flat_map(|plan| &plan.after) {
             // The plan was made while the previous batch was still running, so its event time may be outdated.
-            let known = position.get(name).and_then(|at| at.event_ms);
+            let known = position.get(name).and_then(|progress| progress.event_ms);
             let after = FilePosition { event_ms: after.event_ms.max(known), ..after.clone() };
-            if after.offset == FORGOTTEN {
+            if after.offset == TOMBSTONE {
                 position.remove(name);
             } else {
                 position.insert(name.clone(), after);
@@ -232,16 +232,16 @@ impl Register {
     }
 
     /// Returns the statistics of the last batch that can be derived from the register, at wall-clock time `at`.
-    pub(crate) fn figures(&self, at: i64) -> BatchStats {
+    pub(crate) fn batch_stats(&self, at: i64) -> BatchStats {
         let Committed { batch, position, watermark_ms, state, .. } = &self.committed;
-        let lag_ms = |mark: i64| u64::try_from(at.saturating_sub(mark)).unwrap_or_default();
-        let left = position.values().map(|partition| partition.size.saturating_sub(partition.offset));
+        let lag_ms = |watermark: i64| u64::try_from(at.saturating_sub(watermark)).unwrap_or_default();
+        let backlog = position.values().map(|partition| partition.size.saturating_sub(partition.offset));
         BatchStats {
             batch: *batch,
             at,
             generation: self.generation,
             watermark_lag_ms: watermark_ms.filter(|_| !self.finished).map(lag_ms),
-            ahead: self.source.is_some().then(|| left.sum()),
+            ahead: self.source.is_some().then(|| backlog.sum()),
             ahead_bytes: self.unread_bytes,
             state_bytes: state.files().map(|file| file.bytes).reduce(u64::saturating_add),
             ..BatchStats::default()

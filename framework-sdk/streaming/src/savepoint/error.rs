@@ -53,7 +53,7 @@ pub enum SavepointError {
 
 impl SavepointError {
     /// Returns whether a retry may succeed. An unreadable file may have been swept, or be temporarily inaccessible.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::File(FileFault::Io { .. }) | Self::Codec(CodecError::Part(FileFault::Io { .. })))
     }
 }

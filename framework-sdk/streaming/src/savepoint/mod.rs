@@ -11,8 +11,8 @@
 //!
 //! ```text
 //! take.rs      a job's register and state files → a savepoint directory
-//! document.rs  savepoint.json
-//! begin.rs     a savepoint directory → the initial register of a compatible job
+//! manifest.rs  savepoint.json
+//! restore.rs   a savepoint directory → the initial register of a compatible job
 //! error.rs     errors
 //! ```
 
@@ -26,4 +26,4 @@ pub use error::SavepointError;
 pub use take::take;
 
 /// Subdirectory of a savepoint that holds the state files.
-const STATE: &str = "state";
+const STATE_DIR: &str = "state";

@@ -11,23 +11,23 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::document::Document;
-use super::{STATE, SavepointError};
+use super::document::Manifest;
+use super::{STATE_DIR, SavepointError};
 use crate::files::{self, Disk, FileFault};
 use crate::job::Job;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::{self, Committed, Register, StoreError};
 
 const DISK: Disk = Disk::DURABLE;
 /// Maximum number of attempts to open the state files before the job deletes them.
 const MAX_ATTEMPTS: u32 = 20;
 /// No attempt starts after this time. With an unreachable bucket, each one takes long.
-const MAX_TIME: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that the output is published.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Takes a savepoint of `job` in `folder`, which must not exist, and returns the saved register. `read` returns the
-/// register's latest value, or an empty one if there is none. Waits up to `patience` for the output of the savepoint's
+/// Takes a savepoint of `job` in `dir`, which must not exist, and returns the saved register. `read` returns the
+/// register's latest value, or an empty one if there is none. Waits up to `timeout` for the output of the savepoint's
 /// batch to be published.
 ///
 /// Blocks its thread while copying. Leaves nothing behind on error.
@@ -36,43 +36,45 @@ const LOOK: Duration = Duration::from_millis(100);
 /// If the job has no commit to resume from, its files cannot be read, or its output is not published in time.
 pub async fn take(
     job: &Job,
-    folder: &Path,
-    patience: Duration,
+    dir: &Path,
+    timeout: Duration,
     read: impl AsyncFn() -> Result<Vec<u8>, StoreError>,
 ) -> Result<Register, SavepointError> {
-    let (mut attempt, began) = (1, Instant::now());
-    let (draft, document) = loop {
-        let draft = Draft::begin(folder)?;
+    let (mut attempt, start) = (1, Instant::now());
+    let (pending, manifest) = loop {
+        let pending = PendingSavepoint::create(dir)?;
         let register = read().await?;
-        match copy(job, &register, &draft.path) {
-            Ok(document) => break (draft, document),
-            Err(error) if error.may_pass() && attempt < MAX_ATTEMPTS && began.elapsed() < MAX_TIME => {
+        match copy_state(job, &register, &pending.path) {
+            Ok(manifest) => break (pending, manifest),
+            Err(error)
+                if error.is_transient() && attempt < MAX_ATTEMPTS && start.elapsed() < RETRY_TIMEOUT =>
+            {
                 attempt += 1
             }
             Err(error) => return Err(error),
         }
     };
-    let batch = document.register.committed.batch;
-    let deadline = Instant::now() + patience;
-    while !has_arrived(&read().await?, batch) {
+    let batch = manifest.register.committed.batch;
+    let deadline = Instant::now() + timeout;
+    while !is_published(&read().await?, batch) {
         if Instant::now() >= deadline {
             return Err(SavepointError::NotPublished { batch });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    DISK.write_new(&Place::local(&draft.path), "job.toml", document.description.as_bytes())?;
-    document.write(DISK, &draft.path)?;
-    draft.finish(folder)?;
-    Ok(document.register)
+    DISK.write_new(&StorageLocation::local(&pending.path), "job.toml", manifest.description.as_bytes())?;
+    manifest.write(DISK, &pending.path)?;
+    pending.finish(dir)?;
+    Ok(manifest.register)
 }
 
-fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointError> {
+fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, SavepointError> {
     if register.is_empty() {
         return Err(SavepointError::Nothing);
     }
-    let folder = job.checkpoint.state_folder();
-    let register = register::decode(register, &folder)?;
-    if register.job != job.name || !job.continues(&register.topology_hash) {
+    let dir = job.checkpoint.state_dir();
+    let register = register::decode(register, &dir)?;
+    if register.job != job.name || !job.can_resume(&register.topology_hash) {
         return Err(SavepointError::OtherDescription);
     }
     if register.finished {
@@ -86,15 +88,15 @@ fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointE
     files.sort_by_key(|file| &file.name);
     let opened: Vec<_> = files
         .into_iter()
-        .map(|file| Ok::<_, FileFault>((file, folder.open(&file.name)?)))
+        .map(|file| Ok::<_, FileFault>((file, dir.open(&file.name)?)))
         .collect::<Result<_, _>>()?;
-    let state = Place::local(draft).below(STATE);
+    let state = StorageLocation::local(pending).join(STATE_DIR);
     DISK.prepare(&state)?;
     for (reference, file) in opened {
-        DISK.write_new(&state, &reference.name, &files::verified(file, &folder, reference)?)?;
+        DISK.write_new(&state, &reference.name, &files::read_and_verify(file, &dir, reference)?)?;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(Document {
+    Ok(Manifest {
         taken_at: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
         description: job.as_toml().to_owned(),
         register: Register {
@@ -113,35 +115,35 @@ fn copy(job: &Job, register: &[u8], draft: &Path) -> Result<Document, SavepointE
 
 /// Returns whether the register shows that `batch` is published. A batch is always published before the next is
 /// committed.
-fn has_arrived(register: &[u8], batch: u64) -> bool {
+fn is_published(register: &[u8], batch: u64) -> bool {
     let register: Value = serde_json::from_slice(register).unwrap_or_default();
     let committed = register["committed"]["batch"].as_u64().unwrap_or_default();
     committed > batch || (committed == batch && register["published"] == true)
 }
 
 /// An incomplete savepoint in a hidden temporary directory, which is removed on drop unless finished.
-struct Draft {
+struct PendingSavepoint {
     path: PathBuf,
 }
 
-impl Draft {
-    fn begin(folder: &Path) -> Result<Self, SavepointError> {
-        let (Some(parent), Some(name), false) = (folder.parent(), folder.file_name(), folder.exists()) else {
-            return Err(SavepointError::Occupied(folder.to_owned()));
+impl PendingSavepoint {
+    fn create(dir: &Path) -> Result<Self, SavepointError> {
+        let (Some(parent), Some(name), false) = (dir.parent(), dir.file_name(), dir.exists()) else {
+            return Err(SavepointError::Occupied(dir.to_owned()));
         };
         let path = parent.join(format!(".{}-{}", name.to_string_lossy(), uuid::Uuid::new_v4().simple()));
-        DISK.make_folder(&path)?;
+        DISK.create_dir(&path)?;
         Ok(Self { path })
     }
 
     /// Atomically renames the draft to its final name.
-    fn finish(self, folder: &Path) -> Result<(), FileFault> {
-        fs::rename(&self.path, folder).map_err(FileFault::io("create", folder))?;
-        folder.parent().map_or(Ok(()), |parent| DISK.sync_folder(parent))
+    fn finish(self, dir: &Path) -> Result<(), FileFault> {
+        fs::rename(&self.path, dir).map_err(FileFault::io("create", dir))?;
+        dir.parent().map_or(Ok(()), |parent| DISK.sync_dir(parent))
     }
 }
 
-impl Drop for Draft {
+impl Drop for PendingSavepoint {
     fn drop(&mut self) {
         // After `finish` this path no longer exists.
         let _ = fs::remove_dir_all(&self.path);

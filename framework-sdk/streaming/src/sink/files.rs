@@ -1,7 +1,7 @@
 //! The exactly-once file sink.
 //!
 //! ```text
-//! <sink>/.staging/b<batch>-g<generation>-<what>-<uuid>   written by any attempt, invisible to readers
+//! <sink>/.staging/b<batch>-g<generation>-<kind>-<uuid>   written by any attempt, invisible to readers
 //! <sink>/batch=<batch>/part-<n>.<ext>                     published from it after the commit that references it
 //! ```
 //!
@@ -19,34 +19,34 @@ use std::sync::{Mutex, PoisonError};
 use crate::files::{Disk, FileFault, FileRef, is_plain_name, read_verified};
 use crate::job::{Job, SinkTarget};
 use crate::names;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::OutputFile;
-use crate::sink::Encoded;
-use crate::sink::format::Encoder;
+use crate::sink::EncodedRows;
+use crate::sink::format::RowEncoder;
 use crate::value::Value;
 
-const STAGING: &str = ".staging";
+const STAGING_DIR: &str = ".staging";
 
 /// Held while a published file is verified. Files are published in parallel, verification reads a whole file, and a
 /// driver has little memory.
-static READING: Mutex<()> = Mutex::new(());
+static VERIFY_LOCK: Mutex<()> = Mutex::new(());
 
 /// Writes and publishes the output files of one job.
 #[derive(Clone, Debug)]
 pub struct FileSink {
     /// A bucket only when staging for another sink. The file sink always publishes to a directory.
-    root: Place,
-    staging: Place,
-    encoder: Encoder,
+    root: StorageLocation,
+    staging: StorageLocation,
+    encoder: RowEncoder,
     disk: Disk,
 }
 
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {
         let bucket = job.checkpoint.bucket.clone().filter(|_| !matches!(job.sink.target, SinkTarget::Files));
-        let root = Place { path: job.sink.path.clone(), bucket };
-        let staging = root.below(STAGING);
-        let encoder = Encoder::new(job.sink.format, &job.output_columns());
+        let root = StorageLocation { path: job.sink.path.clone(), bucket };
+        let staging = root.join(STAGING_DIR);
+        let encoder = RowEncoder::new(job.sink.format, &job.output_columns());
         Self { root, staging, encoder, disk }
     }
 
@@ -57,7 +57,7 @@ impl FileSink {
     }
 
     /// Adds a row to what [`FileSink::stage_encoded`] will write.
-    pub(crate) fn encode(&self, row: &[Value], rows: &mut Encoded) {
+    pub(crate) fn encode(&self, row: &[Value], rows: &mut EncodedRows) {
         self.encoder.add(row, rows);
     }
 
@@ -69,7 +69,7 @@ impl FileSink {
         part: u32,
         rows: &[Vec<Value>],
     ) -> Result<Option<OutputFile>, FileFault> {
-        let mut encoded = Encoded::default();
+        let mut encoded = EncodedRows::default();
         rows.iter().for_each(|row| self.encode(row, &mut encoded));
         self.stage_encoded(batch, generation, part, &encoded)
     }
@@ -80,7 +80,7 @@ impl FileSink {
         batch: u64,
         generation: u64,
         part: u32,
-        rows: &Encoded,
+        rows: &EncodedRows,
     ) -> Result<Option<OutputFile>, FileFault> {
         if rows.rows == 0 {
             return Ok(None);
@@ -96,13 +96,13 @@ impl FileSink {
     ///
     /// # Errors
     /// If the file system supports neither hard links nor renaming without replacing.
-    pub(crate) fn try_out(&self, generation: u64) -> Result<(), FileFault> {
+    pub(crate) fn check_publishable(&self, generation: u64) -> Result<(), FileFault> {
         let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
         self.disk.write_new(&self.staging, &staged, b"")?;
         let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
-        let named = self.disk.name_new(&staged, &published);
+        let linked = self.disk.link_new(&staged, &published);
         crate::files::remove_if_present(&staged)?;
-        named.map_err(FileFault::io("publish files in", &self.root.path))?;
+        linked.map_err(FileFault::io("publish files in", &self.root.path))?;
         crate::files::remove_if_present(&published)
     }
 
@@ -114,19 +114,19 @@ impl FileSink {
         let staged = self.staging.path.join(&file.staged);
         let target = self.root.path.join(&file.published);
         let plain = file.published.split('/').all(is_plain_name) && is_plain_name(&file.staged);
-        let Some(folder) = target.parent().filter(|_| plain) else {
+        let Some(dir) = target.parent().filter(|_| plain) else {
             return Err(FileFault::corrupt(
                 &target,
                 "the register references a file outside the sink directory",
             ));
         };
-        self.disk.make_folder(folder)?;
-        if self.disk.replaces() {
+        self.disk.create_dir(dir)?;
+        if self.disk.allows_overwrite() {
             return fs::rename(&staged, &target)
                 .or_else(|_| target.metadata().map(drop))
                 .map_err(FileFault::io("publish", &target));
         }
-        match self.disk.name_new(&staged, &target) {
+        match self.disk.link_new(&staged, &target) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.verify(file)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound && target.exists() => self.verify(file)?,
@@ -135,22 +135,22 @@ impl FileSink {
             }
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
-        self.disk.sync_folder(folder)?;
+        self.disk.sync_dir(dir)?;
         crate::files::remove_if_present(&staged)
     }
 
     fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {
-        let _alone = READING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = VERIFY_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let reference =
             FileRef { name: file.published.clone(), bytes: file.bytes, sha256: file.sha256.clone() };
         read_verified(&self.root, &reference).map(drop)
     }
 
-    pub(crate) fn root(&self) -> &Place {
+    pub(crate) fn root(&self) -> &StorageLocation {
         &self.root
     }
 
-    pub(crate) fn staging(&self) -> &Place {
+    pub(crate) fn staging(&self) -> &StorageLocation {
         &self.staging
     }
 }
@@ -161,15 +161,15 @@ mod tests {
 
     use super::*;
 
-    fn sink(folder: &Path) -> FileSink {
-        sink_on(Disk::DURABLE, folder)
+    fn sink(dir: &Path) -> FileSink {
+        sink_on(Disk::DURABLE, dir)
     }
 
-    fn sink_on(disk: Disk, folder: &Path) -> FileSink {
+    fn sink_on(disk: Disk, dir: &Path) -> FileSink {
         let text = format!(
             "name = 'a'\n[source]\nkind = 'files'\npath = '/in'\ncolumns = [{{ name = 'x' }}]\n\
              [sink]\nkind = 'files'\npath = '{}'\n[checkpoint]\npath = '/state'\n",
-            folder.display()
+            dir.display()
         );
         let sink = FileSink::new(&Job::from_toml_str(&text).unwrap(), disk);
         sink.prepare().unwrap();
@@ -183,15 +183,15 @@ mod tests {
     #[test]
     fn publishing_is_idempotent() {
         for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
-            let folder = tempfile::tempdir().unwrap();
-            let sink = sink_on(disk, folder.path());
-            sink.try_out(1).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let sink = sink_on(disk, dir.path());
+            sink.check_publishable(1).unwrap();
             assert_eq!(sink.stage(1, 1, 0, &[]).unwrap(), None);
             let file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
-            assert!(!folder.path().join(&file.published).exists());
+            assert!(!dir.path().join(&file.published).exists());
             for _ in 0..2 {
                 sink.publish(&file).unwrap();
-                assert_eq!(fs::read(folder.path().join(&file.published)).unwrap(), b"x\na\n");
+                assert_eq!(fs::read(dir.path().join(&file.published)).unwrap(), b"x\na\n");
                 assert_eq!(fs::read_dir(&sink.staging().path).unwrap().count(), 0);
             }
         }
@@ -200,27 +200,27 @@ mod tests {
     #[test]
     fn a_published_file_is_never_replaced() {
         for disk in [Disk::DURABLE, Disk::WITHOUT_LINKS] {
-            let folder = tempfile::tempdir().unwrap();
-            let sink = sink_on(disk, folder.path());
+            let dir = tempfile::tempdir().unwrap();
+            let sink = sink_on(disk, dir.path());
             sink.publish(&sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap()).unwrap();
             let other = sink.stage(1, 2, 0, &rows("b")).unwrap().unwrap();
             assert!(matches!(sink.publish(&other), Err(FileFault::Corrupt { .. })));
-            assert_eq!(fs::read(folder.path().join(&other.published)).unwrap(), b"x\na\n");
+            assert_eq!(fs::read(dir.path().join(&other.published)).unwrap(), b"x\na\n");
         }
     }
 
     #[test]
     fn lost_or_foreign_files_are_errors() {
-        let folder = tempfile::tempdir().unwrap();
-        let sink = sink(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let sink = sink(dir.path());
         let mut file = sink.stage(1, 1, 0, &rows("a")).unwrap().unwrap();
         fs::remove_file(sink.staging().path.join(&file.staged)).unwrap();
         assert!(matches!(sink.publish(&file), Err(FileFault::Lost { .. })));
         // The output directory was emptied, and the job is resubmitted.
-        fs::remove_dir_all(folder.path()).unwrap();
+        fs::remove_dir_all(dir.path()).unwrap();
         sink.prepare().unwrap();
         let lost = sink.publish(&file).unwrap_err().to_string();
-        assert!(lost.contains(folder.path().to_str().unwrap()) && lost.contains("another `name`"), "{lost}");
+        assert!(lost.contains(dir.path().to_str().unwrap()) && lost.contains("another `name`"), "{lost}");
         file.published = "../part".into();
         assert!(sink.publish(&file).unwrap_err().to_string().contains("outside"));
     }

@@ -5,58 +5,58 @@ use crate::value::{Column, Value};
 
 /// The rows of one output file, as encoded so far.
 #[derive(Debug, Default)]
-pub(crate) struct Encoded {
+pub(crate) struct EncodedRows {
     pub(crate) text: String,
     pub(crate) rows: u64,
 }
 
 /// Encodes rows one at a time. A CSV file starts with a header line.
 #[derive(Clone, Debug)]
-pub(crate) struct Encoder {
+pub(crate) struct RowEncoder {
     pub(super) format: SinkFormat,
     /// The file header.
-    head: String,
+    header: String,
     /// The `"name":` prefix of each JSON member.
     names: Vec<String>,
 }
 
-impl Encoder {
+impl RowEncoder {
     pub(crate) fn new(format: SinkFormat, columns: &[Column]) -> Self {
-        let mut head = String::new();
+        let mut header = String::new();
         if format == SinkFormat::Csv {
             let names: Vec<_> = columns.iter().map(|column| Value::Text(column.name.clone())).collect();
-            csv_line(&names, &mut head);
+            write_csv_line(&names, &mut header);
         }
         let names = columns.iter().map(|column| format!("{}:", quoted(&column.name))).collect();
-        Self { format, head, names }
+        Self { format, header, names }
     }
 
     /// Adds one row to a file.
-    pub(crate) fn add(&self, row: &[Value], file: &mut Encoded) {
+    pub(crate) fn add(&self, row: &[Value], file: &mut EncodedRows) {
         if file.rows == 0 {
-            file.text.push_str(&self.head);
+            file.text.push_str(&self.header);
         }
         file.rows += 1;
         match self.format {
-            SinkFormat::Csv => csv_line(row, &mut file.text),
-            SinkFormat::Jsonl => json_line(&self.names, row, &mut file.text),
-            SinkFormat::Copy => copy_line(row, &mut file.text),
+            SinkFormat::Csv => write_csv_line(row, &mut file.text),
+            SinkFormat::Jsonl => write_json_line(&self.names, row, &mut file.text),
+            SinkFormat::Copy => write_copy_line(row, &mut file.text),
         }
     }
 }
 
 /// The range of timestamps that PostgreSQL parses as written, less one year at each end for window bounds: 0002-01-01
 /// to 9998-12-31.
-const COPY_TIMES: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_764_799_999;
+const COPY_TIME_RANGE: std::ops::RangeInclusive<i64> = -62_104_060_800_000..=253_370_764_799_999;
 
 /// Returns why `value` cannot be written in `format`, if so. Checked before the commit, after which the record can no
 /// longer be skipped.
-pub(crate) fn refusal(format: SinkFormat, value: &Value) -> Option<&'static str> {
+pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'static str> {
     match (format, value) {
         (SinkFormat::Copy, Value::Text(text)) if text.contains('\0') => {
             Some("a text value contains a NUL character, which PostgreSQL rejects")
         }
-        (SinkFormat::Copy, Value::Time(at)) if !COPY_TIMES.contains(at) => {
+        (SinkFormat::Copy, Value::Time(at)) if !COPY_TIME_RANGE.contains(at) => {
             Some("a timestamp is outside the years 2 to 9998")
         }
         _ => None,
@@ -64,7 +64,7 @@ pub(crate) fn refusal(format: SinkFormat, value: &Value) -> Option<&'static str>
 }
 
 // Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
-fn csv_line(row: &[Value], text: &mut String) {
+fn write_csv_line(row: &[Value], text: &mut String) {
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
         if index > 0 {
@@ -86,7 +86,7 @@ fn csv_line(row: &[Value], text: &mut String) {
     text.push('\n');
 }
 
-fn json_line(names: &[String], row: &[Value], text: &mut String) {
+fn write_json_line(names: &[String], row: &[Value], text: &mut String) {
     text.push('{');
     for (index, (name, value)) in names.iter().zip(row).enumerate() {
         if index > 0 {
@@ -107,7 +107,7 @@ fn json_line(names: &[String], row: &[Value], text: &mut String) {
     text.push_str("}\n");
 }
 
-fn copy_line(row: &[Value], text: &mut String) {
+fn write_copy_line(row: &[Value], text: &mut String) {
     for (index, value) in row.iter().enumerate() {
         if index > 0 {
             text.push('\t');
@@ -143,7 +143,7 @@ mod tests {
     use crate::value::Type;
 
     fn encoded(format: SinkFormat, columns: &[Column], rows: &[Vec<Value>]) -> String {
-        let (encoder, mut file) = (Encoder::new(format, columns), Encoded::default());
+        let (encoder, mut file) = (RowEncoder::new(format, columns), EncodedRows::default());
         rows.iter().for_each(|row| encoder.add(row, &mut file));
         assert_eq!(file.rows, rows.len() as u64);
         file.text
@@ -164,10 +164,10 @@ mod tests {
             text(SinkFormat::Jsonl),
             "{\"a,b\":\"x \\\"y\\\"\\n\",\"n\":-1.5,\"t\":\"1970-01-01T00:00:00Z\"}\n{\"a,b\":null,\"n\":null,\"t\":null}\n"
         );
-        let refused = |value| refusal(SinkFormat::Copy, &value).is_some();
-        assert!(refused(Value::Text("a\0".into())) && refused(Value::Time(-62_135_596_800_000)));
-        assert!(rows.iter().flatten().all(|value| refusal(SinkFormat::Copy, value).is_none()));
-        assert_eq!(refusal(SinkFormat::Csv, &Value::Text("a\0".into())), None);
+        let is_rejected = |value| rejection_reason(SinkFormat::Copy, &value).is_some();
+        assert!(is_rejected(Value::Text("a\0".into())) && is_rejected(Value::Time(-62_135_596_800_000)));
+        assert!(rows.iter().flatten().all(|value| rejection_reason(SinkFormat::Copy, value).is_none()));
+        assert_eq!(rejection_reason(SinkFormat::Csv, &Value::Text("a\0".into())), None);
         assert_eq!(text(SinkFormat::Copy), "x \"y\"\\n\t-1.5\t1970-01-01T00:00:00Z\n\\N\t\\N\t\\N\n");
     }
 

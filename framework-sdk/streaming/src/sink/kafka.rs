@@ -19,59 +19,59 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
-use super::Trouble;
+use super::PublishError;
 use crate::files::fetch_verified;
 use crate::job::{Job, KafkaTarget};
-use crate::kafka::{KafkaFault, connect, describe, offsets};
-use crate::place::Place;
+use crate::kafka::{KafkaFault, connect, describe_topic, list_offsets};
+use crate::place::StorageLocation;
 use crate::register::{OutputFile, Register};
 
 /// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
 /// reading the markers of all others.
-const MARKERS: &str = "tepui-stream-commit-";
+const MARKER_TOPIC_PREFIX: &str = "tepui-stream-commit-";
 /// The brokers abort the transaction of a dead driver after this time.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Maximum number of messages in flight.
-const WINDOW: usize = 10_000;
-const POLL: Duration = Duration::from_millis(500);
+const MAX_IN_FLIGHT: usize = 10_000;
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for reading the last marker.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Publishes committed batches to one topic.
 pub(crate) struct KafkaPublisher {
     job: String,
-    markers: String,
+    marker_topic: String,
     target: KafkaTarget,
-    staging: Place,
+    staging: StorageLocation,
     producer: Option<TransactionalProducer>,
     /// The newest batch that this driver knows to be published.
-    arrived: u64,
+    published_batch: u64,
     /// False only in negative-control tests.
-    heeds_marker: bool,
+    uses_marker: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Marker {
+struct CommitMarker {
     run: String,
     batch: u64,
 }
 
 impl KafkaPublisher {
-    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: Place, heeds_marker: bool) -> Self {
+    pub(crate) fn new(job: &Job, target: &KafkaTarget, staging: StorageLocation, uses_marker: bool) -> Self {
         Self {
             job: job.name.clone(),
-            markers: format!("{MARKERS}{}", job.name),
+            marker_topic: format!("{MARKER_TOPIC_PREFIX}{}", job.name),
             target: target.clone(),
             staging,
             producer: None,
-            arrived: 0,
-            heeds_marker,
+            published_batch: 0,
+            uses_marker,
         }
     }
 
     /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
-    pub(crate) async fn send(&mut self, register: &Register) -> Result<bool, Trouble> {
+    pub(crate) async fn send(&mut self, register: &Register) -> Result<bool, PublishError> {
         let outputs = &register.committed.outputs;
         if outputs.is_empty() {
             return Ok(false);
@@ -80,25 +80,26 @@ impl KafkaPublisher {
             Some(producer) => producer,
             None => self.open(register).await?,
         };
-        if self.arrived >= register.committed.batch {
+        if self.published_batch >= register.committed.batch {
             self.producer = Some(producer);
             return Ok(false);
         }
         producer.begin().map_err(KafkaFault::from)?;
         for file in outputs {
             let sent = self.send_part(&producer, file).await;
-            if let Err(Trouble::Refused(_)) = &sent {
+            if let Err(PublishError::Permanent(_)) = &sent {
                 // Another driver may have published the batch and removed the staged files since the marker was read.
                 drop(self.open(register).await?);
-                if self.arrived >= register.committed.batch {
+                if self.published_batch >= register.committed.batch {
                     return Ok(false);
                 }
             }
             sent?;
         }
-        let marker = Marker { run: register.run().to_owned(), batch: register.committed.batch };
-        let marker = serde_json::to_vec(&marker).map_err(|error| Trouble::Passing(error.to_string()))?;
-        let marker = Record::new(&self.markers, marker).key(self.job.clone()).partition(0);
+        let marker = CommitMarker { run: register.run().to_owned(), batch: register.committed.batch };
+        let marker =
+            serde_json::to_vec(&marker).map_err(|error| PublishError::Transient(error.to_string()))?;
+        let marker = Record::new(&self.marker_topic, marker).key(self.job.clone()).partition(0);
         let _written = producer.send(marker).await.map_err(KafkaFault::from)?;
         // Keep the producer only on success. After a failure a new one is built, which aborts the transaction.
         self.producer = Some(producer);
@@ -106,29 +107,33 @@ impl KafkaPublisher {
     }
 
     /// Commits the open transaction.
-    pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), Trouble> {
-        let lost = || Trouble::Passing("the transaction is no longer open".to_owned());
+    pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
+        let lost = || PublishError::Transient("the transaction is no longer open".to_owned());
         let producer = self.producer.take().ok_or_else(lost)?;
         producer.commit().await.map_err(KafkaFault::from)?;
         self.producer = Some(producer);
-        self.arrived = register.committed.batch;
+        self.published_batch = register.committed.batch;
         Ok(())
     }
 
-    async fn send_part(&self, producer: &TransactionalProducer, file: &OutputFile) -> Result<(), Trouble> {
+    async fn send_part(
+        &self,
+        producer: &TransactionalProducer,
+        file: &OutputFile,
+    ) -> Result<(), PublishError> {
         let content = bytes::Bytes::from(fetch_verified(&self.staging, file.reference()).await?);
-        let mut under_way = FuturesOrdered::new();
+        let mut in_flight = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let mut record = Record::new(&self.target.topic, content.slice_ref(line));
             if !self.target.key.is_empty() {
-                record = record.key(key(&self.target.key, line)?);
+                record = record.key(message_key(&self.target.key, line)?);
             }
-            under_way.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
-            if under_way.len() > WINDOW {
-                under_way.next().await.transpose().map_err(KafkaFault::from)?;
+            in_flight.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
+            if in_flight.len() > MAX_IN_FLIGHT {
+                in_flight.next().await.transpose().map_err(KafkaFault::from)?;
             }
         }
-        while let Some(written) = under_way.next().await {
+        while let Some(written) = in_flight.next().await {
             let _ = written.map_err(KafkaFault::from)?;
         }
         Ok(())
@@ -136,11 +141,11 @@ impl KafkaPublisher {
 
     /// Takes over the job's transactional ID, which aborts open transactions of other drivers, and reads the last
     /// marker.
-    async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, Trouble> {
+    async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, PublishError> {
         let kafka = connect(&self.target.cluster, &self.job).await?;
         // Require the topic to exist: brokers may auto-create it, with too few partitions.
-        describe(&kafka.admin(), &self.target.topic).await?;
-        make_markers(&kafka, &self.markers).await?;
+        describe_topic(&kafka.admin(), &self.target.topic).await?;
+        create_marker_topic(&kafka, &self.marker_topic).await?;
         let producer = kafka
             .producer()
             .transaction_timeout(TRANSACTION_TIMEOUT)
@@ -149,15 +154,15 @@ impl KafkaPublisher {
             .build_transactional(format!("tepui-{}", self.job))
             .await
             .map_err(KafkaFault::from)?;
-        let marker = if self.heeds_marker { read_marker(&kafka, &self.markers).await? } else { None };
-        self.arrived = match marker {
+        let marker = if self.uses_marker { read_marker(&kafka, &self.marker_topic).await? } else { None };
+        self.published_batch = match marker {
             Some(marker) if marker.run != register.run() => {
-                return Err(Trouble::refused(
+                return Err(PublishError::permanent(
                     "sink.brokers",
                     format!(
                         "marker topic {} belongs to a different job named `{}`; to start from scratch, \
                          submit the job with a new `name` and a new `checkpoint.path`",
-                        self.markers, self.job
+                        self.marker_topic, self.job
                     ),
                 ));
             }
@@ -168,16 +173,20 @@ impl KafkaPublisher {
     }
 }
 
-impl From<KafkaFault> for Trouble {
-    fn from(fault: KafkaFault) -> Self {
-        if fault.transient { Self::Passing(fault.to_string()) } else { Self::refused("sink", fault.message) }
+impl From<KafkaFault> for PublishError {
+    fn from(error: KafkaFault) -> Self {
+        if error.transient {
+            Self::Transient(error.to_string())
+        } else {
+            Self::permanent("sink", error.message)
+        }
     }
 }
 
 /// Returns the message key for the row in `line`.
-fn key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, Trouble> {
+fn message_key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, PublishError> {
     let row: Map<String, Value> = serde_json::from_slice(line)
-        .map_err(|error| Trouble::refused("checkpoint.path", error.to_string()))?;
+        .map_err(|error| PublishError::permanent("checkpoint.path", error.to_string()))?;
     let mut values: Vec<Value> =
         columns.iter().map(|name| row.get(name).cloned().unwrap_or_default()).collect();
     let key = if values.len() == 1 { values.remove(0) } else { Value::Array(values) };
@@ -188,15 +197,15 @@ fn key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, Trouble> {
 }
 
 /// Creates the marker topic if it does not exist.
-async fn make_markers(kafka: &Kafka, markers: &str) -> Result<(), Trouble> {
+async fn create_marker_topic(kafka: &Kafka, marker_topic: &str) -> Result<(), PublishError> {
     // Compact aggressively: only the last marker is needed.
-    let topic = NewTopic::new(markers, 1, -1)
+    let topic = NewTopic::new(marker_topic, 1, -1)
         .map_err(KafkaFault::from)?
         .with_config("cleanup.policy", "compact")
         .with_config("min.cleanable.dirty.ratio", "0.1")
         .with_config("segment.ms", "3600000");
-    let made = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await;
-    match made.map_err(KafkaFault::from)?.remove(markers) {
+    let created = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await;
+    match created.map_err(KafkaFault::from)?.remove(marker_topic) {
         // A user who may not create topics can use one that was created beforehand.
         Some(Err(KrafkaError::Broker {
             code:
@@ -211,7 +220,7 @@ async fn make_markers(kafka: &Kafka, markers: &str) -> Result<(), Trouble> {
 }
 
 /// Reads the newest marker.
-async fn read_marker(kafka: &Kafka, markers: &str) -> Result<Option<Marker>, Trouble> {
+async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitMarker>, PublishError> {
     let consumer = kafka
         .consumer_without_group()
         .isolation_level(IsolationLevel::ReadCommitted)
@@ -222,22 +231,26 @@ async fn read_marker(kafka: &Kafka, markers: &str) -> Result<Option<Marker>, Tro
         .metrics_push(false);
     let read = async {
         // Read up to the high watermark: the newest marker may follow an open transaction.
-        let ends = offsets(&kafka.admin(), markers, &[0], OffsetSpec::Latest, false).await?;
+        let ends = list_offsets(&kafka.admin(), marker_topic, &[0], OffsetSpec::Latest, false).await?;
         let end = ends.get(&0).copied().unwrap_or_default();
         let consumer = consumer.build().await?;
-        consumer.assign(markers, vec![0]).await?;
+        consumer.assign(marker_topic, vec![0]).await?;
         let (mut at, mut newest) = (0, None);
         while at < end {
-            newest = consumer.poll(POLL).await?.pop().and_then(|record| record.value).or(newest);
-            let position = consumer.position(markers, 0).await;
+            newest = consumer.poll(POLL_TIMEOUT).await?.pop().and_then(|record| record.value).or(newest);
+            let position = consumer.position(marker_topic, 0).await;
             at = position.and_then(|next| u64::try_from(next).ok()).unwrap_or(at);
         }
         Ok::<_, KafkaFault>(newest)
     };
-    let silent = |_| {
-        Trouble::Passing(format!("timed out reading marker topic {markers}; check this user's read access"))
+    let timed_out = |_| {
+        PublishError::Transient(format!(
+            "timed out reading marker topic {marker_topic}; check this user's read access"
+        ))
     };
-    let newest = timeout(PATIENCE, read).await.map_err(silent)??;
-    let strange = |error: serde_json::Error| Trouble::refused("sink.brokers", format!("{markers}: {error}"));
-    newest.map(|marker| serde_json::from_slice(&marker).map_err(strange)).transpose()
+    let newest = timeout(MARKER_READ_TIMEOUT, read).await.map_err(timed_out)??;
+    let invalid = |error: serde_json::Error| {
+        PublishError::permanent("sink.brokers", format!("{marker_topic}: {error}"))
+    };
+    newest.map(|marker| serde_json::from_slice(&marker).map_err(invalid)).transpose()
 }

@@ -13,7 +13,7 @@
 //! table.rs     publishing to the masters' registers, with the batch number
 //! stdout.rs    printing
 //! webhook.rs   publishing by HTTP requests, which may be repeated
-//! trouble.rs   transient and permanent publish errors, and retries
+//! error.rs     transient and permanent publish errors, and retries
 //! ```
 
 pub mod files;
@@ -26,6 +26,6 @@ pub(crate) mod table;
 mod trouble;
 pub(crate) mod webhook;
 
-pub(crate) use format::{Encoded, refusal};
+pub(crate) use format::{EncodedRows, rejection_reason};
 pub use trouble::Refused;
-pub(crate) use trouble::{Patience, Trouble};
+pub(crate) use trouble::{PublishError, PublishRetry};

@@ -7,26 +7,26 @@ use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
 use crate::files::{FileFault, hex};
-use crate::place::{Opened, Place};
+use crate::place::{StorageLocation, StoredFile};
 use crate::register::OutputFile;
 
-const PIECE_BYTES: usize = 128 * 1024;
+const CHUNK_BYTES: usize = 128 * 1024;
 
 /// A staged file being read.
-pub(super) struct Staged<'a> {
-    folder: &'a Place,
+pub(super) struct StagedReader<'a> {
+    dir: &'a StorageLocation,
     expected: &'a OutputFile,
     /// `None` while a blocking read is in progress.
-    file: Option<Opened>,
+    file: Option<StoredFile>,
     hash: Context,
-    read: u64,
+    bytes_read: u64,
 }
 
-impl<'a> Staged<'a> {
-    pub(super) async fn open(folder: &'a Place, expected: &'a OutputFile) -> Result<Self, FileFault> {
+impl<'a> StagedReader<'a> {
+    pub(super) async fn open(dir: &'a StorageLocation, expected: &'a OutputFile) -> Result<Self, FileFault> {
         let name = expected.staged.clone();
-        let file = Some(folder.apart(move |folder| folder.open(&name)).await?);
-        Ok(Self { folder, expected, file, hash: Context::new(&SHA256), read: 0 })
+        let file = Some(dir.run_blocking(move |dir| dir.open(&name)).await?);
+        Ok(Self { dir, expected, file, hash: Context::new(&SHA256), bytes_read: 0 })
     }
 
     /// Returns the next chunk, or `None` after the last.
@@ -34,26 +34,26 @@ impl<'a> Staged<'a> {
     /// # Errors
     /// If the file cannot be read or differs from what was committed. The caller must then discard all of it.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, FileFault> {
-        let path = self.folder.path.join(&self.expected.staged);
+        let path = self.dir.path.join(&self.expected.staged);
         let (mut file, failed) = (self.file.take(), FileFault::io("read", &path));
-        let piece;
-        (piece, self.file) = self
-            .folder
-            .apart(move |_| {
-                let mut piece = Vec::with_capacity(PIECE_BYTES);
+        let chunk;
+        (chunk, self.file) = self
+            .dir
+            .run_blocking(move |_| {
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
                 if let Some(file) = &mut file {
-                    file.take(PIECE_BYTES as u64).read_to_end(&mut piece).map_err(failed)?;
+                    file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(failed)?;
                 }
-                Ok((piece, file))
+                Ok((chunk, file))
             })
             .await?;
-        if !piece.is_empty() {
-            self.read += piece.len() as u64;
-            self.hash.update(&piece);
-            return Ok(Some(piece.into()));
+        if !chunk.is_empty() {
+            self.bytes_read += chunk.len() as u64;
+            self.hash.update(&chunk);
+            return Ok(Some(chunk.into()));
         }
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256)).finish();
-        if self.read != self.expected.bytes || hex(hash.as_ref()) != self.expected.sha256 {
+        if self.bytes_read != self.expected.bytes || hex(hash.as_ref()) != self.expected.sha256 {
             return Err(FileFault::corrupt(&path, "length or SHA-256 mismatch"));
         }
         Ok(None)

@@ -4,33 +4,33 @@
 
 use std::io::Write;
 
-use super::Trouble;
+use super::PublishError;
 use crate::files::fetch_verified;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::Register;
 
 /// Publishes committed batches to the driver's standard output.
 pub(crate) struct StdoutPublisher {
-    staging: Place,
+    staging: StorageLocation,
 }
 
 impl StdoutPublisher {
-    pub(crate) fn new(staging: Place) -> Self {
+    pub(crate) fn new(staging: StorageLocation) -> Self {
         Self { staging }
     }
 
     /// Prints the last committed batch.
-    pub(crate) async fn print(&self, register: &Register) -> Result<(), Trouble> {
+    pub(crate) async fn print(&self, register: &Register) -> Result<(), PublishError> {
         for file in &register.committed.outputs {
             let text = match fetch_verified(&self.staging, file.reference()).await {
                 // The job has finished: everything was printed and the staged files were swept.
-                Err(fault) if register.finished && fault.is_absent() => return Ok(()),
+                Err(error) if register.finished && error.is_absent() => return Ok(()),
                 text => text?,
             };
             let mut out = std::io::stdout().lock();
             out.write_all(&text)
                 .and_then(|()| out.flush())
-                .map_err(|error| Trouble::Passing(error.to_string()))?;
+                .map_err(|error| PublishError::Transient(error.to_string()))?;
         }
         Ok(())
     }

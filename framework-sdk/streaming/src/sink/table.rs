@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::Trouble;
+use super::PublishError;
 use crate::files::fetch_verified;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
 
 /// The register's value. External clients depend on these field names.
 #[derive(Default, Serialize, Deserialize)]
-struct Table {
+struct OutputTable {
     format: u32,
     /// Distinguishes this job from others with the same name.
     run: String,
@@ -27,39 +27,43 @@ struct Table {
 /// Publishes committed batches to the masters' registers.
 pub(crate) struct TablePublisher {
     key: Vec<String>,
-    staging: Place,
+    staging: StorageLocation,
 }
 
 impl TablePublisher {
-    pub(crate) fn new(key: &[String], staging: Place) -> Self {
+    pub(crate) fn new(key: &[String], staging: StorageLocation) -> Self {
         Self { key: key.to_vec(), staging }
     }
 
     /// Writes the rows of the last committed batch, unless they are already published.
-    pub(crate) async fn write(&self, register: &Register, store: &impl RegisterStore) -> Result<(), Trouble> {
+    pub(crate) async fn write(
+        &self,
+        register: &Register,
+        store: &impl RegisterStore,
+    ) -> Result<(), PublishError> {
         let committed = &register.committed;
         if committed.outputs.is_empty() {
             return Ok(());
         }
-        let passing = |error: crate::register::StoreError| Trouble::Passing(error.to_string());
-        let written = store.read_note(TABLE_KEY).await.map_err(passing)?;
-        let known: Option<Table> = match written.as_slice() {
+        let transient = |error: crate::register::StoreError| PublishError::Transient(error.to_string());
+        let written = store.read_note(TABLE_KEY).await.map_err(transient)?;
+        let stored: Option<OutputTable> = match written.as_slice() {
             [] => None,
             text => Some(serde_json::from_slice(text).map_err(|error| {
-                Trouble::refused(
+                PublishError::permanent(
                     "sink.kind",
                     format!("register `{TABLE_KEY}` does not contain an output table: {error}"),
                 )
             })?),
         };
-        let known = known.filter(|table| table.run == register.run());
-        if known.as_ref().is_some_and(|table| table.batch >= committed.batch) {
+        let stored = stored.filter(|table| table.run == register.run());
+        if stored.as_ref().is_some_and(|table| table.batch >= committed.batch) {
             return Ok(());
         }
-        let mut table = known.unwrap_or_default();
+        let mut table = stored.unwrap_or_default();
         (table.format, table.run, table.batch) = (1, register.run().to_owned(), committed.batch);
         for file in &committed.outputs {
-            for row in rows(&self.staging, file).await? {
+            for row in read_rows(&self.staging, file).await? {
                 table.rows.insert(self.key_of(&row), row);
             }
         }
@@ -69,9 +73,9 @@ impl TablePublisher {
                 "{} rows exceed the register size limit of {MAX_REGISTER_BYTES} bytes",
                 table.rows.len()
             );
-            return Err(Trouble::refused("sink.key", message));
+            return Err(PublishError::permanent("sink.key", message));
         }
-        store.note(TABLE_KEY, text).await.map_err(passing)
+        store.note(TABLE_KEY, text).await.map_err(transient)
     }
 
     /// Returns a row's key: a single value as is, several as a JSON array.
@@ -79,17 +83,20 @@ impl TablePublisher {
         let columns: BTreeMap<String, &RawValue> = serde_json::from_str(row.get()).unwrap_or_default();
         let text = |name: &String| columns.get(name).map_or("null", |value| value.get());
         match self.key.as_slice() {
-            [one] => serde_json::from_str(text(one)).unwrap_or_else(|_| text(one).to_owned()),
+            [column] => serde_json::from_str(text(column)).unwrap_or_else(|_| text(column).to_owned()),
             several => format!("[{}]", several.iter().map(text).collect::<Vec<_>>().join(",")),
         }
     }
 }
 
 /// Reads a staged file of JSON lines.
-async fn rows(staging: &Place, file: &OutputFile) -> Result<Vec<Box<RawValue>>, Trouble> {
+async fn read_rows(staging: &StorageLocation, file: &OutputFile) -> Result<Vec<Box<RawValue>>, PublishError> {
     let text = fetch_verified(staging, file.reference()).await?;
     let rows = serde_json::Deserializer::from_slice(&text).into_iter().collect::<Result<_, _>>();
     rows.map_err(|error| {
-        Trouble::refused("checkpoint.path", format!("staged file {} is not valid JSON: {error}", file.staged))
+        PublishError::permanent(
+            "checkpoint.path",
+            format!("staged file {} is not valid JSON: {error}", file.staged),
+        )
     })
 }

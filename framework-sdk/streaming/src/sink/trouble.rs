@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::files::FileFault;
-use crate::waits::{Awaited, Waits};
+use crate::waits::{StallReason, StallTracker};
 
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(10);
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A permanent publish error: retrying will not help. The committed output stays staged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,46 +24,48 @@ pub struct Refused {
 
 /// Why a publish attempt failed.
 #[derive(Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum PublishError {
     /// A transient error.
-    Passing(String),
-    Refused(Refused),
+    Transient(String),
+    Permanent(Refused),
 }
 
-impl Trouble {
-    pub(crate) fn refused(key: &'static str, message: impl Into<String>) -> Self {
-        Self::Refused(Refused { key, message: message.into() })
+impl PublishError {
+    pub(crate) fn permanent(key: &'static str, message: impl Into<String>) -> Self {
+        Self::Permanent(Refused { key, message: message.into() })
     }
 }
 
 /// A directory may be temporarily unavailable, but a missing or modified file is a permanent error.
-impl From<FileFault> for Trouble {
-    fn from(fault: FileFault) -> Self {
-        match &fault {
+impl From<FileFault> for PublishError {
+    fn from(error: FileFault) -> Self {
+        match &error {
             FileFault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
-                Self::Passing(fault.to_string())
+                Self::Transient(error.to_string())
             }
-            _ => Self::refused("checkpoint.path", format!("committed output is lost from staging: {fault}")),
+            _ => {
+                Self::permanent("checkpoint.path", format!("committed output is lost from staging: {error}"))
+            }
         }
     }
 }
 
 /// Retries with backoff, without a limit. The stream stalls meanwhile, but the driver stays alive.
-pub(crate) struct Patience {
+pub(crate) struct PublishRetry {
     backoff: Backoff,
     since: Instant,
-    told: Option<Instant>,
-    waits: Waits,
+    warned_at: Option<Instant>,
+    stalls: StallTracker,
 }
 
-impl Patience {
-    pub(crate) fn new(waits: &Waits) -> Self {
-        waits.begin(Awaited::Sink);
+impl PublishRetry {
+    pub(crate) fn new(stalls: &StallTracker) -> Self {
+        stalls.begin(StallReason::Sink);
         Self {
-            backoff: Backoff::new(RETRY_MIN, RETRY_MAX),
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
             since: Instant::now(),
-            told: None,
-            waits: waits.clone(),
+            warned_at: None,
+            stalls: stalls.clone(),
         }
     }
 
@@ -71,25 +73,25 @@ impl Patience {
     ///
     /// # Errors
     /// If the error is permanent.
-    pub(crate) async fn after(&mut self, trouble: Trouble) -> Result<(), Refused> {
-        let reason = match trouble {
-            Trouble::Refused(refused) => return Err(refused),
-            Trouble::Passing(reason) => reason,
+    pub(crate) async fn back_off(&mut self, error: PublishError) -> Result<(), Refused> {
+        let reason = match error {
+            PublishError::Permanent(permanent) => return Err(permanent),
+            PublishError::Transient(reason) => reason,
         };
-        self.waits.set(Awaited::Sink, Some(&reason));
-        if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
+        self.stalls.set(StallReason::Sink, Some(&reason));
+        if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
             let seconds = self.since.elapsed().as_secs();
             warn!(reason, seconds, "failed to publish to the sink; the stream stalls until it recovers");
-            self.told = Some(Instant::now());
+            self.warned_at = Some(Instant::now());
         }
         tokio::time::sleep(self.backoff.next(rand::random())).await;
         Ok(())
     }
 
     /// Ends the stall, and logs the recovery if the stall was logged.
-    pub(crate) fn ends(&self) {
-        self.waits.set(Awaited::Sink, None);
-        if self.told.is_some() {
+    pub(crate) fn finish(&self) {
+        self.stalls.set(StallReason::Sink, None);
+        if self.warned_at.is_some() {
             info!(seconds = self.since.elapsed().as_secs(), "the sink has recovered");
         }
     }

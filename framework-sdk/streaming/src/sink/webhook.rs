@@ -10,37 +10,37 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use tepui_sdk::transport::install_crypto;
 
-use super::Trouble;
+use super::PublishError;
 use crate::files::fetch_verified;
 use crate::job::Webhook;
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::Register;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-const SLOWEST_BYTES_PER_SECOND: u64 = 100_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_BYTES_PER_SECOND: u64 = 100_000;
 
 /// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
     url: reqwest::Url,
-    staging: Place,
+    staging: StorageLocation,
     client: Option<reqwest::Client>,
 }
 
 impl WebhookPublisher {
-    pub(crate) fn new(target: &Webhook, staging: Place) -> Self {
+    pub(crate) fn new(target: &Webhook, staging: StorageLocation) -> Self {
         Self { url: target.url.clone(), staging, client: None }
     }
 
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
-    pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), Trouble> {
+    pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
         let file = &register.committed.outputs[part];
         let key = format!("{}/{}/{}/{part}", register.job, register.run(), register.committed.batch);
         let name = file.staged.clone();
-        match self.staging.apart(move |staging| staging.length(&name)).await {
+        match self.staging.run_blocking(move |staging| staging.length(&name)).await {
             Ok(0) => return Ok(()),
-            Err(fault) if register.finished && fault.is_absent() => return Ok(()),
+            Err(error) if register.finished && error.is_absent() => return Ok(()),
             // The read below reports any other error.
             _ => {}
         }
@@ -49,18 +49,23 @@ impl WebhookPublisher {
         let request = self
             .client()?
             .post(url)
-            .timeout(ANSWER_TIMEOUT + Duration::from_secs(file.bytes / SLOWEST_BYTES_PER_SECOND))
+            .timeout(REQUEST_TIMEOUT + Duration::from_secs(file.bytes / MIN_BYTES_PER_SECOND))
             .header("Content-Type", "application/x-ndjson")
             .header("Idempotency-Key", &key)
             .body(content);
-        let answer = request.send().await.map_err(|error| Trouble::Passing(chain(&error.without_url())))?;
-        let status = answer.status();
+        let response = request
+            .send()
+            .await
+            .map_err(|error| PublishError::Transient(error_chain(&error.without_url())))?;
+        let status = response.status();
         match status {
             _ if status.is_success() => {}
-            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => return Err(passing(status)),
-            _ if status.is_server_error() => return Err(passing(status)),
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+                return Err(transient_error(status));
+            }
+            _ if status.is_server_error() => return Err(transient_error(status)),
             _ => {
-                return Err(Trouble::refused(
+                return Err(PublishError::permanent(
                     "sink.url",
                     format!("the webhook rejected part {key} with {status}"),
                 ));
@@ -68,11 +73,11 @@ impl WebhookPublisher {
         }
         // If truncating fails, a new driver merely sends the part once more.
         let name = file.staged.clone();
-        drop(self.staging.apart(move |staging| staging.empty(&name)).await);
+        drop(self.staging.run_blocking(move |staging| staging.truncate(&name)).await);
         Ok(())
     }
 
-    fn client(&mut self) -> Result<&reqwest::Client, Trouble> {
+    fn client(&mut self) -> Result<&reqwest::Client, PublishError> {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
@@ -86,18 +91,18 @@ impl WebhookPublisher {
                 };
                 // On a host without CA certificates, fall back to trusting none; plain HTTP still works.
                 let client = builder().build().or_else(|_| builder().tls_certs_only([]).build());
-                client.map_err(|error| Trouble::refused("sink.url", chain(&error)))?
+                client.map_err(|error| PublishError::permanent("sink.url", error_chain(&error)))?
             }
         };
         Ok(self.client.insert(client))
     }
 }
 
-fn passing(status: StatusCode) -> Trouble {
-    Trouble::Passing(format!("the webhook returned {status}"))
+fn transient_error(status: StatusCode) -> PublishError {
+    PublishError::Transient(format!("the webhook returned {status}"))
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

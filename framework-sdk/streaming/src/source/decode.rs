@@ -13,13 +13,13 @@ pub(crate) struct Row {
 }
 
 /// Parses text fields according to the declared columns.
-pub(crate) struct Typing<'a> {
+pub(crate) struct FieldParser<'a> {
     source: &'a Source,
     /// Column index and format of the event time.
     event_time: Option<(usize, TimeFormat)>,
 }
 
-impl<'a> Typing<'a> {
+impl<'a> FieldParser<'a> {
     pub(crate) fn new(source: &'a Source) -> Self {
         let event_time = source.event_time.as_ref().and_then(|event_time| {
             let index = source.columns.iter().position(|c| c.name == event_time.column)?;
@@ -33,7 +33,7 @@ impl<'a> Typing<'a> {
     }
 
     /// Parses `text` as the value of column `index`. The error names the column.
-    pub(crate) fn value(&self, index: usize, text: &str) -> Result<Value, String> {
+    pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, String> {
         let column = &self.source.columns[index];
         // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
         let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);
@@ -42,12 +42,12 @@ impl<'a> Typing<'a> {
         }
         let value = column.kind.parse(text);
         value.ok_or_else(|| {
-            format!("column `{}`: `{}` is not a valid {}", column.name, shorten(text), column.kind)
+            format!("column `{}`: `{}` is not a valid {}", column.name, truncate(text), column.kind)
         })
     }
 
     /// Builds a row from `values` and extracts its event time.
-    pub(crate) fn row(&self, values: Vec<Value>) -> Result<Row, String> {
+    pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, String> {
         let event_ms = match self.event_time {
             None => None,
             Some((index, format)) => Some(event_ms(&values[index], format).ok_or_else(|| {
@@ -56,7 +56,7 @@ impl<'a> Typing<'a> {
                 let column = &self.source.columns[index].name;
                 let format = serde_json::json!(format);
                 let format = format.as_str().unwrap_or_default();
-                format!("column `{column}`: `{}` is not a timestamp in format {format}", shorten(&text))
+                format!("column `{column}`: `{}` is not a timestamp in format {format}", truncate(&text))
             })?),
         };
         Ok(Row { values, event_ms })
@@ -64,13 +64,13 @@ impl<'a> Typing<'a> {
 }
 
 /// Decodes the records of one file.
-pub(crate) struct Decoder<'a> {
-    typing: Typing<'a>,
+pub(crate) struct CsvDecoder<'a> {
+    parser: FieldParser<'a>,
     /// The field index of each declared column in the file.
     indices: Vec<usize>,
 }
 
-impl<'a> Decoder<'a> {
+impl<'a> CsvDecoder<'a> {
     /// Finds the declared columns in a file's header.
     ///
     /// # Errors
@@ -84,27 +84,27 @@ impl<'a> Decoder<'a> {
                 column: column.name.clone(),
             })?);
         }
-        Ok(Self { typing: Typing::new(source), indices })
+        Ok(Self { parser: FieldParser::new(source), indices })
     }
 
     /// Decodes one record. The error names the invalid column.
     pub(crate) fn decode(&self, record: &csv::ByteRecord) -> Result<Row, String> {
         // Validating UTF-8 once per record is cheaper than per field. On failure, check each field, since the invalid
         // one may be unused.
-        let whole = std::str::from_utf8(record.as_slice()).ok();
+        let utf8 = std::str::from_utf8(record.as_slice()).ok();
         let mut values = Vec::with_capacity(self.indices.len());
         for (number, index) in self.indices.iter().enumerate() {
-            let column = &self.typing.columns()[number].name;
+            let column = &self.parser.columns()[number].name;
             let Some(field) = record.get(*index) else {
                 return Err(format!("the record has {} fields; column `{column}` is missing", record.len()));
             };
-            let checked = whole.and_then(|whole| whole.get(record.range(*index)?));
+            let checked = utf8.and_then(|utf8| utf8.get(record.range(*index)?));
             let Ok(text) = checked.map_or_else(|| std::str::from_utf8(field), Ok) else {
                 return Err(format!("column `{column}` is not UTF-8"));
             };
-            values.push(self.typing.value(number, text)?);
+            values.push(self.parser.parse_value(number, text)?);
         }
-        self.typing.row(values)
+        self.parser.build_row(values)
     }
 }
 
@@ -121,6 +121,6 @@ fn event_ms(value: &Value, format: TimeFormat) -> Option<i64> {
     }
 }
 
-fn shorten(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(60).collect()
 }

@@ -60,7 +60,7 @@ impl SourceError {
             Self::Io { source, .. } => {
                 !matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
             }
-            Self::Kafka(fault) => fault.transient,
+            Self::Kafka(error) => error.transient,
             _ => false,
         }
     }

@@ -21,8 +21,8 @@ use crate::time::format_rfc3339_ms;
 use crate::value::{Column, Type};
 
 /// Used in place of a file name in positions and ranges.
-const NAME: &str = "generator";
-const KEYS: u64 = 997;
+const POSITION_KEY: &str = "generator";
+const KEY_COUNT: u64 = 997;
 /// Upper bound on the size of a record as CSV.
 const MAX_RECORD_BYTES: u64 = 100;
 
@@ -42,30 +42,30 @@ pub(crate) fn columns(generator: &Generator) -> Vec<Column> {
 }
 
 /// Split enumerator for the generator. Makes records available at the configured rate, counted from its first scan.
-pub(crate) struct GeneratorScout {
+pub(crate) struct GeneratorEnumerator {
     generator: Generator,
-    began: Option<(Instant, u64)>,
+    start: Option<(Instant, u64)>,
 }
 
-impl GeneratorScout {
+impl GeneratorEnumerator {
     pub(super) fn new(generator: Generator) -> Self {
-        Self { generator, began: None }
+        Self { generator, start: None }
     }
 
     pub(super) fn scan(&mut self, position: &Position, limits: ScanLimits) -> Scan {
-        let next = position.get(NAME).map_or(0, |at| at.offset);
-        let (began, first) = *self.began.get_or_insert_with(|| (Instant::now(), next));
+        let next = position.get(POSITION_KEY).map_or(0, |at| at.offset);
+        let (started_at, first) = *self.start.get_or_insert_with(|| (Instant::now(), next));
         let Generator { records_per_second, partitions, records, paced, .. } = self.generator;
-        let passed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let due =
-            if paced { passed_ms.saturating_mul(records_per_second * partitions) / 1000 } else { u64::MAX };
+            if paced { elapsed_ms.saturating_mul(records_per_second * partitions) / 1000 } else { u64::MAX };
         let last = records.map_or(u64::MAX, |records| records * partitions);
         let count = limits.records.min(limits.bytes.div_ceil(MAX_RECORD_BYTES));
         let end = first.saturating_add(due).min(next.saturating_add(count)).min(last).max(next);
         // The position may be past `last`, because `records` can be lowered.
         let done = end >= last;
         let chunk = Chunk {
-            file: NAME.to_owned(),
+            file: POSITION_KEY.to_owned(),
             start: next,
             data: Vec::new(),
             ends: (1..=usize::try_from(end - next).unwrap_or(usize::MAX)).collect(),
@@ -88,11 +88,11 @@ pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
         let time_ms =
             i64::try_from(before.saturating_mul(1000) / generator.records_per_second).unwrap_or(i64::MAX);
         if let Some(seed) = generator.nexmark_seed {
-            nexmark::write(&mut text, seed, number, time_ms);
+            nexmark::write_event(&mut text, seed, number, time_ms);
             continue;
         }
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{partition},{seq},{},{seq},{}", seq % KEYS, format_rfc3339_ms(time_ms));
+        let _ = writeln!(text, "{partition},{seq},{},{seq},{}", seq % KEY_COUNT, format_rfc3339_ms(time_ms));
     }
     RangeData { header: columns(&generator).into_iter().map(|c| c.name).collect(), data: text.into_bytes() }
 }
@@ -101,13 +101,14 @@ pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
 mod tests {
     use super::*;
 
-    const ENDLESS: Generator =
+    const UNBOUNDED: Generator =
         Generator { records_per_second: 1, partitions: 1, records: None, paced: true, nexmark_seed: None };
 
     #[test]
     fn records_depend_on_their_numbers_only() {
-        let generator = Generator { records_per_second: 2, partitions: 3, ..ENDLESS };
-        let range = |start, end| Range { file: NAME.into(), start, end, records: end - start, crc: 0 };
+        let generator = Generator { records_per_second: 2, partitions: 3, ..UNBOUNDED };
+        let range =
+            |start, end| Range { file: POSITION_KEY.into(), start, end, records: end - start, crc: 0 };
         let text = |start, end| String::from_utf8(read(generator, &range(start, end)).data).unwrap();
         assert_eq!(
             text(2, 5),
@@ -115,7 +116,7 @@ mod tests {
         );
         assert_eq!(text(0, 6000), text(0, 2999) + &text(2999, 6000));
         assert!(text(3 * 996, 3 * 996 + 1).starts_with("0,997,0,997,"));
-        let events = Generator { nexmark_seed: Some(1), ..ENDLESS };
+        let events = Generator { nexmark_seed: Some(1), ..UNBOUNDED };
         for longest in [Generator { partitions: 1000, ..generator }, events] {
             // Event kinds differ in length.
             for number in u64::MAX - 50..u64::MAX {
@@ -128,14 +129,14 @@ mod tests {
     #[test]
     fn scans_respect_the_rate_the_limits_and_the_record_count() {
         let generator =
-            Generator { records_per_second: 1_000_000, partitions: 2, records: Some(50), ..ENDLESS };
-        let mut scout = GeneratorScout::new(generator);
+            Generator { records_per_second: 1_000_000, partitions: 2, records: Some(50), ..UNBOUNDED };
+        let mut enumerator = GeneratorEnumerator::new(generator);
         let mut position = Position::new();
-        assert_eq!(scout.scan(&position, ScanLimits { records: 30, bytes: 1 << 20 }).chunks, []);
+        assert_eq!(enumerator.scan(&position, ScanLimits { records: 30, bytes: 1 << 20 }).chunks, []);
         std::thread::sleep(std::time::Duration::from_millis(2));
         let mut seen = Vec::new();
         loop {
-            let scan = scout.scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
+            let scan = enumerator.scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
             for chunk in scan.chunks {
                 seen.push((chunk.start, chunk.ends.len()));
                 position.insert(chunk.file, chunk.after);
@@ -145,14 +146,17 @@ mod tests {
             }
         }
         assert_eq!(seen, [(0, 30), (30, 30), (60, 30), (90, 10)]);
-        assert!(scout.scan(&position, ScanLimits { records: 1, bytes: 1 }).exhausted);
+        assert!(enumerator.scan(&position, ScanLimits { records: 1, bytes: 1 }).exhausted);
         let fewer = Generator { records: Some(20), ..generator };
-        assert!(GeneratorScout::new(fewer).scan(&position, ScanLimits { records: 1, bytes: 1 }).exhausted);
-        let slow = ENDLESS;
-        let scan = GeneratorScout::new(slow).scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
+        assert!(
+            GeneratorEnumerator::new(fewer).scan(&position, ScanLimits { records: 1, bytes: 1 }).exhausted
+        );
+        let slow = UNBOUNDED;
+        let scan = GeneratorEnumerator::new(slow).scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
         assert_eq!((scan.chunks.len(), scan.exhausted), (0, false));
-        let hasty = Generator { paced: false, ..ENDLESS };
-        let scan = GeneratorScout::new(hasty).scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
+        let unpaced = Generator { paced: false, ..UNBOUNDED };
+        let scan =
+            GeneratorEnumerator::new(unpaced).scan(&position, ScanLimits { records: 30, bytes: 1 << 20 });
         assert_eq!(scan.chunks[0].ends.len(), 30);
     }
 }

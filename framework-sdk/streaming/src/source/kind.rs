@@ -1,37 +1,37 @@
-//! Common interface of all source kinds. The driver finds input with a split enumerator ([`Scout`]), and slots read it
+//! Common interface of all source kinds. The driver finds input with a [`SplitEnumerator`], and slots read it
 //! with a [`RangeReader`].
 
 use std::time::Duration;
 
 use super::error::SourceError;
-use super::generator::{self, GeneratorScout};
-use super::kafka::{KafkaRanges, KafkaScout, Message};
+use super::generator::{self, GeneratorEnumerator};
+use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::position::{Position, Range};
-use super::range::{FileRanges, RangeData};
-use super::received::{LogRanges, LogScout};
-use super::scout::{FileScout, Scan, ScanLimits};
-use crate::batch::SlotDone;
+use super::range::{FileRangeReader, RangeData};
+use super::received::{WalEnumerator, WalRangeReader};
+use super::scout::{FileEnumerator, Scan, ScanLimits};
+use crate::batch::SlotResult;
 use crate::job::{Generator, Input, Job};
-use crate::waits::{Awaited, Waits};
+use crate::waits::{StallReason, StallTracker};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Split enumerator: finds the input that follows a position.
-pub(crate) enum Scout {
+pub(crate) enum SplitEnumerator {
     /// `None` while a scan runs on a blocking thread.
-    Files(Option<Box<FileScout>>),
-    Generator(GeneratorScout),
-    Kafka(Box<KafkaScout>),
-    Received(Box<LogScout>),
+    Files(Option<Box<FileEnumerator>>),
+    Generator(GeneratorEnumerator),
+    Kafka(Box<KafkaEnumerator>),
+    Received(Box<WalEnumerator>),
 }
 
-impl Scout {
+impl SplitEnumerator {
     pub(crate) fn new(job: &Job) -> Self {
         match &job.source.input {
-            Input::Files(folder) => Self::Files(Some(Box::new(FileScout::new(folder, job.source.finite)))),
-            Input::Generator(generator) => Self::Generator(GeneratorScout::new(*generator)),
-            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaScout::new(&job.name, topic))),
-            Input::Received(receiver) => Self::Received(Box::new(LogScout::new(job, receiver))),
+            Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(dir, job.source.finite)))),
+            Input::Generator(generator) => Self::Generator(GeneratorEnumerator::new(*generator)),
+            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(&job.name, topic))),
+            Input::Received(receiver) => Self::Received(Box::new(WalEnumerator::new(job, receiver))),
         }
     }
 
@@ -43,20 +43,20 @@ impl Scout {
         &mut self,
         position: &Position,
         limits: ScanLimits,
-        waits: &Waits,
+        stalls: &StallTracker,
     ) -> Result<Scan, SourceError> {
-        waits.begin(Awaited::Source);
+        stalls.begin(StallReason::Source);
         let scan = match self {
             Self::Files(idle) => {
                 let lost = || {
                     SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"))
                 };
                 let (mut files, position) = (idle.take().ok_or_else(lost)?, position.clone());
-                let look = tokio::task::spawn_blocking(move || {
+                let handle = tokio::task::spawn_blocking(move || {
                     let scan = files.scan(&position, limits);
                     (files, scan)
                 });
-                let (files, scan) = look.await.map_err(|_| lost())?;
+                let (files, scan) = handle.await.map_err(|_| lost())?;
                 *idle = Some(files);
                 scan
             }
@@ -64,38 +64,38 @@ impl Scout {
             Self::Kafka(kafka) => kafka.scan(position, limits).await,
             Self::Received(logs) => logs.scan(position, limits).await,
         }?;
-        waits.set(Awaited::Source, scan.amiss.as_deref());
+        stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
     }
 }
 
-impl Scout {
-    /// Polls the source's availability and reports it to `waits` until dropped. Slots that lose the source after the
+impl SplitEnumerator {
+    /// Polls the source's availability and reports it to `stalls` until dropped. Slots that lose the source after the
     /// scan would report that only after a minute.
-    pub(crate) async fn watch(&mut self, waits: &Waits) {
+    pub(crate) async fn watch_availability(&mut self, stalls: &StallTracker) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            waits.begin(Awaited::Source);
-            let amiss = match self {
+            stalls.begin(StallReason::Source);
+            let stall_reason = match self {
                 Self::Files(_) | Self::Generator(_) => None,
-                Self::Kafka(kafka) => kafka.amiss().await,
-                Self::Received(logs) => logs.amiss().await,
+                Self::Kafka(kafka) => kafka.check_availability().await,
+                Self::Received(logs) => logs.check_availability().await,
             };
-            waits.set(Awaited::Source, amiss.as_deref());
+            stalls.set(StallReason::Source, stall_reason.as_deref());
         }
     }
 
     /// Updates size estimates from the slots' results.
-    pub(crate) fn learn(&mut self, done: &[SlotDone]) {
+    pub(crate) fn update_estimates(&mut self, results: &[SlotResult]) {
         if let Self::Kafka(kafka) = self {
-            let sum = |of: fn(&SlotDone) -> u64| done.iter().map(of).sum();
-            kafka.learn(sum(|answer| answer.records), sum(|answer| answer.bytes));
+            let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
+            kafka.update_message_size(sum(|result| result.records), sum(|result| result.bytes));
         }
     }
 }
 
 /// Raw records of a range, not yet decoded.
-pub(crate) enum Piece {
+pub(crate) enum RawRecords {
     /// The whole range as CSV lines.
     Lines(RangeData),
     Messages(Vec<Message>),
@@ -103,19 +103,19 @@ pub(crate) enum Piece {
 
 /// Reads planned ranges. Every read of a range returns the same records.
 pub(crate) enum RangeReader {
-    Files(FileRanges),
+    Files(FileRangeReader),
     Generator(Generator),
-    Kafka(Box<KafkaRanges>),
-    Received(Box<LogRanges>),
+    Kafka(Box<KafkaRangeReader>),
+    Received(Box<WalRangeReader>),
 }
 
 impl RangeReader {
     pub(crate) fn new(job: &Job) -> Self {
         match &job.source.input {
-            Input::Files(folder) => Self::Files(FileRanges::new(folder)),
+            Input::Files(dir) => Self::Files(FileRangeReader::new(dir)),
             Input::Generator(generator) => Self::Generator(*generator),
-            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaRanges::new(&job.name, topic))),
-            Input::Received(receiver) => Self::Received(Box::new(LogRanges::new(job, receiver))),
+            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaRangeReader::new(&job.name, topic))),
+            Input::Received(receiver) => Self::Received(Box::new(WalRangeReader::new(job, receiver))),
         }
     }
 
@@ -124,17 +124,17 @@ impl RangeReader {
     ///
     /// # Errors
     /// If the records cannot be read, or have changed since the range was planned.
-    pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<Piece, SourceError> {
-        let whole = match self {
+    pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<RawRecords, SourceError> {
+        let data = match self {
             Self::Files(files) => files.read(range)?,
             Self::Generator(generator) => generator::read(*generator, range),
-            Self::Kafka(kafka) => return kafka.read(range, at).map(Piece::Messages),
+            Self::Kafka(kafka) => return kafka.read(range, at).map(RawRecords::Messages),
             Self::Received(logs) => {
                 *at = range.end;
-                return logs.read(range).map(Piece::Messages);
+                return logs.read(range).map(RawRecords::Messages);
             }
         };
         *at = range.end;
-        Ok(Piece::Lines(whole))
+        Ok(RawRecords::Lines(data))
     }
 }

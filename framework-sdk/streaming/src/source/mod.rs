@@ -2,16 +2,16 @@
 //! same records.
 //!
 //! ```text
-//! kind.rs       common interface of all source kinds
+//! connector.rs  common interface of all source kinds
 //! generator.rs  numbered records, generated on read; nexmark.rs: NEXMark auction events
 //! kafka/        the partitions of a Kafka topic
 //! received/     the WALs of receivers
 //!
-//! listing.rs    directory listing, checked against the position
-//! position.rs   positions and ranges
-//! open.rs       an open, decompressed input file
-//! scout.rs      split enumerator for files: finds record boundaries (driver)
-//! range.rs      reads and verifies exactly one range (executors)
+//! files/        the CSV files of a directory
+//!   (positions and ranges of all sources are in position.rs)
+//!   listing.rs, open_file.rs   directory listing; an open, decompressed input file
+//!   enumerator.rs              split enumerator: finds record boundaries (driver)
+//!   reader.rs                  reads and verifies exactly one range (executors)
 //! decode.rs     fields → typed values
 //! ```
 
@@ -29,7 +29,7 @@ pub(crate) mod received;
 pub(crate) mod scout;
 
 pub use error::SourceError;
-pub(crate) use kind::{Piece, RangeReader, Scout};
-pub(crate) use position::FORGOTTEN;
+pub(crate) use kind::{RangeReader, RawRecords, SplitEnumerator};
+pub(crate) use position::TOMBSTONE;
 pub use position::{FilePosition, Position, Range};
 pub(crate) use scout::{Chunk, Scan};

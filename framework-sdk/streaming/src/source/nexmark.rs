@@ -24,13 +24,13 @@ use crate::time::format_rfc3339_ms;
 use crate::value::{Column, Type};
 
 /// Length of the cycle of event kinds: one person, then auctions, then bids.
-const ROUND: u64 = 50;
-const AUCTIONS: u64 = 3;
+const CYCLE_EVENTS: u64 = 50;
+const AUCTIONS_PER_CYCLE: u64 = 3;
 const FIRST_ID: u64 = 1000;
 const FIRST_CATEGORY: u64 = 10;
 const CATEGORIES: u64 = 5;
 /// One in this many people or auctions is hot.
-const HOT: u64 = 100;
+const HOT_RATIO: u64 = 100;
 const ACTIVE_PEOPLE: u64 = 1000;
 const OPEN_AUCTIONS: u64 = 100;
 /// The lowest price of each power of ten, in cents.
@@ -59,30 +59,29 @@ pub(super) fn columns() -> Vec<Column> {
 }
 
 /// Appends event `number`, from 0, as a line of CSV.
-pub(super) fn write(text: &mut String, seed: u64, number: u64, time_ms: i64) {
-    let mut chance = Chance::of(seed, number);
-    let (round, place) = (number / ROUND, number % ROUND);
+pub(super) fn write_event(text: &mut String, seed: u64, number: u64, time_ms: i64) {
+    let mut rng = SplitMix64::for_event(seed, number);
+    let (cycle, index) = (number / CYCLE_EVENTS, number % CYCLE_EVENTS);
     let time = format_rfc3339_ms(time_ms);
     // Writing to a String cannot fail.
-    let _ = match place {
+    let _ = match index {
         0 => {
-            let (first, last, state) =
-                (chance.pick(&FIRST_NAMES), chance.pick(&LAST_NAMES), chance.pick(&STATES));
-            writeln!(text, "person,{},,,,{first} {last},{state},{time}", FIRST_ID + round)
+            let (first, last, state) = (rng.pick(&FIRST_NAMES), rng.pick(&LAST_NAMES), rng.pick(&STATES));
+            writeln!(text, "person,{},,,,{first} {last},{state},{time}", FIRST_ID + cycle)
         }
-        1..=AUCTIONS => {
-            let (seller, price) = (chance.person(round, 0), chance.price());
-            let (auction, category) = (round * AUCTIONS + place - 1, chance.below(CATEGORIES));
+        1..=AUCTIONS_PER_CYCLE => {
+            let (seller, price) = (rng.person(cycle, 0), rng.price());
+            let (auction, category) = (cycle * AUCTIONS_PER_CYCLE + index - 1, rng.below(CATEGORIES));
             let (auction, category) = (FIRST_ID + auction, FIRST_CATEGORY + category);
             writeln!(text, "auction,{seller},{auction},{price},{category},,,{time}")
         }
         _ => {
             // The hot bidder differs from the hot seller.
-            let (bidder, price) = (chance.person(round, 1), chance.price());
-            let newest = round * AUCTIONS + AUCTIONS - 1;
-            let auction = match chance.below(2) {
-                0 => newest / HOT * HOT,
-                _ => newest - chance.below(OPEN_AUCTIONS.min(newest + 1)),
+            let (bidder, price) = (rng.person(cycle, 1), rng.price());
+            let newest = cycle * AUCTIONS_PER_CYCLE + AUCTIONS_PER_CYCLE - 1;
+            let auction = match rng.below(2) {
+                0 => newest / HOT_RATIO * HOT_RATIO,
+                _ => newest - rng.below(OPEN_AUCTIONS.min(newest + 1)),
             };
             writeln!(text, "bid,{bidder},{},{price},,,,{time}", FIRST_ID + auction)
         }
@@ -91,17 +90,17 @@ pub(super) fn write(text: &mut String, seed: u64, number: u64, time_ms: i64) {
 
 /// Per-event PRNG: splitmix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*, 2014). It is
 /// implemented here because a library's output may change between versions.
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
     /// Seeds the generator so that the sequences of nearby events do not overlap.
-    fn of(seed: u64, number: u64) -> Self {
-        Self(Self(seed.wrapping_add(number.wrapping_mul(Self::STEP))).draw())
+    fn for_event(seed: u64, number: u64) -> Self {
+        Self(Self(seed.wrapping_add(number.wrapping_mul(Self::STEP))).next_u64())
     }
 
-    fn draw(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(Self::STEP);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -110,7 +109,7 @@ impl Chance {
 
     /// Returns a number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
-        self.draw() % end
+        self.next_u64() % end
     }
 
     fn pick(&mut self, from: &[&'static str]) -> &'static str {
@@ -118,15 +117,15 @@ impl Chance {
     }
 
     fn price(&mut self) -> u64 {
-        let least = PRICES[usize::try_from(self.below(PRICES.len() as u64)).unwrap_or_default()];
-        least + self.below(9 * least)
+        let min = PRICES[usize::try_from(self.below(PRICES.len() as u64)).unwrap_or_default()];
+        min + self.below(9 * min)
     }
 
     /// Picks a person numbered at most `newest`. `hot` is the index of the hot person within each hundred.
     fn person(&mut self, newest: u64, hot: u64) -> u64 {
         let person = match self.below(4) {
             0 => newest - self.below(ACTIVE_PEOPLE.min(newest + 1)),
-            _ => (newest / HOT * HOT + hot).min(newest),
+            _ => (newest / HOT_RATIO * HOT_RATIO + hot).min(newest),
         };
         FIRST_ID + person
     }
@@ -138,7 +137,7 @@ mod tests {
 
     fn line(seed: u64, number: u64) -> String {
         let mut text = String::new();
-        write(&mut text, seed, number, 0);
+        write_event(&mut text, seed, number, 0);
         text.trim_end().to_owned()
     }
 

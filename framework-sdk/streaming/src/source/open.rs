@@ -7,7 +7,7 @@ use std::path::Path;
 use flate2::read::MultiGzDecoder;
 
 use super::error::SourceError;
-use super::listing::Entry;
+use super::listing::InputFile;
 
 /// Maximum size of a record or header.
 pub(super) const MAX_RECORD_BYTES: u64 = 1 << 20;
@@ -37,14 +37,14 @@ pub(super) struct OpenFile {
     pub(super) offset: u64,
     decoder: Decoder,
     /// Bytes that were read ahead and pushed back. They are returned before the decoder's.
-    ahead: Vec<u8>,
+    read_ahead: Vec<u8>,
 }
 
 impl OpenFile {
-    /// Opens the file and reads its header. `whole` means that the file will not grow, so a last line without a newline
+    /// Opens the file and reads its header. `is_final` means that the file will not grow, so a last line without a newline
     /// is complete.
-    pub(super) fn open(folder: &Path, entry: &Entry, whole: bool) -> Result<Self, SourceError> {
-        let file = File::open(folder.join(&entry.name)).map_err(SourceError::io(&entry.name))?;
+    pub(super) fn open(dir: &Path, entry: &InputFile, is_final: bool) -> Result<Self, SourceError> {
+        let file = File::open(dir.join(&entry.name)).map_err(SourceError::io(&entry.name))?;
         let decoder = if entry.gzip {
             Decoder::Gzip(Box::new(MultiGzDecoder::new(BufReader::with_capacity(64 << 10, file))))
         } else {
@@ -57,15 +57,15 @@ impl OpenFile {
             header_end: 0,
             offset: 0,
             decoder,
-            ahead: Vec::new(),
+            read_ahead: Vec::new(),
         };
         let mut header = csv::ByteRecord::new();
         let mut records = RecordReader::new(&mut opened, 0);
         let found = records.next(&mut header)?;
         let (end, data) = (records.end(), records.finish());
-        let complete = found && (whole || entry.gzip || is_complete(&data, 0, end));
+        let complete = found && (is_final || entry.gzip || is_complete(&data, 0, end));
         let keep = if complete { end } else { 0 };
-        opened.unread(&data, keep);
+        opened.push_back(&data, keep);
         if complete {
             opened.header = header.iter().map(|f| String::from_utf8_lossy(f).trim().to_owned()).collect();
             opened.header_end = keep as u64;
@@ -74,12 +74,12 @@ impl OpenFile {
     }
 
     /// Moves forward to `offset`. An uncompressed file can also seek backward.
-    pub(super) fn move_to(&mut self, offset: u64) -> Result<(), SourceError> {
+    pub(super) fn seek_to(&mut self, offset: u64) -> Result<(), SourceError> {
         if let Decoder::Plain(file) = &mut self.decoder
             && offset != self.offset
         {
             file.seek(SeekFrom::Start(offset)).map_err(SourceError::io(&self.name))?;
-            self.ahead.clear();
+            self.read_ahead.clear();
             self.offset = offset;
         }
         if offset < self.offset {
@@ -99,26 +99,26 @@ impl OpenFile {
 
     /// Returns whether to reuse this open file for `offset`. An uncompressed file is always reopened, because a longer
     /// one may have replaced it, as when a growing file is copied here repeatedly.
-    pub(super) fn can_move_to(&self, offset: u64) -> bool {
+    pub(super) fn can_reuse_at(&self, offset: u64) -> bool {
         self.gzip && offset >= self.offset
     }
 
     /// Pushes back everything after the first `keep` bytes of `data`, which was read from this file.
-    fn unread(&mut self, data: &[u8], keep: usize) {
+    fn push_back(&mut self, data: &[u8], keep: usize) {
         let rest = &data[keep..];
         self.offset -= rest.len() as u64;
-        self.ahead.splice(0..0, rest.iter().copied());
+        self.read_ahead.splice(0..0, rest.iter().copied());
     }
 }
 
 impl Read for OpenFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = if self.ahead.is_empty() {
+        let count = if self.read_ahead.is_empty() {
             self.decoder.read(buffer)?
         } else {
-            let count = buffer.len().min(self.ahead.len());
-            buffer[..count].copy_from_slice(&self.ahead[..count]);
-            self.ahead.drain(..count);
+            let count = buffer.len().min(self.read_ahead.len());
+            buffer[..count].copy_from_slice(&self.read_ahead[..count]);
+            self.read_ahead.drain(..count);
             count
         };
         self.offset += count as u64;
@@ -127,13 +127,13 @@ impl Read for OpenFile {
 }
 
 /// Reader that records every byte read, so that read-ahead can be pushed back. The limit stops an unterminated record.
-struct Capture<'a> {
+struct CapturingReader<'a> {
     file: &'a mut OpenFile,
     data: Vec<u8>,
     limit: usize,
 }
 
-impl Read for Capture<'_> {
+impl Read for CapturingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.data.len() >= self.limit {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unterminated record"));
@@ -148,8 +148,8 @@ impl Read for Capture<'_> {
 pub(super) struct RecordReader<'a> {
     name: String,
     base: u64,
-    reader: csv::Reader<Capture<'a>>,
-    before: usize,
+    reader: csv::Reader<CapturingReader<'a>>,
+    record_start: usize,
 }
 
 impl<'a> RecordReader<'a> {
@@ -161,13 +161,13 @@ impl<'a> RecordReader<'a> {
             .has_headers(false)
             .flexible(true)
             .buffer_capacity(32 << 10)
-            .from_reader(Capture { file, data: Vec::new(), limit });
-        Self { name, base, reader, before: 0 }
+            .from_reader(CapturingReader { file, data: Vec::new(), limit });
+        Self { name, base, reader, record_start: 0 }
     }
 
     /// Reads the next record. Returns `false` at the end of the file.
     pub(super) fn next(&mut self, record: &mut csv::ByteRecord) -> Result<bool, SourceError> {
-        self.before = self.end();
+        self.record_start = self.end();
         let found = self.reader.read_byte_record(record).map_err(|error| SourceError::Io {
             file: self.name.clone(),
             source: match error.into_kind() {
@@ -175,8 +175,8 @@ impl<'a> RecordReader<'a> {
                 other => io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}")),
             },
         })?;
-        if (self.end() - self.before) as u64 > MAX_RECORD_BYTES {
-            let offset = self.base + self.before as u64;
+        if (self.end() - self.record_start) as u64 > MAX_RECORD_BYTES {
+            let offset = self.base + self.record_start as u64;
             return Err(SourceError::RecordTooLong {
                 file: self.name.clone(),
                 offset,
@@ -202,7 +202,7 @@ impl OpenFile {
     /// Pushes back the bytes after `keep` and returns those before it. `data` is what a [`RecordReader`] read from this
     /// file.
     pub(super) fn keep(&mut self, mut data: Vec<u8>, keep: usize) -> Vec<u8> {
-        self.unread(&data, keep);
+        self.push_back(&data, keep);
         data.truncate(keep);
         data
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Tombstone offset: the entry is to be removed from the position.
-pub(crate) const FORGOTTEN: u64 = u64::MAX;
+pub(crate) const TOMBSTONE: u64 = u64::MAX;
 
 /// The position in every file that has been read, by name.
 pub type Position = BTreeMap<String, FilePosition>;

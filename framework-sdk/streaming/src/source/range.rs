@@ -4,13 +4,13 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use super::error::SourceError;
-use super::listing::Entry;
+use super::listing::InputFile;
 use super::open::OpenFile;
 use super::position::Range;
 use crate::job::{Compression, Folder};
 
 /// Maximum number of compressed files kept open for the next range.
-const MAX_OPEN: usize = 4;
+const MAX_OPEN_FILES: usize = 4;
 
 /// The bytes of a range, and the header of its file.
 pub(crate) struct RangeData {
@@ -19,15 +19,15 @@ pub(crate) struct RangeData {
 }
 
 /// Reads ranges from one directory. Keeps a few compressed files open, because they can only be read forward.
-pub(crate) struct FileRanges {
-    folder: PathBuf,
+pub(crate) struct FileRangeReader {
+    dir: PathBuf,
     compression: Compression,
     open: Vec<OpenFile>,
 }
 
-impl FileRanges {
-    pub(crate) fn new(folder: &Folder) -> Self {
-        Self { folder: folder.path.clone(), compression: folder.compression, open: Vec::new() }
+impl FileRangeReader {
+    pub(crate) fn new(dir: &Folder) -> Self {
+        Self { dir: dir.path.clone(), compression: dir.compression, open: Vec::new() }
     }
 
     /// Returns the planned bytes.
@@ -39,12 +39,12 @@ impl FileRanges {
             let detail = "not a plain file name in the source directory".to_owned();
             return Err(SourceError::Changed { file: range.file.clone(), detail });
         }
-        let kept = self.open.iter().position(|f| f.name == range.file && f.can_move_to(range.start));
-        let mut file = match kept {
+        let cached = self.open.iter().position(|f| f.name == range.file && f.can_reuse_at(range.start));
+        let mut file = match cached {
             Some(index) => self.open.remove(index),
-            None => OpenFile::open(&self.folder, &self.entry(&range.file), true)?,
+            None => OpenFile::open(&self.dir, &self.entry(&range.file), true)?,
         };
-        file.move_to(range.start)?;
+        file.seek_to(range.start)?;
         let length = range.end.saturating_sub(range.start);
         let mut data = Vec::new();
         file.by_ref().take(length).read_to_end(&mut data).map_err(SourceError::io(&range.file))?;
@@ -62,7 +62,7 @@ impl FileRanges {
         }
         let header = file.header.clone();
         if file.gzip {
-            if self.open.len() == MAX_OPEN {
+            if self.open.len() == MAX_OPEN_FILES {
                 self.open.remove(0);
             }
             self.open.push(file);
@@ -70,12 +70,12 @@ impl FileRanges {
         Ok(RangeData { header, data })
     }
 
-    fn entry(&self, name: &str) -> Entry {
+    fn entry(&self, name: &str) -> InputFile {
         let gzip = match self.compression {
             Compression::None => false,
             Compression::Gzip => true,
             Compression::Auto => name.ends_with(".gz"),
         };
-        Entry { name: name.to_owned(), size: 0, gzip }
+        InputFile { name: name.to_owned(), size: 0, gzip }
     }
 }

@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::error::SourceError;
-use super::listing::{self, Entry};
+use super::listing::{self, InputFile};
 use super::open::{OpenFile, RecordReader, is_complete};
-use super::position::{FORGOTTEN, FilePosition, Position};
+use super::position::{FilePosition, Position, TOMBSTONE};
 use crate::job::{Compression, Folder};
 
 /// Maximum number of files per batch, which bounds the size of the plan in the register.
 const MAX_FILES_PER_SCAN: usize = 64;
 /// Maximum number of consumed and deleted files whose names are kept, so that they are not read again if they reappear.
-const MAX_GONE: usize = 10_000;
+const MAX_DELETED_FILES: usize = 10_000;
 /// Maximum number of excess names dropped per scan.
-const FORGOTTEN_AT_ONCE: usize = 1_000;
+const MAX_TOMBSTONES_PER_SCAN: usize = 1_000;
 
 /// Consecutive records of one file, with their bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +41,13 @@ pub(crate) struct Scan {
     /// All available input has been read.
     pub(crate) exhausted: bool,
     /// The position must be committed even if the scan has no records.
-    pub(crate) remember: bool,
+    pub(crate) must_commit: bool,
     /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
     pub(crate) source: Option<String>,
     /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.
     pub(crate) unread_bytes: Option<u64>,
     /// Why some input is temporarily unavailable, if it is.
-    pub(crate) amiss: Option<String>,
+    pub(crate) stall_reason: Option<String>,
 }
 
 /// Limits of one scan.
@@ -58,8 +58,8 @@ pub(crate) struct ScanLimits {
 }
 
 /// Split enumerator for one directory.
-pub(crate) struct FileScout {
-    folder: PathBuf,
+pub(crate) struct FileEnumerator {
+    dir: PathBuf,
     compression: Compression,
     finite: bool,
     current: Option<OpenFile>,
@@ -67,11 +67,11 @@ pub(crate) struct FileScout {
     ended: BTreeSet<String>,
 }
 
-impl FileScout {
-    pub(crate) fn new(folder: &Folder, finite: bool) -> Self {
+impl FileEnumerator {
+    pub(crate) fn new(dir: &Folder, finite: bool) -> Self {
         Self {
-            folder: folder.path.clone(),
-            compression: folder.compression,
+            dir: dir.path.clone(),
+            compression: dir.compression,
             finite,
             current: None,
             ended: BTreeSet::new(),
@@ -83,19 +83,19 @@ impl FileScout {
     /// # Errors
     /// If the directory cannot be read, or is inconsistent with the position.
     pub(crate) fn scan(&mut self, position: &Position, limits: ScanLimits) -> Result<Scan, SourceError> {
-        let listing = listing::list(&self.folder, self.compression)?;
+        let listing = listing::list(&self.dir, self.compression)?;
         listing::check(position, &listing)?;
-        let mut scan = self.look(position, limits, &listing)?;
-        scan.unread_bytes = Some(listing.iter().map(|entry| entry.unread(position)).sum());
-        scan.chunks.extend(forget(position, &listing));
+        let mut scan = self.scan_files(position, limits, &listing)?;
+        scan.unread_bytes = Some(listing.iter().map(|entry| entry.unread_bytes(position)).sum());
+        scan.chunks.extend(tombstones(position, &listing));
         Ok(scan)
     }
 
-    fn look(
+    fn scan_files(
         &mut self,
         position: &Position,
         limits: ScanLimits,
-        listing: &[Entry],
+        listing: &[InputFile],
     ) -> Result<Scan, SourceError> {
         let mut scan = Scan::default();
         let mut left = limits;
@@ -107,10 +107,10 @@ impl FileScout {
             }
             if left.records == 0 || left.bytes == 0 || scan.chunks.len() == MAX_FILES_PER_SCAN {
                 // Commit the position even if these files are all empty, or the next scan would stop at the same ones.
-                scan.remember = true;
+                scan.must_commit = true;
                 return Ok(scan);
             }
-            let chunk = self.read(entry, at, left)?;
+            let chunk = self.read_chunk(entry, at, left)?;
             if self.finite && chunk.after.done {
                 self.ended.insert(entry.name.clone());
             }
@@ -118,7 +118,7 @@ impl FileScout {
                 continue;
             }
             // Commit the end of the file: it may be deleted only once it is recorded as done.
-            scan.remember |= chunk.after.done && at.is_some_and(|at| !at.done);
+            scan.must_commit |= chunk.after.done && at.is_some_and(|at| !at.done);
             left.records -= chunk.ends.len() as u64;
             left.bytes = left.bytes.saturating_sub(chunk.data.len() as u64);
             let more = !chunk.after.done;
@@ -133,24 +133,24 @@ impl FileScout {
 
     /// Returns whether a last record without a newline may have been left unread because the file could still grow. An
     /// unbounded job can resume as a finite one.
-    fn may_have_rest(&self, entry: &Entry, at: &FilePosition) -> bool {
+    fn may_have_rest(&self, entry: &InputFile, at: &FilePosition) -> bool {
         self.finite && !entry.gzip && at.offset < entry.size && !self.ended.contains(&entry.name)
     }
 
     // The chunk may be empty, because the end of a file must be recorded too.
-    fn read(
+    fn read_chunk(
         &mut self,
-        entry: &Entry,
+        entry: &InputFile,
         at: Option<&FilePosition>,
         limits: ScanLimits,
     ) -> Result<Chunk, SourceError> {
-        let whole = self.finite || entry.gzip;
+        let is_final = self.finite || entry.gzip;
         let wanted = at.map_or(0, |at| at.offset);
         let mut file = match self.current.take() {
-            Some(file) if file.name == entry.name && !file.header.is_empty() && file.can_move_to(wanted) => {
+            Some(file) if file.name == entry.name && !file.header.is_empty() && file.can_reuse_at(wanted) => {
                 file
             }
-            _ => OpenFile::open(&self.folder, entry, whole)?,
+            _ => OpenFile::open(&self.dir, entry, is_final)?,
         };
         let mut chunk = Chunk {
             file: entry.name.clone(),
@@ -168,7 +168,7 @@ impl FileScout {
         if file.header.is_empty() {
             return Ok(chunk);
         }
-        file.move_to(chunk.start)?;
+        file.seek_to(chunk.start)?;
         let mut record = csv::ByteRecord::new();
         let mut reader = RecordReader::new(&mut file, limits.bytes);
         let mut at_end = false;
@@ -180,7 +180,7 @@ impl FileScout {
             chunk.ends.push(reader.end());
         }
         let data = reader.finish();
-        if !whole && let Some(last) = chunk.ends.pop() {
+        if !is_final && let Some(last) = chunk.ends.pop() {
             let before = chunk.ends.last().copied().unwrap_or(0);
             if is_complete(&data, before, last) {
                 chunk.ends.push(last);
@@ -202,22 +202,22 @@ impl FileScout {
 
 /// Returns tombstones for the names of deleted files above the limit. Files are read in name order, so the first names
 /// are the oldest. An empty directory is ignored, since it may be an unmounted mount point.
-fn forget(position: &Position, listing: &[Entry]) -> Vec<Chunk> {
-    if position.len() <= MAX_GONE || listing.is_empty() {
+fn tombstones(position: &Position, listing: &[InputFile]) -> Vec<Chunk> {
+    if position.len() <= MAX_DELETED_FILES || listing.is_empty() {
         return Vec::new();
     }
-    let is_gone = |name: &&String| listing.binary_search_by(|entry| entry.name.cmp(name)).is_err();
-    let gone: Vec<&String> = position.keys().filter(is_gone).collect();
-    let excess = gone.len().saturating_sub(MAX_GONE).min(FORGOTTEN_AT_ONCE);
-    let after = FilePosition { offset: FORGOTTEN, records: 0, size: 0, done: true, event_ms: None };
-    let note = |name: &String| Chunk {
+    let is_deleted = |name: &&String| listing.binary_search_by(|entry| entry.name.cmp(name)).is_err();
+    let deleted: Vec<&String> = position.keys().filter(is_deleted).collect();
+    let excess = deleted.len().saturating_sub(MAX_DELETED_FILES).min(MAX_TOMBSTONES_PER_SCAN);
+    let after = FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None };
+    let tombstone = |name: &String| Chunk {
         file: name.clone(),
         start: 0,
         data: Vec::new(),
         ends: Vec::new(),
         after: after.clone(),
     };
-    gone.into_iter().take(excess).map(note).collect()
+    deleted.into_iter().take(excess).map(tombstone).collect()
 }
 
 #[cfg(test)]
@@ -227,8 +227,8 @@ mod tests {
     use super::*;
     use crate::batch::plan_next;
 
-    fn scout(folder: &std::path::Path, finite: bool) -> FileScout {
-        FileScout::new(&Folder { path: folder.to_owned(), compression: Compression::Auto }, finite)
+    fn new_enumerator(dir: &std::path::Path, finite: bool) -> FileEnumerator {
+        FileEnumerator::new(&Folder { path: dir.to_owned(), compression: Compression::Auto }, finite)
     }
 
     fn gzip(text: &str) -> Vec<u8> {
@@ -238,10 +238,10 @@ mod tests {
     }
 
     /// Reads all input, `records` per scan, and returns the text of each record.
-    fn drain(scout: &mut FileScout, position: &mut Position, records: u64) -> Vec<String> {
+    fn drain(enumerator: &mut FileEnumerator, position: &mut Position, records: u64) -> Vec<String> {
         let mut seen = Vec::new();
         for _ in 0..1000 {
-            let scan = scout.scan(position, ScanLimits { records, bytes: 1 << 20 }).unwrap();
+            let scan = enumerator.scan(position, ScanLimits { records, bytes: 1 << 20 }).unwrap();
             let mut count = 0;
             for chunk in scan.chunks {
                 let mut start = 0;
@@ -262,13 +262,14 @@ mod tests {
 
     #[test]
     fn the_backlog_is_counted_beyond_the_scan_limits() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for (name, text) in [("a.csv", "x\n1\n2\n"), ("b.csv", "x\n3\n"), ("c.csv", "x\n4\n")] {
-            std::fs::write(folder.path().join(name), text).unwrap();
+            std::fs::write(dir.path().join(name), text).unwrap();
         }
-        let (mut scout, mut position, mut left) = (scout(folder.path(), true), Position::new(), Vec::new());
+        let (mut enumerator, mut position, mut left) =
+            (new_enumerator(dir.path(), true), Position::new(), Vec::new());
         for _ in 0..4 {
-            let scan = scout.scan(&position, ScanLimits { records: 1, bytes: 1 << 20 }).unwrap();
+            let scan = enumerator.scan(&position, ScanLimits { records: 1, bytes: 1 << 20 }).unwrap();
             left.extend(scan.unread_bytes);
             position.extend(scan.chunks.into_iter().map(|chunk| (chunk.file, chunk.after)));
         }
@@ -277,8 +278,8 @@ mod tests {
 
     #[test]
     fn every_record_is_read_once_at_any_limit() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
         std::fs::write(at("a.csv"), "x,y\n1,\"a\nb\"\n2,c\n\n").unwrap();
         std::fs::write(at("b.csv.gz"), gzip("y,x\r\nd,3\r\ne,4\r\nf,5")).unwrap();
         std::fs::write(at("c.csv"), "").unwrap();
@@ -287,14 +288,14 @@ mod tests {
         for finite in [true, false] {
             for records in 1..8 {
                 let mut position = Position::new();
-                let mut scout = scout(folder.path(), finite);
-                let seen = drain(&mut scout, &mut position, records);
+                let mut enumerator = new_enumerator(dir.path(), finite);
+                let seen = drain(&mut enumerator, &mut position, records);
                 let mut expected = vec!["1,\"a\nb\"", "2,c", "d,3", "e,4", "f,5"];
                 if finite {
                     expected.push("6");
                 }
                 assert_eq!(seen, expected, "finite {finite}, {records} at a time");
-                let again = self::scout(folder.path(), finite)
+                let again = self::new_enumerator(dir.path(), finite)
                     .scan(&position, ScanLimits { records: 9, bytes: 99 })
                     .unwrap();
                 assert!(again.exhausted && again.chunks.is_empty(), "{again:?}");
@@ -304,38 +305,40 @@ mod tests {
 
     #[test]
     fn a_growing_file_gives_whole_records_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.csv");
-        let (mut scout, mut position, mut seen) = (scout(folder.path(), false), Position::new(), Vec::new());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.csv");
+        let (mut enumerator, mut position, mut seen) =
+            (new_enumerator(dir.path(), false), Position::new(), Vec::new());
         let text = "x,y\n1,a\n2,\"b\nc\"\n3,d\n";
         let mut file = std::fs::File::create(&path).unwrap();
         for byte in text.as_bytes() {
             file.write_all(&[*byte]).unwrap();
-            seen.extend(drain(&mut scout, &mut position, 5));
+            seen.extend(drain(&mut enumerator, &mut position, 5));
         }
         assert_eq!(seen, ["1,a", "2,\"b\nc\"", "3,d"]);
         std::fs::write(&path, "x,y\n1,a\n").unwrap();
-        let error = scout.scan(&position, ScanLimits { records: 1, bytes: 1 }).unwrap_err();
+        let error = enumerator.scan(&position, ScanLimits { records: 1, bytes: 1 }).unwrap_err();
         assert!(matches!(error, SourceError::Shrunk { .. }), "{error}");
     }
 
     #[test]
     fn a_quote_within_a_field_opens_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = std::fs::File::create(folder.path().join("a.csv")).unwrap();
-        let (mut scout, mut position, mut seen) = (scout(folder.path(), false), Position::new(), Vec::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = std::fs::File::create(dir.path().join("a.csv")).unwrap();
+        let (mut enumerator, mut position, mut seen) =
+            (new_enumerator(dir.path(), false), Position::new(), Vec::new());
         for byte in b"x,y\n5\" pipe,a\n6\" pipe,\"b\nc\"\n7\" pipe,d\n" {
             file.write_all(&[*byte]).unwrap();
-            seen.extend(drain(&mut scout, &mut position, 5));
+            seen.extend(drain(&mut enumerator, &mut position, 5));
         }
         assert_eq!(seen, ["5\" pipe,a", "6\" pipe,\"b\nc\"", "7\" pipe,d"]);
     }
 
     /// Plans and commits like the driver of an unbounded job until it is idle. Returns the number of records read.
-    fn plan_all(scout: &mut FileScout, position: &mut Position, records: u64) -> u64 {
+    fn plan_all(enumerator: &mut FileEnumerator, position: &mut Position, records: u64) -> u64 {
         let mut seen = 0;
         for batch in 1..1000 {
-            let scan = scout.scan(position, ScanLimits { records, bytes: 1 << 20 }).unwrap();
+            let scan = enumerator.scan(position, ScanLimits { records, bytes: 1 << 20 }).unwrap();
             let Some(plan) = plan_next(batch, &scan, 4, false, 0) else { return seen };
             seen += plan.records;
             position.extend(plan.after);
@@ -345,61 +348,62 @@ mod tests {
 
     #[test]
     fn empty_files_do_not_block_later_files() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for file in 0..2 * MAX_FILES_PER_SCAN {
-            std::fs::write(folder.path().join(format!("{file:03}.csv")), "x\n").unwrap();
+            std::fs::write(dir.path().join(format!("{file:03}.csv")), "x\n").unwrap();
         }
-        std::fs::write(folder.path().join("z.csv"), "x\n1\n").unwrap();
-        assert_eq!(plan_all(&mut scout(folder.path(), false), &mut Position::new(), 9), 1);
+        std::fs::write(dir.path().join("z.csv"), "x\n1\n").unwrap();
+        assert_eq!(plan_all(&mut new_enumerator(dir.path(), false), &mut Position::new(), 9), 1);
     }
 
     #[test]
     fn a_consumed_file_may_be_deleted() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut scout, mut position) = (scout(folder.path(), false), Position::new());
+        let dir = tempfile::tempdir().unwrap();
+        let (mut enumerator, mut position) = (new_enumerator(dir.path(), false), Position::new());
         // Exactly one batch of records, so the first scan does not see the end of the file.
-        std::fs::write(folder.path().join("a.csv"), "x\n1\n2\n").unwrap();
-        assert_eq!(plan_all(&mut scout, &mut position, 2), 2);
-        std::fs::remove_file(folder.path().join("a.csv")).unwrap();
-        assert_eq!(plan_all(&mut scout, &mut position, 2), 0);
+        std::fs::write(dir.path().join("a.csv"), "x\n1\n2\n").unwrap();
+        assert_eq!(plan_all(&mut enumerator, &mut position, 2), 2);
+        std::fs::remove_file(dir.path().join("a.csv")).unwrap();
+        assert_eq!(plan_all(&mut enumerator, &mut position, 2), 0);
     }
 
     #[test]
     fn the_list_of_deleted_files_is_bounded() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let at = FilePosition { offset: 4, records: 1, size: 4, done: true, event_ms: None };
-        let gone = (0..MAX_GONE + 2).map(|file| (format!("{file:06}.csv"), at.clone()));
-        let (mut scout, position) = (scout(folder.path(), false), gone.collect::<Position>());
-        let mut forgotten = || {
-            let scan = scout.scan(&position, ScanLimits { records: 9, bytes: 99 }).unwrap();
-            let gone = scan.chunks.into_iter().filter(|chunk| chunk.after.offset == FORGOTTEN);
-            gone.map(|chunk| chunk.file).collect::<Vec<_>>()
+        let deleted = (0..MAX_DELETED_FILES + 2).map(|file| (format!("{file:06}.csv"), at.clone()));
+        let (mut enumerator, position) = (new_enumerator(dir.path(), false), deleted.collect::<Position>());
+        let mut removed = || {
+            let scan = enumerator.scan(&position, ScanLimits { records: 9, bytes: 99 }).unwrap();
+            let deleted = scan.chunks.into_iter().filter(|chunk| chunk.after.offset == TOMBSTONE);
+            deleted.map(|chunk| chunk.file).collect::<Vec<_>>()
         };
-        assert_eq!(forgotten(), [""; 0], "an empty directory may be unmounted");
-        std::fs::write(folder.path().join("z.csv"), "x\n1\n").unwrap();
-        assert_eq!(forgotten(), ["000000.csv", "000001.csv"]);
+        assert_eq!(removed(), [""; 0], "an empty directory may be unmounted");
+        std::fs::write(dir.path().join("z.csv"), "x\n1\n").unwrap();
+        assert_eq!(removed(), ["000000.csv", "000001.csv"]);
     }
 
     #[test]
     fn an_unterminated_last_record_is_read_once_the_source_is_finite() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("a.csv"), "x\n1\n2").unwrap();
-        std::fs::write(folder.path().join("b.csv"), "x\n3\n\n").unwrap();
-        let (mut endless, mut finite) = (scout(folder.path(), false), scout(folder.path(), true));
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.csv"), "x\n1\n2").unwrap();
+        std::fs::write(dir.path().join("b.csv"), "x\n3\n\n").unwrap();
+        let (mut unbounded, mut finite) =
+            (new_enumerator(dir.path(), false), new_enumerator(dir.path(), true));
         let mut position = Position::new();
-        assert_eq!(drain(&mut endless, &mut position, 9), ["1", "3"]);
+        assert_eq!(drain(&mut unbounded, &mut position, 9), ["1", "3"]);
         assert_eq!(drain(&mut finite, &mut position, 9), ["2"]);
         assert_eq!(drain(&mut finite, &mut position, 9), [""; 0]);
     }
 
     #[test]
     fn a_file_may_grow_by_being_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut scout, mut position) = (scout(folder.path(), false), Position::new());
+        let dir = tempfile::tempdir().unwrap();
+        let (mut enumerator, mut position) = (new_enumerator(dir.path(), false), Position::new());
         let mut put = |text: &str| {
-            std::fs::write(folder.path().join("a.csv.part"), text).unwrap();
-            std::fs::rename(folder.path().join("a.csv.part"), folder.path().join("a.csv")).unwrap();
-            drain(&mut scout, &mut position, 5)
+            std::fs::write(dir.path().join("a.csv.part"), text).unwrap();
+            std::fs::rename(dir.path().join("a.csv.part"), dir.path().join("a.csv")).unwrap();
+            drain(&mut enumerator, &mut position, 5)
         };
         assert_eq!(put("x\n1\n"), ["1"]);
         assert_eq!(put("x\n1\n2\n3\n"), ["2", "3"]);
@@ -407,10 +411,10 @@ mod tests {
 
     #[test]
     fn an_unterminated_record_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("a.csv"), format!("x\n{}", "y".repeat(3 << 20))).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.csv"), format!("x\n{}", "y".repeat(3 << 20))).unwrap();
         let limits = ScanLimits { records: 10, bytes: 1 << 16 };
-        let error = scout(folder.path(), true).scan(&Position::new(), limits).unwrap_err();
+        let error = new_enumerator(dir.path(), true).scan(&Position::new(), limits).unwrap_err();
         assert!(error.to_string().contains("a.csv"), "{error}");
     }
 }

@@ -4,8 +4,8 @@
 //! SHA-256 is stored in the file's reference.
 
 use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::ops::{Accumulator, GroupKey, Groups, Overflow};
-use crate::place::Place;
+use crate::ops::{Accumulator, GroupKey, KeyedState, Overflow};
+use crate::place::StorageLocation;
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
@@ -24,18 +24,23 @@ pub enum StateError {
 }
 
 /// Writes `groups` as a new file.
-pub(crate) fn write(disk: Disk, folder: &Place, name: &str, groups: &Groups) -> Result<FileRef, StateError> {
+pub(crate) fn write(
+    disk: Disk,
+    dir: &StorageLocation,
+    name: &str,
+    groups: &KeyedState,
+) -> Result<FileRef, StateError> {
     let mut content = Vec::from(*MAGIC);
     content.extend_from_slice(&FORMAT.to_le_bytes());
     let items: Vec<(&GroupKey, &Vec<Accumulator>)> = groups.iter().collect();
     let content = postcard::to_extend(&items, content)
         .map_err(|error| StateError::Unreadable { name: name.to_owned(), detail: error.to_string() })?;
-    Ok(disk.write_new(folder, name, &content)?)
+    Ok(disk.write_new(dir, name, &content)?)
 }
 
 /// Reads and verifies a state file.
-pub(super) fn read(folder: &Place, reference: &FileRef) -> Result<Groups, StateError> {
-    let content = read_verified(folder, reference)?;
+pub(super) fn read(dir: &StorageLocation, reference: &FileRef) -> Result<KeyedState, StateError> {
+    let content = read_verified(dir, reference)?;
     let unreadable =
         |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
     let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number"))?;
@@ -54,7 +59,7 @@ mod tests {
     use super::*;
     use crate::value::Value;
 
-    fn groups() -> Groups {
+    fn groups() -> KeyedState {
         let key = |n: i64| GroupKey { window_start: n, keys: vec![Value::Text(n.to_string()), Value::Null] };
         let accumulators = |n: i64| {
             vec![
@@ -68,36 +73,47 @@ mod tests {
 
     #[test]
     fn state_round_trips_and_corruption_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
-        assert_eq!(read(&Place::local(folder.path()), &reference).unwrap(), groups());
-        let path = folder.path().join("d");
+        let dir = tempfile::tempdir().unwrap();
+        let reference = write(Disk::VOLATILE, &StorageLocation::local(dir.path()), "d", &groups()).unwrap();
+        assert_eq!(read(&StorageLocation::local(dir.path()), &reference).unwrap(), groups());
+        let path = dir.path().join("d");
         let mut content = std::fs::read(&path).unwrap();
         let last = content.len() - 1;
         content[last] ^= 1;
         std::fs::write(&path, &content).unwrap();
-        assert!(read(&Place::local(folder.path()), &reference).unwrap_err().to_string().contains("SHA-256"));
+        assert!(
+            read(&StorageLocation::local(dir.path()), &reference)
+                .unwrap_err()
+                .to_string()
+                .contains("SHA-256")
+        );
     }
 
     #[test]
     fn the_state_file_encoding_is_stable() {
-        let folder = tempfile::tempdir().unwrap();
-        let reference = write(Disk::VOLATILE, &Place::local(folder.path()), "d", &groups()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let reference = write(Disk::VOLATILE, &StorageLocation::local(dir.path()), "d", &groups()).unwrap();
         assert_eq!(reference.sha256, "dd638352e17883216a073950f95fc0f72d57657f2d406bc4a2c0b3b930eafb3c");
     }
 
     #[test]
     fn an_unknown_format_is_rejected_with_its_number() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut content = Vec::from(*MAGIC);
         content.extend_from_slice(&9u32.to_le_bytes());
-        let reference = Disk::VOLATILE.write_new(&Place::local(folder.path()), "d", &content).unwrap();
-        assert!(read(&Place::local(folder.path()), &reference).unwrap_err().to_string().contains("format 9"));
+        let reference = Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), "d", &content).unwrap();
+        assert!(
+            read(&StorageLocation::local(dir.path()), &reference)
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
         for (name, content) in [("e", &b"TPSD\x01"[..]), ("f", b"nope"), ("g", b"TPSD\x01\0\0\0\xff\xff\xff")]
         {
-            let reference = Disk::VOLATILE.write_new(&Place::local(folder.path()), name, content).unwrap();
+            let reference =
+                Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), name, content).unwrap();
             assert!(matches!(
-                read(&Place::local(folder.path()), &reference),
+                read(&StorageLocation::local(dir.path()), &reference),
                 Err(StateError::Unreadable { .. })
             ));
         }

@@ -17,4 +17,4 @@ mod shards;
 pub use file::StateError;
 pub(crate) use file::write;
 pub use refs::{Shard, StateRefs};
-pub(crate) use shards::Shards;
+pub(crate) use shards::ShardedState;

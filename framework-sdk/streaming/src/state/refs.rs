@@ -61,22 +61,22 @@ impl StateRefs {
 
     /// Returns the shards to compact after `batch`. Shards take turns, oldest first, so that no batch has to write all
     /// of them: with eight shards, one is due each time the newest base gets an eighth closer to a limit.
-    pub(super) fn due(&self, batch: u64) -> Vec<usize> {
+    pub(super) fn due_shards(&self, batch: u64) -> Vec<usize> {
         let count = self.shards.len() as u64;
-        let most_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
+        let max_bytes = self.bases().map(|file| file.bytes).sum::<u64>().max(COMPACT_ABOVE_BYTES);
         // How far a base lags, scaled so that `count` means it has reached the nearest limit.
-        let turns = |shard: &Shard| {
-            let lacks = self.deltas.get(shard.covers..).unwrap_or_default();
-            let by_number = count * lacks.len() as u64 / MAX_DELTAS;
+        let lag = |shard: &Shard| {
+            let uncovered = self.deltas.get(shard.covers..).unwrap_or_default();
+            let by_number = count * uncovered.len() as u64 / MAX_DELTAS;
             let by_age = count * batch.saturating_sub(shard.batch) / MAX_BATCHES;
-            let by_size = count * lacks.iter().map(|file| file.bytes).sum::<u64>() / most_bytes;
+            let by_size = count * uncovered.iter().map(|file| file.bytes).sum::<u64>() / max_bytes;
             by_number.max(by_age).max(by_size)
         };
         let mut behind: Vec<_> =
             self.shards.iter().enumerate().filter(|(_, shard)| shard.covers < self.deltas.len()).collect();
         behind.sort_by_key(|(_, shard)| (shard.covers, shard.batch));
-        let passed = self.shards.iter().map(turns).min().unwrap_or_default();
-        let due = (0..).zip(behind).filter(|(place, (_, shard))| *place < passed || turns(shard) >= count);
+        let min_lag = self.shards.iter().map(lag).min().unwrap_or_default();
+        let due = (0..).zip(behind).filter(|(rank, (_, shard))| *rank < min_lag || lag(shard) >= count);
         due.map(|(_, (index, _))| index).collect()
     }
 
@@ -105,7 +105,7 @@ mod tests {
     /// Commits a batch and returns the number of bases written.
     fn commit(refs: &mut StateRefs, batch: u64, deltas: usize, bytes: u64) -> usize {
         refs.deltas.extend(vec![file(bytes); deltas]);
-        let due = refs.due(batch);
+        let due = refs.due_shards(batch);
         for index in &due {
             refs.shards[*index] = Shard { base: Some(file(1 << 20)), batch, covers: refs.deltas.len() };
         }

@@ -13,9 +13,9 @@ use krafka::{Kafka, Record};
 use serde_json::Value;
 use tepui_testkit::KafkaServer;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// Sentinel message that marks the end of a partition for the reader.
-const END: &str = "end";
+const SENTINEL: &str = "end";
 
 /// A fake or real broker.
 pub enum Broker {
@@ -42,8 +42,8 @@ impl Broker {
     pub async fn create_topic(&self, name: &str, partitions: i32) {
         let topic = NewTopic::new(name, partitions, 1).unwrap();
         let admin = self.connect().await.admin();
-        let mut made = admin.create_topics([topic], CreateTopicsOptions::default()).await.unwrap();
-        made.remove(name).unwrap().unwrap();
+        let mut created = admin.create_topics([topic], CreateTopicsOptions::default()).await.unwrap();
+        created.remove(name).unwrap().unwrap();
     }
 
     /// Returns the messages that a `read_committed` consumer sees. Apache Kafka is read with its own console consumer.
@@ -57,11 +57,16 @@ impl Broker {
                 return records.map(|record| parse(record.value.as_ref().unwrap())).collect();
             }
         };
-        let mut open = self.end(topics).await;
+        let mut open = self.write_sentinels(topics).await;
         let mut command = server.0.java("org.apache.kafka.tools.consumer.ConsoleConsumer");
         command
             .args(["--bootstrap-server", &self.servers(), "--include", &topics.join("|"), "--from-beginning"])
-            .args(["--isolation-level", "read_committed", "--timeout-ms", &PATIENCE.as_millis().to_string()]);
+            .args([
+                "--isolation-level",
+                "read_committed",
+                "--timeout-ms",
+                &READ_TIMEOUT.as_millis().to_string(),
+            ]);
         let read = tokio::task::spawn_blocking(move || {
             let mut reader = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             let (mut lines, mut messages) =
@@ -69,7 +74,7 @@ impl Broker {
             while open > 0
                 && let Some(Ok(line)) = lines.next()
             {
-                if line == END { open -= 1 } else { messages.push(parse(line.as_bytes())) }
+                if line == SENTINEL { open -= 1 } else { messages.push(parse(line.as_bytes())) }
             }
             reader.kill().unwrap();
             reader.wait().unwrap();
@@ -81,12 +86,12 @@ impl Broker {
 
     /// Writes a sentinel to each partition and returns the partition count. An idle timeout would be slow, and wrong on
     /// a slow machine.
-    async fn end(&self, topics: &[String]) -> usize {
+    async fn write_sentinels(&self, topics: &[String]) -> usize {
         let kafka = self.connect().await;
         let (producer, mut count) = (kafka.producer().build().await.unwrap(), 0);
         for topic in topics {
-            for found in crate::kafka::describe(&kafka.admin(), topic).await.unwrap().partitions {
-                let _ = producer.send(Record::new(topic, END).partition(found.partition)).await.unwrap();
+            for found in crate::kafka::describe_topic(&kafka.admin(), topic).await.unwrap().partitions {
+                let _ = producer.send(Record::new(topic, SENTINEL).partition(found.partition)).await.unwrap();
                 count += 1;
             }
         }

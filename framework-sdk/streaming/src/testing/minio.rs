@@ -12,12 +12,12 @@ use tepui_testkit::tied;
 
 use crate::job::{Job, edit};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 const ANY_JOB: &str = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/'";
 
 /// A running MinIO server.
 pub struct Minio {
-    folder: TempDir,
+    dir: TempDir,
     program: PathBuf,
     port: u16,
     tls: bool,
@@ -30,21 +30,21 @@ impl Minio {
 
     /// Starts a server and waits until it is ready. Returns `None` if MinIO is not installed.
     pub fn start(tls: bool) -> Option<Self> {
-        let Some(program) = program() else {
+        let Some(program) = find_minio() else {
             let required = std::env::var("TEPUI_MINIO_REQUIRED").is_ok_and(|value| value == "1");
             assert!(!required, "MinIO is required and not installed");
             println!("skipped: MinIO is not installed; .ci/minio installs it");
             return None;
         };
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir_all(folder.path().join("data/streams")).unwrap();
-        fs::write(folder.path().join("ca.pem"), include_str!("tls/ca.pem")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("data/streams")).unwrap();
+        fs::write(dir.path().join("ca.pem"), include_str!("tls/ca.pem")).unwrap();
         if tls {
-            fs::write(folder.path().join("public.crt"), include_str!("tls/server.pem")).unwrap();
-            fs::write(folder.path().join("private.key"), include_str!("tls/server.key")).unwrap();
+            fs::write(dir.path().join("public.crt"), include_str!("tls/server.pem")).unwrap();
+            fs::write(dir.path().join("private.key"), include_str!("tls/server.key")).unwrap();
         }
         let port = tepui_testkit::reserve_port();
-        let mut server = Self { folder, program, port, tls, process: None };
+        let mut server = Self { dir, program, port, tls, process: None };
         server.hand_out(Self::SECRET);
         server.begin();
         Some(server)
@@ -53,12 +53,12 @@ impl Minio {
     /// Writes the credentials file that its jobs read.
     pub fn hand_out(&self, secret: &str) {
         let text = format!("[default]\naws_access_key_id = tepui\naws_secret_access_key = {secret}\n");
-        fs::write(self.folder.path().join("credentials"), text).unwrap();
+        fs::write(self.dir.path().join("credentials"), text).unwrap();
     }
 
     /// Returns the same job with its checkpoint in this server's bucket.
     pub fn keep(&self, job: &Job) -> Job {
-        let file = |name: &str| self.folder.path().join(name).display().to_string();
+        let file = |name: &str| self.dir.path().join(name).display().to_string();
         let scheme = if self.tls { "https" } else { "http" };
         let changes = [
             ("checkpoint.path", format!("s3://streams/jobs/{}", job.name)),
@@ -72,22 +72,22 @@ impl Minio {
 
     /// Starts the process and waits until it responds.
     pub fn begin(&mut self) {
-        let log = self.folder.path().join("log");
+        let log = self.dir.path().join("log");
         let mut command = tied::command(&self.program);
         command
             .args(["server", "data", "--certs-dir", ".", "--address", &format!("127.0.0.1:{}", self.port)])
             .envs([("MINIO_ROOT_USER", "tepui"), ("MINIO_ROOT_PASSWORD", Self::SECRET)])
             // `MINIO_CI_CD` allows using the root disk, and reduces memory use.
             .envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off"), ("MINIO_CI_CD", "on")])
-            .env("HOME", self.folder.path())
-            .current_dir(self.folder.path())
+            .env("HOME", self.dir.path())
+            .current_dir(self.dir.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&log).unwrap());
         self.process = Some(tied::start(command));
-        let (job, began) = (self.keep(&Job::from_toml_str(ANY_JOB).unwrap()), Instant::now());
-        while let Err(fault) = job.checkpoint.place().names() {
-            assert!(began.elapsed() < PATIENCE, "{fault}\n{}", fs::read_to_string(&log).unwrap());
+        let (job, start) = (self.keep(&Job::from_toml_str(ANY_JOB).unwrap()), Instant::now());
+        while let Err(error) = job.checkpoint.location().list() {
+            assert!(start.elapsed() < START_TIMEOUT, "{error}\n{}", fs::read_to_string(&log).unwrap());
         }
     }
 
@@ -106,8 +106,8 @@ impl Drop for Minio {
 }
 
 /// Finds the `minio` executable: where `.ci/minio` installs it in Cargo's target directory, or on the `PATH`.
-fn program() -> Option<PathBuf> {
-    let (own, path) = (std::env::current_exe().ok()?, std::env::var_os("PATH").unwrap_or_default());
-    let beside = own.ancestors().skip(2).take(2).map(|folder| folder.join("minio/bin"));
-    beside.chain(std::env::split_paths(&path)).map(|folder| folder.join("minio")).find(|file| file.is_file())
+fn find_minio() -> Option<PathBuf> {
+    let (executable, path) = (std::env::current_exe().ok()?, std::env::var_os("PATH").unwrap_or_default());
+    let installed = executable.ancestors().skip(2).take(2).map(|dir| dir.join("minio/bin"));
+    installed.chain(std::env::split_paths(&path)).map(|dir| dir.join("minio")).find(|file| file.is_file())
 }

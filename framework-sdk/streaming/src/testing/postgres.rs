@@ -14,11 +14,11 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Postgres {
-    folder: TempDir,
-    programs: PathBuf,
+    dir: TempDir,
+    bin_dir: PathBuf,
     port: u16,
     process: Option<Child>,
 }
@@ -26,20 +26,19 @@ pub struct Postgres {
 impl Postgres {
     /// Starts a server and waits until it is ready. Returns `None` if PostgreSQL is not installed.
     pub async fn start() -> Option<Self> {
-        let Some(programs) = programs() else {
+        let Some(bin_dir) = find_bin_dir() else {
             let required = std::env::var("TEPUI_POSTGRES_REQUIRED").is_ok_and(|value| value == "1");
             assert!(!required, "PostgreSQL is required and not installed");
             println!("skipped: PostgreSQL is not installed");
             return None;
         };
-        let folder = tempfile::tempdir().unwrap();
-        if let Some(user) = other_user() {
-            std::os::unix::fs::chown(folder.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw()))
-                .unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        if let Some(user) = unprivileged_user() {
+            std::os::unix::fs::chown(dir.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
         }
         let port = tepui_testkit::reserve_port();
-        let mut server = Self { folder, programs, port, process: None };
-        let made = server
+        let mut server = Self { dir, bin_dir, port, process: None };
+        let output = server
             .command("initdb")
             .args([
                 "--username=tepui",
@@ -51,19 +50,19 @@ impl Postgres {
             ])
             .output()
             .unwrap();
-        assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
-        server.put("server.crt", include_str!("tls/server.pem"));
-        server.put("server.key", include_str!("tls/server.key"));
-        server.put("ca.pem", include_str!("tls/ca.pem"));
+        assert!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
+        server.write_file("server.crt", include_str!("tls/server.pem"));
+        server.write_file("server.key", include_str!("tls/server.key"));
+        server.write_file("ca.pem", include_str!("tls/ca.pem"));
         server.begin().await;
         Some(server)
     }
 
     /// Starts the process and waits until it accepts connections.
     pub async fn begin(&mut self) {
-        let log = File::create(self.folder.path().join("log")).unwrap();
+        let log = File::create(self.dir.path().join("log")).unwrap();
         let port = self.port.to_string();
-        let sockets = format!("unix_socket_directories={}", self.folder.path().display());
+        let sockets = format!("unix_socket_directories={}", self.dir.path().display());
         let process = self
             .command("postgres")
             .args(["-p", &port, "-c", &sockets, "-c", "listen_addresses=127.0.0.1"])
@@ -81,10 +80,10 @@ impl Postgres {
             .stderr(log)
             .spawn();
         self.process = Some(process.unwrap());
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         while let Err(error) = connect(&self.url()).await {
-            let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap();
-            assert!(began.elapsed() < PATIENCE, "{error}: {log}");
+            let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
+            assert!(start.elapsed() < START_TIMEOUT, "{error}: {log}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -100,7 +99,7 @@ impl Postgres {
 
     /// Returns the connection string for its Unix socket.
     pub fn url(&self) -> String {
-        format!("host={} port={} user=tepui dbname=postgres", self.folder.path().display(), self.port)
+        format!("host={} port={} user=tepui dbname=postgres", self.dir.path().display(), self.port)
     }
 
     /// Returns the connection URL for TCP, which requires a password.
@@ -111,8 +110,8 @@ impl Postgres {
     /// Returns the rows of the last statement as text, with `-` for NULL.
     pub async fn query(url: &str, text: &str) -> Vec<Vec<String>> {
         let (client, _connection) = connect(url).await.unwrap();
-        let answers = client.simple_query(text).await.unwrap_or_else(|error| panic!("{text}: {error:?}"));
-        let rows = answers.into_iter().filter_map(|answer| match answer {
+        let messages = client.simple_query(text).await.unwrap_or_else(|error| panic!("{text}: {error:?}"));
+        let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
         });
@@ -122,14 +121,14 @@ impl Postgres {
 
     /// Returns the CA certificate that signed the server's certificate.
     pub fn ca_file(&self) -> PathBuf {
-        self.folder.path().join("data/ca.pem")
+        self.dir.path().join("data/ca.pem")
     }
 
-    fn put(&self, name: &str, text: &str) {
-        let path = self.folder.path().join("data").join(name);
+    fn write_file(&self, name: &str, text: &str) {
+        let path = self.dir.path().join("data").join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        if let Some(user) = other_user() {
+        if let Some(user) = unprivileged_user() {
             std::os::unix::fs::chown(&path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
         }
     }
@@ -138,15 +137,15 @@ impl Postgres {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("setpriv");
         command.arg("--pdeathsig=QUIT");
-        if let Some(user) = other_user() {
+        if let Some(user) = unprivileged_user() {
             command.args([
                 format!("--reuid={}", user.uid),
                 format!("--regid={}", user.gid),
                 "--clear-groups".into(),
             ]);
         }
-        command.arg(self.programs.join(program)).arg("-D").arg(self.folder.path().join("data"));
-        command.current_dir(self.folder.path());
+        command.arg(self.bin_dir.join(program)).arg("-D").arg(self.dir.path().join("data"));
+        command.current_dir(self.dir.path());
         command
     }
 }
@@ -164,18 +163,18 @@ async fn connect(url: &str) -> Result<(Client, JoinSet<()>), tokio_postgres::Err
     Ok((client, running))
 }
 
-fn other_user() -> Option<User> {
+fn unprivileged_user() -> Option<User> {
     let named = |name| User::from_name(name).ok().flatten();
     geteuid().is_root().then(|| named("postgres").or_else(|| named("nobody")).unwrap())
 }
 
 /// Finds the directory with `postgres`: on the `PATH`, or else the newest version in Debian's location outside it.
-fn programs() -> Option<PathBuf> {
+fn find_bin_dir() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
+    let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut versions: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
-    versions.sort_by_key(|folder| folder.parent().and_then(Path::file_name)?.to_str()?.parse::<u32>().ok());
-    folders.extend(versions.into_iter().rev());
-    folders.into_iter().find(|folder| folder.join("postgres").is_file() && folder.join("initdb").is_file())
+    versions.sort_by_key(|dir| dir.parent().and_then(Path::file_name)?.to_str()?.parse::<u32>().ok());
+    dirs.extend(versions.into_iter().rev());
+    dirs.into_iter().find(|dir| dir.join("postgres").is_file() && dir.join("initdb").is_file())
 }

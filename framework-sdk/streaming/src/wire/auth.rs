@@ -8,11 +8,11 @@ use std::io;
 use sha2::{Digest, Sha256};
 
 use crate::files::{Disk, FileFault, hex};
-use crate::place::Place;
+use crate::place::StorageLocation;
 
-const FILE: &str = "stream.key";
+const KEY_FILE: &str = "stream.key";
 const KEY_BYTES: usize = 32;
-const BLOCK: usize = 64;
+const HMAC_BLOCK_BYTES: usize = 64;
 
 /// The key of one job.
 #[derive(Clone)]
@@ -20,16 +20,16 @@ pub(crate) struct JobKey(Vec<u8>);
 
 impl JobKey {
     /// Reads the key, or creates it if this is the job's first driver.
-    pub(crate) fn load_or_create(place: &Place) -> Result<Self, FileFault> {
+    pub(crate) fn load_or_create(location: &StorageLocation) -> Result<Self, FileFault> {
         let fresh = format!("1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()));
-        Disk::DURABLE.write_first(place, FILE, fresh.as_bytes())?;
-        Self::load(place)
+        Disk::DURABLE.write_if_absent(location, KEY_FILE, fresh.as_bytes())?;
+        Self::load(location)
     }
 
     /// Reads the key.
-    pub(crate) fn load(place: &Place) -> Result<Self, FileFault> {
-        let path = place.path.join(FILE);
-        let text = io::read_to_string(place.open(FILE)?).map_err(FileFault::io("read", &path))?;
+    pub(crate) fn load(location: &StorageLocation) -> Result<Self, FileFault> {
+        let path = location.path.join(KEY_FILE);
+        let text = io::read_to_string(location.open(KEY_FILE)?).map_err(FileFault::io("read", &path))?;
         let Some((format, key)) = text.trim_end().split_once(' ') else {
             return Err(FileFault::corrupt(&path, "not a key file"));
         };
@@ -44,8 +44,8 @@ impl JobKey {
 
     /// Returns a message authentication code (HMAC-SHA-256) over `parts`, in hexadecimal.
     pub(crate) fn mac(&self, parts: &[&str]) -> String {
-        let mut block = [0u8; BLOCK];
-        block.copy_from_slice(&self.0[..BLOCK]);
+        let mut block = [0u8; HMAC_BLOCK_BYTES];
+        block.copy_from_slice(&self.0[..HMAC_BLOCK_BYTES]);
         let mut inner = Sha256::new_with_prefix(block.map(|b| b ^ 0x36));
         for part in parts {
             // Length prefixes distinguish lists whose parts concatenate to the same text.
@@ -71,23 +71,23 @@ pub(crate) fn nonce() -> String {
 }
 
 /// Returns the input of the driver's MAC.
-pub(crate) fn welcome_parts<'a>(
+pub(crate) fn driver_mac_input<'a>(
     job: &'a str,
     generation: &'a str,
-    theirs: &'a str,
-    mine: &'a str,
+    executor_nonce: &'a str,
+    driver_nonce: &'a str,
 ) -> [&'a str; 5] {
-    ["driver", job, generation, theirs, mine]
+    ["driver", job, generation, executor_nonce, driver_nonce]
 }
 
 /// Returns the input of the executor's MAC.
-pub(crate) fn proof_parts<'a>(
+pub(crate) fn executor_mac_input<'a>(
     job: &'a str,
     executor: &'a str,
-    theirs: &'a str,
-    mine: &'a str,
+    driver_nonce: &'a str,
+    executor_nonce: &'a str,
 ) -> [&'a str; 5] {
-    ["executor", job, executor, theirs, mine]
+    ["executor", job, executor, driver_nonce, executor_nonce]
 }
 
 #[cfg(test)]
@@ -99,10 +99,10 @@ mod tests {
 
     #[test]
     fn a_job_has_one_key_readable_only_by_its_owner() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(JobKey::load(&Place::local(folder.path())).is_err());
-        let first = JobKey::load_or_create(&Place::local(folder.path())).unwrap();
-        let second = JobKey::load_or_create(&Place::local(folder.path())).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        assert!(JobKey::load(&StorageLocation::local(dir.path())).is_err());
+        let first = JobKey::load_or_create(&StorageLocation::local(dir.path())).unwrap();
+        let second = JobKey::load_or_create(&StorageLocation::local(dir.path())).unwrap();
         let mac = first.mac(&["a", "b"]);
         assert!(second.verify(&["a", "b"], &mac));
         for (parts, mac) in
@@ -110,12 +110,12 @@ mod tests {
         {
             assert!(!second.verify(&parts, mac));
         }
-        let path = folder.path().join(FILE);
+        let path = dir.path().join(KEY_FILE);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         for content in ["", "2 abc", "1 abc"] {
             fs::write(&path, content).unwrap();
-            assert!(JobKey::load(&Place::local(folder.path())).is_err(), "{content:?}");
+            assert!(JobKey::load(&StorageLocation::local(dir.path())).is_err(), "{content:?}");
         }
     }
 }

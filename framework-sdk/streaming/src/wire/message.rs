@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::batch::{SlotDone, SlotFailure, SlotTask};
+use crate::batch::{SlotFailure, SlotResult, SlotTask};
 
 /// From an executor to its driver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub(crate) enum FromExecutor {
     },
     Pong,
     Done {
-        done: SlotDone,
+        done: SlotResult,
     },
     Failed {
         attempt: String,

@@ -23,6 +23,6 @@ use std::time::Duration;
 /// Interval between pings.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer that sends nothing for this long is considered dead.
-pub(crate) const SILENCE: Duration = Duration::from_secs(4);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
 
 use super::{ConnectionId, PoolEvent};
-use crate::wire::{FromExecutor, PING_INTERVAL, SILENCE, ToExecutor, read_frame, write_frame};
+use crate::wire::{FromExecutor, IDLE_TIMEOUT, PING_INTERVAL, ToExecutor, read_frame, write_frame};
 
 pub(super) struct Connection {
     id: ConnectionId,
@@ -38,14 +38,14 @@ impl Connection {
 
 async fn receive(id: ConnectionId, mut reader: OwnedReadHalf, events: mpsc::Sender<PoolEvent>) -> String {
     loop {
-        let message = match timeout(SILENCE, read_frame(&mut reader)).await {
-            Err(_) => return format!("no message for {SILENCE:?}"),
+        let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
+            Err(_) => return format!("no message for {IDLE_TIMEOUT:?}"),
             Ok(Err(error)) => return error.to_string(),
             Ok(Ok(message)) => message,
         };
         let event = match message {
             FromExecutor::Pong => continue,
-            FromExecutor::Done { done } => PoolEvent::Done { connection: id, done: Box::new(done) },
+            FromExecutor::Done { done } => PoolEvent::Done { connection: id, result: Box::new(done) },
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }
             }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::connection::Connection;
-use super::{ConnectionId, OUTBOX, PoolEvent, Roster};
+use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
 use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{FrameError, FromExecutor, HANDSHAKE_TIMEOUT, ToExecutor, read_frame, write_frame};
@@ -21,7 +21,7 @@ const MAX_CONNECTIONS: usize = 2048;
 
 /// The job identity and key against which executors are checked.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub(crate) struct Admission {
     pub(crate) job: String,
     pub(crate) job_hash: String,
     pub(crate) work_hash: String,
@@ -29,7 +29,7 @@ pub(crate) struct Gate {
     pub(crate) key: JobKey,
 }
 
-impl Gate {
+impl Admission {
     pub(crate) fn new(job: &Job, generation: u64, key: JobKey) -> Self {
         let (job_hash, work_hash) = (job.text_hash(), job.work_hash());
         Self { job: job.name.clone(), job_hash, work_hash, generation, key }
@@ -37,7 +37,7 @@ impl Gate {
 }
 
 /// An executor that has completed the handshake.
-struct Guest {
+struct AdmittedExecutor {
     executor: String,
     capacity: u32,
     stream: TcpStream,
@@ -46,19 +46,19 @@ struct Guest {
 /// Accepts executors for as long as it is polled.
 pub(crate) struct Listener {
     listener: TcpListener,
-    gate: Gate,
-    roster: Roster,
+    admission: Admission,
+    connected: ConnectedExecutors,
     events: mpsc::Sender<PoolEvent>,
 }
 
 impl Listener {
     pub(crate) fn new(
         listener: TcpListener,
-        gate: Gate,
-        roster: Roster,
+        admission: Admission,
+        connected: ConnectedExecutors,
         events: mpsc::Sender<PoolEvent>,
     ) -> Self {
-        Self { listener, gate, roster, events }
+        Self { listener, admission, connected, events }
     }
 
     /// Runs until dropped, which closes all connections.
@@ -70,8 +70,8 @@ impl Listener {
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                     Ok((stream, peer)) => {
                         next += 1;
-                        let (gate, roster, events) = (self.gate.clone(), self.roster.clone(), self.events.clone());
-                        connections.spawn(serve(ConnectionId(next), stream, peer, gate, roster, events));
+                        let (admission, connected, events) = (self.admission.clone(), self.connected.clone(), self.events.clone());
+                        connections.spawn(serve(ConnectionId(next), stream, peer, admission, connected, events));
                     }
                     Err(error) => {
                         warn!(%error, "failed to accept an executor connection");
@@ -92,36 +92,36 @@ async fn serve(
     id: ConnectionId,
     stream: TcpStream,
     peer: SocketAddr,
-    gate: Gate,
-    roster: Roster,
+    admission: Admission,
+    connected: ConnectedExecutors,
     events: mpsc::Sender<PoolEvent>,
 ) {
-    let guest = match timeout(HANDSHAKE_TIMEOUT, admit(stream, &gate)).await {
-        Ok(Ok(guest)) => guest,
+    let admitted = match timeout(HANDSHAKE_TIMEOUT, handshake(stream, &admission)).await {
+        Ok(Ok(admitted)) => admitted,
         Ok(Err(reason)) => return info!(%peer, %reason, "executor rejected"),
         Err(_) => return info!(%peer, "executor rejected: handshake timed out"),
     };
-    let (outbox, frames) = mpsc::channel(OUTBOX);
-    let Guest { executor, capacity, stream } = guest;
+    let (outbox, frames) = mpsc::channel(OUTBOX_CAPACITY);
+    let AdmittedExecutor { executor, capacity, stream } = admitted;
     info!(executor, capacity, %peer, "executor connected");
-    roster.join(id, &executor, outbox.clone());
+    connected.join(id, &executor, outbox.clone());
     let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
     let reason = if events.send(joined).await.is_ok() {
         Connection::new(id, stream, frames, events.clone()).run().await
     } else {
         "the driver is shutting down".to_owned()
     };
-    roster.leave(id);
+    connected.leave(id);
     info!(executor, reason, "executor disconnected");
     if events.send(PoolEvent::Left { connection: id }).await.is_err() {
         debug!(executor, "the engine has stopped; dropping the disconnect event");
     }
 }
 
-async fn admit(mut stream: TcpStream, gate: &Gate) -> Result<Guest, String> {
-    let broken = |error: FrameError| error.to_string();
+async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<AdmittedExecutor, String> {
+    let frame_error = |error: FrameError| error.to_string();
     drop(stream.set_nodelay(true));
-    let hello = read_frame(&mut stream).await.map_err(broken)?;
+    let hello = read_frame(&mut stream).await.map_err(frame_error)?;
     let FromExecutor::Hello {
         job,
         job_hash,
@@ -129,34 +129,40 @@ async fn admit(mut stream: TcpStream, gate: &Gate) -> Result<Guest, String> {
         executor,
         capacity,
         highest_generation,
-        nonce: theirs,
+        nonce: peer_nonce,
     } = hello
     else {
         return Err("the executor's first message is not Hello".to_owned());
     };
-    let refusal = if job != gate.job {
+    let rejection = if job != admission.job {
         Some((format!("the executor belongs to job {job}"), false))
-    } else if highest_generation > gate.generation {
+    } else if highest_generation > admission.generation {
         Some((format!("the executor has already seen newer generation {highest_generation}"), false))
-    } else if job_hash != gate.job_hash && work_hash.as_ref() != Some(&gate.work_hash) {
+    } else if job_hash != admission.job_hash && work_hash.as_ref() != Some(&admission.work_hash) {
         // It was launched for an older job file and is of no use for this one.
         Some(("the executor has a different job file".to_owned(), true))
     } else {
         None
     };
-    let (generation, mine) = (gate.generation.to_string(), auth::nonce());
-    let mac = gate.key.mac(&auth::welcome_parts(&gate.job, &generation, &theirs, &mine));
-    let welcome = ToExecutor::Welcome { generation: gate.generation, nonce: mine.clone(), mac };
-    write_frame(&mut stream, &welcome).await.map_err(broken)?;
-    let FromExecutor::Proof { mac } = read_frame(&mut stream).await.map_err(broken)? else {
+    let (generation, own_nonce) = (admission.generation.to_string(), auth::nonce());
+    let mac =
+        admission.key.mac(&auth::driver_mac_input(&admission.job, &generation, &peer_nonce, &own_nonce));
+    let welcome = ToExecutor::Welcome { generation: admission.generation, nonce: own_nonce.clone(), mac };
+    write_frame(&mut stream, &welcome).await.map_err(frame_error)?;
+    let FromExecutor::Proof { mac } = read_frame(&mut stream).await.map_err(frame_error)? else {
         return Err("the executor's second message is not Proof".to_owned());
     };
-    if !gate.key.verify(&auth::proof_parts(&gate.job, &executor, &mine, &theirs), &mac) {
+    if !admission
+        .key
+        .verify(&auth::executor_mac_input(&admission.job, &executor, &own_nonce, &peer_nonce), &mac)
+    {
         return Err("the executor does not have the job key".to_owned());
     }
-    if let Some((reason, exit)) = refusal {
-        write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await.map_err(broken)?;
+    if let Some((reason, exit)) = rejection {
+        write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit })
+            .await
+            .map_err(frame_error)?;
         return Err(reason);
     }
-    Ok(Guest { executor, capacity: capacity.clamp(1, 1024), stream })
+    Ok(AdmittedExecutor { executor, capacity: capacity.clamp(1, 1024), stream })
 }

@@ -4,7 +4,7 @@
 //! listener.rs    accepts and authenticates executors
 //! connection.rs  one executor's frames, pings and idle timeout
 //! dispatch.rs    slot scheduling and retries (pure)
-//! slots.rs       the engine's `Slots` implementation on top of these
+//! slots.rs       the engine's `SlotExecutor` implementation on top of these
 //! ```
 
 mod connection;
@@ -17,16 +17,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{mpsc, watch};
 
-use crate::batch::{SlotDone, SlotFailure};
+use crate::batch::{SlotFailure, SlotResult};
 use crate::wire::ToExecutor;
 
-pub(crate) use listener::{Gate, Listener};
+pub(crate) use listener::{Admission, Listener};
 pub(crate) use slots::PoolSlots;
 
 /// Capacity of the queue of frames to one executor.
-const OUTBOX: usize = 64;
+const OUTBOX_CAPACITY: usize = 64;
 /// Capacity of the queue of events to the engine.
-const INBOX: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
 /// Identifies a connection. An executor may reconnect before its old connection is detected as dead, so its name is not
 /// enough.
@@ -39,21 +39,21 @@ pub(crate) struct ConnectionId(u64);
 pub(crate) enum PoolEvent {
     Joined { connection: ConnectionId, executor: String, capacity: u32, outbox: mpsc::Sender<ToExecutor> },
     Left { connection: ConnectionId },
-    Done { connection: ConnectionId, done: Box<SlotDone> },
+    Done { connection: ConnectionId, result: Box<SlotResult> },
     Failed { connection: ConnectionId, attempt: String, failure: SlotFailure },
     Killed { executor: String, reason: String },
 }
 
 /// The framework scheduler's report on unusable executors: no problem, a warning, or a failure if waiting for others is
 /// pointless.
-pub(crate) type Standing = Result<Option<String>, SlotFailure>;
+pub(crate) type PoolHealth = Result<Option<String>, SlotFailure>;
 
 /// State shared between the framework scheduler and the engine: which executors are connected, and which are unusable.
 #[derive(Clone, Debug)]
-pub(crate) struct Roster {
+pub(crate) struct ConnectedExecutors {
     members: Arc<Mutex<BTreeMap<ConnectionId, Member>>>,
     changes: watch::Sender<u64>,
-    standing: watch::Sender<Standing>,
+    health: watch::Sender<PoolHealth>,
 }
 
 #[derive(Clone, Debug)]
@@ -62,14 +62,14 @@ struct Member {
     outbox: mpsc::Sender<ToExecutor>,
 }
 
-impl Default for Roster {
+impl Default for ConnectedExecutors {
     fn default() -> Self {
-        let standing = watch::Sender::new(Ok(None));
-        Self { members: Arc::default(), changes: watch::Sender::new(0), standing }
+        let health = watch::Sender::new(Ok(None));
+        Self { members: Arc::default(), changes: watch::Sender::new(0), health }
     }
 }
 
-impl Roster {
+impl ConnectedExecutors {
     /// Returns the task IDs of the connected executors.
     pub(crate) fn executors(&self) -> Vec<String> {
         let mut executors: Vec<String> = self.lock().values().map(|member| member.executor.clone()).collect();
@@ -84,16 +84,16 @@ impl Roster {
     }
 
     /// Updates the report on unusable executors.
-    pub(crate) fn report(&self, standing: Standing) {
-        self.standing.send_modify(|known| *known = standing);
+    pub(crate) fn set_health(&self, health: PoolHealth) {
+        self.health.send_modify(|current| *current = health);
     }
 
-    fn standing(&self) -> Standing {
-        self.standing.borrow().clone()
+    fn health(&self) -> PoolHealth {
+        self.health.borrow().clone()
     }
 
     /// Asks every executor to exit.
-    pub(crate) fn dismiss(&self, reason: &str) {
+    pub(crate) fn stop_all(&self, reason: &str) {
         for member in self.lock().values() {
             // An executor with a full queue is killed later with the framework's other tasks.
             let _ = member.outbox.try_send(ToExecutor::Stop { reason: reason.to_owned(), exit: true });
@@ -116,6 +116,6 @@ impl Roster {
 }
 
 /// Creates the event channel from the connections to the engine.
-pub(crate) fn events() -> (mpsc::Sender<PoolEvent>, mpsc::Receiver<PoolEvent>) {
-    mpsc::channel(INBOX)
+pub(crate) fn event_channel() -> (mpsc::Sender<PoolEvent>, mpsc::Receiver<PoolEvent>) {
+    mpsc::channel(INBOX_CAPACITY)
 }

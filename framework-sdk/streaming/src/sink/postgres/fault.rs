@@ -7,42 +7,42 @@ use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
 use super::sql;
-use crate::sink::Trouble;
+use crate::sink::PublishError;
 
-impl From<Error> for Trouble {
+impl From<Error> for PublishError {
     fn from(error: Error) -> Self {
-        if let Some(answer) = error.as_db_error() {
-            return of_server(answer);
+        if let Some(db_error) = error.as_db_error() {
+            return classify_db_error(db_error);
         }
         match error.source() {
-            None => Self::Passing(error.to_string()),
-            Some(cause) if cause.is::<io::Error>() => Self::Passing(format!("{error}: {cause}")),
+            None => Self::Transient(error.to_string()),
+            Some(cause) if cause.is::<io::Error>() => Self::Transient(format!("{error}: {cause}")),
             // A client-side error, such as a missing password.
-            Some(cause) => Self::refused("sink.url", format!("{error}: {cause}")),
+            Some(cause) => Self::permanent("sink.url", format!("{error}: {cause}")),
         }
     }
 }
 
-fn of_server(answer: &DbError) -> Trouble {
-    let mut text = answer.message().to_owned();
-    for more in [answer.detail(), answer.where_()].into_iter().flatten() {
+fn classify_db_error(db_error: &DbError) -> PublishError {
+    let mut text = db_error.message().to_owned();
+    for detail in [db_error.detail(), db_error.where_()].into_iter().flatten() {
         text.push_str("; ");
-        text.push_str(more);
+        text.push_str(detail);
     }
-    match key(answer.code().code(), answer.table()) {
-        Some(key) => Trouble::refused(key, text),
-        None => Trouble::Passing(text),
+    match job_key_for(db_error.code().code(), db_error.table()) {
+        Some(key) => PublishError::permanent(key, text),
+        None => PublishError::Transient(text),
     }
 }
 
 /// Returns the job file key at fault for a SQLSTATE. Returns `None` for transient errors, such as a server that is
 /// starting, stopping, full or read-only.
-fn key(code: &str, table: Option<&str>) -> Option<&'static str> {
+fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
     match (code, code.get(..2)?) {
         // No unique index over these columns.
         ("42P10", _) => Some("sink.key"),
         // In the temporary table, only the key columns are NOT NULL.
-        ("23502", _) if table == Some(sql::ROWS) => Some("sink.key"),
+        ("23502", _) if table == Some(sql::TEMP_TABLE) => Some("sink.key"),
         // Rejected on connect: failed authorization, or an unknown database.
         (_, "28" | "3D") => Some("sink.url"),
         // Errors in data, constraints, schemas, names and privileges, or raised by views and triggers. 54 and 55000: a

@@ -13,7 +13,7 @@
 //! publisher.rs  publishes one batch
 //! session.rs    connection setup
 //! sql.rs        the SQL statements of a job
-//! fault.rs      server errors → transient, or the job file key at fault
+//! error.rs      server errors → transient, or the job file key at fault
 //! ```
 
 mod fault;

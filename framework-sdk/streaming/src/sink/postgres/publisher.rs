@@ -11,129 +11,138 @@ use tokio_postgres::Client;
 use super::session::Session;
 use super::sql::{self, Statements};
 use crate::job::{Job, PostgresTable};
-use crate::place::Place;
+use crate::place::StorageLocation;
 use crate::register::{OutputFile, Register};
-use crate::sink::Trouble;
-use crate::sink::staged::Staged;
+use crate::sink::PublishError;
+use crate::sink::staged::StagedReader;
 
 /// Timeout for connecting and preparing a session.
-const OPENING: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Publishes committed batches to one table.
 pub(crate) struct PostgresPublisher {
     target: PostgresTable,
-    staging: Place,
+    staging: StorageLocation,
     statements: Statements,
     session: Option<Session>,
     /// False only in negative-control tests.
-    heeds_marker: bool,
+    uses_marker: bool,
 }
 
 /// A batch that is loaded into a connection's temporary table but not yet applied. Only that connection can apply it.
-pub(crate) struct Filled<'a> {
+pub(crate) struct LoadedBatch<'a> {
     client: &'a Client,
     statements: &'a Statements,
     register: &'a Register,
-    heeds_marker: bool,
+    uses_marker: bool,
 }
 
 impl PostgresPublisher {
-    pub(crate) fn new(job: &Job, target: &PostgresTable, staging: Place, heeds_marker: bool) -> Self {
-        let statements = Statements::new(target, &job.output_columns(), heeds_marker);
-        Self { target: target.clone(), staging, statements, session: None, heeds_marker }
+    pub(crate) fn new(
+        job: &Job,
+        target: &PostgresTable,
+        staging: StorageLocation,
+        uses_marker: bool,
+    ) -> Self {
+        let statements = Statements::new(target, &job.output_columns(), uses_marker);
+        Self { target: target.clone(), staging, statements, session: None, uses_marker }
     }
 
     /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
     ///
     /// # Errors
     /// On a database error, or if the marker is inconsistent with the register.
-    pub(crate) async fn fill<'a>(
+    pub(crate) async fn load<'a>(
         &'a mut self,
         register: &'a Register,
-    ) -> Result<Option<Filled<'a>>, Trouble> {
+    ) -> Result<Option<LoadedBatch<'a>>, PublishError> {
         let session = match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => session,
             // Some proxies accept a connection and then never respond.
-            None => timeout(OPENING, Session::open(&self.target, &self.statements))
-                .await
-                .map_err(|_| Trouble::Passing(format!("the server did not respond within {OPENING:?}")))??,
+            None => timeout(OPEN_TIMEOUT, Session::open(&self.target, &self.statements)).await.map_err(
+                |_| PublishError::Transient(format!("the server did not respond within {OPEN_TIMEOUT:?}")),
+            )??,
         };
         let client = &self.session.insert(session).client;
         let is_published =
-            async || Ok::<_, Trouble>(self.heeds_marker && is_published(client, register).await?);
+            async || Ok::<_, PublishError>(self.uses_marker && is_published(client, register).await?);
         if is_published().await? {
             return Ok(None);
         }
-        let copied = copy(client, &self.statements.copy, &self.staging, &register.committed.outputs).await;
-        if let Err(trouble) = copied {
+        let copied =
+            copy_files(client, &self.statements.copy, &self.staging, &register.committed.outputs).await;
+        if let Err(error) = copied {
             // Another driver may have published the batch and removed the staged files in the meantime.
-            return if is_published().await? { Ok(None) } else { Err(trouble) };
+            return if is_published().await? { Ok(None) } else { Err(error) };
         }
-        let heeds_marker = self.heeds_marker;
-        Ok(Some(Filled { client, statements: &self.statements, register, heeds_marker }))
+        let uses_marker = self.uses_marker;
+        Ok(Some(LoadedBatch { client, statements: &self.statements, register, uses_marker }))
     }
 }
 
-impl Filled<'_> {
+impl LoadedBatch<'_> {
     /// Applies the batch, unless another driver has done so in the meantime.
-    pub(crate) async fn apply(self) -> Result<(), Trouble> {
+    pub(crate) async fn apply(self) -> Result<(), PublishError> {
         let register = self.register;
-        let batch = number(register.committed.batch);
+        let batch = to_bigint(register.committed.batch);
         self.client.execute(&self.statements.apply, &[&register.job, &register.run(), &batch]).await?;
-        if !self.heeds_marker || is_published(self.client, register).await? {
+        if !self.uses_marker || is_published(self.client, register).await? {
             return Ok(());
         }
-        Err(Trouble::Passing("the commit marker did not advance".to_owned()))
+        Err(PublishError::Transient("the commit marker did not advance".to_owned()))
     }
 }
 
 /// Reads the marker and returns whether the last committed batch has been applied.
-async fn is_published(client: &Client, register: &Register) -> Result<bool, Trouble> {
-    let (job, run, batch) = (&register.job, register.run(), number(register.committed.batch));
+async fn is_published(client: &Client, register: &Register) -> Result<bool, PublishError> {
+    let (job, run, batch) = (&register.job, register.run(), to_bigint(register.committed.batch));
     if batch <= 1 {
-        client.execute(sql::BEGIN_RUN, &[job, &run]).await?;
+        client.execute(sql::INSERT_MARKER, &[job, &run]).await?;
     }
-    let wrong = |what: String| {
+    let inconsistent = |detail: String| {
         let advice = "to start from scratch, submit the job with a new `name` and a new `checkpoint.path`";
-        Err(Trouble::refused("sink.url", format!("marker table {} {what}; {advice}", sql::MARKERS)))
+        Err(PublishError::permanent(
+            "sink.url",
+            format!("marker table {} {detail}; {advice}", sql::MARKER_TABLE),
+        ))
     };
-    let Some(row) = client.query_opt(sql::MARKER, &[job]).await? else {
-        return wrong(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
+    let Some(row) = client.query_opt(sql::SELECT_MARKER, &[job]).await? else {
+        return inconsistent(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
     };
     let (found, marked): (String, i64) = (row.get(0), row.get(1));
     if found != run {
-        return wrong(format!("has a row of a different job named `{job}`"));
+        return inconsistent(format!("has a row of a different job named `{job}`"));
     }
     if marked < batch - 1 {
-        return wrong(format!(
+        return inconsistent(format!(
             "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
         ));
     }
     Ok(marked >= batch)
 }
 
-async fn copy(
+async fn copy_files(
     client: &Client,
     statement: &str,
-    staging: &Place,
+    staging: &StorageLocation,
     files: &[OutputFile],
-) -> Result<(), Trouble> {
-    client.batch_execute(sql::EMPTY).await?;
+) -> Result<(), PublishError> {
+    client.batch_execute(sql::TRUNCATE_TEMP_TABLE).await?;
     if files.is_empty() {
         return Ok(());
     }
     // Dropping the COPY before it finishes rolls it back.
     let mut copy = pin!(client.copy_in::<_, Bytes>(statement).await?);
     for file in files {
-        let mut staged = Staged::open(staging, file).await?;
-        while let Some(piece) = staged.next().await? {
-            copy.send(piece).await?;
+        let mut staged = StagedReader::open(staging, file).await?;
+        while let Some(chunk) = staged.next().await? {
+            copy.send(chunk).await?;
         }
     }
     copy.finish().await?;
     Ok(())
 }
 
-fn number(batch: u64) -> i64 {
+fn to_bigint(batch: u64) -> i64 {
     i64::try_from(batch).unwrap_or(i64::MAX)
 }

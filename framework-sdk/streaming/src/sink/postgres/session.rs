@@ -8,13 +8,13 @@ use tokio_postgres::{Client, NoTls};
 use super::sql::{self, Statements};
 use super::tls;
 use crate::job::PostgresTable;
-use crate::sink::Trouble;
+use crate::sink::PublishError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP user timeout and keepalive idle time, to detect a vanished server.
-const SILENCE: Duration = Duration::from_secs(30);
+const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Advisory lock key that keeps concurrent drivers from creating the same table twice.
-const MAKING_TABLES: i64 = 0x7465_7075_6931;
+const CREATE_TABLES_LOCK: i64 = 0x7465_7075_6931;
 
 /// A connection, closed on drop.
 pub(super) struct Session {
@@ -23,20 +23,23 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(target: &PostgresTable, statements: &Statements) -> Result<Self, Trouble> {
+    pub(super) async fn open(target: &PostgresTable, statements: &Statements) -> Result<Self, PublishError> {
         let mut server = target.server.clone();
         if server.get_connect_timeout().is_none() {
             server.connect_timeout(CONNECT_TIMEOUT);
         }
         if server.get_tcp_user_timeout().is_none() {
-            server.tcp_user_timeout(SILENCE).keepalives_idle(SILENCE);
+            server.tcp_user_timeout(TCP_TIMEOUT).keepalives_idle(TCP_TIMEOUT);
         }
         if server.get_application_name().is_none() {
             server.application_name("tepui");
         }
         if let Some(path) = &target.password_file {
             let password = tokio::fs::read_to_string(path).await.map_err(|error| {
-                Trouble::refused("sink.password_file", format!("failed to read {}: {error}", path.display()))
+                PublishError::permanent(
+                    "sink.password_file",
+                    format!("failed to read {}: {error}", path.display()),
+                )
             })?;
             server.password(password.trim_end_matches(['\r', '\n']));
         }
@@ -54,14 +57,14 @@ impl Session {
         let session = Self { client, _connection: running };
         // With a lock timeout, a blocked driver periodically reports the wait and retries.
         session.client.batch_execute("SET lock_timeout = '60s'").await?;
-        session.make_tables(statements).await?;
-        session.client.batch_execute(&statements.create_rows).await?;
+        session.create_tables(statements).await?;
+        session.client.batch_execute(&statements.create_temp_table).await?;
         Ok(session)
     }
 
-    async fn make_tables(&self, statements: &Statements) -> Result<(), Trouble> {
+    async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {
         let wanted = [
-            (sql::MARKERS, Some(sql::CREATE_MARKERS)),
+            (sql::MARKER_TABLE, Some(sql::CREATE_MARKER_TABLE)),
             (statements.table.as_str(), statements.create_table.as_deref()),
         ];
         for (table, create) in wanted {
@@ -70,7 +73,7 @@ impl Session {
             let row = self.client.query_one("SELECT to_regclass($1) IS NULL", &[&table]).await?;
             if row.get(0) {
                 // One message is one transaction, so a driver that pauses here does not keep holding the lock.
-                let text = format!("SELECT pg_advisory_xact_lock({MAKING_TABLES}); {create}");
+                let text = format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}");
                 self.client.batch_execute(&text).await?;
             }
         }

@@ -4,17 +4,17 @@ use crate::job::PostgresTable;
 use crate::value::{Column, Type};
 
 /// Creates the marker table.
-pub(super) const CREATE_MARKERS: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
+pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
-pub(super) const MARKERS: &str = "tepui_stream_commit";
+pub(super) const MARKER_TABLE: &str = "tepui_stream_commit";
 /// Inserts the marker for run $2 of job $1, unless the job already has one.
-pub(super) const BEGIN_RUN: &str =
+pub(super) const INSERT_MARKER: &str =
     "INSERT INTO tepui_stream_commit (job, run, batch) VALUES ($1, $2, 0) ON CONFLICT (job) DO NOTHING";
-pub(super) const MARKER: &str = "SELECT run, batch FROM tepui_stream_commit WHERE job = $1";
+pub(super) const SELECT_MARKER: &str = "SELECT run, batch FROM tepui_stream_commit WHERE job = $1";
 /// The temporary table of a connection.
-pub(super) const ROWS: &str = "tepui_stream_rows";
+pub(super) const TEMP_TABLE: &str = "tepui_stream_rows";
 /// Clears rows that an earlier batch or a failed attempt left in the temporary table.
-pub(super) const EMPTY: &str = "TRUNCATE tepui_stream_rows";
+pub(super) const TRUNCATE_TEMP_TABLE: &str = "TRUNCATE tepui_stream_rows";
 
 /// The statements that depend on the job.
 pub(super) struct Statements {
@@ -23,19 +23,19 @@ pub(super) struct Statements {
     /// Creates the target table, if `sink.create` is set.
     pub(super) create_table: Option<String>,
     /// Creates the temporary table with the target's column types. Fails if a column is missing.
-    pub(super) create_rows: String,
+    pub(super) create_temp_table: String,
     pub(super) copy: String,
     /// Inserts the rows as batch $3 of run $2 of job $1, and advances the marker.
     pub(super) apply: String,
 }
 
 impl Statements {
-    /// Builds the statements. `heeds_marker` is false only in negative-control tests.
-    pub(super) fn new(target: &PostgresTable, columns: &[Column], heeds_marker: bool) -> Self {
+    /// Builds the statements. `uses_marker` is false only in negative-control tests.
+    pub(super) fn new(target: &PostgresTable, columns: &[Column], uses_marker: bool) -> Self {
         let table = target.table.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(".");
-        let names = list(columns.iter().map(|column| column.name.as_str()));
-        let key = list(target.key.iter().map(String::as_str));
-        let marked = if heeds_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
+        let names = quoted_list(columns.iter().map(|column| column.name.as_str()));
+        let key = quoted_list(target.key.iter().map(String::as_str));
+        let marked = if uses_marker { "WHERE EXISTS (SELECT FROM marker)" } else { "" };
         // One statement cannot upsert the same key twice, so keep only the last row of each key.
         let (rows, conflict) = if target.key.is_empty() {
             (format!("SELECT {names} FROM tepui_stream_rows {marked}"), String::new())
@@ -45,12 +45,12 @@ impl Statements {
                     "SELECT DISTINCT ON ({key}) {names} FROM tepui_stream_rows {marked} \
                      ORDER BY {key}, tepui_row DESC"
                 ),
-                format!(" ON CONFLICT ({key}) DO {}", update(target, columns)),
+                format!(" ON CONFLICT ({key}) DO {}", conflict_action(target, columns)),
             )
         };
         Self {
             create_table: target.create.then(|| create_table(&table, target, columns)),
-            create_rows: create_rows(&table, &names, &target.key),
+            create_temp_table: create_temp_table(&table, &names, &target.key),
             copy: format!("COPY tepui_stream_rows ({names}) FROM STDIN"),
             apply: format!(
                 "WITH marker AS (UPDATE tepui_stream_commit SET batch = $3::bigint, committed_at = now() \
@@ -67,12 +67,12 @@ fn create_table(table: &str, target: &PostgresTable, columns: &[Column]) -> Stri
         columns.iter().map(|column| format!("{} {}", quoted(&column.name), sql_type(column.kind))).collect();
     let mut parts = columns.join(", ");
     if !target.key.is_empty() {
-        parts.push_str(&format!(", PRIMARY KEY ({})", list(target.key.iter().map(String::as_str))));
+        parts.push_str(&format!(", PRIMARY KEY ({})", quoted_list(target.key.iter().map(String::as_str))));
     }
     format!("CREATE TABLE IF NOT EXISTS {table} ({parts})")
 }
 
-fn create_rows(table: &str, names: &str, key: &[String]) -> String {
+fn create_temp_table(table: &str, names: &str, key: &[String]) -> String {
     let mut text =
         format!("CREATE TEMPORARY TABLE tepui_stream_rows AS SELECT {names} FROM {table} WITH NO DATA");
     if !key.is_empty() {
@@ -85,7 +85,7 @@ fn create_rows(table: &str, names: &str, key: &[String]) -> String {
     text
 }
 
-fn update(target: &PostgresTable, columns: &[Column]) -> String {
+fn conflict_action(target: &PostgresTable, columns: &[Column]) -> String {
     let set: Vec<String> = columns
         .iter()
         .filter(|column| !target.key.contains(&column.name))
@@ -94,7 +94,7 @@ fn update(target: &PostgresTable, columns: &[Column]) -> String {
     if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) }
 }
 
-fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(quoted).collect::<Vec<_>>().join(", ")
 }
 

@@ -9,7 +9,7 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::job::{MessageFormat, Source, Taken};
-use crate::source::decode::{Row, Typing};
+use crate::source::decode::{FieldParser, Row};
 use crate::value::Value;
 
 /// The parts of a message that a job can read.
@@ -36,7 +36,7 @@ impl From<ConsumerRecord> for Message {
 
 impl Message {
     /// Wraps a received line as a message that has only a value.
-    pub(crate) fn line(offset: u64, value: Bytes) -> Self {
+    pub(crate) fn from_line(offset: u64, value: Bytes) -> Self {
         Self { partition: 0, offset, timestamp_ms: 0, key: None, value: Some(value) }
     }
 
@@ -55,37 +55,37 @@ impl Message {
 pub(crate) struct MessageDecoder<'a> {
     format: MessageFormat,
     /// The message part that each declared column is read from.
-    taken: &'a [Taken],
-    typing: Typing<'a>,
+    parts: &'a [Taken],
+    parser: FieldParser<'a>,
     /// Names of the columns that are read from the value, in order.
     names: Vec<&'a str>,
 }
 
 impl<'a> MessageDecoder<'a> {
-    pub(crate) fn new(source: &'a Source, format: MessageFormat, taken: &'a [Taken]) -> Self {
-        let columns = source.columns.iter().zip(taken);
-        let names = columns.filter(|(_, taken)| **taken == Taken::Value);
+    pub(crate) fn new(source: &'a Source, format: MessageFormat, parts: &'a [Taken]) -> Self {
+        let columns = source.columns.iter().zip(parts);
+        let names = columns.filter(|(_, parts)| **parts == Taken::Value);
         let names = names.map(|(column, _)| &*column.name).collect();
-        Self { format, taken, typing: Typing::new(source), names }
+        Self { format, parts, parser: FieldParser::new(source), names }
     }
 
     /// Decodes one message. The error names the invalid column.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, String> {
         let mut fields = match self.format {
             _ if self.names.is_empty() => Vec::new(),
-            MessageFormat::Json => self.members(message)?,
-            MessageFormat::Csv => self.fields(message)?,
+            MessageFormat::Json => self.json_fields(message)?,
+            MessageFormat::Csv => self.csv_fields(message)?,
         }
         .into_iter();
-        let mut values = Vec::with_capacity(self.taken.len());
-        for (index, taken) in self.taken.iter().enumerate() {
-            values.push(match taken {
+        let mut values = Vec::with_capacity(self.parts.len());
+        for (index, part) in self.parts.iter().enumerate() {
+            values.push(match part {
                 Taken::Value => match fields.next().flatten() {
-                    Some(text) => self.typing.value(index, &text)?,
+                    Some(text) => self.parser.parse_value(index, &text)?,
                     None => Value::Null,
                 },
                 Taken::Key => match &message.key {
-                    Some(key) => self.typing.value(index, &utf8(key, "the key")?)?,
+                    Some(key) => self.parser.parse_value(index, &utf8(key, "the key")?)?,
                     None => Value::Null,
                 },
                 Taken::Partition => Value::Int(i64::from(message.partition)),
@@ -93,17 +93,17 @@ impl<'a> MessageDecoder<'a> {
                 Taken::Timestamp => Value::Time(message.timestamp_ms),
             });
         }
-        self.typing.row(values)
+        self.parser.build_row(values)
     }
 
     /// Returns the text of each value column from a JSON object, in order. Missing members and `null` both give `None`.
-    fn members<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
+    fn json_fields<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
         if message.value.is_none() {
             return Ok(vec![None; self.names.len()]);
         }
         let mut json = serde_json::Deserializer::from_slice(message.text());
         let members = (&mut json)
-            .deserialize_map(Members { names: &self.names })
+            .deserialize_map(MembersVisitor { names: &self.names })
             .and_then(|found| json.end().map(|()| found));
         let members = members.map_err(|error| format!("the message is not a JSON object: {error}"))?;
         members
@@ -119,10 +119,10 @@ impl<'a> MessageDecoder<'a> {
             .collect()
     }
 
-    fn fields<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
-        let wanted = self.names.len();
+    fn csv_fields<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
+        let expected = self.names.len();
         if message.value.is_none() {
-            return Ok(vec![None; wanted]);
+            return Ok(vec![None; expected]);
         }
         let mut reader = csv::ReaderBuilder::new()
             .has_headers(false)
@@ -136,9 +136,9 @@ impl<'a> MessageDecoder<'a> {
         if rest.iter().any(|byte| !matches!(byte, b'\r' | b'\n')) {
             return Err("the message has more than one line".to_owned());
         }
-        if record.len() != wanted {
+        if record.len() != expected {
             return Err(format!(
-                "the message has {} fields, but the job reads {wanted} columns",
+                "the message has {} fields, but the job reads {expected} columns",
                 record.len()
             ));
         }
@@ -151,11 +151,11 @@ fn utf8<'a>(bytes: &'a [u8], what: &str) -> Result<Cow<'a, str>, String> {
 }
 
 /// Serde visitor that extracts the named members of an object and skips the rest.
-struct Members<'n> {
+struct MembersVisitor<'n> {
     names: &'n [&'n str],
 }
 
-impl<'de> Visitor<'de> for Members<'_> {
+impl<'de> Visitor<'de> for MembersVisitor<'_> {
     type Value = Vec<Option<&'de RawValue>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -164,7 +164,7 @@ impl<'de> Visitor<'de> for Members<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = vec![None; self.names.len()];
-        while let Some(index) = map.next_key_seed(Name { names: self.names })? {
+        while let Some(index) = map.next_key_seed(MemberIndex { names: self.names })? {
             match index {
                 Some(index) => found[index] = Some(map.next_value()?),
                 None => drop(map.next_value::<IgnoredAny>()?),
@@ -175,11 +175,11 @@ impl<'de> Visitor<'de> for Members<'_> {
 }
 
 /// Resolves a member name to its index among the wanted names.
-struct Name<'n> {
+struct MemberIndex<'n> {
     names: &'n [&'n str],
 }
 
-impl<'de> DeserializeSeed<'de> for Name<'_> {
+impl<'de> DeserializeSeed<'de> for MemberIndex<'_> {
     type Value = Option<usize>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
@@ -187,7 +187,7 @@ impl<'de> DeserializeSeed<'de> for Name<'_> {
     }
 }
 
-impl Visitor<'_> for Name<'_> {
+impl Visitor<'_> for MemberIndex<'_> {
     type Value = Option<usize>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,9 +5,9 @@
 //! or written. The position lives only in the job's register, so no other client can move it.
 //!
 //! ```text
-//! scout.rs    split enumerator: partition offsets → input of the next batch (driver)
-//! ranges.rs   reads exactly one range (executors)
-//! message.rs  a message → typed values
+//! enumerator.rs  split enumerator: partition offsets → input of the next batch (driver)
+//! reader.rs      reads exactly one range (executors)
+//! message.rs     a message → typed values
 //! ```
 
 mod message;
@@ -15,15 +15,15 @@ mod ranges;
 mod scout;
 
 pub(crate) use message::{Message, MessageDecoder};
-pub(crate) use ranges::KafkaRanges;
-pub(crate) use scout::KafkaScout;
+pub(crate) use ranges::KafkaRangeReader;
+pub(crate) use scout::KafkaEnumerator;
 
 /// Returns the name of a partition, as used in positions, ranges and errors.
-fn name_of(topic: &str, partition: i32) -> String {
+fn partition_name(topic: &str, partition: i32) -> String {
     format!("{topic}-{partition}")
 }
 
-/// Returns the partition number from a name made by [`name_of`].
-fn partition_of(name: &str) -> Option<i32> {
+/// Returns the partition number from a name made by [`partition_name`].
+fn parse_partition(name: &str) -> Option<i32> {
     name.rsplit_once('-')?.1.parse().ok()
 }

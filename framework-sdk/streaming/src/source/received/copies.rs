@@ -6,92 +6,92 @@
 use bytes::Bytes;
 use tracing::{debug, info};
 
-use super::reading::Log;
-use crate::receiver::{Depot, DepotError, Depots, LogInfo, MAX_APPEND_BYTES};
+use super::reading::WalCursor;
+use crate::receiver::{MAX_APPEND_BYTES, WalClient, WalClientError, WalEndpoint, WalInfo};
 
 /// Name suffix of WALs that have no replica, because the job sets `copies = 1`.
-const ALONE: &str = "-alone";
+const UNREPLICATED_SUFFIX: &str = "-alone";
 
 /// The reachable replicas of one WAL.
 #[derive(Debug)]
-pub(super) struct Copies {
+pub(super) struct WalReplicas {
     name: String,
-    holders: Vec<(Depot, LogInfo)>,
+    holders: Vec<(WalEndpoint, WalInfo)>,
 }
 
-impl Copies {
+impl WalReplicas {
     pub(super) fn new(name: &str) -> Self {
         Self { name: name.to_owned(), holders: Vec::new() }
     }
 
-    pub(super) fn add(&mut self, depot: &Depot, info: LogInfo) {
-        self.holders.push((depot.clone(), info));
+    pub(super) fn add(&mut self, endpoint: &WalEndpoint, info: WalInfo) {
+        self.holders.push((endpoint.clone(), info));
     }
 
-    pub(super) fn depots(&self) -> impl Iterator<Item = &Depot> {
-        self.holders.iter().map(|(depot, _)| depot)
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = &WalEndpoint> {
+        self.holders.iter().map(|(endpoint, _)| endpoint)
     }
 
     /// Returns whether the WAL has the required number of replicas.
-    pub(super) fn are_several(&self) -> bool {
-        self.holders.len() > 1 || self.name.ends_with(ALONE)
+    pub(super) fn is_replicated(&self) -> bool {
+        self.holders.len() > 1 || self.name.ends_with(UNREPLICATED_SUFFIX)
     }
 
     /// Returns how many bytes are on the required number of disks.
-    pub(super) fn safe(&self) -> u64 {
+    pub(super) fn replicated_size(&self) -> u64 {
         let mut sizes: Vec<u64> = self.holders.iter().map(|(_, info)| info.size).collect();
-        sizes.sort_unstable_by(|one, other| other.cmp(one));
-        sizes.get(usize::from(!self.name.ends_with(ALONE))).copied().unwrap_or(0)
+        sizes.sort_unstable_by(|left, right| right.cmp(left));
+        sizes.get(usize::from(!self.name.ends_with(UNREPLICATED_SUFFIX))).copied().unwrap_or(0)
     }
 
     /// Returns the size of the longest replica.
-    pub(super) fn most(&self) -> u64 {
+    pub(super) fn max_size(&self) -> u64 {
         self.holders.iter().map(|(_, info)| info.size).max().unwrap_or(0)
     }
 
     /// Returns whether a receiver is still appending to it, and so maintains its replicas.
-    pub(super) fn are_written(&self) -> bool {
-        self.are_several() && self.holders.iter().any(|(_, info)| info.writing)
+    pub(super) fn is_being_written(&self) -> bool {
+        self.is_replicated() && self.holders.iter().any(|(_, info)| info.writing)
     }
 
-    /// Re-replicates data that only one disk has. `there` lists the reachable servers. Returns whether it succeeded.
-    pub(super) async fn mend(&mut self, depots: &Depots, there: &[Depot]) -> bool {
+    /// Re-replicates data that only one disk has. `reachable` lists the reachable servers. Returns whether it succeeded.
+    pub(super) async fn repair(&mut self, client: &WalClient, reachable: &[WalEndpoint]) -> bool {
         self.holders.sort_by_key(|(_, info)| std::cmp::Reverse(info.size));
         let Some((source, _)) = self.holders.first().cloned() else { return false };
-        let Some(target) = self.holders.get(1).map(|(depot, _)| depot).or_else(|| {
+        let Some(target) = self.holders.get(1).map(|(endpoint, _)| endpoint).or_else(|| {
             // Any other server can take the replica.
-            there.iter().find(|depot| depot.id != source.id)
+            reachable.iter().find(|endpoint| endpoint.id != source.id)
         }) else {
             return false;
         };
-        let (target, has) = (target.clone(), self.holders.get(1).map_or(0, |(_, info)| info.size));
+        let (target, target_size) = (target.clone(), self.holders.get(1).map_or(0, |(_, info)| info.size));
         let copied = async {
             // Close the source first, so that its size is final.
-            let size = depots.close(&source, &self.name).await?;
-            if has > 0 && size - has.min(size) <= MAX_APPEND_BYTES {
-                let bytes = depots.read(&source, &self.name, has, size).await?;
-                depots.complete(&target, &self.name, has, bytes).await?;
+            let size = client.close(&source, &self.name).await?;
+            if target_size > 0 && size - target_size.min(size) <= MAX_APPEND_BYTES {
+                let bytes = client.read(&source, &self.name, target_size, size).await?;
+                client.complete(&target, &self.name, target_size, bytes).await?;
                 return Ok(Some(size));
             }
             let mut at = 0;
             while at < size {
-                let bytes = depots.read(&source, &self.name, at, size.min(at + MAX_APPEND_BYTES)).await?;
+                let bytes = client.read(&source, &self.name, at, size.min(at + MAX_APPEND_BYTES)).await?;
                 let length = bytes.len() as u64;
                 if length == 0 {
                     // A host that lost power may have less data than it reported.
                     return Ok(None);
                 }
-                depots.copy(&target, &self.name, at, size, bytes).await?;
+                client.copy(&target, &self.name, at, size, bytes).await?;
                 at += length;
             }
-            Ok::<Option<u64>, DepotError>(Some(size))
+            Ok::<Option<u64>, WalClientError>(Some(size))
         };
         match copied.await {
             Ok(None) => false,
             Ok(Some(size)) => {
                 info!(log = self.name, agent = target.agent, "WAL re-replicated");
-                let info = LogInfo { name: self.name.clone(), size, closed: true, writing: false };
-                self.holders.retain(|(depot, _)| depot.id != source.id && depot.id != target.id);
+                let info = WalInfo { name: self.name.clone(), size, closed: true, writing: false };
+                self.holders.retain(|(endpoint, _)| endpoint.id != source.id && endpoint.id != target.id);
                 self.holders.extend([(source, info.clone()), (target, info)]);
                 true
             }
@@ -102,14 +102,14 @@ impl Copies {
         }
     }
 
-    /// Reads up to `most` bytes at the WAL's position from any replica that responds.
-    pub(super) async fn read(&self, depots: &Depots, log: &Log, most: u64) -> Option<Bytes> {
-        let to = log.end.min(log.at.saturating_add(most));
-        for (depot, info) in &self.holders {
-            if info.size <= log.at {
+    /// Reads up to `max_bytes` bytes at the WAL's position from any replica that responds.
+    pub(super) async fn read(&self, client: &WalClient, log: &WalCursor, max_bytes: u64) -> Option<Bytes> {
+        let to = log.end.min(log.offset.saturating_add(max_bytes));
+        for (endpoint, info) in &self.holders {
+            if info.size <= log.offset {
                 continue;
             }
-            match depots.read(depot, &log.name, log.at, to).await {
+            match client.read(endpoint, &log.name, log.offset, to).await {
                 Ok(bytes) if !bytes.is_empty() => return Some(bytes),
                 Ok(_) => {}
                 Err(error) => debug!(%error, log = log.name, "failed to read WAL; trying another replica"),
@@ -120,18 +120,18 @@ impl Copies {
 
     /// Closes the WAL, so that nothing more can be acknowledged in it; one closed replica is enough. Returns whether
     /// the closed WAL ends at `at`.
-    pub(super) async fn close(&self, depots: &Depots, at: u64) -> bool {
+    pub(super) async fn close(&self, client: &WalClient, at: u64) -> bool {
         if self.holders.iter().any(|(_, info)| info.writing) {
             return false;
         }
-        let mut most = None;
-        for (depot, info) in &self.holders {
-            let size = if info.closed { Ok(info.size) } else { depots.close(depot, &info.name).await };
+        let mut max_size = None;
+        for (endpoint, info) in &self.holders {
+            let size = if info.closed { Ok(info.size) } else { client.close(endpoint, &info.name).await };
             match size {
-                Ok(size) => most = most.max(Some(size)),
+                Ok(size) => max_size = max_size.max(Some(size)),
                 Err(error) => debug!(%error, "failed to close WAL replica; will retry"),
             }
         }
-        most.is_some_and(|size| at >= size)
+        max_size.is_some_and(|size| at >= size)
     }
 }

@@ -8,60 +8,61 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::copies::Copies;
+use super::copies::WalReplicas;
 use crate::files::FileFault;
-use crate::receiver::{Depot, Depots};
+use crate::receiver::{WalClient, WalEndpoint};
 
 /// An unreachable server is retried after this time, or immediately if its address changes.
-const ASKED_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The WALs found, and the reachable and unreachable servers.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) held: BTreeMap<String, Copies>,
-    pub(super) there: Vec<Depot>,
-    pub(super) away: Vec<Depot>,
+pub(super) struct WalListing {
+    pub(super) wals: BTreeMap<String, WalReplicas>,
+    pub(super) reachable: Vec<WalEndpoint>,
+    pub(super) unreachable: Vec<WalEndpoint>,
 }
 
 /// Tracks which servers were unreachable, and when.
 #[derive(Debug, Default)]
-pub(super) struct Inquiry {
-    away: BTreeMap<String, Instant>,
+pub(super) struct WalDiscovery {
+    unreachable: BTreeMap<String, Instant>,
 }
 
-impl Inquiry {
+impl WalDiscovery {
     /// Queries every server that has an endpoint file.
     ///
     /// # Errors
     /// If the endpoint files cannot be read.
-    pub(super) async fn ask(&mut self, depots: &Depots) -> Result<Found, FileFault> {
-        let (mut found, mut asked) = (Found::default(), Vec::new());
-        for depot in depots.known()? {
-            match self.away.get(&depot.address) {
-                Some(since) if since.elapsed() < ASKED_AGAIN => found.away.push(depot),
-                _ => asked.push(depot),
+    pub(super) async fn list_wals(&mut self, client: &WalClient) -> Result<WalListing, FileFault> {
+        let (mut listing, mut queried) = (WalListing::default(), Vec::new());
+        for endpoint in client.endpoints()? {
+            match self.unreachable.get(&endpoint.address) {
+                Some(since) if since.elapsed() < RETRY_DELAY => listing.unreachable.push(endpoint),
+                _ => queried.push(endpoint),
             }
         }
-        let lists = join_all(asked.iter().map(|depot| depots.list(depot))).await;
-        for (depot, list) in asked.into_iter().zip(lists) {
+        let lists = join_all(queried.iter().map(|endpoint| client.list(endpoint))).await;
+        for (endpoint, list) in queried.into_iter().zip(lists) {
             match list {
                 Ok(logs) => {
-                    self.away.remove(&depot.address);
+                    self.unreachable.remove(&endpoint.address);
                     for info in logs {
-                        let copies = found.held.entry(info.name.clone());
-                        copies.or_insert_with_key(|name| Copies::new(name)).add(&depot, info);
+                        let replicas = listing.wals.entry(info.name.clone());
+                        replicas.or_insert_with_key(|name| WalReplicas::new(name)).add(&endpoint, info);
                     }
-                    found.there.push(depot);
+                    listing.reachable.push(endpoint);
                 }
                 Err(error) => {
                     debug!(%error, "WAL server is unreachable");
-                    self.away.insert(depot.address.clone(), Instant::now());
-                    found.away.push(depot);
+                    self.unreachable.insert(endpoint.address.clone(), Instant::now());
+                    listing.unreachable.push(endpoint);
                 }
             }
         }
-        let known = |address: &String| found.away.iter().any(|depot| depot.address == *address);
-        self.away.retain(|address, _| known(address));
-        Ok(found)
+        let is_unreachable =
+            |address: &String| listing.unreachable.iter().any(|endpoint| endpoint.address == *address);
+        self.unreachable.retain(|address, _| is_unreachable(address));
+        Ok(listing)
     }
 }

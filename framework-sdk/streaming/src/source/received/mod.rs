@@ -9,11 +9,11 @@
 //! | `unseen/` | acknowledged records may be unreadable at the moment, so the watermark is held |
 //!
 //! ```text
-//! scout.rs    split enumerator: queries all WAL servers and reads ahead (driver)
-//! inquiry.rs  discovery: which server has which WALs
-//! copies.rs   the replicas of a WAL, and re-replication
-//! reading.rs  deduplication and ordering of requests (pure)
-//! ranges.rs   reads exactly one range from any replica (executors)
+//! enumerator.rs   split enumerator: queries all WAL servers and reads ahead (driver)
+//! discovery.rs    which server has which WALs
+//! replication.rs  the replicas of a WAL, and re-replication
+//! dedup.rs        deduplication and ordering of requests (pure)
+//! reader.rs       reads exactly one range from any replica (executors)
 //! ```
 
 mod copies;
@@ -23,14 +23,14 @@ mod ranges;
 mod reading;
 mod scout;
 
-pub(crate) use ranges::LogRanges;
-pub(crate) use scout::LogScout;
+pub(crate) use ranges::WalRangeReader;
+pub(crate) use scout::WalEnumerator;
 #[cfg(test)]
-pub(crate) use scout::numbers;
+pub(crate) use scout::sequence_numbers;
 
-const ENDED: &str = "ended/";
-const SENDER: &str = "sender/";
-const UNSEEN: &str = "unseen/";
+const ENDED_PREFIX: &str = "ended/";
+const SENDER_PREFIX: &str = "sender/";
+const UNSEEN_KEY: &str = "unseen/";
 
 /// Returns whether a position entry is a WAL being read.
 fn is_log(name: &str) -> bool {

@@ -7,23 +7,23 @@ use tokio::time::Instant;
 
 /// A set of timers, keyed by problem.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct GraceTimers {
     since: BTreeMap<String, Instant>,
     /// The problems seen in this round.
     seen: BTreeSet<String>,
 }
 
-impl Patience {
+impl GraceTimers {
     /// Notes that the problem persists, and returns how long it has lasted without interruption.
-    pub(super) fn waited(&mut self, what: &str) -> Duration {
-        self.seen.insert(what.to_owned());
-        self.since.entry(what.to_owned()).or_insert_with(Instant::now).elapsed()
+    pub(super) fn observe(&mut self, problem: &str) -> Duration {
+        self.seen.insert(problem.to_owned());
+        self.since.entry(problem.to_owned()).or_insert_with(Instant::now).elapsed()
     }
 
     /// Starts a new round and drops the timers of problems not seen in the last one.
     pub(super) fn next_round(&mut self) {
         let seen = std::mem::take(&mut self.seen);
-        self.since.retain(|what, _| seen.contains(what));
+        self.since.retain(|problem, _| seen.contains(problem));
     }
 
     /// Resets all timers.
@@ -38,16 +38,16 @@ mod tests {
 
     #[test]
     fn an_interruption_resets_the_timer() {
-        let mut patience = Patience::default();
-        patience.waited("a");
-        patience.waited("b");
+        let mut timers = GraceTimers::default();
+        timers.observe("a");
+        timers.observe("b");
         std::thread::sleep(Duration::from_millis(5));
-        patience.next_round();
-        let waited = patience.waited("a");
+        timers.next_round();
+        let waited = timers.observe("a");
         assert!(waited >= Duration::from_millis(5));
-        patience.next_round();
-        assert!(patience.waited("b") < waited);
-        patience.reset();
-        assert!(patience.waited("a") < waited);
+        timers.next_round();
+        assert!(timers.observe("b") < waited);
+        timers.reset();
+        assert!(timers.observe("a") < waited);
     }
 }

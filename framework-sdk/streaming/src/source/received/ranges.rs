@@ -8,27 +8,27 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::job::{Job, OnGap, Receiver};
-use crate::receiver::{Depot, DepotError, Depots, Item, items};
+use crate::receiver::{WalClient, WalClientError, WalEndpoint, WalLine, parse_lines};
 use crate::source::SourceError;
 use crate::source::kafka::Message;
 use crate::source::position::Range;
 
 /// How long to wait for unreachable agents before the slot fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep looking for a range when all agents respond and none has it.
-const LOOKED_FOR: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(200);
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reads ranges of a job's WALs.
-pub(crate) struct LogRanges {
+pub(crate) struct WalRangeReader {
     job: Job,
     on_gap: OnGap,
-    depots: Option<Depots>,
+    client: Option<WalClient>,
 }
 
-impl LogRanges {
+impl WalRangeReader {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
-        Self { job: job.clone(), on_gap: receiver.on_gap, depots: None }
+        Self { job: job.clone(), on_gap: receiver.on_gap, client: None }
     }
 
     /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.
@@ -37,15 +37,16 @@ impl LogRanges {
     /// If no agent has the records, or they differ from the plan.
     pub(crate) fn read(&mut self, range: &Range) -> Result<Vec<Message>, SourceError> {
         Handle::current().block_on(async {
-            let (began, mut all_there_since) = (Instant::now(), None);
+            let (start, mut all_responded_since) = (Instant::now(), None);
             loop {
-                let missing = match self.look(range).await {
-                    Ok(bytes) => return records(range, &bytes),
+                let missing = match self.read_any_replica(range).await {
+                    Ok(bytes) => return parse_records(range, &bytes),
                     Err(missing) => missing,
                 };
-                let all_there = missing.all_there.then(|| *all_there_since.get_or_insert_with(Instant::now));
-                all_there_since = all_there;
-                if all_there.is_some_and(|since| since.elapsed() >= LOOKED_FOR) {
+                let since =
+                    missing.all_responded.then(|| *all_responded_since.get_or_insert_with(Instant::now));
+                all_responded_since = since;
+                if since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT) {
                     let (log, from, to) = (range.file.clone(), range.start, range.end);
                     if self.on_gap == OnGap::Fail {
                         return Err(SourceError::LostLog { log, from, to });
@@ -53,32 +54,32 @@ impl LogRanges {
                     warn!(log, from, to, missing.reason, "received records are lost; skipping them");
                     return Ok(Vec::new());
                 }
-                if began.elapsed() >= PATIENCE {
+                if start.elapsed() >= RETRY_TIMEOUT {
                     let source = std::io::Error::new(std::io::ErrorKind::TimedOut, missing.reason);
                     return Err(SourceError::Io { file: range.file.clone(), source });
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         })
     }
 
-    async fn look(&mut self, range: &Range) -> Result<Bytes, Missing> {
-        let unknown = |reason: String| Missing { reason, all_there: false };
-        let depots = match self.depots.take() {
-            Some(depots) => depots,
-            None => Depots::new(&self.job).map_err(|error| unknown(error.to_string()))?,
+    async fn read_any_replica(&mut self, range: &Range) -> Result<Bytes, RangeNotFound> {
+        let unknown = |reason: String| RangeNotFound { reason, all_responded: false };
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => WalClient::new(&self.job).map_err(|error| unknown(error.to_string()))?,
         };
-        let depots = self.depots.insert(depots);
-        let mut missing = Missing { reason: "no agent has this WAL".to_owned(), all_there: true };
+        let client = self.client.insert(client);
+        let mut missing = RangeNotFound { reason: "no agent has this WAL".to_owned(), all_responded: true };
         // Try the original replicas first, whose disk IDs are in the WAL's name. Others may have copies too.
-        let mut known = depots.known().map_err(|error| unknown(error.to_string()))?;
-        known.sort_by_key(|depot| !range.file.contains(&depot.id));
-        for depot in &known {
-            match whole(depots, depot, range).await {
+        let mut endpoints = client.endpoints().map_err(|error| unknown(error.to_string()))?;
+        endpoints.sort_by_key(|endpoint| !range.file.contains(&endpoint.id));
+        for endpoint in &endpoints {
+            match read_replica(client, endpoint, range).await {
                 Ok(bytes) => return Ok(bytes),
-                Err((reason, is_there)) => {
+                Err((reason, responded)) => {
                     debug!(reason, log = range.file, "failed to read range; trying another replica");
-                    missing.all_there &= is_there;
+                    missing.all_responded &= responded;
                     missing.reason = reason;
                 }
             }
@@ -88,42 +89,48 @@ impl LogRanges {
 }
 
 /// Why a range could not be read.
-struct Missing {
+struct RangeNotFound {
     reason: String,
     /// Every agent that might have it responded.
-    all_there: bool,
+    all_responded: bool,
 }
 
 /// Reads a range from one WAL server. The error's flag is whether the server responded.
-async fn whole(depots: &Depots, depot: &Depot, range: &Range) -> Result<Bytes, (String, bool)> {
+async fn read_replica(
+    client: &WalClient,
+    endpoint: &WalEndpoint,
+    range: &Range,
+) -> Result<Bytes, (String, bool)> {
     let mut bytes = Vec::new();
     let mut at = range.start;
     while at < range.end {
-        let piece = depots
-            .read(depot, &range.file, at, range.end)
-            .await
-            .map_err(|error| (error.to_string(), matches!(error, DepotError::Refused { status: 404, .. })))?;
-        if piece.is_empty() {
-            return Err((format!("the replica at {} ends at byte {at}", depot.address), true));
+        let chunk = client.read(endpoint, &range.file, at, range.end).await.map_err(|error| {
+            (error.to_string(), matches!(error, WalClientError::Rejected { status: 404, .. }))
+        })?;
+        if chunk.is_empty() {
+            return Err((format!("the replica at {} ends at byte {at}", endpoint.address), true));
         }
-        at += piece.len() as u64;
-        bytes.extend_from_slice(&piece);
+        at += chunk.len() as u64;
+        bytes.extend_from_slice(&chunk);
     }
     let mut crc = flate2::Crc::new();
     crc.update(&bytes);
     if crc.sum() != range.crc {
-        return Err((format!("the replica at {} does not match the planned checksum", depot.address), true));
+        return Err((
+            format!("the replica at {} does not match the planned checksum", endpoint.address),
+            true,
+        ));
     }
     Ok(bytes.into())
 }
 
-fn records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {
+fn parse_records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {
     let mut messages = Vec::new();
-    for item in items(bytes) {
+    for item in parse_lines(bytes) {
         let item = item.map_err(|detail| SourceError::Changed { file: range.file.clone(), detail })?;
-        if let Item::Record(record) = item {
+        if let WalLine::Record(record) = item {
             let offset = record.as_ptr().addr() - bytes.as_ptr().addr();
-            messages.push(Message::line(range.start + offset as u64, bytes.slice_ref(record)));
+            messages.push(Message::from_line(range.start + offset as u64, bytes.slice_ref(record)));
         }
     }
     Ok(messages)

@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ENDED, SENDER, UNSEEN};
-use crate::receiver::{Item, items};
+use super::{ENDED_PREFIX, SENDER_PREFIX, UNSEEN_KEY};
+use crate::receiver::{WalLine, parse_lines};
 use crate::source::SourceError;
-use crate::source::position::{FORGOTTEN, FilePosition, Position};
+use crate::source::position::{FilePosition, Position, TOMBSTONE};
 use crate::source::scout::{Chunk, ScanLimits};
 
 /// Maximum number of senders whose sequence numbers are tracked.
@@ -17,129 +17,132 @@ const MAX_SENDERS: usize = 10_000;
 
 /// Each sender's last sequence number, and when it was accepted.
 #[derive(Debug, Default)]
-pub(super) struct Senders {
+pub(super) struct SenderSequences {
     last: BTreeMap<String, (u64, i64)>,
     /// Senders whose sequence number advanced in this scan.
-    heard: BTreeSet<String>,
+    advanced: BTreeSet<String>,
     now_ms: i64,
 }
 
 /// A gap in a sender's sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Gap {
+pub(super) struct SequenceGap {
     pub(super) sender: String,
     /// The first missing number; `found` is the number that was read instead.
     pub(super) missing: u64,
     pub(super) found: u64,
 }
 
-impl Senders {
+impl SenderSequences {
     pub(super) fn new(position: &Position, now_ms: i64) -> Self {
         let entries = position.iter().filter_map(|(name, at)| {
-            Some((name.strip_prefix(SENDER)?.to_owned(), (at.offset, at.event_ms.unwrap_or_default())))
+            Some((name.strip_prefix(SENDER_PREFIX)?.to_owned(), (at.offset, at.event_ms.unwrap_or_default())))
         });
-        Self { last: entries.collect(), heard: BTreeSet::new(), now_ms }
+        Self { last: entries.collect(), advanced: BTreeSet::new(), now_ms }
     }
 
     /// Accepts a request if it is its sender's next one. Returns `false` for a duplicate.
-    fn counts(&mut self, sender: &str, number: u64) -> Result<bool, Gap> {
+    fn accept(&mut self, sender: &str, number: u64) -> Result<bool, SequenceGap> {
         let last = self.last.get(sender).map_or(0, |(last, _)| *last);
         if number <= last {
             return Ok(false);
         }
         if number > last + 1 {
-            return Err(Gap { sender: sender.to_owned(), missing: last + 1, found: number });
+            return Err(SequenceGap { sender: sender.to_owned(), missing: last + 1, found: number });
         }
         self.set(sender, number);
         Ok(true)
     }
 
     /// Skips the missing requests.
-    pub(super) fn skip(&mut self, gap: &Gap) {
+    pub(super) fn skip(&mut self, gap: &SequenceGap) {
         self.set(&gap.sender, gap.found - 1);
     }
 
     fn set(&mut self, sender: &str, number: u64) {
         self.last.insert(sender.to_owned(), (number, self.now_ms));
-        self.heard.insert(sender.to_owned());
+        self.advanced.insert(sender.to_owned());
     }
 
     /// Returns the position updates for senders. Above the limit, the longest-idle senders are evicted.
-    pub(super) fn remember(mut self) -> Vec<Chunk> {
-        let mut notes = Vec::new();
+    pub(super) fn into_updates(mut self) -> Vec<Chunk> {
+        let mut updates = Vec::new();
         let excess = self.last.len().saturating_sub(MAX_SENDERS);
         if excess > 0 {
             let mut all: Vec<(i64, String)> =
                 self.last.iter().map(|(name, (_, at))| (*at, name.clone())).collect();
             all.sort_unstable();
             for (_, name) in all.into_iter().take(excess) {
-                self.heard.remove(&name);
-                notes.push(note(format!("{SENDER}{name}"), FORGOTTEN, None));
+                self.advanced.remove(&name);
+                updates.push(position_update(format!("{SENDER_PREFIX}{name}"), TOMBSTONE, None));
             }
         }
-        for name in self.heard {
+        for name in self.advanced {
             let (number, at) = self.last.get(&name).copied().unwrap_or_default();
-            notes.push(note(format!("{SENDER}{name}"), number, Some(at)));
+            updates.push(position_update(format!("{SENDER_PREFIX}{name}"), number, Some(at)));
         }
-        notes
+        updates
     }
 }
 
 /// Returns a position update without records.
-fn note(name: String, offset: u64, event_ms: Option<i64>) -> Chunk {
+fn position_update(name: String, offset: u64, event_ms: Option<i64>) -> Chunk {
     let after = FilePosition { offset, records: 0, size: offset, done: true, event_ms };
     Chunk { file: name, start: 0, data: Vec::new(), ends: Vec::new(), after }
 }
 
 /// Returns the position update that marks a WAL as having unread data.
-pub(super) fn unread(log: &Log) -> Chunk {
-    let mut chunk = note(log.name.clone(), log.at, None);
+pub(super) fn unread_update(log: &WalCursor) -> Chunk {
+    let mut chunk = position_update(log.name.clone(), log.offset, None);
     chunk.after = FilePosition { records: log.records, size: log.end, done: false, ..chunk.after };
     chunk
 }
 
 /// Returns the position update that sets or clears the `unseen/` entry, which means that unreadable records of any
 /// event time may exist. Returns `None` if the position is already up to date.
-pub(super) fn unseen(position: &Position, are_any: bool) -> Option<Chunk> {
-    let mut chunk = note(UNSEEN.to_owned(), if are_any { 0 } else { FORGOTTEN }, None);
+pub(super) fn unseen_update(position: &Position, has_unseen: bool) -> Option<Chunk> {
+    let mut chunk = position_update(UNSEEN_KEY.to_owned(), if has_unseen { 0 } else { TOMBSTONE }, None);
     chunk.after.done = false;
-    (position.contains_key(UNSEEN) != are_any).then_some(chunk)
+    (position.contains_key(UNSEEN_KEY) != has_unseen).then_some(chunk)
 }
 
 /// Returns the position updates that mark a WAL as fully read and deletable.
-pub(super) fn ended(log: &str, size: u64) -> [Chunk; 2] {
-    [note(log.to_owned(), FORGOTTEN, None), note(format!("{ENDED}{log}"), size, None)]
+pub(super) fn ended_updates(log: &str, size: u64) -> [Chunk; 2] {
+    [
+        position_update(log.to_owned(), TOMBSTONE, None),
+        position_update(format!("{ENDED_PREFIX}{log}"), size, None),
+    ]
 }
 
 /// Returns the position update for a WAL whose replicas have all been deleted.
-pub(super) fn forgotten(log: &str) -> Chunk {
-    note(format!("{ENDED}{log}"), FORGOTTEN, None)
+pub(super) fn deleted_update(log: &str) -> Chunk {
+    position_update(format!("{ENDED_PREFIX}{log}"), TOMBSTONE, None)
 }
 
 /// One WAL, and how far it has been read.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct WalCursor {
     pub(super) name: String,
-    pub(super) at: u64,
+    pub(super) offset: u64,
     pub(super) records: u64,
     /// The end of the data that is known to be readable.
     pub(super) end: u64,
 }
 
-impl Log {
+impl WalCursor {
     /// Consumes `bytes`, which start at the WAL's position, skipping duplicates and advancing the position. Stops at a
     /// gap, at the limits, or after the last complete line.
     ///
     /// # Errors
     /// If the bytes are not valid WAL data.
-    pub(super) fn take(
+    pub(super) fn consume(
         &mut self,
         bytes: &[u8],
-        senders: &mut Senders,
+        senders: &mut SenderSequences,
         left: &mut ScanLimits,
         chunks: &mut Vec<Chunk>,
-    ) -> Result<Option<Gap>, SourceError> {
-        let base = self.at;
+    ) -> Result<Option<SequenceGap>, SourceError> {
+        let base = self.offset;
         let file = self.name.clone();
         let changed = move |detail: String| SourceError::Changed { file: file.clone(), detail };
         let (mut from, mut at, mut ends, mut gap) = (0, 0, Vec::new(), None);
@@ -147,16 +150,16 @@ impl Log {
             let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n').map(|end| end + 1) else {
                 break;
             };
-            match items(&bytes[at..at + length]).next().transpose().map_err(&changed)? {
-                Some(Item::Block(header, _)) => {
-                    let counts = match &header.sender {
+            match parse_lines(&bytes[at..at + length]).next().transpose().map_err(&changed)? {
+                Some(WalLine::Block(header, _)) => {
+                    let accepted = match &header.sender {
                         None => Ok(true),
-                        Some((sender, number)) => senders.counts(sender, *number),
+                        Some((sender, number)) => senders.accept(sender, *number),
                     };
-                    match counts {
+                    match accepted {
                         Ok(true) => at += length,
                         Ok(false) => {
-                            self.chunk(bytes, base, from, at, &mut ends, chunks);
+                            self.emit_chunk(bytes, base, from, at, &mut ends, chunks);
                             at = at
                                 .saturating_add(length)
                                 .saturating_add(usize::try_from(header.bytes).unwrap_or(usize::MAX));
@@ -176,12 +179,12 @@ impl Log {
                 }
             }
         }
-        self.chunk(bytes, base, from, at, &mut ends, chunks);
+        self.emit_chunk(bytes, base, from, at, &mut ends, chunks);
         Ok(gap)
     }
 
     /// Advances to `base + to` and emits a chunk with the records passed.
-    fn chunk(
+    fn emit_chunk(
         &mut self,
         bytes: &[u8],
         base: u64,
@@ -191,10 +194,10 @@ impl Log {
         chunks: &mut Vec<Chunk>,
     ) {
         let offset = base.saturating_add(to as u64);
-        if offset == self.at {
+        if offset == self.offset {
             return;
         }
-        self.at = offset;
+        self.offset = offset;
         self.records += ends.len() as u64;
         chunks.push(Chunk {
             file: self.name.clone(),
@@ -217,7 +220,7 @@ mod tests {
     use super::*;
     use crate::receiver::encode;
 
-    const PLENTY: ScanLimits = ScanLimits { records: 1000, bytes: 1 << 20 };
+    const LARGE_LIMITS: ScanLimits = ScanLimits { records: 1000, bytes: 1 << 20 };
 
     fn blocks(all: &[(&str, u64, &str)]) -> Vec<u8> {
         let block = |(sender, number, lines): &(&str, u64, &str)| {
@@ -231,8 +234,8 @@ mod tests {
     fn read(logs: &[Vec<u8>], limit: u64) -> (Vec<String>, Position) {
         let (mut position, mut seen) = (Position::new(), Vec::new());
         loop {
-            let (mut senders, mut chunks) = (Senders::new(&position, 5), Vec::new());
-            let mut left = ScanLimits { records: limit, ..PLENTY };
+            let (mut senders, mut chunks) = (SenderSequences::new(&position, 5), Vec::new());
+            let mut left = ScanLimits { records: limit, ..LARGE_LIMITS };
             let mut progress = true;
             while std::mem::take(&mut progress) {
                 for (number, bytes) in logs.iter().enumerate() {
@@ -243,25 +246,27 @@ mod tests {
                         .find(|chunk: &&Chunk| chunk.file == name)
                         .map(|chunk| &chunk.after);
                     let known = known.or(position.get(&name)).cloned();
-                    let (at, records) = known.map_or((0, 0), |at| (at.offset, at.records));
-                    let mut log = Log { name, at, records, end: bytes.len() as u64 };
-                    let rest = &bytes[usize::try_from(at).unwrap().min(bytes.len())..];
-                    log.take(rest, &mut senders, &mut left, &mut chunks).unwrap();
-                    progress |= log.at > at;
+                    let (offset, records) = known.map_or((0, 0), |offset| (offset.offset, offset.records));
+                    let mut log = WalCursor { name, offset, records, end: bytes.len() as u64 };
+                    let rest = &bytes[usize::try_from(offset).unwrap().min(bytes.len())..];
+                    log.consume(rest, &mut senders, &mut left, &mut chunks).unwrap();
+                    progress |= log.offset > offset;
                 }
             }
             if chunks.is_empty() {
                 return (seen, position);
             }
-            chunks.extend(senders.remember());
+            chunks.extend(senders.into_updates());
             for chunk in chunks {
                 let mut start = 0;
                 for end in chunk.ends {
                     let record =
-                        items(&chunk.data[start..end]).map(Result::unwrap).find_map(|item| match item {
-                            Item::Record(record) => Some(String::from_utf8(record.to_vec()).unwrap()),
-                            Item::Block(..) => None,
-                        });
+                        parse_lines(&chunk.data[start..end]).map(Result::unwrap).find_map(
+                            |item| match item {
+                                WalLine::Record(record) => Some(String::from_utf8(record.to_vec()).unwrap()),
+                                WalLine::Block(..) => None,
+                            },
+                        );
                     seen.push(record.unwrap());
                     start = end;
                 }
@@ -280,9 +285,9 @@ mod tests {
         ];
         for limit in 1..15 {
             let (mut seen, position) = read(&logs, limit);
-            let first = |record: &str| seen.iter().position(|one| one == record);
-            let begins = ["1", "3a", "4a", "5"].map(first);
-            assert!(begins.is_sorted() && begins[0].is_some(), "{limit} at a time: {seen:?}");
+            let first = |record: &str| seen.iter().position(|candidate| candidate == record);
+            let starts = ["1", "3a", "4a", "5"].map(first);
+            assert!(starts.is_sorted() && starts[0].is_some(), "{limit} at a time: {seen:?}");
             seen.sort();
             assert_eq!(seen, ["1", "3a", "3b", "3c", "4a", "4b", "5", "free", "free", "x"]);
             assert_eq!((position["sender/p"].offset, position["sender/q"].offset), (5, 1));
@@ -297,28 +302,32 @@ mod tests {
     fn the_longest_idle_senders_are_evicted() {
         let mut position = Position::new();
         for number in 0..=MAX_SENDERS {
-            let note = note(format!("{SENDER}{number}"), 3, Some(i64::try_from(number).unwrap()));
-            position.insert(note.file, note.after);
+            let update =
+                position_update(format!("{SENDER_PREFIX}{number}"), 3, Some(i64::try_from(number).unwrap()));
+            position.insert(update.file, update.after);
         }
-        let mut senders = Senders::new(&position, 1 << 40);
-        assert_eq!(senders.counts("0", 4), Ok(true));
-        assert_eq!(senders.counts("new", 1), Ok(true));
-        let notes = senders.remember();
-        let told: Vec<_> = notes.iter().map(|note| (&*note.file, note.after.offset)).collect();
-        let gone = FORGOTTEN;
-        assert_eq!(told, [("sender/1", gone), ("sender/2", gone), ("sender/0", 4), ("sender/new", 1)]);
+        let mut senders = SenderSequences::new(&position, 1 << 40);
+        assert_eq!(senders.accept("0", 4), Ok(true));
+        assert_eq!(senders.accept("new", 1), Ok(true));
+        let updates = senders.into_updates();
+        let offsets: Vec<_> = updates.iter().map(|update| (&*update.file, update.after.offset)).collect();
+        let tombstone = TOMBSTONE;
+        assert_eq!(
+            offsets,
+            [("sender/1", tombstone), ("sender/2", tombstone), ("sender/0", 4), ("sender/new", 1)]
+        );
     }
 
     #[test]
     fn a_sequence_gap_is_reported_and_can_be_skipped() {
         let bytes = blocks(&[("p", 3, "a"), ("p", 4, "b")]);
-        let mut log = Log { name: "log".into(), at: 0, records: 0, end: bytes.len() as u64 };
-        let (mut senders, mut left, mut chunks) = (Senders::default(), PLENTY, Vec::new());
-        let gap = log.take(&bytes, &mut senders, &mut left, &mut chunks).unwrap().unwrap();
-        assert_eq!((&*gap.sender, gap.missing, gap.found, log.at), ("p", 1, 3, 0));
+        let mut log = WalCursor { name: "log".into(), offset: 0, records: 0, end: bytes.len() as u64 };
+        let (mut senders, mut left, mut chunks) = (SenderSequences::default(), LARGE_LIMITS, Vec::new());
+        let gap = log.consume(&bytes, &mut senders, &mut left, &mut chunks).unwrap().unwrap();
+        assert_eq!((&*gap.sender, gap.missing, gap.found, log.offset), ("p", 1, 3, 0));
         senders.skip(&gap);
-        assert_eq!(log.take(&bytes, &mut senders, &mut left, &mut chunks).unwrap(), None);
-        assert_eq!((log.records, log.at), (2, bytes.len() as u64));
-        assert!(log.take(b"\x01nonsense\n", &mut senders, &mut left, &mut chunks).is_err());
+        assert_eq!(log.consume(&bytes, &mut senders, &mut left, &mut chunks).unwrap(), None);
+        assert_eq!((log.records, log.offset), (2, bytes.len() as u64));
+        assert!(log.consume(b"\x01nonsense\n", &mut senders, &mut left, &mut chunks).is_err());
     }
 }

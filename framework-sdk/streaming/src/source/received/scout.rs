@@ -7,55 +7,57 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use super::copies::Copies;
-use super::inquiry::{Found, Inquiry};
-use super::patience::Patience;
-use super::reading::{Gap, Log, Senders, ended, forgotten, unread, unseen};
-use super::{ENDED, is_log};
+use super::copies::WalReplicas;
+use super::inquiry::{WalDiscovery, WalListing};
+use super::patience::GraceTimers;
+use super::reading::{
+    SenderSequences, SequenceGap, WalCursor, deleted_update, ended_updates, unread_update, unseen_update,
+};
+use super::{ENDED_PREFIX, is_log};
 use crate::job::{Job, OnGap, Receiver};
-use crate::receiver::{Depot, Depots, MAX_READ_BYTES, MAX_REQUEST_BYTES};
+use crate::receiver::{MAX_READ_BYTES, MAX_REQUEST_BYTES, WalClient, WalEndpoint};
 use crate::source::SourceError;
 use crate::source::position::Position;
 use crate::source::scout::{Chunk, Scan, ScanLimits};
 
 /// How long to keep looking for missing data once every server responds. A server may have only just come back.
-const LOOKED_FOR: Duration = Duration::from_secs(10);
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a restarted process to serve its disk again.
-const BACK_SOON: Duration = Duration::from_secs(1);
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Split enumerator for the WALs of one job.
-pub(crate) struct LogScout {
+pub(crate) struct WalEnumerator {
     job: Job,
     on_gap: OnGap,
     /// Number of disks that hold each acknowledged request.
     copies: u64,
-    depots: Option<Depots>,
-    inquiry: Inquiry,
+    client: Option<WalClient>,
+    discovery: WalDiscovery,
     /// Timers for WALs with data on only one disk that has not been re-replicated.
-    single: Patience,
+    under_replicated: GraceTimers,
     /// Timers for WALs that are missing although every server responds.
-    missing: Patience,
+    missing: GraceTimers,
     /// Since when all servers have been reachable and all their data readable.
-    whole_since: Option<Instant>,
+    healthy_since: Option<Instant>,
     /// The sequence gaps found in the last scan.
     gaps: BTreeSet<(String, u64)>,
-    told: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
-impl LogScout {
+impl WalEnumerator {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
         Self {
             job: job.clone(),
             on_gap: receiver.on_gap,
             copies: receiver.copies,
-            depots: None,
-            inquiry: Inquiry::default(),
-            single: Patience::default(),
-            missing: Patience::default(),
-            whole_since: None,
+            client: None,
+            discovery: WalDiscovery::default(),
+            under_replicated: GraceTimers::default(),
+            missing: GraceTimers::default(),
+            healthy_since: None,
             gaps: BTreeSet::new(),
-            told: None,
+            warned_at: None,
         }
     }
 
@@ -68,124 +70,131 @@ impl LogScout {
         position: &Position,
         limits: ScanLimits,
     ) -> Result<Scan, SourceError> {
-        let strange = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
-        let depots = match self.depots.take() {
-            Some(depots) => depots,
-            None => Depots::new(&self.job).map_err(|error| strange(error.to_string()))?,
+        let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => WalClient::new(&self.job).map_err(|error| wal_error(error.to_string()))?,
         };
-        let depots = self.depots.insert(depots).clone();
-        let Found { mut held, there, away } =
-            self.inquiry.ask(&depots).await.map_err(|error| strange(error.to_string()))?;
-        if !away.is_empty() {
+        let client = self.client.insert(client).clone();
+        let WalListing { mut wals, reachable, unreachable } =
+            self.discovery.list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
+        if !unreachable.is_empty() {
             // The unreachable servers may have the missing WALs.
             self.missing.reset();
         }
-        let mut notes = Vec::new();
-        for log in position.keys().filter_map(|name| name.strip_prefix(ENDED)) {
-            match held.remove(log) {
-                Some(copies) => throw_away(&depots, log, &copies).await,
+        let mut updates = Vec::new();
+        for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
+            match wals.remove(log) {
+                Some(replicas) => delete_replicas(&client, log, &replicas).await,
                 // No replica is left, and no unreachable server can bring one back.
-                None if away.is_empty() => notes.push(forgotten(log)),
+                None if unreachable.is_empty() => updates.push(deleted_update(log)),
                 None => {}
             }
         }
         self.missing.next_round();
         // With this many servers unreachable, all replicas of an unknown WAL may be on them.
-        let mut hidden = away.len() as u64 >= self.copies;
-        for (name, at) in position.iter().filter(|(name, _)| is_log(name) && !held.contains_key(*name)) {
-            if away.is_empty() && self.missing.waited(name) >= LOOKED_FOR {
-                self.lost(name, at.offset, at.size)?;
-                notes.extend(ended(name, at.offset));
+        let mut hidden = unreachable.len() as u64 >= self.copies;
+        for (name, offset) in position.iter().filter(|(name, _)| is_log(name) && !wals.contains_key(*name)) {
+            if unreachable.is_empty() && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
+                self.on_wal_lost(name, offset.offset, offset.size)?;
+                updates.extend(ended_updates(name, offset.offset));
             } else {
                 hidden = true;
             }
         }
-        let (mut senders, mut left, mut chunks) = (Senders::new(position, now_ms()), limits, Vec::new());
+        let (mut senders, mut left, mut chunks) =
+            (SenderSequences::new(position, now_ms()), limits, Vec::new());
         let mut logs = Vec::new();
-        for (name, mut copies) in held {
-            let (at, records) = position.get(&name).map_or((0, 0), |at| (at.offset, at.records));
-            let end = self.end(&depots, &name, &mut copies, at, &there).await;
-            logs.push((Log { name, at, records, end }, copies));
+        for (name, mut replicas) in wals {
+            let (offset, records) =
+                position.get(&name).map_or((0, 0), |offset| (offset.offset, offset.records));
+            let end = self.readable_end(&client, &name, &mut replicas, offset, &reachable).await;
+            logs.push((WalCursor { name, offset, records, end }, replicas));
         }
-        self.single.next_round();
-        let before: Vec<u64> = logs.iter().map(|(log, _)| log.at).collect();
-        let gap = self.read(&depots, &mut logs, &mut senders, &mut left, &mut chunks, &away).await?;
-        let amiss = self.complain(&away, gap.as_ref());
-        hidden |= !logs.iter().all(is_whole);
-        notes.extend(unseen(position, hidden && self.job.aggregate.is_some()));
-        for ((log, copies), before) in logs.iter().zip(&before) {
-            if log.at < log.end {
+        self.under_replicated.next_round();
+        let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
+        let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
+        let stall_reason = self.report_unreadable(&unreachable, gap.as_ref());
+        hidden |= !logs.iter().all(is_fully_readable);
+        updates.extend(unseen_update(position, hidden && self.job.aggregate.is_some()));
+        for ((log, replicas), before) in logs.iter().zip(&before) {
+            if log.offset < log.end {
                 // The watermark must wait for the unread data.
-                chunks.push(unread(log));
-            } else if log.at == *before && log.at >= copies.most() && copies.close(&depots, log.at).await {
+                chunks.push(unread_update(log));
+            } else if log.offset == *before
+                && log.offset >= replicas.max_size()
+                && replicas.close(&client, log.offset).await
+            {
                 // Only if this scan read nothing from it: records just read must be processed first.
-                notes.extend(ended(&log.name, log.at));
+                updates.extend(ended_updates(&log.name, log.offset));
             }
         }
         // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
-        let moved = logs.iter().zip(&before).any(|((log, _), before)| log.at > *before);
-        let remember = moved || !notes.is_empty();
+        let moved = logs.iter().zip(&before).any(|((log, _), before)| log.offset > *before);
+        let must_commit = moved || !updates.is_empty();
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
-        chunks.extend(notes);
-        chunks.extend(senders.remember());
-        Ok(Scan { chunks, remember, unread_bytes: Some(unread), amiss, ..Scan::default() })
+        chunks.extend(updates);
+        chunks.extend(senders.into_updates());
+        Ok(Scan { chunks, must_commit, unread_bytes: Some(unread), stall_reason, ..Scan::default() })
     }
 
     /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
-    pub(crate) async fn amiss(&mut self) -> Option<String> {
-        let found = self.inquiry.ask(self.depots.as_ref()?).await.ok()?;
-        self.complain(&found.away, None)
+    pub(crate) async fn check_availability(&mut self) -> Option<String> {
+        let listing = self.discovery.list_wals(self.client.as_ref()?).await.ok()?;
+        self.report_unreadable(&listing.unreachable, None)
     }
 
     /// Returns how far a WAL may be read, re-replicating it first if necessary.
-    async fn end(
+    async fn readable_end(
         &mut self,
-        depots: &Depots,
+        client: &WalClient,
         name: &str,
-        copies: &mut Copies,
+        replicas: &mut WalReplicas,
         at: u64,
-        there: &[Depot],
+        reachable: &[WalEndpoint],
     ) -> u64 {
-        if copies.most() <= at.max(copies.safe()) || copies.are_written() {
-            return copies.safe();
+        if replicas.max_size() <= at.max(replicas.replicated_size()) || replicas.is_being_written() {
+            return replicas.replicated_size();
         }
-        let single = self.single.waited(name);
+        let waited = self.under_replicated.observe(name);
         // Wait briefly before copying in full: the other disk often returns quickly and has most of the data.
-        if (copies.are_several() || single >= BACK_SOON) && copies.mend(depots, there).await {
-            return copies.safe();
+        if (replicas.is_replicated() || waited >= REPLICATION_DELAY)
+            && replicas.repair(client, reachable).await
+        {
+            return replicas.replicated_size();
         }
         // If no agent can take a replica, waiting longer does not make the data safer.
-        if single >= LOOKED_FOR { copies.most() } else { copies.safe() }
+        if waited >= MISSING_DATA_TIMEOUT { replicas.max_size() } else { replicas.replicated_size() }
     }
 
     /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
     /// any.
     async fn read(
         &mut self,
-        depots: &Depots,
-        logs: &mut [(Log, Copies)],
-        senders: &mut Senders,
+        client: &WalClient,
+        logs: &mut [(WalCursor, WalReplicas)],
+        senders: &mut SenderSequences,
         left: &mut ScanLimits,
         chunks: &mut Vec<Chunk>,
-        away: &[Depot],
-    ) -> Result<Option<Gap>, SourceError> {
-        let mut all_there = away.is_empty() && logs.iter().all(is_whole);
+        unreachable: &[WalEndpoint],
+    ) -> Result<Option<SequenceGap>, SourceError> {
+        let mut all_readable = unreachable.is_empty() && logs.iter().all(is_fully_readable);
         let known = std::mem::take(&mut self.gaps);
         loop {
             let (mut progress, mut gaps) = (false, Vec::new());
-            for (log, copies) in &mut *logs {
-                while log.at < log.end && left.records > 0 && left.bytes > 0 {
-                    let before = log.at;
+            for (log, replicas) in &mut *logs {
+                while log.offset < log.end && left.records > 0 && left.bytes > 0 {
+                    let before = log.offset;
                     // Read enough for at least one complete line.
-                    let piece = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
-                    let Some(bytes) = copies.read(depots, log, piece).await else {
-                        all_there = false;
+                    let max_bytes = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
+                    let Some(bytes) = replicas.read(client, log, max_bytes).await else {
+                        all_readable = false;
                         break;
                     };
-                    let found = log.take(&bytes, senders, left, chunks)?;
-                    progress |= log.at > before;
-                    if found.is_some() || log.at == before {
-                        gaps.extend(found);
+                    let new_gap = log.consume(&bytes, senders, left, chunks)?;
+                    progress |= log.offset > before;
+                    if new_gap.is_some() || log.offset == before {
+                        gaps.extend(new_gap);
                         break;
                     }
                 }
@@ -193,15 +202,17 @@ impl LogScout {
             if progress {
                 continue;
             }
-            self.whole_since = self.whole_since.filter(|_| all_there).or(all_there.then(Instant::now));
+            self.healthy_since =
+                self.healthy_since.filter(|_| all_readable).or(all_readable.then(Instant::now));
             self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
-            let over = self.whole_since.is_some_and(|since| since.elapsed() >= LOOKED_FOR);
+            let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
             // A gap that is new since the last scan may be a request in flight.
-            let old = gaps.iter().position(|gap| over && known.contains(&(gap.sender.clone(), gap.missing)));
+            let old =
+                gaps.iter().position(|gap| timed_out && known.contains(&(gap.sender.clone(), gap.missing)));
             let Some(index) = old else { return Ok(gaps.pop()) };
             let gap = gaps.swap_remove(index);
             if gap.missing > 1 && self.on_gap == OnGap::Fail {
-                let Gap { sender, missing: from, found: to } = gap;
+                let SequenceGap { sender, missing: from, found: to } = gap;
                 return Err(SourceError::LostRequests { sender, from, to });
             }
             // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
@@ -216,7 +227,7 @@ impl LogScout {
     }
 
     /// Handles a WAL whose replicas are all lost.
-    fn lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
+    fn on_wal_lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
         if from >= to {
             return Ok(());
         }
@@ -228,13 +239,17 @@ impl LogScout {
     }
 
     /// Returns why some input is unreadable, if any is, and logs it periodically.
-    fn complain(&mut self, away: &[Depot], gap: Option<&Gap>) -> Option<String> {
-        let agents: Vec<&str> = away.iter().map(|depot| depot.agent.as_str()).collect();
-        let holds = self.job.aggregate.is_some() && away.len() as u64 >= self.copies;
-        let amiss = if agents.is_empty() {
+    fn report_unreadable(
+        &mut self,
+        unreachable: &[WalEndpoint],
+        gap: Option<&SequenceGap>,
+    ) -> Option<String> {
+        let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
+        let holds_watermark = self.job.aggregate.is_some() && unreachable.len() as u64 >= self.copies;
+        let stall_reason = if agents.is_empty() {
             gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
-            let more = if holds {
+            let more = if holds_watermark {
                 "; no window closes until they return or their endpoint files in \
                  `<checkpoint>/receivers/` are removed"
             } else {
@@ -242,25 +257,25 @@ impl LogScout {
             };
             Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
         };
-        if amiss.is_none() {
-            self.told = None;
-        } else if self.told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
-            self.told = Some(Instant::now());
+        if stall_reason.is_none() {
+            self.warned_at = None;
+        } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            self.warned_at = Some(Instant::now());
             warn!(agents = agents.join(", "), ?gap, "some receiver WALs cannot be read");
         }
-        amiss
+        stall_reason
     }
 }
 
 /// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks
 /// shortly.
-fn is_whole((log, copies): &(Log, Copies)) -> bool {
-    log.at.max(log.end) >= copies.most() || copies.are_written()
+fn is_fully_readable((log, replicas): &(WalCursor, WalReplicas)) -> bool {
+    log.offset.max(log.end) >= replicas.max_size() || replicas.is_being_written()
 }
 
-async fn throw_away(depots: &Depots, log: &str, copies: &Copies) {
-    for depot in copies.depots() {
-        if let Err(error) = depots.forget(depot, log).await {
+async fn delete_replicas(client: &WalClient, log: &str, replicas: &WalReplicas) {
+    for endpoint in replicas.endpoints() {
+        if let Err(error) = client.delete(endpoint, log).await {
             debug!(%error, log, "failed to delete WAL; will retry");
         }
     }
@@ -273,6 +288,9 @@ fn now_ms() -> i64 {
 
 /// Returns the last sequence number of each sender in a position.
 #[cfg(test)]
-pub(crate) fn numbers(position: &Position) -> std::collections::BTreeMap<&str, u64> {
-    position.iter().filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER)?, at.offset))).collect()
+pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMap<&str, u64> {
+    position
+        .iter()
+        .filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER_PREFIX)?, at.offset)))
+        .collect()
 }
