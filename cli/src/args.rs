@@ -122,7 +122,7 @@ impl ClientArgs {
 
     /// Creates a client that retries for up to `--timeout` to find a leader.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::new(self.masters())?.patience(self.timeout))
+        Ok(Client::new(self.masters())?.retry_timeout(self.timeout))
     }
 }
 

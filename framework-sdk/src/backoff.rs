@@ -22,10 +22,10 @@ impl Backoff {
     /// Returns the next delay. `random` in `[0, 1)` jitters it between 75% and 125% of its nominal length, so that
     /// clients that lost the same master do not reconnect in lockstep.
     pub fn next(&mut self, random: f64) -> Duration {
-        let planned = self.planned();
+        let nominal = self.nominal_delay();
         self.attempt = self.attempt.saturating_add(1);
         let random = if random.is_finite() { random.clamp(0.0, 1.0) } else { 0.5 };
-        planned.mul_f64(0.75 + random / 2.0).min(self.max)
+        nominal.mul_f64(0.75 + random / 2.0).min(self.max)
     }
 
     /// Returns the number of delays returned since the last reset.
@@ -38,7 +38,7 @@ impl Backoff {
         self.attempt = 0;
     }
 
-    fn planned(&self) -> Duration {
+    fn nominal_delay(&self) -> Duration {
         // Any practical backoff has reached its maximum after 100 steps. The cap keeps the factor finite.
         let factor = 1.25_f64.powi(self.attempt.min(100) as i32);
         let seconds = (self.initial.as_secs_f64() * factor).min(self.max.as_secs_f64());

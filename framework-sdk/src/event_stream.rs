@@ -8,10 +8,10 @@ use tepui_proto::wire::{self, DecodeError, WireMessage};
 use tepui_proto::{MediaType, recordio};
 use thiserror::Error;
 
-use crate::transport::innermost;
+use crate::transport::root_cause;
 
 /// Maximum size of an event. The operator stream's SUBSCRIBED event contains the full state and can be large.
-const RECORD_LIMIT_BYTES: usize = 512 << 20;
+const MAX_RECORD_BYTES: usize = 512 << 20;
 
 /// Error from reading an event stream.
 #[derive(Debug, Error)]
@@ -41,7 +41,7 @@ impl<M: WireMessage> EventStream<M> {
     pub fn new(response: reqwest::Response, encoding: MediaType) -> Self {
         EventStream {
             response,
-            decoder: recordio::Decoder::new(RECORD_LIMIT_BYTES),
+            decoder: recordio::Decoder::new(MAX_RECORD_BYTES),
             encoding,
             event: PhantomData,
         }
@@ -59,12 +59,12 @@ impl<M: WireMessage> EventStream<M> {
                 return Ok(Some(wire::decode(self.encoding, &record)?));
             }
             match self.response.chunk().await {
-                Ok(Some(piece)) => self.decoder.push(&piece),
+                Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => {
                     self.decoder.finish()?;
                     return Ok(None);
                 }
-                Err(error) => return Err(StreamError::Connection(innermost(&error))),
+                Err(error) => return Err(StreamError::Connection(root_cause(&error))),
             }
         }
     }

@@ -13,9 +13,9 @@ use crate::master_detector::{MasterDetector, redirect_target};
 use crate::transport::{Answer, Opened, Request, Transport, TransportError, masters_of};
 
 /// Maximum redirects per attempt. More than one occurs only during a leader change.
-const REDIRECT_LIMIT: usize = 4;
-const RETRY_INITIAL: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const MAX_REDIRECTS: usize = 4;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether a request may be retried when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,12 +57,12 @@ pub struct LeaderCaller {
 
 /// Outcome of one attempt.
 enum Attempt<T> {
-    Answered(T),
-    Refused(Answer),
+    Succeeded(T),
+    Rejected(Answer),
     /// Had no effect.
     Retry(String),
     /// Had no effect, and must not be retried before this delay has passed.
-    Later(String, Duration),
+    RetryAfter(String, Duration),
     /// May have taken effect.
     Unknown(String),
 }
@@ -95,11 +95,11 @@ impl LeaderCaller {
 
     /// Opens a stream to the leader, retrying until `deadline`.
     pub async fn open(&self, request: &Request, deadline: Instant) -> Result<reqwest::Response, CallError> {
-        Ok(self.open_found(request, deadline).await?.1)
+        Ok(self.open_with_address(request, deadline).await?.1)
     }
 
     /// Like `open`, but also returns the `host:port` of the master.
-    pub(crate) async fn open_found(
+    pub(crate) async fn open_with_address(
         &self,
         request: &Request,
         deadline: Instant,
@@ -110,12 +110,12 @@ impl LeaderCaller {
     /// Opens a stream to a specific master, without following redirects.
     pub async fn open_at(&self, address: &str, request: &Request) -> Result<reqwest::Response, CallError> {
         match self.transport.open(address, request).await {
-            Ok(Opened::Stream(response)) => Ok(response),
-            Ok(Opened::Answer(answer)) if answer.status < 300 || answer.status >= 500 => {
-                Err(CallError::Unreachable(describe(address, &answer)))
+            Ok(Opened::Stream(stream)) => Ok(stream),
+            Ok(Opened::Answer(response)) if response.status < 300 || response.status >= 500 => {
+                Err(CallError::Unreachable(describe(address, &response)))
             }
-            Ok(Opened::Answer(answer)) => {
-                Err(CallError::Refused { status: answer.status, reason: answer.reason() })
+            Ok(Opened::Answer(response)) => {
+                Err(CallError::Refused { status: response.status, reason: response.reason() })
             }
             Err(error @ TransportError::NotSent { .. }) => Err(CallError::Unreachable(error.to_string())),
             Err(error) => Err(CallError::Unknown(error.to_string())),
@@ -125,9 +125,11 @@ impl LeaderCaller {
     /// Sends a request to a specific master, without following redirects.
     pub async fn call_at(&self, address: &str, request: &Request) -> Result<Answer, CallError> {
         match self.transport.send(address, request).await {
-            Ok(answer) if (200..300).contains(&answer.status) => Ok(answer),
-            Ok(answer) if answer.status >= 500 => Err(CallError::Unreachable(describe(address, &answer))),
-            Ok(answer) => Err(CallError::Refused { status: answer.status, reason: answer.reason() }),
+            Ok(response) if (200..300).contains(&response.status) => Ok(response),
+            Ok(response) if response.status >= 500 => {
+                Err(CallError::Unreachable(describe(address, &response)))
+            }
+            Ok(response) => Err(CallError::Refused { status: response.status, reason: response.reason() }),
             Err(error @ TransportError::NotSent { .. }) => Err(CallError::Unreachable(error.to_string())),
             Err(error) => Err(CallError::Unknown(error.to_string())),
         }
@@ -140,57 +142,57 @@ impl LeaderCaller {
         deadline: Instant,
         attempt: impl Fn() -> F,
     ) -> Result<T, CallError> {
-        let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
+        let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut uncertain = false;
         loop {
-            let mut least = Duration::ZERO;
-            let trouble = match attempt().await {
-                Attempt::Answered(answer) => return Ok(answer),
-                Attempt::Refused(answer) => {
-                    return Err(CallError::Refused { status: answer.status, reason: answer.reason() });
+            let mut min_delay = Duration::ZERO;
+            let error = match attempt().await {
+                Attempt::Succeeded(response) => return Ok(response),
+                Attempt::Rejected(response) => {
+                    return Err(CallError::Refused { status: response.status, reason: response.reason() });
                 }
-                Attempt::Retry(trouble) => trouble,
-                Attempt::Later(trouble, after) => {
-                    least = after;
-                    trouble
+                Attempt::Retry(error) => error,
+                Attempt::RetryAfter(error, after) => {
+                    min_delay = after;
+                    error
                 }
-                Attempt::Unknown(trouble) if repeat == Repeat::Never => {
-                    return Err(CallError::Unknown(trouble));
+                Attempt::Unknown(error) if repeat == Repeat::Never => {
+                    return Err(CallError::Unknown(error));
                 }
-                Attempt::Unknown(trouble) => {
+                Attempt::Unknown(error) => {
                     uncertain = true;
-                    trouble
+                    error
                 }
             };
-            let wait = backoff.next(rand::random()).max(least);
+            let wait = backoff.next(rand::random()).max(min_delay);
             if Instant::now() + wait >= deadline {
                 return Err(if uncertain {
-                    CallError::Unknown(trouble)
+                    CallError::Unknown(error)
                 } else {
-                    CallError::Unreachable(trouble)
+                    CallError::Unreachable(error)
                 });
             }
-            debug!(%trouble, wait_ms = wait.as_millis(), "retrying the request");
+            debug!(%error, wait_ms = wait.as_millis(), "retrying the request");
             tokio::time::sleep(wait).await;
         }
     }
 
     async fn attempt(&self, request: &Request, deadline: Instant) -> Attempt<Answer> {
         // Allow a short time even past the deadline: aborting a request only makes its outcome unknown.
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(50));
-        let request = request.clone().answer_within(request.timeout().min(left));
+        let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(50));
+        let request = request.clone().answer_within(request.timeout().min(remaining));
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(trouble) => return Attempt::Retry(trouble),
+            Err(error) => return Attempt::Retry(error),
         };
-        for _ in 0..=REDIRECT_LIMIT {
-            let answer = match self.transport.send(&address, &request).await {
-                Ok(answer) => answer,
-                Err(error) => return self.failed(&address, error),
+        for _ in 0..=MAX_REDIRECTS {
+            let response = match self.transport.send(&address, &request).await {
+                Ok(response) => response,
+                Err(error) => return self.on_transport_error(&address, error),
             };
-            match self.sort(&address, answer) {
-                Sorted::Elsewhere(leader) => address = leader,
-                Sorted::Done(attempt) => return attempt,
+            match self.classify(&address, response) {
+                ResponseKind::Redirect(leader) => address = leader,
+                ResponseKind::Done(attempt) => return attempt,
             }
         }
         self.detector.failed(&address);
@@ -211,33 +213,36 @@ impl LeaderCaller {
     ) -> Attempt<(String, reqwest::Response)> {
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(trouble) => return Attempt::Retry(trouble),
+            Err(error) => return Attempt::Retry(error),
         };
-        for _ in 0..=REDIRECT_LIMIT {
-            let answer = match self.transport.open(&address, request).await {
-                Ok(Opened::Stream(response)) => {
+        for _ in 0..=MAX_REDIRECTS {
+            let response = match self.transport.open(&address, request).await {
+                Ok(Opened::Stream(stream)) => {
                     self.detector.confirmed(&address);
-                    self.detector.learn(&masters_of(&response));
-                    return Attempt::Answered((address, response));
+                    self.detector.learn(&masters_of(&stream));
+                    return Attempt::Succeeded((address, stream));
                 }
-                Ok(Opened::Answer(answer)) => answer,
-                Err(error) => return self.failed(&address, error),
+                Ok(Opened::Answer(response)) => response,
+                Err(error) => return self.on_transport_error(&address, error),
             };
-            match self.sort(&address, answer) {
-                Sorted::Elsewhere(leader) => address = leader,
-                Sorted::Done(Attempt::Answered(answer)) | Sorted::Done(Attempt::Refused(answer)) => {
-                    return Attempt::Refused(answer);
+            match self.classify(&address, response) {
+                ResponseKind::Redirect(leader) => address = leader,
+                ResponseKind::Done(Attempt::Succeeded(response))
+                | ResponseKind::Done(Attempt::Rejected(response)) => {
+                    return Attempt::Rejected(response);
                 }
-                Sorted::Done(Attempt::Later(trouble, after)) => return Attempt::Later(trouble, after),
-                Sorted::Done(Attempt::Retry(trouble)) => return Attempt::Retry(trouble),
-                Sorted::Done(Attempt::Unknown(trouble)) => return Attempt::Unknown(trouble),
+                ResponseKind::Done(Attempt::RetryAfter(error, after)) => {
+                    return Attempt::RetryAfter(error, after);
+                }
+                ResponseKind::Done(Attempt::Retry(error)) => return Attempt::Retry(error),
+                ResponseKind::Done(Attempt::Unknown(error)) => return Attempt::Unknown(error),
             }
         }
         self.detector.failed(&address);
         Attempt::Retry("too many redirects between the masters".to_owned())
     }
 
-    fn failed<T>(&self, address: &str, error: TransportError) -> Attempt<T> {
+    fn on_transport_error<T>(&self, address: &str, error: TransportError) -> Attempt<T> {
         self.detector.failed(address);
         match error {
             TransportError::NotSent { .. } => Attempt::Retry(error.to_string()),
@@ -245,38 +250,38 @@ impl LeaderCaller {
         }
     }
 
-    fn sort(&self, address: &str, answer: Answer) -> Sorted {
-        match answer.status {
+    fn classify(&self, address: &str, response: Answer) -> ResponseKind {
+        match response.status {
             200..300 => {
                 self.detector.confirmed(address);
-                self.detector.learn(&answer.masters);
-                Sorted::Done(Attempt::Answered(answer))
+                self.detector.learn(&response.masters);
+                ResponseKind::Done(Attempt::Succeeded(response))
             }
-            307 | 308 => match answer.location.as_deref().and_then(redirect_target) {
-                Some(leader) => Sorted::Elsewhere(leader.to_owned()),
-                None => Sorted::Done(Attempt::Refused(answer)),
+            307 | 308 => match response.location.as_deref().and_then(redirect_target) {
+                Some(leader) => ResponseKind::Redirect(leader.to_owned()),
+                None => ResponseKind::Done(Attempt::Rejected(response)),
             },
             // Rate limited, but by the right master.
             429 => {
                 self.detector.confirmed(address);
-                let after = answer.retry_after.unwrap_or(RETRY_MAX);
-                Sorted::Done(Attempt::Later(describe(address, &answer), after))
+                let after = response.retry_after.unwrap_or(MAX_RETRY_DELAY);
+                ResponseKind::Done(Attempt::RetryAfter(describe(address, &response), after))
             }
             // A leader that lost leadership while handling the request also returns 503.
             500 | 502 | 503 | 504 => {
                 self.detector.failed(address);
-                Sorted::Done(Attempt::Unknown(describe(address, &answer)))
+                ResponseKind::Done(Attempt::Unknown(describe(address, &response)))
             }
-            _ => Sorted::Done(Attempt::Refused(answer)),
+            _ => ResponseKind::Done(Attempt::Rejected(response)),
         }
     }
 }
 
-enum Sorted {
-    Elsewhere(String),
+enum ResponseKind {
+    Redirect(String),
     Done(Attempt<Answer>),
 }
 
-fn describe(address: &str, answer: &Answer) -> String {
-    format!("{address} answered {} {}", answer.status, answer.reason()).trim_end().to_owned()
+fn describe(address: &str, response: &Answer) -> String {
+    format!("{address} answered {} {}", response.status, response.reason()).trim_end().to_owned()
 }

@@ -14,8 +14,8 @@ use crate::operator::Client;
 use crate::operator::tepui_client::renew_lease;
 use crate::transport::SetupError;
 
-const RENEWAL: Duration = Duration::from_secs(3);
-const DEFAULT_LEASE: Duration = Duration::from_secs(10);
+const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
+const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 
 /// Why the lease was lost. The driver must stop immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -41,15 +41,22 @@ pub struct Lease {
     name: String,
     generation: u64,
     token: String,
-    renewal: Duration,
-    length: Duration,
+    renewal_interval: Duration,
+    duration: Duration,
 }
 
 impl Lease {
     /// Creates a lease from the driver's name, generation and token.
     pub fn new(client: Client, name: &str, generation: u64, token: &str) -> Self {
         let (name, token) = (name.to_owned(), token.to_owned());
-        Lease { client, name, generation, token, renewal: RENEWAL, length: DEFAULT_LEASE }
+        Lease {
+            client,
+            name,
+            generation,
+            token,
+            renewal_interval: DEFAULT_RENEWAL_INTERVAL,
+            duration: DEFAULT_LEASE_DURATION,
+        }
     }
 
     /// Creates a lease from the environment that the supervisor set.
@@ -60,9 +67,9 @@ impl Lease {
 
     /// Sets the renewal interval (default 3 s) and the lease duration that is assumed until the masters return the
     /// actual one (default 10 s).
-    pub fn timing(mut self, renewal: Duration, length: Duration) -> Self {
-        self.renewal = renewal;
-        self.length = length;
+    pub fn timing(mut self, renewal_interval: Duration, duration: Duration) -> Self {
+        self.renewal_interval = renewal_interval;
+        self.duration = duration;
         self
     }
 
@@ -72,31 +79,31 @@ impl Lease {
         let mut renewed_at = Instant::now();
         loop {
             // Check expiry first: after the whole process was paused, it must not act on an expired lease.
-            let expires_at = renewed_at + self.length;
+            let expires_at = renewed_at + self.duration;
             let sent_at = Instant::now();
             if sent_at >= expires_at {
                 return LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) };
             }
             let call = renew_lease(&self.name, self.generation);
-            let deadline = expires_at.min(sent_at + self.renewal);
+            let deadline = expires_at.min(sent_at + self.renewal_interval);
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
                 Ok(Ok(response)) => {
-                    let answer = response.renew_lease.unwrap_or_default();
-                    if answer.valid == Some(false) {
-                        return LeaseLost::Replaced { generation: answer.generation.unwrap_or_default() };
+                    let renewed = response.renew_lease.unwrap_or_default();
+                    if renewed.valid == Some(false) {
+                        return LeaseLost::Replaced { generation: renewed.generation.unwrap_or_default() };
                     }
                     renewed_at = sent_at;
-                    if let Some(lease_ms) = answer.lease_ms.filter(|lease_ms| *lease_ms > 0) {
-                        self.length = Duration::from_millis(lease_ms);
-                        self.renewal = self.renewal.min(self.length / 3);
+                    if let Some(lease_ms) = renewed.lease_ms.filter(|lease_ms| *lease_ms > 0) {
+                        self.duration = Duration::from_millis(lease_ms);
+                        self.renewal_interval = self.renewal_interval.min(self.duration / 3);
                     }
                     debug!(generation = self.generation, "lease renewed");
-                    tokio::time::sleep(self.renewal).await;
+                    tokio::time::sleep(self.renewal_interval).await;
                 }
                 Ok(Err(error)) => {
                     warn!(%error, "failed to renew the driver's lease, retrying");
-                    tokio::time::sleep(self.renewal / 10).await;
+                    tokio::time::sleep(self.renewal_interval / 10).await;
                 }
                 Err(_) => {}
             }

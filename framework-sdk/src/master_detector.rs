@@ -13,19 +13,19 @@ use thiserror::Error;
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::masters::{Listener, Said};
+use crate::masters::{LeaderWatcher, WatchEvent};
 use crate::transport::{Request, Transport};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.
-const STAGGER: Duration = Duration::from_millis(100);
+const STAGGER_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of one leader query.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after a leader failed, other masters that still name it are ignored: they have not noticed yet.
-const DISTRUST: Duration = Duration::from_millis(300);
+const STALE_LEADER_WINDOW: Duration = Duration::from_millis(300);
 /// How long to wait for a successor to a lost leader before the lookup fails and has to be retried.
-const LISTEN: Duration = Duration::from_secs(2);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of a learned master list; more than any real cluster has.
-const LEARNED_MAX: usize = 64;
+const MAX_LEARNED_MASTERS: usize = 64;
 
 /// No master could name a leader.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -42,11 +42,11 @@ pub struct NoLeader {
 pub struct MasterDetector {
     /// The configured masters.
     masters: Arc<[String]>,
-    memory: Arc<Mutex<Memory>>,
+    state: Arc<Mutex<DetectorState>>,
 }
 
 #[derive(Debug, Default)]
-struct Memory {
+struct DetectorState {
     leader: Option<String>,
     failed: Option<(String, Instant)>,
     /// The master list most recently reported by a leader.
@@ -62,12 +62,12 @@ impl MasterDetector {
     /// dead masters.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Self {
         let masters = masters.into_iter().map(|master| authority(&master.into()).to_owned()).collect();
-        MasterDetector { masters, memory: Arc::default() }
+        MasterDetector { masters, state: Arc::default() }
     }
 
     /// Returns all known masters: those last reported by a leader, then the configured ones.
     pub fn masters(&self) -> Vec<String> {
-        let mut all = self.memory(|memory| memory.learned.clone());
+        let mut all = self.state(|state| state.learned.clone());
         for master in self.masters.iter() {
             if !all.contains(master) {
                 all.push(master.clone());
@@ -78,10 +78,10 @@ impl MasterDetector {
 
     /// Stores the master list that a leader reported. An empty list is ignored.
     pub fn learn(&self, masters: &[String]) {
-        if !masters.is_empty() && masters.len() <= LEARNED_MAX {
-            self.memory(|memory| {
-                if memory.learned != masters {
-                    memory.learned = masters.to_vec();
+        if !masters.is_empty() && masters.len() <= MAX_LEARNED_MASTERS {
+            self.state(|state| {
+                if state.learned != masters {
+                    state.learned = masters.to_vec();
                 }
             });
         }
@@ -89,25 +89,25 @@ impl MasterDetector {
 
     /// Returns the cached leader without querying any master.
     pub fn leader(&self) -> Option<String> {
-        self.memory(|memory| memory.leader.clone())
+        self.state(|state| state.leader.clone())
     }
 
     /// Records that `address` responded as the leader.
     pub fn confirmed(&self, address: &str) {
-        self.memory(|memory| {
-            memory.leader = Some(address.to_owned());
-            memory.failed = None;
+        self.state(|state| {
+            state.leader = Some(address.to_owned());
+            state.failed = None;
         });
     }
 
     /// Records that `address` did not respond or is not the leader, and evicts it if it is the cached leader.
     pub fn failed(&self, address: &str) {
-        self.memory(|memory| {
-            if memory.leader.as_deref() == Some(address) {
-                memory.leader = None;
+        self.state(|state| {
+            if state.leader.as_deref() == Some(address) {
+                state.leader = None;
             }
-            memory.failed = Some((address.to_owned(), Instant::now()));
-            memory.first = memory.first.wrapping_add(1);
+            state.failed = Some((address.to_owned(), Instant::now()));
+            state.first = state.first.wrapping_add(1);
         });
     }
 
@@ -117,64 +117,66 @@ impl MasterDetector {
         if let Some(leader) = self.leader() {
             return Ok(leader);
         }
-        let lost = self.memory(|memory| memory.failed.is_some());
+        let lost = self.state(|state| state.failed.is_some());
         match lost {
-            true => self.listen(transport).await,
-            false => self.ask_in_turn(transport).await,
+            true => self.wait_for_leader(transport).await,
+            false => self.query_staggered(transport).await,
         }
     }
 
     /// Waits until a master reports that it is the leader.
-    async fn listen(&self, transport: &Transport) -> Result<String, NoLeader> {
-        let mut listener = Listener::new(transport, self.masters());
-        let deadline = Instant::now() + LISTEN;
+    async fn wait_for_leader(&self, transport: &Transport) -> Result<String, NoLeader> {
+        let mut watcher = LeaderWatcher::new(transport, self.masters());
+        let deadline = Instant::now() + SUCCESSOR_TIMEOUT;
         let mut reason = String::from("no master reports being the leader");
         loop {
-            let Ok((master, said)) = tokio::time::timeout_at(deadline, listener.next()).await else {
+            let Ok((master, event)) = tokio::time::timeout_at(deadline, watcher.next()).await else {
                 return Err(NoLeader { asked: self.masters().join(","), reason });
             };
-            match said {
-                Said::News(news) if news.serving() => {
-                    debug!(%master, epoch = news.epoch(), "a master reports being the leader");
-                    self.learn(&news.masters);
-                    self.memory(|memory| memory.leader = Some(master.clone()));
+            match event {
+                WatchEvent::Update(update) if update.serving() => {
+                    debug!(%master, epoch = update.epoch(), "a master reports being the leader");
+                    self.learn(&update.masters);
+                    self.state(|state| state.leader = Some(master.clone()));
                     return Ok(master);
                 }
                 // A standby's report is not authoritative, but the master that it names is worth watching too.
-                Said::News(news) => news.leader.into_iter().for_each(|leader| listener.add(leader)),
-                Said::Gone => reason = format!("{master} is unreachable"),
-                Said::Unknown => return self.ask_in_turn(transport).await,
+                WatchEvent::Update(update) => {
+                    update.leader.into_iter().for_each(|leader| watcher.add(leader))
+                }
+                WatchEvent::Disconnected => reason = format!("{master} is unreachable"),
+                WatchEvent::Unsupported => return self.query_staggered(transport).await,
             }
         }
     }
 
-    async fn ask_in_turn(&self, transport: &Transport) -> Result<String, NoLeader> {
+    async fn query_staggered(&self, transport: &Transport) -> Result<String, NoLeader> {
         let masters = self.masters();
-        let first = self.memory(|memory| memory.first);
-        let distrusted = self.memory(|memory| memory.failed.clone());
-        let distrusted = distrusted.filter(|(_, at)| at.elapsed() < DISTRUST).map(|(address, _)| address);
-        let mut waiting = in_turn(&masters, first);
-        let mut asked = FuturesUnordered::new();
+        let first = self.state(|state| state.first);
+        let stale = self.state(|state| state.failed.clone());
+        let stale = stale.filter(|(_, at)| at.elapsed() < STALE_LEADER_WINDOW).map(|(address, _)| address);
+        let mut waiting = round_robin(&masters, first);
+        let mut queries = FuturesUnordered::new();
         let mut reason = String::from("the list of masters is empty");
         loop {
-            if asked.is_empty() {
+            if queries.is_empty() {
                 let Some(master) = waiting.next() else { break };
-                asked.push(ask(transport, master));
+                queries.push(query_leader(transport, master));
             }
-            let Ok(answer) = tokio::time::timeout(STAGGER, asked.next()).await else {
-                asked.extend(waiting.next().map(|master| ask(transport, master)));
+            let Ok(completed) = tokio::time::timeout(STAGGER_DELAY, queries.next()).await else {
+                queries.extend(waiting.next().map(|master| query_leader(transport, master)));
                 continue;
             };
-            match answer {
-                Some((master, Ok(leader))) if Some(&leader) == distrusted.as_ref() && leader != master => {
+            match completed {
+                Some((master, Ok(leader))) if Some(&leader) == stale.as_ref() && leader != master => {
                     reason = format!("{master} still redirects to {leader}, which is not responding");
                 }
                 Some((master, Ok(leader))) => {
                     debug!(%master, %leader, "found the leading master");
-                    self.memory(|memory| memory.leader = Some(leader.clone()));
+                    self.state(|state| state.leader = Some(leader.clone()));
                     return Ok(leader);
                 }
-                Some((master, Err(said))) => reason = format!("{master}: {said}"),
+                Some((master, Err(error))) => reason = format!("{master}: {error}"),
                 None => {}
             }
         }
@@ -186,81 +188,83 @@ impl MasterDetector {
     /// A frozen or partitioned leader neither closes its streams nor sends anything. The successor has to confirm, so
     /// that two addresses of one master are not mistaken for two masters.
     pub async fn replaced(&self, transport: &Transport, leader: &str) -> Option<String> {
-        let turn = self.memory(|memory| {
-            memory.checks = memory.checks.wrapping_add(1);
-            memory.checks
+        let offset = self.state(|state| {
+            state.checks = state.checks.wrapping_add(1);
+            state.checks
         });
         let masters = self.masters();
-        let other = in_turn(&masters, turn).find(|master| *master != leader)?;
-        let (_, named) = ask(transport, other).await;
-        let named = named.ok().filter(|named| named != leader)?;
-        let (_, confirmed) = ask(transport, &named).await;
+        let other = round_robin(&masters, offset).find(|master| *master != leader)?;
+        let (_, reported) = query_leader(transport, other).await;
+        let reported = reported.ok().filter(|reported| reported != leader)?;
+        let (_, confirmed) = query_leader(transport, &reported).await;
         confirmed.ok().filter(|confirmed| confirmed != leader)
     }
 
     /// Waits until a master other than `leader` reports itself as leader with a higher epoch, and returns its address.
     /// Never returns if the masters do not report leadership.
     ///
-    /// Stores in `together` the maximum number of scheduler calls per batched request, as soon as `leader` reports it.
-    pub(crate) async fn succeeded(
+    /// Stores in `max_batch_calls` the maximum number of scheduler calls per batched request, as soon as `leader` reports it.
+    pub(crate) async fn wait_for_successor(
         &self,
         transport: &Transport,
         leader: &str,
-        together: Option<&AtomicUsize>,
+        max_batch_calls: Option<&AtomicUsize>,
     ) -> String {
-        let mut listened = self.masters();
-        let mut listener = Listener::new(transport, listened.clone());
+        let mut watched = self.masters();
+        let mut watcher = LeaderWatcher::new(transport, watched.clone());
         let mut epoch = None;
         loop {
-            let (master, said) = listener.next().await;
-            let Said::News(news) = said else { continue };
-            if !news.serving() {
-                news.leader.into_iter().for_each(|leader| listener.add(leader));
+            let (master, event) = watcher.next().await;
+            let WatchEvent::Update(update) = event else { continue };
+            if !update.serving() {
+                update.leader.into_iter().for_each(|leader| watcher.add(leader));
                 continue;
             }
-            self.learn(&news.masters);
+            self.learn(&update.masters);
             if master == leader {
-                epoch = epoch.max(Some(news.epoch()));
-                if let Some(together) = together {
-                    together.store(news.calls_together() as usize, Ordering::Relaxed);
+                epoch = epoch.max(Some(update.epoch()));
+                if let Some(max_batch_calls) = max_batch_calls {
+                    max_batch_calls.store(update.calls_together() as usize, Ordering::Relaxed);
                 }
-            } else if epoch.is_some_and(|epoch| news.epoch() > epoch) {
+            } else if epoch.is_some_and(|epoch| update.epoch() > epoch) {
                 return master;
             }
-            let now = self.masters();
-            if now != listened {
+            let current = self.masters();
+            if current != watched {
                 // Stop watching masters that have been removed.
-                listener = Listener::new(transport, now.clone());
-                listened = now;
+                watcher = LeaderWatcher::new(transport, current.clone());
+                watched = current;
             }
         }
     }
 
-    fn memory<T>(&self, with: impl FnOnce(&mut Memory) -> T) -> T {
-        with(&mut self.memory.lock().unwrap_or_else(PoisonError::into_inner))
+    fn state<T>(&self, with: impl FnOnce(&mut DetectorState) -> T) -> T {
+        with(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// Iterates over all masters once, starting at index `first` and wrapping around.
-fn in_turn(masters: &[String], first: usize) -> impl Iterator<Item = &str> {
+fn round_robin(masters: &[String], first: usize) -> impl Iterator<Item = &str> {
     let count = masters.len();
     (0..count).map(move |position| masters[first.wrapping_add(position) % count].as_str())
 }
 
 /// Queries one master for the leader.
-async fn ask<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<String, String>) {
-    let request = Request::get("/redirect").answer_within(ASK_TIMEOUT);
-    let answer = match transport.send(master, &request).await {
-        Ok(answer) if answer.status == 307 => match answer.location.as_deref().and_then(redirect_target) {
-            Some(leader) => Ok(leader.to_owned()),
-            None => Err("redirect without a valid Location header".to_owned()),
-        },
+async fn query_leader<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<String, String>) {
+    let request = Request::get("/redirect").answer_within(QUERY_TIMEOUT);
+    let response = match transport.send(master, &request).await {
+        Ok(response) if response.status == 307 => {
+            match response.location.as_deref().and_then(redirect_target) {
+                Some(leader) => Ok(leader.to_owned()),
+                None => Err("redirect without a valid Location header".to_owned()),
+            }
+        }
         // A master without the `/redirect` endpoint is assumed to be a single master, and so the leader.
-        Ok(answer) if answer.status == 404 || answer.status == 405 => Ok(master.to_owned()),
-        Ok(answer) => Err(format!("{} {}", answer.status, answer.reason())),
+        Ok(response) if response.status == 404 || response.status == 405 => Ok(master.to_owned()),
+        Ok(response) => Err(format!("{} {}", response.status, response.reason())),
         Err(error) => Err(error.to_string()),
     };
-    (master, answer)
+    (master, response)
 }
 
 /// Extracts `host:port` from a `DriverLocation` header of the form `//host:port/path`, with or without a scheme.

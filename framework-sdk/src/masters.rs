@@ -16,105 +16,114 @@ use crate::transport::{Opened, Request, Transport};
 
 const PATH: &str = "/tepui/v1/masters";
 /// Initial and maximum backoff before reconnecting to a master, jittered by 50%.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Delay before retrying a master that does not support the endpoint.
-const PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Read timeout. Masters resend their update periodically, so a stream that is silent for this long is dead.
-const SILENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of watched masters; more than any real cluster has.
-const MASTERS_MAX: usize = 64;
+const MAX_MASTERS: usize = 64;
 
 /// An item from one master's stream.
 #[derive(Debug)]
-pub(crate) enum Said {
-    News(News),
+pub(crate) enum WatchEvent {
+    Update(News),
     /// The stream failed or could not be opened.
-    Gone,
+    Disconnected,
     /// The master does not support the endpoint.
-    Unknown,
+    Unsupported,
 }
 
 /// Merges the streams of several masters.
-pub(crate) struct Listener {
+pub(crate) struct LeaderWatcher {
     transport: Transport,
-    heard: SelectAll<BoxStream<'static, (String, Said)>>,
+    streams: SelectAll<BoxStream<'static, (String, WatchEvent)>>,
     addresses: BTreeSet<String>,
 }
 
-impl Listener {
+impl LeaderWatcher {
     pub(crate) fn new(transport: &Transport, masters: Vec<String>) -> Self {
-        let (heard, addresses) = (SelectAll::new(), BTreeSet::new());
-        let mut listener = Self { transport: transport.clone(), heard, addresses };
-        masters.into_iter().for_each(|master| listener.add(master));
-        listener
+        let (streams, addresses) = (SelectAll::new(), BTreeSet::new());
+        let mut watcher = Self { transport: transport.clone(), streams, addresses };
+        masters.into_iter().for_each(|master| watcher.add(master));
+        watcher
     }
 
     /// Starts watching another master.
     pub(crate) fn add(&mut self, address: String) {
-        if self.addresses.len() < MASTERS_MAX && self.addresses.insert(address.clone()) {
-            self.heard.push(listen(self.transport.clone(), address).boxed());
+        if self.addresses.len() < MAX_MASTERS && self.addresses.insert(address.clone()) {
+            self.streams.push(watch_master(self.transport.clone(), address).boxed());
         }
     }
 
     /// Returns the next item and the address of its master. Cancel safe. Never returns if there are no masters.
-    pub(crate) async fn next(&mut self) -> (String, Said) {
-        match self.heard.next().await {
-            Some(heard) => heard,
+    pub(crate) async fn next(&mut self) -> (String, WatchEvent) {
+        match self.streams.next().await {
+            Some(item) => item,
             None => std::future::pending().await,
         }
     }
 }
 
-struct One {
+struct MasterStream {
     transport: Transport,
     address: String,
-    open: Option<Box<EventStream<News>>>,
-    pause: Duration,
+    stream: Option<Box<EventStream<News>>>,
+    backoff: Duration,
     /// Delay before the next connection attempt.
-    wait: Duration,
+    next_delay: Duration,
 }
 
-fn listen(transport: Transport, address: String) -> impl futures::Stream<Item = (String, Said)> + Send {
-    let one = One { transport, address, open: None, pause: PAUSE_MIN, wait: Duration::ZERO };
-    stream::unfold(one, |mut one| async move {
-        let said = one.hear().await;
-        Some(((one.address.clone(), said), one))
+fn watch_master(
+    transport: Transport,
+    address: String,
+) -> impl futures::Stream<Item = (String, WatchEvent)> + Send {
+    let master = MasterStream {
+        transport,
+        address,
+        stream: None,
+        backoff: INITIAL_BACKOFF,
+        next_delay: Duration::ZERO,
+    };
+    stream::unfold(master, |mut master| async move {
+        let event = master.next_event().await;
+        Some(((master.address.clone(), event), master))
     })
 }
 
-impl One {
-    async fn hear(&mut self) -> Said {
-        if self.open.is_none() {
-            tokio::time::sleep(std::mem::take(&mut self.wait)).await;
+impl MasterStream {
+    async fn next_event(&mut self) -> WatchEvent {
+        if self.stream.is_none() {
+            tokio::time::sleep(std::mem::take(&mut self.next_delay)).await;
             let media = MediaType::Protobuf;
             let request = Request::get(PATH).header("accept", media.as_str()).answer_within(OPEN_TIMEOUT);
             match self.transport.open(&self.address, &request).await {
                 Ok(Opened::Stream(response)) => {
-                    self.open = Some(Box::new(EventStream::new(response, media)));
+                    self.stream = Some(Box::new(EventStream::new(response, media)));
                 }
-                Ok(Opened::Answer(answer)) if matches!(answer.status, 404 | 405) => {
-                    self.wait = PAUSE_UNKNOWN;
-                    return Said::Unknown;
+                Ok(Opened::Answer(rejection)) if matches!(rejection.status, 404 | 405) => {
+                    self.next_delay = UNSUPPORTED_RETRY_DELAY;
+                    return WatchEvent::Unsupported;
                 }
-                Ok(Opened::Answer(_)) | Err(_) => return self.gone(),
+                Ok(Opened::Answer(_)) | Err(_) => return self.disconnect(),
             }
         }
-        let Some(stream) = &mut self.open else { return Said::Gone };
-        match tokio::time::timeout(SILENCE, stream.next()).await {
-            Ok(Ok(Some(news))) => {
-                self.pause = PAUSE_MIN;
-                Said::News(news)
+        let Some(stream) = &mut self.stream else { return WatchEvent::Disconnected };
+        match tokio::time::timeout(READ_TIMEOUT, stream.next()).await {
+            Ok(Ok(Some(update))) => {
+                self.backoff = INITIAL_BACKOFF;
+                WatchEvent::Update(update)
             }
-            _ => self.gone(),
+            _ => self.disconnect(),
         }
     }
 
-    fn gone(&mut self) -> Said {
-        self.open = None;
-        self.wait = self.pause.mul_f64(0.5 + rand::random::<f64>());
-        self.pause = self.pause.saturating_mul(2).min(PAUSE_MAX);
-        Said::Gone
+    fn disconnect(&mut self) -> WatchEvent {
+        self.stream = None;
+        self.next_delay = self.backoff.mul_f64(0.5 + rand::random::<f64>());
+        self.backoff = self.backoff.saturating_mul(2).min(MAX_BACKOFF);
+        WatchEvent::Disconnected
     }
 }

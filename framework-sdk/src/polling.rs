@@ -24,7 +24,7 @@ pub(crate) async fn next_event<M: WireMessage>(
 }
 
 /// Waits for free capacity in the channel. Returns false if the receiver has been dropped.
-pub(crate) async fn has_room<T>(sender: &mpsc::Sender<T>) -> bool {
+pub(crate) async fn wait_for_capacity<T>(sender: &mpsc::Sender<T>) -> bool {
     sender.reserve().await.is_ok()
 }
 

@@ -20,7 +20,7 @@ use crate::transport::SetupError;
 
 /// Maximum size of a register's value, in bytes.
 pub const VALUE_LIMIT_BYTES: usize = 64 * 1024;
-const DEADLINE: Duration = Duration::from_secs(30);
+const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Contents of a register.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,14 +68,14 @@ pub struct RegisterClient {
     scope: String,
     generation: u64,
     token: String,
-    patience: Duration,
+    retry_timeout: Duration,
 }
 
 impl RegisterClient {
     /// Creates a client from the driver's name, generation and token.
     pub fn new(client: Client, scope: &str, generation: u64, token: &str) -> Self {
         let (scope, token) = (scope.to_owned(), token.to_owned());
-        RegisterClient { client, scope, generation, token, patience: DEADLINE }
+        RegisterClient { client, scope, generation, token, retry_timeout: DEFAULT_RETRY_TIMEOUT }
     }
 
     /// Creates a client from the environment that the supervisor set.
@@ -85,8 +85,8 @@ impl RegisterClient {
     }
 
     /// Sets how long each call retries. The default is 30 seconds.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn retry_timeout(mut self, timeout: Duration) -> Self {
+        self.retry_timeout = timeout;
         self
     }
 
@@ -115,23 +115,23 @@ impl RegisterClient {
         }
         let call = state_cas(&self.scope, key, expected_version, self.generation, value);
         let response = self.client.tepui_with(&call, Some(&self.token), self.deadline()).await?;
-        let answer = response.state_cas.ok_or(OperatorError::Incomplete("state_cas"))?;
-        match CasResult::try_from(answer.result.unwrap_or_default()) {
-            Ok(CasResult::Ok) => Ok(Cas::Ok(answer.version.unwrap_or_default())),
-            Ok(CasResult::Conflict) => Ok(Cas::Conflict { version: answer.version.unwrap_or_default() }),
-            Ok(CasResult::Fenced) => Ok(Cas::Fenced { generation: answer.generation.unwrap_or_default() }),
+        let cas = response.state_cas.ok_or(OperatorError::Incomplete("state_cas"))?;
+        match CasResult::try_from(cas.result.unwrap_or_default()) {
+            Ok(CasResult::Ok) => Ok(Cas::Ok(cas.version.unwrap_or_default())),
+            Ok(CasResult::Conflict) => Ok(Cas::Conflict { version: cas.version.unwrap_or_default() }),
+            Ok(CasResult::Fenced) => Ok(Cas::Fenced { generation: cas.generation.unwrap_or_default() }),
             Ok(CasResult::Unknown) | Err(_) => Err(OperatorError::Incomplete("result").into()),
         }
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.patience
+        Instant::now() + self.retry_timeout
     }
 }
 
 impl fmt::Debug for RegisterClient {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = formatter.debug_struct("RegisterClient");
-        shown.field("scope", &self.scope).field("generation", &self.generation).finish_non_exhaustive()
+        let mut debug = formatter.debug_struct("RegisterClient");
+        debug.field("scope", &self.scope).field("generation", &self.generation).finish_non_exhaustive()
     }
 }

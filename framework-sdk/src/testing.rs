@@ -33,7 +33,7 @@ use crate::v1::scheduler::call::Type;
 use crate::v1::scheduler::{Call, Event, event};
 
 /// Capacity of each subscriber's event queue and of the queue of received calls.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// A call as the master received it.
 #[derive(Debug, Clone)]
@@ -68,9 +68,9 @@ pub enum Reply {
 type Handler<C, R> = Box<dyn FnMut(&C, Option<&str>) -> Result<R, (u16, String)> + Send>;
 
 struct Shared {
-    /// Redirect target. If it is `None` and `leads` is false, requests get 503.
+    /// Redirect target. If it is `None` and `is_leader` is false, requests get 503.
     leader: Option<String>,
-    leads: bool,
+    is_leader: bool,
     is_frozen: bool,
     heartbeat_seconds: f64,
     subscribers: Vec<(MediaType, mpsc::Sender<Bytes>)>,
@@ -81,8 +81,8 @@ struct Shared {
     replies: VecDeque<(Type, Reply)>,
     calls: mpsc::Sender<Received>,
     /// The leader update that this master publishes.
-    news: watch::Sender<News>,
-    own: String,
+    leader_update: watch::Sender<News>,
+    address: String,
     on_operator: Option<Handler<v1::master::Call, v1::master::Response>>,
     on_tepui: Option<Handler<tepui::Call, tepui::Response>>,
 }
@@ -108,10 +108,10 @@ impl ScriptedMaster {
     pub async fn start_at(address: &str) -> std::io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address: SocketAddr = listener.local_addr()?;
-        let (sender, calls) = mpsc::channel(QUEUE);
+        let (sender, calls) = mpsc::channel(QUEUE_CAPACITY);
         let shared = Arc::new(Mutex::new(Shared {
             leader: None,
-            leads: true,
+            is_leader: true,
             is_frozen: false,
             heartbeat_seconds: 15.0,
             subscribers: Vec::new(),
@@ -120,8 +120,8 @@ impl ScriptedMaster {
             requests: 0,
             replies: VecDeque::new(),
             calls: sender,
-            news: watch::Sender::new(leading(&address.to_string())),
-            own: address.to_string(),
+            leader_update: watch::Sender::new(leader_update_for(&address.to_string())),
+            address: address.to_string(),
             on_operator: None,
             on_tepui: None,
         }));
@@ -130,11 +130,11 @@ impl ScriptedMaster {
             .route("/tepui/v1/masters", get(masters))
             .route("/health", any(async || ()))
             .route("/api/v1/scheduler", post(scheduler))
-            .route("/tepui/v1/scheduler", post(together))
+            .route("/tepui/v1/scheduler", post(scheduler_batch))
             .route("/api/v1", post(operator))
             .route("/tepui/v1/operator", post(tepui_operator))
             .with_state(shared.clone())
-            .layer(axum::middleware::from_fn_with_state(shared.clone(), silence));
+            .layer(axum::middleware::from_fn_with_state(shared.clone(), hang_if_frozen));
         let stop = CancellationToken::new();
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
@@ -153,31 +153,31 @@ impl ScriptedMaster {
     /// Makes this master the leader.
     pub fn lead(&self) {
         let mut shared = lock(&self.shared);
-        shared.leads = true;
+        shared.is_leader = true;
         shared.leader = None;
-        let news = leading(&shared.own);
-        shared.news.send_replace(news);
+        let update = leader_update_for(&shared.address);
+        shared.leader_update.send_replace(update);
     }
 
     /// Makes this master a standby: closes all streams and redirects to `leader`, or returns 503 if that is `None`.
     pub fn stand_by(&self, leader: Option<&str>) {
         let mut shared = lock(&self.shared);
-        shared.leads = false;
+        shared.is_leader = false;
         shared.leader = leader.map(str::to_owned);
-        shared.news.send_replace(News { leader: leader.map(str::to_owned), ..News::default() });
+        shared.leader_update.send_replace(News { leader: leader.map(str::to_owned), ..News::default() });
         shared.end_streams();
     }
 
     /// Publishes this master list on `/tepui/v1/masters`.
     pub fn name_masters(&self, masters: &[&str]) {
-        let masters = masters.iter().map(|one| (*one).to_owned()).collect();
-        lock(&self.shared).news.send_modify(|news| news.masters = masters);
+        let masters = masters.iter().map(|master| (*master).to_owned()).collect();
+        lock(&self.shared).leader_update.send_modify(|update| update.masters = masters);
     }
 
     /// Advertises support for up to `calls` scheduler calls per request. By default none is advertised, as with Apache
     /// Mesos and older masters.
     pub fn take_together(&self, calls: u32) {
-        lock(&self.shared).news.send_modify(|news| news.calls_together = Some(calls));
+        lock(&self.shared).leader_update.send_modify(|update| update.calls_together = Some(calls));
     }
 
     /// Stops responding but leaves the streams open, like a process after SIGSTOP.
@@ -280,7 +280,7 @@ fn lock(shared: &Master) -> MutexGuard<'_, Shared> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn silence(
+async fn hang_if_frozen(
     State(master): State<Master>,
     request: axum::extract::Request,
     next: axum::middleware::Next,
@@ -294,18 +294,18 @@ async fn silence(
 
 async fn redirect(State(master): State<Master>, headers: HeaderMap) -> Response<Body> {
     let shared = lock(&master);
-    match (&shared.leader, shared.leads, headers.get("host").and_then(|host| host.to_str().ok())) {
-        (_, true, Some(own)) => moved(own, ""),
-        (Some(leader), false, _) => moved(leader, ""),
+    match (&shared.leader, shared.is_leader, headers.get("host").and_then(|host| host.to_str().ok())) {
+        (_, true, Some(address)) => redirect_to(address, ""),
+        (Some(leader), false, _) => redirect_to(leader, ""),
         _ => status(503, "no leader is known"),
     }
 }
 
 /// Returns a leader update. The epoch is the current time, so it increases across all scripted masters.
-fn leading(own: &str) -> News {
+fn leader_update_for(address: &str) -> News {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     News {
-        leader: Some(own.to_owned()),
+        leader: Some(address.to_owned()),
         serving: Some(true),
         epoch: u64::try_from(since.as_micros()).ok(),
         ..News::default()
@@ -317,9 +317,9 @@ async fn masters(State(master): State<Master>, headers: HeaderMap) -> Response<B
         Some(accept) if accept.contains("protobuf") => MediaType::Protobuf,
         _ => MediaType::Json,
     };
-    let news = WatchStream::new(lock(&master).news.subscribe());
-    let record = move |news: News| Ok::<_, std::io::Error>(wire::encode_record(media, &news));
-    Response::new(Body::from_stream(futures::StreamExt::map(news, record)))
+    let update = WatchStream::new(lock(&master).leader_update.subscribe());
+    let record = move |update: News| Ok::<_, std::io::Error>(wire::encode_record(media, &update));
+    Response::new(Body::from_stream(futures::StreamExt::map(update, record)))
 }
 
 async fn scheduler(
@@ -329,12 +329,12 @@ async fn scheduler(
     body: Bytes,
 ) -> Response<Body> {
     let mut shared = lock(&master);
-    if let Some(elsewhere) = shared.elsewhere(&uri) {
-        return elsewhere;
+    if let Some(redirection) = shared.redirect_if_standby(&uri) {
+        return redirection;
     }
     let (media_type, call) = match decode::<Call>(&headers, &body) {
         Ok(decoded) => decoded,
-        Err(refusal) => return refusal.answer(),
+        Err(rejection) => return rejection.to_response(),
     };
     let (kind, framework_id) = (call.r#type(), call.framework_id.clone());
     shared.requests += 1;
@@ -347,15 +347,20 @@ async fn scheduler(
 }
 
 /// Handles a batched request.
-async fn together(State(master): State<Master>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response<Body> {
+async fn scheduler_batch(
+    State(master): State<Master>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response<Body> {
     let mut shared = lock(&master);
-    if let Some(elsewhere) = shared.elsewhere(&uri) {
-        return elsewhere;
+    if let Some(redirection) = shared.redirect_if_standby(&uri) {
+        return redirection;
     }
     shared.requests += 1;
     let mut decoder = Decoder::new(body.len());
     decoder.push(&body);
-    let (mut encoding, mut outcomes, mut early) = (MediaType::Protobuf, Vec::new(), None);
+    let (mut encoding, mut outcomes, mut rate_limited) = (MediaType::Protobuf, Vec::new(), None);
     for index in 0.. {
         let record = match decoder.next_record() {
             Ok(Some(record)) => record,
@@ -367,16 +372,17 @@ async fn together(State(master): State<Master>, uri: Uri, headers: HeaderMap, bo
                 encoding = media_type;
                 call
             }
-            Err(refusal) => return refusal.answer(),
+            Err(rejection) => return rejection.to_response(),
         };
         // Calls after a rate-limited one are not processed.
-        let reply = if early.is_some() { early.clone() } else { shared.receive(call, &headers) };
+        let reply =
+            if rate_limited.is_some() { rate_limited.clone() } else { shared.receive(call, &headers) };
         match reply {
             Some(Reply::Broken) => return broken(),
             Some(Reply::Status(404, reason)) => return status(404, &reason),
             Some(Reply::Status(code, reason)) => {
                 if code == 429 {
-                    early = Some(Reply::Status(code, reason.clone()));
+                    rate_limited = Some(Reply::Status(code, reason.clone()));
                 }
                 outcomes.push(Outcome {
                     index: Some(index),
@@ -405,21 +411,21 @@ impl Shared {
             stream_id: text("mesos-stream-id"),
             driver_token: text("tepui-driver-token"),
         });
-        let scripted = self.replies.iter().position(|(of, _)| *of == kind)?;
+        let scripted = self.replies.iter().position(|(scripted_kind, _)| *scripted_kind == kind)?;
         self.replies.remove(scripted).map(|(_, reply)| reply)
     }
 
-    fn elsewhere(&self, uri: &Uri) -> Option<Response<Body>> {
+    fn redirect_if_standby(&self, uri: &Uri) -> Option<Response<Body>> {
         match &self.leader {
-            _ if self.leads => None,
-            Some(leader) => Some(moved(leader, uri.path())),
+            _ if self.is_leader => None,
+            Some(leader) => Some(redirect_to(leader, uri.path())),
             None => Some(status(503, "no leader is known")),
         }
     }
 
     /// Opens an operator event stream that sends only an empty SUBSCRIBED event.
     fn watch(&mut self, media_type: MediaType) -> Response<Body> {
-        let (sender, events) = mpsc::channel(QUEUE);
+        let (sender, events) = mpsc::channel(QUEUE_CAPACITY);
         let event = v1::master::Event {
             r#type: Some(v1::master::event::Type::Subscribed as i32),
             subscribed: Some(v1::master::event::Subscribed::default()),
@@ -434,7 +440,7 @@ impl Shared {
 
     fn subscribe(&mut self, media_type: MediaType, framework_id: Option<v1::FrameworkId>) -> Response<Body> {
         self.streams += 1;
-        let (sender, events) = mpsc::channel(QUEUE);
+        let (sender, events) = mpsc::channel(QUEUE_CAPACITY);
         self.subscribers = vec![(media_type, sender)];
         let new = v1::FrameworkId { value: Some("scripted-0000".to_owned()) };
         let subscribed = event::Subscribed {
@@ -456,15 +462,15 @@ impl Shared {
 
 async fn operator(State(master): State<Master>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response<Body> {
     let mut shared = lock(&master);
-    if let Some(elsewhere) = shared.elsewhere(&uri) {
-        return elsewhere;
+    if let Some(redirection) = shared.redirect_if_standby(&uri) {
+        return redirection;
     }
     if let Ok((media_type, call)) = decode::<v1::master::Call>(&headers, &body)
         && call.r#type() == v1::master::call::Type::Subscribe
     {
         return shared.watch(media_type);
     }
-    answer(&mut shared.on_operator, &headers, &body)
+    run_handler(&mut shared.on_operator, &headers, &body)
 }
 
 async fn tepui_operator(
@@ -474,20 +480,20 @@ async fn tepui_operator(
     body: Bytes,
 ) -> Response<Body> {
     let mut shared = lock(&master);
-    if let Some(elsewhere) = shared.elsewhere(&uri) {
-        return elsewhere;
+    if let Some(redirection) = shared.redirect_if_standby(&uri) {
+        return redirection;
     }
-    answer(&mut shared.on_tepui, &headers, &body)
+    run_handler(&mut shared.on_tepui, &headers, &body)
 }
 
-fn answer<C: WireMessage, R: WireMessage>(
+fn run_handler<C: WireMessage, R: WireMessage>(
     handler: &mut Option<Handler<C, R>>,
     headers: &HeaderMap,
     body: &[u8],
 ) -> Response<Body> {
     let (media_type, call) = match decode::<C>(headers, body) {
         Ok(decoded) => decoded,
-        Err(refusal) => return refusal.answer(),
+        Err(rejection) => return rejection.to_response(),
     };
     let token = headers.get("tepui-driver-token").and_then(|value| value.to_str().ok());
     match handler {
@@ -499,19 +505,19 @@ fn answer<C: WireMessage, R: WireMessage>(
     }
 }
 
-struct Refusal(u16, String);
+struct Rejection(u16, String);
 
-impl Refusal {
-    fn answer(&self) -> Response<Body> {
+impl Rejection {
+    fn to_response(&self) -> Response<Body> {
         status(self.0, &self.1)
     }
 }
 
-fn decode<M: WireMessage>(headers: &HeaderMap, body: &[u8]) -> Result<(MediaType, M), Refusal> {
+fn decode<M: WireMessage>(headers: &HeaderMap, body: &[u8]) -> Result<(MediaType, M), Rejection> {
     let content_type = headers.get("content-type").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let media_type =
-        MediaType::from_content_type(content_type).ok_or_else(|| Refusal(415, "content type".to_owned()))?;
-    let message = wire::decode(media_type, body).map_err(|error| Refusal(400, error.to_string()))?;
+    let media_type = MediaType::from_content_type(content_type)
+        .ok_or_else(|| Rejection(415, "content type".to_owned()))?;
+    let message = wire::decode(media_type, body).map_err(|error| Rejection(400, error.to_string()))?;
     Ok((media_type, message))
 }
 
@@ -526,7 +532,7 @@ fn status(code: u16, reason: &str) -> Response<Body> {
     response
 }
 
-fn moved(leader: &str, path: &str) -> Response<Body> {
+fn redirect_to(leader: &str, path: &str) -> Response<Body> {
     let mut response = status(307, "");
     if let Ok(location) = format!("//{leader}{path}").parse() {
         response.headers_mut().insert("location", location);

@@ -15,7 +15,7 @@ use thiserror::Error;
 use tepui_proto::{MediaType, basic};
 
 use crate::environment::{PRINCIPAL, SECRET};
-use crate::urls::Urls;
+use crate::urls::UrlCache;
 
 /// Header that ties later calls to their subscription.
 pub const STREAM_ID: &str = "mesos-stream-id";
@@ -31,13 +31,13 @@ pub const LOCAL_READ: &str = "tepui-read";
 /// A connect timeout is treated like a refused connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default timeout for a complete response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body. The full state of a large cluster is a few hundred megabytes.
-const BODY_LIMIT_BYTES: usize = 1 << 30;
+const MAX_BODY_BYTES: usize = 1 << 30;
 /// Upper bound on an honored `Retry-After`.
-const LONGEST_RETRY_AFTER_SECS: u64 = 60;
+const MAX_RETRY_AFTER_SECS: u64 = 60;
 /// Maximum length of an error body in messages.
-const REASON_LIMIT_CHARS: usize = 500;
+const MAX_REASON_CHARS: usize = 500;
 
 /// A request that is not yet bound to a server address.
 #[derive(Debug, Clone)]
@@ -52,7 +52,7 @@ pub struct Request {
 impl Request {
     /// Creates a GET request for a path, including its query.
     pub fn get(path: impl Into<String>) -> Self {
-        Request { path: path.into(), headers: HeaderMap::new(), body: None, timeout: ANSWER_TIMEOUT }
+        Request { path: path.into(), headers: HeaderMap::new(), body: None, timeout: RESPONSE_TIMEOUT }
     }
 
     /// Creates a POST request with an encoded message, and asks for a response in the same encoding.
@@ -61,7 +61,7 @@ impl Request {
         let media_type = HeaderValue::from_static(encoding.as_str());
         headers.insert(CONTENT_TYPE, media_type.clone());
         headers.insert(ACCEPT, media_type);
-        Request { path: path.into(), headers, body: Some(body), timeout: ANSWER_TIMEOUT }
+        Request { path: path.into(), headers, body: Some(body), timeout: RESPONSE_TIMEOUT }
     }
 
     /// Adds a header. An invalid value is skipped, and the server then reports the header as missing.
@@ -104,13 +104,13 @@ pub struct Answer {
 impl Answer {
     /// Returns the body as text, truncated for use in messages.
     pub fn reason(&self) -> String {
-        shortened(&String::from_utf8_lossy(&self.body))
+        truncate_reason(&String::from_utf8_lossy(&self.body))
     }
 }
 
 /// Trims and truncates a server's error text for use in messages.
-pub(crate) fn shortened(reason: &str) -> String {
-    reason.trim().chars().take(REASON_LIMIT_CHARS).collect()
+pub(crate) fn truncate_reason(reason: &str) -> String {
+    reason.trim().chars().take(MAX_REASON_CHARS).collect()
 }
 
 /// A failed request, classified by whether it may have taken effect.
@@ -148,7 +148,7 @@ pub struct Transport {
     /// Sent with every request.
     authorization: Option<HeaderValue>,
     /// Cache of parsed URLs.
-    urls: Arc<Urls>,
+    urls: Arc<UrlCache>,
 }
 
 /// Installs the process-wide TLS provider, once. Every HTTP client needs it, even without TLS; [`Transport::new`] calls
@@ -200,9 +200,9 @@ impl Transport {
     pub async fn send(&self, address: &str, request: &Request) -> Result<Answer, TransportError> {
         let exchange = async {
             let response = self.start(address, request).await?;
-            read(address, response).await
+            read_response(address, response).await
         };
-        within(address, request.timeout, exchange).await
+        with_timeout(address, request.timeout, exchange).await
     }
 
     /// Sends a request whose response may be a stream. A 200 is returned as soon as its headers arrive; any other
@@ -213,9 +213,9 @@ impl Transport {
             if response.status() == 200 {
                 return Ok(Opened::Stream(response));
             }
-            read(address, response).await.map(Opened::Answer)
+            read_response(address, response).await.map(Opened::Answer)
         };
-        within(address, request.timeout, exchange).await
+        with_timeout(address, request.timeout, exchange).await
     }
 
     async fn start(&self, address: &str, request: &Request) -> Result<reqwest::Response, TransportError> {
@@ -224,7 +224,7 @@ impl Transport {
             Some(body) => {
                 let url = self
                     .urls
-                    .of(address, path)
+                    .get(address, path)
                     .map_err(|reason| TransportError::NotSent { address: address.to_owned(), reason })?;
                 self.client.post(url).body(body.clone())
             }
@@ -255,7 +255,7 @@ pub enum Opened {
     Answer(Answer),
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     address: &str,
     timeout: Duration,
     exchange: impl Future<Output = Result<T, TransportError>>,
@@ -271,17 +271,17 @@ async fn within<T>(
 /// Returns the list of masters in the response's headers. Only a leader sets it.
 pub(crate) fn masters_of(response: &reqwest::Response) -> Vec<String> {
     let list = response.headers().get(MASTERS).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    list.split(',').map(str::trim).filter(|one| !one.is_empty()).map(str::to_owned).collect()
+    list.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
 }
 
-async fn read(address: &str, mut response: reqwest::Response) -> Result<Answer, TransportError> {
+async fn read_response(address: &str, mut response: reqwest::Response) -> Result<Answer, TransportError> {
     let header = |name| {
         let value: &HeaderValue = response.headers().get(name)?;
         value.to_str().ok().map(str::to_owned)
     };
     let location = header(LOCATION);
     let seconds = header(RETRY_AFTER).and_then(|value| value.trim().parse::<u64>().ok());
-    let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.min(LONGEST_RETRY_AFTER_SECS)));
+    let retry_after = seconds.map(|seconds| Duration::from_secs(seconds.min(MAX_RETRY_AFTER_SECS)));
     let content_type =
         header(CONTENT_TYPE).map(|value| value.split(';').next().unwrap_or_default().trim().to_owned());
     let masters = masters_of(&response);
@@ -290,18 +290,18 @@ async fn read(address: &str, mut response: reqwest::Response) -> Result<Answer, 
         tracing::warn!(address, warning, "the master accepted a call, but all or part of it has no effect");
     }
     let mut body = BytesMut::new();
-    while let Some(piece) = response.chunk().await.map_err(|error| classify(address, &error))? {
-        if body.len() + piece.len() > BODY_LIMIT_BYTES {
-            let reason = format!("the response is larger than {BODY_LIMIT_BYTES} bytes");
+    while let Some(chunk) = response.chunk().await.map_err(|error| classify(address, &error))? {
+        if body.len() + chunk.len() > MAX_BODY_BYTES {
+            let reason = format!("the response is larger than {MAX_BODY_BYTES} bytes");
             return Err(TransportError::Unknown { address: address.to_owned(), reason });
         }
-        body.extend_from_slice(&piece);
+        body.extend_from_slice(&chunk);
     }
     Ok(Answer { status, location, retry_after, content_type, masters, body: body.freeze() })
 }
 
 fn classify(address: &str, error: &reqwest::Error) -> TransportError {
-    let (address, reason) = (address.to_owned(), innermost(error));
+    let (address, reason) = (address.to_owned(), root_cause(error));
     if error.is_connect() || error.is_builder() {
         TransportError::NotSent { address, reason }
     } else {
@@ -311,7 +311,7 @@ fn classify(address: &str, error: &reqwest::Error) -> TransportError {
 
 /// Returns the root cause of an error. The outer layers of an HTTP client error only repeat the address and "error
 /// sending request".
-pub(crate) fn innermost(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;

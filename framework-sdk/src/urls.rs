@@ -8,33 +8,33 @@ use std::sync::{Mutex, PoisonError};
 use reqwest::Url;
 
 /// Cache capacity. The cache is cleared when it is full.
-const KEPT: usize = 32;
+const CAPACITY: usize = 32;
 
 #[derive(Debug, Default)]
-pub(crate) struct Urls(Mutex<Vec<Known>>);
+pub(crate) struct UrlCache(Mutex<Vec<CachedUrl>>);
 
 #[derive(Debug)]
-struct Known {
+struct CachedUrl {
     address: String,
     path: String,
     url: Url,
 }
 
-impl Urls {
+impl UrlCache {
     /// Returns the URL of `path` at `address` (`host:port`).
     ///
     /// # Errors
     /// Returns the parse error if the URL is invalid.
-    pub(crate) fn of(&self, address: &str, path: &str) -> Result<Url, String> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(one) = known.iter().find(|one| one.path == path && one.address == address) {
-            return Ok(one.url.clone());
+    pub(crate) fn get(&self, address: &str, path: &str) -> Result<Url, String> {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(entry) = entries.iter().find(|entry| entry.path == path && entry.address == address) {
+            return Ok(entry.url.clone());
         }
         let url = Url::parse(&format!("http://{address}{path}")).map_err(|error| error.to_string())?;
-        if known.len() == KEPT {
-            known.clear();
+        if entries.len() == CAPACITY {
+            entries.clear();
         }
-        known.push(Known { address: address.to_owned(), path: path.to_owned(), url: url.clone() });
+        entries.push(CachedUrl { address: address.to_owned(), path: path.to_owned(), url: url.clone() });
         Ok(url)
     }
 }
@@ -45,16 +45,16 @@ mod tests {
 
     #[test]
     fn the_cache_returns_correct_urls_and_is_bounded() {
-        let urls = Urls::default();
+        let urls = UrlCache::default();
         for _ in 0..2 {
-            for port in 0..KEPT + 5 {
+            for port in 0..CAPACITY + 5 {
                 let address = format!("127.0.0.1:{}", 5050 + port);
                 for path in ["/api/v1/scheduler", "/api/v1?a=b"] {
-                    assert_eq!(urls.of(&address, path).unwrap().as_str(), format!("http://{address}{path}"));
+                    assert_eq!(urls.get(&address, path).unwrap().as_str(), format!("http://{address}{path}"));
                 }
             }
         }
-        assert!(urls.0.lock().unwrap().len() <= KEPT);
-        assert!(urls.of("no address", "/").is_err());
+        assert!(urls.0.lock().unwrap().len() <= CAPACITY);
+        assert!(urls.get("no address", "/").is_err());
     }
 }

@@ -13,11 +13,11 @@ use tepui_sdk::testing::ScriptedMaster;
 use tepui_sdk::{MediaType, v1};
 
 /// Received calls with their driver tokens.
-type Seen = Arc<Mutex<Vec<(Call, Option<String>)>>>;
+type ReceivedCalls = Arc<Mutex<Vec<(Call, Option<String>)>>>;
 
 fn client(masters: &[&ScriptedMaster]) -> Client {
     let masters = masters.iter().map(|master| master.address());
-    Client::new(masters).expect("a client").patience(Duration::from_secs(5))
+    Client::new(masters).expect("a client").retry_timeout(Duration::from_secs(5))
 }
 
 #[tokio::test]
@@ -59,15 +59,15 @@ async fn retries_until_a_leader_responds_and_reports_a_rejection() {
         ..Default::default()
     };
     assert_eq!(client.submit_driver(spec()).await.unwrap().name(), "d");
-    let refused = client.submit_driver(spec()).await.unwrap_err();
+    let error = client.submit_driver(spec()).await.unwrap_err();
     let expected = CallError::Refused { status: 409, reason: "another spec".into() };
-    assert_eq!(refused, OperatorError::Call(expected));
+    assert_eq!(error, OperatorError::Call(expected));
 }
 
 #[tokio::test]
 async fn gives_up_at_its_deadline() {
     let master = ScriptedMaster::start().await.unwrap();
-    let client = client(&[&master]).patience(Duration::from_millis(200));
+    let client = client(&[&master]).retry_timeout(Duration::from_millis(200));
     master.stand_by(None);
     let error = client.get_drivers(None).await.unwrap_err();
     assert!(matches!(error, OperatorError::Call(CallError::Unreachable(_))), "{error}");
@@ -76,7 +76,7 @@ async fn gives_up_at_its_deadline() {
     assert!(matches!(error, OperatorError::Call(CallError::Unreachable(_))), "{error}");
 }
 
-fn cas_answer(result: response::state_cas::Result, version: u64, generation: u64) -> Response {
+fn cas_response(result: response::state_cas::Result, version: u64, generation: u64) -> Response {
     let state_cas = response::StateCas {
         result: Some(result as i32),
         version: Some(version),
@@ -92,14 +92,14 @@ fn cas_answer(result: response::state_cas::Result, version: u64, generation: u64
 #[tokio::test]
 async fn retries_a_write_of_unknown_outcome_unchanged() {
     let master = ScriptedMaster::start().await.unwrap();
-    let seen: Seen = Arc::default();
+    let seen: ReceivedCalls = Arc::default();
     let log = seen.clone();
     master.on_tepui(move |call, token| {
         let mut log = log.lock().unwrap();
         log.push((call.clone(), token.map(str::to_owned)));
         match log.len() {
             1 => Err((503, "no longer the leader".into())),
-            _ => Ok(cas_answer(response::state_cas::Result::Ok, 8, 3)),
+            _ => Ok(cas_response(response::state_cas::Result::Ok, 8, 3)),
         }
     });
     let registers = RegisterClient::new(client(&[&master]), "flights", 3, "secret");
@@ -122,8 +122,8 @@ async fn distinguishes_conflicts_from_fencing() {
     master.on_tepui(|call, _| {
         let key = call.state_cas.as_ref().map(|cas| cas.key().to_owned());
         Ok(match key.as_deref() {
-            Some("old") => cas_answer(response::state_cas::Result::Conflict, 9, 3),
-            Some("mine") => cas_answer(response::state_cas::Result::Fenced, 0, 4),
+            Some("old") => cas_response(response::state_cas::Result::Conflict, 9, 3),
+            Some("mine") => cas_response(response::state_cas::Result::Fenced, 0, 4),
             _ => Response {
                 r#type: Some(response::Type::StateGet as i32),
                 state_get: Some(response::StateGet::default()),
@@ -139,7 +139,7 @@ async fn distinguishes_conflicts_from_fencing() {
     assert!(matches!(large, Err(RegisterError::TooLarge(_))));
 }
 
-fn lease_answer(valid: bool) -> Response {
+fn lease_response(valid: bool) -> Response {
     let renew_lease = response::RenewLease { valid: Some(valid), generation: Some(5), lease_ms: Some(400) };
     Response {
         r#type: Some(response::Type::RenewLease as i32),
@@ -161,7 +161,7 @@ async fn a_lease_is_renewed_until_a_newer_generation_replaces_it() {
         assert_eq!(call.renew_lease.as_ref().unwrap().name(), "flights");
         assert_eq!(token, Some("secret"));
         renewals += 1;
-        Ok(lease_answer(renewals < 4))
+        Ok(lease_response(renewals < 4))
     });
     assert_eq!(lease(&master).keep().await, LeaseLost::Replaced { generation: 5 });
 }
@@ -172,7 +172,7 @@ async fn a_lease_expires_when_renewals_fail() {
     let mut renewals = 0;
     master.on_tepui(move |_, _| {
         renewals += 1;
-        if renewals < 3 { Ok(lease_answer(true)) } else { Err((503, "no leader".into())) }
+        if renewals < 3 { Ok(lease_response(true)) } else { Err((503, "no leader".into())) }
     });
     let lost = tokio::time::timeout(Duration::from_secs(10), lease(&master).keep()).await.unwrap();
     assert!(matches!(lost, LeaseLost::Expired { unrenewed_ms } if unrenewed_ms >= 400), "{lost:?}");
@@ -190,15 +190,15 @@ async fn a_rate_limited_call_honors_retry_after() {
         let agents = v1::master::response::GetAgents::default();
         Ok(v1::master::Response { r#type: call.r#type, get_agents: Some(agents), ..Default::default() })
     });
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     assert_eq!(client(&[&master]).get_agents().await.unwrap().agents, []);
-    assert!(begun.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
+    assert!(start.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
 }
 
 /// Polls the stream until `client` knows this master. Panics if the stream yields anything first.
 async fn until_known(client: &Client, events: &mut Subscription, master: &str) {
     let known = async {
-        while !client.caller().detector().masters().iter().any(|one| one == master) {
+        while !client.caller().detector().masters().iter().any(|address| address == master) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

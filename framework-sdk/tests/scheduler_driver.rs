@@ -217,17 +217,17 @@ async fn a_rate_limited_call_honors_retry_after() {
     assert!(!subscribed(&mut events).await);
     assert_eq!(master.next_call().await.unwrap().kind(), Type::Subscribe);
     master.reply_once(Type::Revive, Reply::Status(429, "principal 'n' exceeds its rate limit".into()));
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     handle.revive(Vec::new()).await.unwrap();
     for _ in 0..2 {
         assert_eq!(master.next_call().await.unwrap().kind(), Type::Revive);
     }
-    assert!(begun.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
+    assert!(start.elapsed() >= Duration::from_secs(1), "Retry-After was 1");
 }
 
 /// Rate-limits one call for a second so that three KILL calls queue up behind it, and returns the `count` calls that
 /// the master receives next.
-async fn gather(master: &mut ScriptedMaster, handle: &Handle, count: usize) -> Vec<Received> {
+async fn queue_kills(master: &mut ScriptedMaster, handle: &Handle, count: usize) -> Vec<Received> {
     master.reply_once(Type::Revive, Reply::Status(429, "slower".into()));
     handle.revive(Vec::new()).await.expect("the driver is running");
     for name in ["a", "b", "c"] {
@@ -248,7 +248,7 @@ async fn gather(master: &mut ScriptedMaster, handle: &Handle, count: usize) -> V
     received
 }
 
-async fn refused(events: &mut Events) -> (Option<String>, Outcome) {
+async fn next_failed_kill(events: &mut Events) -> (Option<String>, Outcome) {
     let Event::CallFailed(mut failed) = next(events).await else { panic!("expected a failed call") };
     assert_eq!(failed.call, Type::Kill);
     (failed.task_ids.pop().and_then(|task_id| task_id.value), failed.outcome)
@@ -261,19 +261,19 @@ async fn queued_calls_are_batched_if_the_master_supports_it() {
         let (_running, handle, mut events) = start(&[&master], media_type);
         assert!(!subscribed(&mut events).await);
         assert_eq!(master.next_call().await.unwrap().kind(), Type::Subscribe);
-        let alone = gather(&mut master, &handle, 3).await;
+        let alone = queue_kills(&mut master, &handle, 3).await;
         assert!(alone[0].request < alone[1].request && alone[1].request < alone[2].request);
 
         master.take_together(64);
-        let no = Outcome::Refused { status: 400, reason: "no".repeat(250) };
+        let rejection = Outcome::Refused { status: 400, reason: "no".repeat(250) };
         // The batch limit is published on another stream, which the driver may read slightly later.
         for round in 0.. {
             assert!(round < 10, "the calls were never batched");
             master.reply_once(Type::Kill, Reply::Status(400, "no".repeat(300)));
-            let received = gather(&mut master, &handle, 3).await;
+            let received = queue_kills(&mut master, &handle, 3).await;
             assert_eq!(
-                refused(&mut events).await,
-                (Some("a".into()), no.clone()),
+                next_failed_kill(&mut events).await,
+                (Some("a".into()), rejection.clone()),
                 "only the first call is rejected"
             );
             if received[0].request == received[2].request {
@@ -283,9 +283,9 @@ async fn queued_calls_are_batched_if_the_master_supports_it() {
 
         // Simulates a replacement master that does not support batching.
         master.reply_once(Type::Kill, Reply::Status(404, "nothing is at this path".into()));
-        let received = gather(&mut master, &handle, 4).await;
+        let received = queue_kills(&mut master, &handle, 4).await;
         let requests: Vec<_> = received.iter().map(|received| received.request).collect();
-        assert!(requests.is_sorted_by(|one, next| one < next), "{requests:?}");
+        assert!(requests.is_sorted_by(|previous, next| previous < next), "{requests:?}");
         master.offer(Vec::new());
         assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was rejected");
     }
@@ -302,7 +302,7 @@ async fn a_batch_is_resent_from_its_first_rate_limited_call() {
         master.reply_once(Type::Kill, Reply::Status(429, "slower".into()));
     }
     // The first KILL arrives three times, batched or not, and all calls arrive in order.
-    gather(&mut master, &handle, 5).await;
+    queue_kills(&mut master, &handle, 5).await;
     master.offer(Vec::new());
     assert!(matches!(next(&mut events).await, Event::Offers(_)), "nothing was rejected");
 }

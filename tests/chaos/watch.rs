@@ -62,7 +62,7 @@ impl Watch {
     pub(super) fn start(masters: Vec<String>, agents: Vec<String>) -> anyhow::Result<Self> {
         let seen = Arc::<Mutex<Seen>>::default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(1)).build()?;
-        let operator = Client::new(masters)?.patience(Duration::from_secs(2));
+        let operator = Client::new(masters)?.retry_timeout(Duration::from_secs(2));
         let mut work = JoinSet::new();
         let book = seen.clone();
         work.spawn(async move {

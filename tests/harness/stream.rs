@@ -112,7 +112,7 @@ impl SteadyStream {
         let mut spec = driver_spec(&job(folder, records)?)?;
         // Count every driver run as healthy, so that the restart backoff does not grow.
         spec.supervise.get_or_insert_default().healthy_after_ms = Some(1_000);
-        let operator = Client::new(cluster.masters())?.patience(PATIENCE);
+        let operator = Client::new(cluster.masters())?.retry_timeout(PATIENCE);
         operator.submit_driver(spec).await.context("submit the stream")?;
         let live = Live::follow(cluster.masters());
         let output = folder.join("out");

@@ -148,7 +148,7 @@ async fn die_half_way(test: &mut TestCluster, paused: &[usize], witness: usize) 
     for id in 2..=4 {
         caught_up(test, id).await?;
     }
-    let client = Client::new([test.cluster.masters()[0].clone()])?.patience(harness::PATIENCE);
+    let client = Client::new([test.cluster.masters()[0].clone()])?.retry_timeout(harness::PATIENCE);
     write(&client, 1).await?;
     paused.iter().for_each(|master| test.cluster.pause_master(*master));
     let asking = async {

@@ -81,7 +81,7 @@ impl Submitted {
     }
 
     pub(crate) async fn with_spec(test: &TestCluster, job: Job, spec: DriverSpec) -> anyhow::Result<Self> {
-        let operator = test.operator()?.patience(PATIENCE);
+        let operator = test.operator()?.retry_timeout(PATIENCE);
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(60)).build()?;
         let (masters, cluster) = (test.cluster.masters(), test.cluster.dir().to_owned());
         let submitted = Self { job, spec, operator, http, masters, cluster };

@@ -274,7 +274,8 @@ async fn drill(page: &Page, test: &TestCluster, ports: &[u16]) -> anyhow::Result
     let log = fs::File::create(test.cluster.dir().join("logs").join("restored.log"))?;
     let child = Command::new(TEPUI).args(&words[1..]).stdout(log.try_clone()?).stderr(log).spawn()?;
     let _master = Extra(child);
-    let client = tepui_sdk::operator::Client::new([format!("127.0.0.1:{}", ports[1])])?.patience(PATIENCE);
+    let client =
+        tepui_sdk::operator::Client::new([format!("127.0.0.1:{}", ports[1])])?.retry_timeout(PATIENCE);
     let tasks = client.get_tasks().await?.tasks;
     assert_eq!(tasks.len(), 1, "{tasks:?}");
     assert_eq!(client.get_agents().await?.recovered_agents.len(), 1);

@@ -60,7 +60,7 @@ async fn agents_with_the_original_master_list_reregister_after_all_masters_are_r
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let first = test.cluster.masters();
     let mut framework = TestFramework::subscribe(first.clone(), "replaced").await?;
-    let operator = Client::new(first.clone())?.patience(PATIENCE);
+    let operator = Client::new(first.clone())?.retry_timeout(PATIENCE);
     let folder = tempfile::tempdir()?;
     let (gate, marks) = (folder.path().join("gate"), folder.path().join("marks"));
     let command =

@@ -32,7 +32,7 @@ impl Writer {
     fn start(client: Client) -> Writer {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, counted) = (stop.clone(), acknowledged.clone());
-        let client = client.patience(PATIENCE);
+        let client = client.retry_timeout(PATIENCE);
         #[expect(clippy::disallowed_methods, reason = "owned by the value, awaited when it is finished")]
         let writing = tokio::spawn(async move {
             while !stopped.load(Ordering::Relaxed) {

@@ -173,7 +173,7 @@ async fn lives(client: &Client, name: &str) -> anyhow::Result<bool> {
 /// # Errors
 /// Fails if no leading master responds or a different driver has the same name.
 pub async fn submit_job(masters: &[String], job: &Job) -> anyhow::Result<SubmitDriver> {
-    let client = Client::new(masters.to_vec())?.patience(SUBMIT_PATIENCE);
+    let client = Client::new(masters.to_vec())?.retry_timeout(SUBMIT_PATIENCE);
     client.submit_driver(driver_spec(job)?).await.context("submit the driver")
 }
 

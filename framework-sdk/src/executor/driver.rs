@@ -16,9 +16,9 @@ use tracing::{debug, info, warn};
 use super::environment::ExecutorEnvironment;
 use super::event::Event;
 use super::handle::{Events, Handle};
-use super::session::{Action, Answer, Command, Input, Session};
+use super::session::{Action, CallOutcome, Command, Input, Session};
 use crate::event_stream::EventStream;
-use crate::polling::{has_room, next_event, poll_option, sleep_until};
+use crate::polling::{next_event, poll_option, sleep_until, wait_for_capacity};
 use crate::transport::{Opened, Request, SetupError, Transport};
 use crate::v1::executor::{Call, Event as WireEvent};
 
@@ -29,9 +29,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The agent responds to a call as soon as it has queued it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the command channel and of the event channel.
-const QUEUE: usize = 256;
+const CHANNEL_CAPACITY: usize = 256;
 /// Maximum events buffered in addition to the channel. At this limit the stream is not read (back-pressure).
-const OUTBOX_LIMIT: usize = 64;
+const MAX_BUFFERED_EVENTS: usize = 64;
 
 /// The driver stopped without being asked to: the agent is permanently gone, or rejected this executor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -44,14 +44,14 @@ pub struct Driver {
     link: Link,
     commands: mpsc::Receiver<Command>,
     events: mpsc::Sender<Event>,
-    begun: Instant,
+    started_at: Instant,
     stream: Option<Box<EventStream<WireEvent>>>,
     opening: Option<BoxFuture<'static, Result<EventStream<WireEvent>, String>>>,
-    calling: Option<BoxFuture<'static, (u64, Answer)>>,
+    calling: Option<BoxFuture<'static, (u64, CallOutcome)>>,
     outbox: VecDeque<Event>,
     /// Whether all handles have been dropped, so that no more commands can arrive.
-    is_silent: bool,
-    ended: Option<Result<(), String>>,
+    handles_dropped: bool,
+    result: Option<Result<(), String>>,
 }
 
 /// Request context; cheap to clone into a future.
@@ -69,8 +69,8 @@ impl Driver {
     /// # Errors
     /// Fails if the HTTP client cannot be created.
     pub fn new(environment: ExecutorEnvironment) -> Result<(Self, Handle, Events), SetupError> {
-        let (command_sender, commands) = mpsc::channel(QUEUE);
-        let (event_sender, events) = mpsc::channel(QUEUE);
+        let (command_sender, commands) = mpsc::channel(CHANNEL_CAPACITY);
+        let (event_sender, events) = mpsc::channel(CHANNEL_CAPACITY);
         let link = Link {
             transport: Transport::new()?,
             agent: environment.agent.clone(),
@@ -81,13 +81,13 @@ impl Driver {
             link,
             commands,
             events: event_sender,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             stream: None,
             opening: None,
             calling: None,
             outbox: VecDeque::new(),
-            is_silent: false,
-            ended: None,
+            handles_dropped: false,
+            result: None,
         };
         Ok((driver, Handle::new(command_sender), Events::new(events)))
     }
@@ -99,8 +99,8 @@ impl Driver {
     /// Fails if the driver stopped without being asked to.
     pub async fn run(mut self) -> Result<(), DriverError> {
         self.handle(Input::Tick);
-        while self.ended.is_none() {
-            self.turn().await;
+        while self.result.is_none() {
+            self.step().await;
         }
         for event in std::mem::take(&mut self.outbox) {
             // The executor may have dropped its receiver.
@@ -108,13 +108,13 @@ impl Driver {
                 break;
             }
         }
-        self.ended.unwrap_or(Ok(())).map_err(DriverError)
+        self.result.unwrap_or(Ok(())).map_err(DriverError)
     }
 
-    async fn turn(&mut self) {
-        let is_listening = self.outbox.len() < OUTBOX_LIMIT;
+    async fn step(&mut self) {
+        let is_reading = self.outbox.len() < MAX_BUFFERED_EVENTS;
         let wants_commands = self.session.wants_commands();
-        let wake_at = self.session.wake_at_ms().map(|at_ms| self.begun + Duration::from_millis(at_ms));
+        let wake_at = self.session.wake_at_ms().map(|at_ms| self.started_at + Duration::from_millis(at_ms));
         tokio::select! {
             opened = poll_option(&mut self.opening) => {
                 self.opening = None;
@@ -130,7 +130,7 @@ impl Driver {
                     }
                 }
             }
-            event = next_event(self.stream.as_deref_mut()), if is_listening => {
+            event = next_event(self.stream.as_deref_mut()), if is_reading => {
                 let input = match event {
                     Ok(Some(event)) => Input::Event(Box::new(event)),
                     Ok(None) => Input::StreamEnded { reason: "the agent closed the stream".to_owned() },
@@ -138,12 +138,12 @@ impl Driver {
                 };
                 self.handle(input);
             }
-            (epoch, answer) = poll_option(&mut self.calling) => {
+            (epoch, outcome) = poll_option(&mut self.calling) => {
                 self.calling = None;
-                self.handle(Input::Answered { epoch, answer });
+                self.handle(Input::CallCompleted { epoch, outcome });
             }
-            command = self.commands.recv(), if wants_commands && !self.is_silent => {
-                self.is_silent = command.is_none();
+            command = self.commands.recv(), if wants_commands && !self.handles_dropped => {
+                self.handles_dropped = command.is_none();
                 let mut command = command.unwrap_or(Command::Stop);
                 if let Command::Update(status) = &mut command {
                     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -151,12 +151,12 @@ impl Driver {
                 }
                 self.handle(Input::Command(command));
             }
-            true = has_room(&self.events), if !self.outbox.is_empty() => self.hand_over(),
+            true = wait_for_capacity(&self.events), if !self.outbox.is_empty() => self.flush_events(),
             () = sleep_until(wake_at) => self.handle(Input::Tick),
         }
     }
 
-    fn hand_over(&mut self) {
+    fn flush_events(&mut self) {
         while let Some(event) = self.outbox.pop_front() {
             if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
                 self.outbox.push_front(event);
@@ -166,7 +166,7 @@ impl Driver {
     }
 
     fn handle(&mut self, input: Input) {
-        let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         for action in self.session.handle(now_ms, rand::random(), input) {
             self.perform(action);
         }
@@ -192,7 +192,7 @@ impl Driver {
                 }
                 self.outbox.push_back(event);
             }
-            Action::End(result) => self.ended = Some(result),
+            Action::End(result) => self.result = Some(result),
         }
     }
 }
@@ -209,24 +209,24 @@ impl Link {
     async fn open(&self, call: &Call) -> Result<EventStream<WireEvent>, String> {
         let request = self.request(call).answer_within(OPEN_TIMEOUT);
         match self.transport.open(&self.agent, &request).await {
-            Ok(Opened::Stream(response)) => Ok(EventStream::new(response, MediaType::Protobuf)),
-            Ok(Opened::Answer(answer)) => {
-                Err(format!("{} answered {} {}", self.agent, answer.status, answer.reason()))
+            Ok(Opened::Stream(body)) => Ok(EventStream::new(body, MediaType::Protobuf)),
+            Ok(Opened::Answer(response)) => {
+                Err(format!("{} answered {} {}", self.agent, response.status, response.reason()))
             }
             Err(error) => Err(error.to_string()),
         }
     }
 
-    async fn call(&self, call: &Call) -> Answer {
+    async fn call(&self, call: &Call) -> CallOutcome {
         let request = self.request(call).answer_within(CALL_TIMEOUT);
         match self.transport.send(&self.agent, &request).await {
-            Ok(answer) => match answer.status {
-                200..=299 => Answer::Accepted,
+            Ok(response) => match response.status {
+                200..=299 => CallOutcome::Accepted,
                 // Only these statuses reject the call's content. Any other may change after the next SUBSCRIBE.
-                400 | 413 => Answer::Refused { status: answer.status, reason: answer.reason() },
-                status => Answer::Failed { reason: format!("answered {status} {}", answer.reason()) },
+                400 | 413 => CallOutcome::Rejected { status: response.status, reason: response.reason() },
+                status => CallOutcome::Failed { reason: format!("answered {status} {}", response.reason()) },
             },
-            Err(error) => Answer::Failed { reason: error.to_string() },
+            Err(error) => CallOutcome::Failed { reason: error.to_string() },
         }
     }
 }

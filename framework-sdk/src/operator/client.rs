@@ -16,7 +16,7 @@ use crate::v1::master::call::Type;
 use crate::v1::master::{Call, Response, response};
 
 const PATH: &str = "/api/v1";
-const DEADLINE: Duration = Duration::from_secs(10);
+const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error from an operator call.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -34,7 +34,7 @@ pub enum OperatorError {
 pub struct Client {
     pub(super) caller: LeaderCaller,
     pub(super) media_type: MediaType,
-    pub(super) patience: Duration,
+    pub(super) retry_timeout: Duration,
 }
 
 impl Client {
@@ -45,7 +45,7 @@ impl Client {
 
     /// Creates a client that shares the connections of `caller`.
     pub fn with(caller: LeaderCaller) -> Self {
-        Client { caller, media_type: MediaType::Protobuf, patience: DEADLINE }
+        Client { caller, media_type: MediaType::Protobuf, retry_timeout: DEFAULT_RETRY_TIMEOUT }
     }
 
     /// Sets the encoding. The default is protobuf.
@@ -55,8 +55,8 @@ impl Client {
     }
 
     /// Sets how long each call retries to reach a leader. The default is ten seconds.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn retry_timeout(mut self, timeout: Duration) -> Self {
+        self.retry_timeout = timeout;
         self
     }
 
@@ -67,8 +67,8 @@ impl Client {
 
     /// Sends a call to the leader. The call must be a read or idempotent, because it may be retried.
     pub async fn call(&self, call: &Call) -> Result<Response, OperatorError> {
-        let answer = self.caller.call(&self.request(call), Repeat::Idempotent, self.deadline()).await?;
-        Ok(self.decode(&answer)?)
+        let response = self.caller.call(&self.request(call), Repeat::Idempotent, self.deadline()).await?;
+        Ok(self.decode(&response)?)
     }
 
     /// Sends a read to a specific master, which serves it from its own, possibly stale, state.
@@ -121,7 +121,8 @@ impl Client {
     /// While the caller waits for events, this client and its clones learn about new masters.
     pub async fn subscribe(&self) -> Result<Subscription, OperatorError> {
         let call = Call { r#type: Some(Type::Subscribe as i32), ..Call::default() };
-        let (address, response) = self.caller.open_found(&self.request(&call), self.deadline()).await?;
+        let (address, response) =
+            self.caller.open_with_address(&self.request(&call), self.deadline()).await?;
         let events = EventStream::new(response, self.media_type);
         Ok(Subscription::new(events, self.caller.clone(), address))
     }
@@ -131,17 +132,17 @@ impl Client {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.patience
+        Instant::now() + self.retry_timeout
     }
 
     fn request(&self, call: &Call) -> Request {
         Request::post(PATH, self.media_type, wire::encode(self.media_type, call))
     }
 
-    pub(super) fn decode<M: wire::WireMessage>(&self, answer: &Answer) -> Result<M, CallError> {
-        if answer.body.is_empty() {
+    pub(super) fn decode<M: wire::WireMessage>(&self, response: &Answer) -> Result<M, CallError> {
+        if response.body.is_empty() {
             return Ok(M::default());
         }
-        wire::decode(self.media_type, &answer.body).map_err(|error| CallError::Malformed(error.to_string()))
+        wire::decode(self.media_type, &response.body).map_err(|error| CallError::Malformed(error.to_string()))
     }
 }

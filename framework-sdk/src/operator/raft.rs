@@ -5,7 +5,7 @@ use std::time::Duration;
 use tepui_proto::wire;
 
 use super::client::{Client, OperatorError};
-use super::tepui_client::{PATH, new};
+use super::tepui_client::{PATH, new_call};
 use crate::leader_call::Repeat;
 use crate::tepui::operator::call::{self, Type};
 use crate::tepui::operator::{Call, Response, response};
@@ -20,42 +20,42 @@ impl Client {
     /// Promotes a learner to voter, waiting for it to catch up with the log.
     pub async fn raft_add(&self, node_id: u64) -> Result<(), OperatorError> {
         let raft_add = Some(call::RaftAdd { node_id: Some(node_id) });
-        self.masters_change(&Call { raft_add, ..new(Type::RaftAdd) }).await.map(drop)
+        self.send_raft_change(&Call { raft_add, ..new_call(Type::RaftAdd) }).await.map(drop)
     }
 
     /// Permanently removes a master. Removing the leader is rejected.
     pub async fn raft_remove(&self, node_id: u64) -> Result<(), OperatorError> {
         let raft_remove = Some(call::RaftRemove { node_id: Some(node_id) });
-        self.masters_change(&Call { raft_remove, ..new(Type::RaftRemove) }).await.map(drop)
+        self.send_raft_change(&Call { raft_remove, ..new_call(Type::RaftRemove) }).await.map(drop)
     }
 
     /// Changes the addresses of a master. Both are `host:port`.
     pub async fn raft_move(&self, node_id: u64, peer: &str, api: &str) -> Result<(), OperatorError> {
         let (peer_addr, api_addr) = (Some(peer.to_owned()), Some(api.to_owned()));
         let raft_move = Some(call::RaftMove { node_id: Some(node_id), peer_addr, api_addr });
-        self.masters_change(&Call { raft_move, ..new(Type::RaftMove) }).await.map(drop)
+        self.send_raft_change(&Call { raft_move, ..new_call(Type::RaftMove) }).await.map(drop)
     }
 
     /// Transfers leadership to the given master, or to the most up-to-date follower. Returns the new leader's node ID.
     pub async fn raft_transfer(&self, node_id: Option<u64>) -> Result<u64, OperatorError> {
         let raft_transfer = Some(call::RaftTransfer { node_id });
-        let answer = self.masters_change(&Call { raft_transfer, ..new(Type::RaftTransfer) }).await?;
-        answer.raft_transfer.map(|t| t.node_id()).ok_or(OperatorError::Incomplete("raft_transfer"))
+        let response = self.send_raft_change(&Call { raft_transfer, ..new_call(Type::RaftTransfer) }).await?;
+        response.raft_transfer.map(|t| t.node_id()).ok_or(OperatorError::Incomplete("raft_transfer"))
     }
 
     /// Makes the master at `address` take a snapshot now.
     pub async fn raft_snapshot(&self, address: &str) -> Result<response::RaftSnapshot, OperatorError> {
-        let request = self.slow(&new(Type::RaftSnapshot), SNAPSHOT_TIMEOUT);
-        let answer: Response = self.decode(&self.caller.call_at(address, &request).await?)?;
-        answer.raft_snapshot.ok_or(OperatorError::Incomplete("raft_snapshot"))
+        let request = self.request_with_timeout(&new_call(Type::RaftSnapshot), SNAPSHOT_TIMEOUT);
+        let response: Response = self.decode(&self.caller.call_at(address, &request).await?)?;
+        response.raft_snapshot.ok_or(OperatorError::Incomplete("raft_snapshot"))
     }
 
-    async fn masters_change(&self, call: &Call) -> Result<Response, OperatorError> {
-        let request = self.slow(call, CHANGE_TIMEOUT);
+    async fn send_raft_change(&self, call: &Call) -> Result<Response, OperatorError> {
+        let request = self.request_with_timeout(call, CHANGE_TIMEOUT);
         Ok(self.decode(&self.caller.call(&request, Repeat::Never, self.deadline()).await?)?)
     }
 
-    fn slow(&self, call: &Call, within: Duration) -> Request {
-        Request::post(PATH, self.media_type, wire::encode(self.media_type, call)).answer_within(within)
+    fn request_with_timeout(&self, call: &Call, timeout: Duration) -> Request {
+        Request::post(PATH, self.media_type, wire::encode(self.media_type, call)).answer_within(timeout)
     }
 }

@@ -17,16 +17,17 @@ pub struct Subscription {
     caller: LeaderCaller,
     address: String,
     /// Completes when another master reports that it is the leader.
-    succeeded: Option<BoxFuture<'static, String>>,
+    successor: Option<BoxFuture<'static, String>>,
     ended: bool,
 }
 
 impl Subscription {
     pub(super) fn new(events: EventStream<Event>, caller: LeaderCaller, address: String) -> Self {
-        let (listening, leader) = (caller.clone(), address.clone());
-        let succeeded =
-            async move { listening.detector().succeeded(listening.transport(), &leader, None).await }.boxed();
-        Subscription { events, caller, address, succeeded: Some(succeeded), ended: false }
+        let (watcher, leader) = (caller.clone(), address.clone());
+        let successor =
+            async move { watcher.detector().wait_for_successor(watcher.transport(), &leader, None).await }
+                .boxed();
+        Subscription { events, caller, address, successor: Some(successor), ended: false }
     }
 
     /// Returns the `host:port` of the master.
@@ -46,15 +47,15 @@ impl Subscription {
         let event = tokio::select! {
             biased;
             event = self.events.next() => event,
-            leader = poll_option(&mut self.succeeded) => {
-                self.succeeded = None;
+            leader = poll_option(&mut self.successor) => {
+                self.successor = None;
                 tracing::debug!(former = %self.address, %leader, "the leader has changed");
                 Ok(None)
             }
         };
         if !matches!(event, Ok(Some(_))) {
             self.ended = true;
-            self.succeeded = None;
+            self.successor = None;
             self.caller.detector().failed(&self.address);
         }
         event

@@ -14,7 +14,7 @@ use crate::tepui::operator::{Call, Driver, DriverSpec, Response, response};
 use crate::transport::{DRIVER_TOKEN, Request};
 
 pub(super) const PATH: &str = "/tepui/v1/operator";
-const BACKUP: &str = "/tepui/v1/backup";
+const BACKUP_PATH: &str = "/tepui/v1/backup";
 /// Time for the master to write the backup to its disk and start sending it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout per attempt. These calls wait for at most one commit, so a leader that takes longer is frozen or
@@ -38,8 +38,8 @@ impl Client {
         if let Some(token) = driver_token {
             request = request.header(DRIVER_TOKEN, token);
         }
-        let answer = self.caller.call(&request, Repeat::Idempotent, deadline).await?;
-        Ok(self.decode(&answer)?)
+        let response = self.caller.call(&request, Repeat::Idempotent, deadline).await?;
+        Ok(self.decode(&response)?)
     }
 
     /// Sends a call to a specific master, without following redirects.
@@ -50,14 +50,14 @@ impl Client {
     /// Submits a driver for supervision. Resubmitting the same specification has no effect.
     pub async fn submit_driver(&self, spec: DriverSpec) -> Result<response::SubmitDriver, OperatorError> {
         let submit_driver = Some(call::SubmitDriver { spec: Some(spec) });
-        let call = Call { submit_driver, ..new(Type::SubmitDriver) };
+        let call = Call { submit_driver, ..new_call(Type::SubmitDriver) };
         self.tepui(&call).await?.submit_driver.ok_or(OperatorError::Incomplete("submit_driver"))
     }
 
     /// Kills a driver: SIGTERM, then SIGKILL after `grace_ms`.
     pub async fn kill_driver(&self, name: &str, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let kill_driver = Some(call::KillDriver { name: Some(name.to_owned()), grace_ms });
-        self.tepui(&Call { kill_driver, ..new(Type::KillDriver) }).await?;
+        self.tepui(&Call { kill_driver, ..new_call(Type::KillDriver) }).await?;
         Ok(())
     }
 
@@ -65,7 +65,7 @@ impl Client {
     /// next one uses the new specification.
     pub async fn update_driver(&self, spec: DriverSpec, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let update_driver = Some(call::UpdateDriver { spec: Some(spec), grace_ms });
-        self.tepui(&Call { update_driver, ..new(Type::UpdateDriver) }).await?;
+        self.tepui(&Call { update_driver, ..new_call(Type::UpdateDriver) }).await?;
         Ok(())
     }
 
@@ -73,14 +73,14 @@ impl Client {
     /// restart limit.
     pub async fn restart_driver(&self, name: &str, grace_ms: Option<u64>) -> Result<(), OperatorError> {
         let restart_driver = Some(call::RestartDriver { name: Some(name.to_owned()), grace_ms });
-        self.tepui(&Call { restart_driver, ..new(Type::RestartDriver) }).await?;
+        self.tepui(&Call { restart_driver, ..new_call(Type::RestartDriver) }).await?;
         Ok(())
     }
 
     /// Returns all supervised drivers, or only the named one.
     pub async fn get_drivers(&self, name: Option<&str>) -> Result<Vec<Driver>, OperatorError> {
         let get_drivers = Some(call::GetDrivers { name: name.map(str::to_owned) });
-        let response = self.tepui(&Call { get_drivers, ..new(Type::GetDrivers) }).await?;
+        let response = self.tepui(&Call { get_drivers, ..new_call(Type::GetDrivers) }).await?;
         Ok(response.get_drivers.unwrap_or_default().drivers)
     }
 
@@ -94,20 +94,20 @@ impl Client {
     pub async fn explain_offers(&self, framework_id: &str) -> Result<response::ExplainOffers, OperatorError> {
         let framework_id = Some(crate::v1::FrameworkId { value: Some(framework_id.to_owned()) });
         let explain_offers = Some(call::ExplainOffers { framework_id });
-        let response = self.tepui(&Call { explain_offers, ..new(Type::ExplainOffers) }).await?;
+        let response = self.tepui(&Call { explain_offers, ..new_call(Type::ExplainOffers) }).await?;
         response.explain_offers.ok_or(OperatorError::Incomplete("explain_offers"))
     }
 
     /// Returns the Raft status of a specific master.
     pub async fn get_raft(&self, address: &str) -> Result<response::GetRaft, OperatorError> {
-        let response = self.tepui_at(address, &new(Type::GetRaft)).await?;
+        let response = self.tepui_at(address, &new_call(Type::GetRaft)).await?;
         response.get_raft.ok_or(OperatorError::Incomplete("get_raft"))
     }
 
     /// Requests a backup of the replicated state from a specific master, leader or not. The caller must stream the
     /// response body, which contains its own integrity check.
     pub async fn backup(&self, address: &str) -> Result<reqwest::Response, OperatorError> {
-        let request = Request::get(BACKUP).answer_within(BACKUP_TIMEOUT);
+        let request = Request::get(BACKUP_PATH).answer_within(BACKUP_TIMEOUT);
         Ok(self.caller.open_at(address, &request).await?)
     }
 
@@ -117,13 +117,13 @@ impl Client {
     }
 }
 
-pub(crate) fn new(kind: Type) -> Call {
+pub(crate) fn new_call(kind: Type) -> Call {
     Call { r#type: Some(kind as i32), ..Call::default() }
 }
 
 pub(crate) fn state_get(scope: &str, key: &str) -> Call {
     let state_get = Some(call::StateGet { scope: Some(scope.to_owned()), key: Some(key.to_owned()) });
-    Call { state_get, ..new(Type::StateGet) }
+    Call { state_get, ..new_call(Type::StateGet) }
 }
 
 pub(crate) fn state_cas(
@@ -140,10 +140,10 @@ pub(crate) fn state_cas(
         generation: Some(generation),
         value: Some(value),
     });
-    Call { state_cas, ..new(Type::StateCas) }
+    Call { state_cas, ..new_call(Type::StateCas) }
 }
 
 pub(crate) fn renew_lease(name: &str, generation: u64) -> Call {
     let renew_lease = Some(call::RenewLease { name: Some(name.to_owned()), generation: Some(generation) });
-    Call { renew_lease, ..new(Type::RenewLease) }
+    Call { renew_lease, ..new_call(Type::RenewLease) }
 }

@@ -13,9 +13,9 @@ use crate::transport::{SetupError, Transport};
 use crate::v1;
 
 /// Capacity of the command channel. When it is full, the framework waits.
-const COMMAND_QUEUE: usize = 256;
+const COMMAND_QUEUE_CAPACITY: usize = 256;
 /// Capacity of the event channel. When it stays full, the driver stops reading its stream.
-const EVENT_QUEUE: usize = 256;
+const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Error from building a driver.
 #[derive(Debug, Error)]
@@ -111,8 +111,8 @@ impl DriverBuilder {
             None => Transport::new()?,
         };
         let session = Session::new(self.session, self.seed.unwrap_or_else(rand::random));
-        let (command_sender, commands) = mpsc::channel(COMMAND_QUEUE);
-        let (event_sender, events) = mpsc::channel(EVENT_QUEUE);
+        let (command_sender, commands) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let (event_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let driver = Driver::new(
             session,
             transport,

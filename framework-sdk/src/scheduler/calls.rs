@@ -80,7 +80,7 @@ pub(super) fn teardown() -> Call {
 }
 
 /// Returns the tasks that a call launches, with their agents.
-pub(super) fn launched(call: &Call) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
+pub(super) fn launched_tasks(call: &Call) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
     let operations = call.accept.iter().flat_map(|accept| &accept.operations);
     let tasks = operations.flat_map(|operation| {
         let single = operation.launch.iter().flat_map(|launch| &launch.task_infos);
@@ -91,9 +91,9 @@ pub(super) fn launched(call: &Call) -> Vec<(v1::TaskId, Option<v1::AgentId>)> {
 }
 
 /// Returns all tasks that a call launches, kills or reconciles.
-pub(super) fn concerned(call: &Call) -> Vec<v1::TaskId> {
-    let launched = launched(call).into_iter().map(|(task_id, _)| task_id);
+pub(super) fn affected_tasks(call: &Call) -> Vec<v1::TaskId> {
+    let launched = launched_tasks(call).into_iter().map(|(task_id, _)| task_id);
     let killed = call.kill.iter().filter_map(|kill| kill.task_id.clone());
-    let asked = call.reconcile.iter().flat_map(|reconcile| &reconcile.tasks);
-    launched.chain(killed).chain(asked.filter_map(|task| task.task_id.clone())).collect()
+    let reconciled = call.reconcile.iter().flat_map(|reconcile| &reconcile.tasks);
+    launched.chain(killed).chain(reconciled.filter_map(|task| task.task_id.clone())).collect()
 }

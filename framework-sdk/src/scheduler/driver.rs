@@ -19,18 +19,18 @@ use tracing::{debug, info, warn};
 
 use super::builder::DriverBuilder;
 use super::event::Event;
-use super::link::{Link, Open};
+use super::link::{Link, OpenResult};
 use super::session::{Action, CallAnswer, Command, Input, Session};
 use crate::event_stream::EventStream;
 use crate::master_detector::MasterDetector;
-use crate::polling::{has_room, next_event, poll_option, sleep_until};
+use crate::polling::{next_event, poll_option, sleep_until, wait_for_capacity};
 use crate::transport::Transport;
 use crate::v1;
 use crate::v1::scheduler::Event as WireEvent;
 
 /// Maximum events buffered for a slow framework in addition to its channel. At this limit the stream is not read
 /// (back-pressure).
-const OUTBOX_LIMIT: usize = 64;
+const MAX_BUFFERED_EVENTS: usize = 64;
 
 /// The master permanently ended this framework's subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -43,19 +43,19 @@ pub struct Driver {
     link: Link,
     commands: mpsc::Receiver<Command>,
     events: mpsc::Sender<Event>,
-    begun: Instant,
+    started_at: Instant,
     /// The master's address and the open stream.
     stream: Option<(String, Box<EventStream<WireEvent>>)>,
-    opening: Option<BoxFuture<'static, Open>>,
+    opening: Option<BoxFuture<'static, OpenResult>>,
     /// Completes when the connected master has been replaced as leader.
-    checking: Option<BoxFuture<'static, String>>,
+    successor: Option<BoxFuture<'static, String>>,
     /// Maximum calls per request, as reported by the connected master. 0 is treated as 1.
-    together: Arc<AtomicUsize>,
+    max_batch_calls: Arc<AtomicUsize>,
     calls: FuturesUnordered<BoxFuture<'static, Vec<(u64, CallAnswer)>>>,
     outbox: VecDeque<Event>,
     /// Whether the framework has dropped its handles or its event receiver. No more events or commands are exchanged.
     abandoned: bool,
-    ended: Option<Result<(), String>>,
+    result: Option<Result<(), String>>,
 }
 
 impl Driver {
@@ -78,15 +78,15 @@ impl Driver {
             link: Link { transport, detector, media_type, driver_token },
             commands,
             events,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             stream: None,
             opening: None,
-            checking: None,
-            together: Arc::default(),
+            successor: None,
+            max_batch_calls: Arc::default(),
             calls: FuturesUnordered::new(),
             outbox: VecDeque::new(),
             abandoned: false,
-            ended: None,
+            result: None,
         }
     }
 
@@ -94,8 +94,8 @@ impl Driver {
     /// master rejects it.
     pub async fn run(mut self) -> Result<(), DriverError> {
         self.handle(Input::Tick);
-        while self.ended.is_none() {
-            self.turn().await;
+        while self.result.is_none() {
+            self.step().await;
         }
         for event in std::mem::take(&mut self.outbox) {
             // The framework may have dropped its receiver.
@@ -103,23 +103,23 @@ impl Driver {
                 break;
             }
         }
-        self.ended.unwrap_or(Ok(())).map_err(DriverError)
+        self.result.unwrap_or(Ok(())).map_err(DriverError)
     }
 
-    async fn turn(&mut self) {
-        let is_listening = self.outbox.len() < OUTBOX_LIMIT;
+    async fn step(&mut self) {
+        let is_reading = self.outbox.len() < MAX_BUFFERED_EVENTS;
         let wants_commands = self.session.wants_commands();
-        let wake_at = self.session.wake_at_ms().map(|at_ms| self.begun + Duration::from_millis(at_ms));
+        let wake_at = self.session.wake_at_ms().map(|at_ms| self.started_at + Duration::from_millis(at_ms));
         tokio::select! {
             opened = poll_option(&mut self.opening) => {
                 self.opening = None;
                 self.on_opened(opened);
             }
-            leader = poll_option(&mut self.checking) => {
-                self.checking = None;
+            leader = poll_option(&mut self.successor) => {
+                self.successor = None;
                 self.handle(Input::StreamEnded { reason: format!("{leader} is the new leader") });
             }
-            event = next_event(self.stream.as_mut().map(|(_, stream)| &mut **stream)), if is_listening => {
+            event = next_event(self.stream.as_mut().map(|(_, stream)| &mut **stream)), if is_reading => {
                 let input = match event {
                     Ok(Some(event)) => Input::Event(Box::new(event)),
                     Ok(None) => Input::StreamEnded { reason: "the master closed the stream".to_owned() },
@@ -135,23 +135,25 @@ impl Driver {
                 None => self.abandon(),
             },
             () = self.events.closed(), if !self.abandoned => self.abandon(),
-            true = has_room(&self.events), if !self.outbox.is_empty() => self.hand_over(),
-            () = sleep_until(wake_at), if is_listening => self.handle(Input::Tick),
+            true = wait_for_capacity(&self.events), if !self.outbox.is_empty() => self.flush_events(),
+            () = sleep_until(wake_at), if is_reading => self.handle(Input::Tick),
         }
     }
 
-    fn on_opened(&mut self, opened: Open) {
+    fn on_opened(&mut self, opened: OpenResult) {
         match opened {
-            Open::Stream { address, stream_id, stream } => {
+            OpenResult::Stream { address, stream_id, stream } => {
                 self.link.detector.confirmed(&address);
                 info!(master = %address, "subscription opened");
-                self.together = Arc::default();
-                let (link, leader, together) = (self.link.clone(), address.clone(), self.together.clone());
-                self.checking = Some(async move { link.replaced(&leader, &together).await }.boxed());
+                self.max_batch_calls = Arc::default();
+                let (link, leader, max_batch_calls) =
+                    (self.link.clone(), address.clone(), self.max_batch_calls.clone());
+                self.successor =
+                    Some(async move { link.wait_for_successor(&leader, &max_batch_calls).await }.boxed());
                 self.stream = Some((address, stream));
                 self.handle(Input::Opened { stream_id });
             }
-            Open::Failed { reason, fatal } => {
+            OpenResult::Failed { reason, fatal } => {
                 debug!(%reason, "failed to subscribe");
                 self.handle(Input::OpenFailed { reason, fatal });
             }
@@ -168,27 +170,27 @@ impl Driver {
         self.handle(Input::Command(Command::Abandon));
     }
 
-    fn hand_over(&mut self) {
-        let was_full = self.outbox.len() >= OUTBOX_LIMIT;
+    fn flush_events(&mut self) {
+        let was_full = self.outbox.len() >= MAX_BUFFERED_EVENTS;
         while let Some(event) = self.outbox.pop_front() {
             if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
                 self.outbox.push_front(event);
                 break;
             }
         }
-        if was_full && self.outbox.len() < OUTBOX_LIMIT {
+        if was_full && self.outbox.len() < MAX_BUFFERED_EVENTS {
             let now_ms = self.now_ms();
-            self.session.was_not_listening(now_ms);
+            self.session.reset_heartbeat_timer(now_ms);
         }
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn handle(&mut self, input: Input) {
         let now_ms = self.now_ms();
-        self.session.take_together(self.together.load(Ordering::Relaxed));
+        self.session.set_max_batch_calls(self.max_batch_calls.load(Ordering::Relaxed));
         for action in self.session.handle(now_ms, input) {
             self.perform(action);
         }
@@ -201,7 +203,7 @@ impl Driver {
                 self.opening = Some(async move { link.open(&call).await }.boxed());
             }
             Action::Close => {
-                self.checking = None;
+                self.successor = None;
                 if let Some((address, _)) = self.stream.take() {
                     self.link.detector.failed(&address);
                 }
@@ -226,7 +228,7 @@ impl Driver {
                     self.outbox.push_back(event);
                 }
             }
-            Action::End(result) => self.ended = Some(result),
+            Action::End(result) => self.result = Some(result),
         }
     }
 }

@@ -15,29 +15,29 @@ pub struct Events {
     commands: mpsc::Sender<Command>,
     manual: bool,
     /// Pending acknowledgement of the update that the framework is processing.
-    taken: Option<Command>,
+    pending_ack: Option<Command>,
 }
 
 impl Events {
     pub(super) fn new(events: mpsc::Receiver<Event>, commands: mpsc::Sender<Command>, manual: bool) -> Self {
-        Events { events, commands, manual, taken: None }
+        Events { events, commands, manual, pending_ack: None }
     }
 
     /// Returns the next event, or `None` when the driver has stopped. Acknowledges the previously returned update, if
     /// any. Cancel safe.
     pub async fn next(&mut self) -> Option<Event> {
-        if self.taken.is_some() {
+        if self.pending_ack.is_some() {
             // Reserve first: dropping this future while it waits must not lose the acknowledgement.
             if let Ok(permit) = self.commands.reserve().await
-                && let Some(command) = self.taken.take()
+                && let Some(command) = self.pending_ack.take()
             {
                 permit.send(command);
             }
-            self.taken = None;
+            self.pending_ack = None;
         }
         let event = self.events.recv().await?;
         if let (Event::Update(status), false) = (&event, self.manual) {
-            self.taken = Command::acknowledge(status);
+            self.pending_ack = Command::acknowledge(status);
         }
         Some(event)
     }

@@ -13,31 +13,31 @@ use tracing::{debug, warn};
 use super::session::CallAnswer;
 use crate::event_stream::EventStream;
 use crate::master_detector::{MasterDetector, redirect_target};
-use crate::tepui::scheduler::Answer as Told;
+use crate::tepui::scheduler::Answer as BatchResponse;
 use crate::transport::{
-    Answer, DRIVER_TOKEN, Opened, Request, STREAM_ID, Transport, TransportError, shortened,
+    Answer, DRIVER_TOKEN, Opened, Request, STREAM_ID, Transport, TransportError, truncate_reason,
 };
 use crate::v1::scheduler::{Call, Event as WireEvent};
 
 /// Mesos' endpoint, for a single call.
 const PATH: &str = "/api/v1/scheduler";
 /// Tepui's endpoint for batched calls.
-const TOGETHER: &str = "/tepui/v1/scheduler";
+const BATCH_PATH: &str = "/tepui/v1/scheduler";
 /// A master that accepts SUBSCRIBE sends the response headers immediately.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The master responds to a call as soon as it has queued it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between leader checks at another master, jittered by 25%.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const REDIRECT_LIMIT: usize = 4;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_REDIRECTS: usize = 4;
 /// Maximum number of retries of a rate-limited call.
-const LIMITED_TRIES: u32 = 8;
+const MAX_RATE_LIMIT_RETRIES: u32 = 8;
 /// Delay before such a retry if the response has no `Retry-After`.
-const LIMITED_PAUSE: Duration = Duration::from_secs(1);
+const RATE_LIMIT_DELAY: Duration = Duration::from_secs(1);
 const TOO_MANY_REQUESTS: u16 = 429;
 
 /// Result of [`Link::open`].
-pub(super) enum Open {
+pub(super) enum OpenResult {
     Stream { address: String, stream_id: String, stream: Box<EventStream<WireEvent>> },
     Failed { reason: String, fatal: bool },
 }
@@ -61,55 +61,55 @@ impl Link {
     }
 
     /// Finds the leader and subscribes to it.
-    pub(super) async fn open(&self, call: &Call) -> Open {
+    pub(super) async fn open(&self, call: &Call) -> OpenResult {
         let request = self.request(PATH, wire::encode(self.media_type, call)).answer_within(OPEN_TIMEOUT);
-        let failed = |reason: String| Open::Failed { reason, fatal: false };
+        let failed = |reason: String| OpenResult::Failed { reason, fatal: false };
         let mut address = match self.detector.locate(&self.transport).await {
             Ok(address) => address,
             Err(error) => return failed(error.to_string()),
         };
-        for _ in 0..=REDIRECT_LIMIT {
-            let answer = match self.transport.open(&address, &request).await {
-                Ok(Opened::Stream(response)) => return self.opened(address, response),
-                Ok(Opened::Answer(answer)) => answer,
+        for _ in 0..=MAX_REDIRECTS {
+            let response = match self.transport.open(&address, &request).await {
+                Ok(Opened::Stream(body)) => return self.on_opened(address, body),
+                Ok(Opened::Answer(response)) => response,
                 Err(error) => {
                     self.detector.failed(&address);
                     return failed(error.to_string());
                 }
             };
-            match answer.location.as_deref().and_then(redirect_target) {
-                Some(leader) if answer.status == 307 => address = leader.to_owned(),
-                _ => return self.not_opened(&address, &answer),
+            match response.location.as_deref().and_then(redirect_target) {
+                Some(leader) if response.status == 307 => address = leader.to_owned(),
+                _ => return self.on_open_rejected(&address, &response),
             }
         }
         self.detector.failed(&address);
         failed("too many redirects between the masters".to_owned())
     }
 
-    fn opened(&self, address: String, response: reqwest::Response) -> Open {
+    fn on_opened(&self, address: String, response: reqwest::Response) -> OpenResult {
         let stream = Box::new(EventStream::new(response, self.media_type));
         match stream.header(STREAM_ID).map(str::to_owned) {
-            Some(stream_id) => Open::Stream { address, stream_id, stream },
+            Some(stream_id) => OpenResult::Stream { address, stream_id, stream },
             None => {
                 self.detector.failed(&address);
-                Open::Failed { reason: format!("{address} returned no stream ID"), fatal: false }
+                OpenResult::Failed { reason: format!("{address} returned no stream ID"), fatal: false }
             }
         }
     }
 
-    fn not_opened(&self, address: &str, answer: &Answer) -> Open {
+    fn on_open_rejected(&self, address: &str, response: &Answer) -> OpenResult {
         self.detector.failed(address);
-        let reason = format!("{address} answered {} {}", answer.status, answer.reason());
-        let fatal = matches!(answer.status, 400 | 401 | 403 | 406 | 415);
-        Open::Failed { reason: reason.trim_end().to_owned(), fatal }
+        let reason = format!("{address} answered {} {}", response.status, response.reason());
+        let fatal = matches!(response.status, 400 | 401 | 403 | 406 | 415);
+        OpenResult::Failed { reason: reason.trim_end().to_owned(), fatal }
     }
 
-    /// Waits until `leader` has been replaced, and returns its successor. Stores in `together` the maximum number of
+    /// Waits until `leader` has been replaced, and returns its successor. Stores in `max_batch_calls` the maximum number of
     /// calls per request, as soon as `leader` reports it.
-    pub(super) async fn replaced(&self, leader: &str, together: &AtomicUsize) -> String {
-        let asked = async {
+    pub(super) async fn wait_for_successor(&self, leader: &str, max_batch_calls: &AtomicUsize) -> String {
+        let polled = async {
             loop {
-                tokio::time::sleep(CHECK_INTERVAL.mul_f64(0.75 + rand::random::<f64>() / 2.0)).await;
+                tokio::time::sleep(LEADER_CHECK_INTERVAL.mul_f64(0.75 + rand::random::<f64>() / 2.0)).await;
                 if let Some(other) = self.detector.replaced(&self.transport, leader).await {
                     return other;
                 }
@@ -117,8 +117,8 @@ impl Link {
         };
         // A new leader announces itself immediately. Polling is the fallback for when that stream is unavailable.
         tokio::select! {
-            other = asked => other,
-            other = self.detector.succeeded(&self.transport, leader, Some(together)) => other,
+            other = polled => other,
+            other = self.detector.wait_for_successor(&self.transport, leader, Some(max_batch_calls)) => other,
         }
     }
 
@@ -129,20 +129,20 @@ impl Link {
         stream_id: &str,
         calls: Vec<(u64, Box<Call>)>,
     ) -> Vec<(u64, CallAnswer)> {
-        let answers = match calls.len() {
+        let results = match calls.len() {
             1 => None,
-            _ => self.together(address, stream_id, &calls).await,
+            _ => self.send_batch(address, stream_id, &calls).await,
         };
-        let answers = match answers {
-            Some(answers) => answers,
-            None => self.in_turn(address, stream_id, &calls).await,
+        let results = match results {
+            Some(results) => results,
+            None => self.send_sequentially(address, stream_id, &calls).await,
         };
-        calls.into_iter().map(|(token, _)| token).zip(answers).collect()
+        calls.into_iter().map(|(token, _)| token).zip(results).collect()
     }
 
     /// Sends all calls in one request. Returns `None` if the master does not accept the batch, in which case no call
     /// had an effect.
-    async fn together(
+    async fn send_batch(
         &self,
         address: &str,
         stream_id: &str,
@@ -150,41 +150,43 @@ impl Link {
     ) -> Option<Vec<CallAnswer>> {
         let record = |(_, call): &(u64, Box<Call>)| wire::encode_record::<Call>(self.media_type, call);
         let records: Vec<Bytes> = calls.iter().map(record).collect();
-        let mut answers = vec![CallAnswer::Accepted; calls.len()];
+        let mut results = vec![CallAnswer::Accepted; calls.len()];
         // Calls before `first` have their final outcome.
-        let (mut first, mut limited) = (0, 0);
+        let (mut first, mut retries) = (0, 0);
         loop {
             let body: Vec<u8> = records[first..].concat();
-            let request = self.request(TOGETHER, body.into()).header(STREAM_ID, stream_id);
-            let answer = match self.transport.send(address, &request.answer_within(CALL_TIMEOUT)).await {
-                Ok(answer) if first == 0 && matches!(answer.status, 404 | 405 | 413 | 501) => return None,
-                Ok(answer) => answer,
+            let request = self.request(BATCH_PATH, body.into()).header(STREAM_ID, stream_id);
+            let response = match self.transport.send(address, &request.answer_within(CALL_TIMEOUT)).await {
+                Ok(response) if first == 0 && matches!(response.status, 404 | 405 | 413 | 501) => {
+                    return None;
+                }
+                Ok(response) => response,
                 Err(error) => {
-                    answers[first..].fill(no_answer(&error));
-                    return Some(answers);
+                    results[first..].fill(classify_error(&error));
+                    return Some(results);
                 }
             };
-            let told = match answer.status {
-                200 => wire::decode::<Told>(self.media_type, &answer.body)
+            let batch = match response.status {
+                200 => wire::decode::<BatchResponse>(self.media_type, &response.body)
                     .map_err(|error| CallAnswer::Unknown { reason: error.to_string() }),
-                202 => Ok(Told::default()),
-                status => Err(meaning(status, answer.reason())),
+                202 => Ok(BatchResponse::default()),
+                status => Err(classify_status(status, response.reason())),
             };
-            let told = match told {
-                Ok(told) => told,
-                Err(all) => {
-                    answers[first..].fill(all);
-                    return Some(answers);
+            let batch = match batch {
+                Ok(batch) => batch,
+                Err(failure) => {
+                    results[first..].fill(failure);
+                    return Some(results);
                 }
             };
-            let mut early = None;
-            for outcome in told.outcomes {
-                let place = first.saturating_add(outcome.index() as usize);
+            let mut limited_at = None;
+            for outcome in batch.outcomes {
+                let index = first.saturating_add(outcome.index() as usize);
                 let status = u16::try_from(outcome.status()).unwrap_or_default();
-                let Some(answer) = answers.get_mut(place) else { continue };
-                let reason = shortened(outcome.reason());
+                let Some(response) = results.get_mut(index) else { continue };
+                let reason = truncate_reason(outcome.reason());
                 if status == TOO_MANY_REQUESTS {
-                    early.get_or_insert(place);
+                    limited_at.get_or_insert(index);
                 } else if (200..300).contains(&status) {
                     warn!(
                         address,
@@ -192,70 +194,75 @@ impl Link {
                         "the master accepted a call, but all or part of it has no effect"
                     );
                 }
-                *answer = meaning(status, reason);
+                *response = classify_status(status, reason);
             }
             // The master processed nothing from the first rate-limited call on.
-            let Some(early) = early else { return Some(answers) };
-            (first, limited) = go_on(first, limited, early);
-            if first == answers.len() {
-                return Some(answers);
+            let Some(limited_at) = limited_at else { return Some(results) };
+            (first, retries) = next_retry(first, retries, limited_at);
+            if first == results.len() {
+                return Some(results);
             }
-            answers[first..].fill(CallAnswer::Accepted);
-            pause(&answer).await;
+            results[first..].fill(CallAnswer::Accepted);
+            wait_retry_after(&response).await;
         }
     }
 
     /// Sends one request per call, in order.
-    async fn in_turn(&self, address: &str, stream_id: &str, calls: &[(u64, Box<Call>)]) -> Vec<CallAnswer> {
-        let mut answers = Vec::with_capacity(calls.len());
+    async fn send_sequentially(
+        &self,
+        address: &str,
+        stream_id: &str,
+        calls: &[(u64, Box<Call>)],
+    ) -> Vec<CallAnswer> {
+        let mut results = Vec::with_capacity(calls.len());
         for (_, call) in calls {
-            let answer = self.call(address, stream_id, call).await;
-            let goes_on = matches!(answer, CallAnswer::Accepted | CallAnswer::Refused { .. });
-            answers.push(answer);
-            if !goes_on {
+            let result = self.call(address, stream_id, call).await;
+            let can_continue = matches!(result, CallAnswer::Accepted | CallAnswer::Refused { .. });
+            results.push(result);
+            if !can_continue {
                 // The subscription will be dropped, and the remaining calls belong to it.
                 let reason = "an earlier call failed".to_owned();
-                answers.resize(calls.len(), CallAnswer::NotSent { reason });
+                results.resize(calls.len(), CallAnswer::NotSent { reason });
                 break;
             }
         }
-        answers
+        results
     }
 
     async fn call(&self, address: &str, stream_id: &str, call: &Call) -> CallAnswer {
         let request = self.request(PATH, wire::encode(self.media_type, call));
         let request = request.header(STREAM_ID, stream_id).answer_within(CALL_TIMEOUT);
-        let mut limited = 0;
+        let mut retries = 0;
         loop {
             match self.transport.send(address, &request).await {
-                Ok(answer) if answer.status == TOO_MANY_REQUESTS && limited < LIMITED_TRIES => {
-                    limited += 1;
-                    pause(&answer).await;
+                Ok(response) if response.status == TOO_MANY_REQUESTS && retries < MAX_RATE_LIMIT_RETRIES => {
+                    retries += 1;
+                    wait_retry_after(&response).await;
                 }
-                Ok(answer) => return meaning(answer.status, answer.reason()),
-                Err(error) => return no_answer(&error),
+                Ok(response) => return classify_status(response.status, response.reason()),
+                Err(error) => return classify_error(&error),
             }
         }
     }
 }
 
-/// Given that the call at `early` was rate limited, returns the index of the first call to resend and its retry count.
+/// Given that the call at `limited_at` was rate limited, returns the index of the first call to resend and its retry count.
 /// A call that has exhausted its retries stays rejected; the calls after it were not processed and are resent.
-fn go_on(first: usize, limited: u32, early: usize) -> (usize, u32) {
-    let limited = if early == first { limited + 1 } else { 1 };
-    if limited > LIMITED_TRIES { (early + 1, 0) } else { (early, limited) }
+fn next_retry(first: usize, retries: u32, limited_at: usize) -> (usize, u32) {
+    let retries = if limited_at == first { retries + 1 } else { 1 };
+    if retries > MAX_RATE_LIMIT_RETRIES { (limited_at + 1, 0) } else { (limited_at, retries) }
 }
 
 /// Waits for the `Retry-After` of a rate-limited response.
-async fn pause(answer: &Answer) {
-    let pause = answer.retry_after.unwrap_or(LIMITED_PAUSE);
-    debug!(reason = answer.reason(), ?pause, "rate limited, retrying");
+async fn wait_retry_after(response: &Answer) {
+    let delay = response.retry_after.unwrap_or(RATE_LIMIT_DELAY);
+    debug!(reason = response.reason(), ?delay, "rate limited, retrying");
     // Jitter keeps calls that were limited together from being retried together.
-    tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>() / 4.0)).await;
+    tokio::time::sleep(delay.mul_f64(1.0 + rand::random::<f64>() / 4.0)).await;
 }
 
 /// Classifies the HTTP status of a call.
-fn meaning(status: u16, reason: String) -> CallAnswer {
+fn classify_status(status: u16, reason: String) -> CallAnswer {
     match status {
         200..=299 => CallAnswer::Accepted,
         300..=399 => CallAnswer::NotLeading,
@@ -264,7 +271,7 @@ fn meaning(status: u16, reason: String) -> CallAnswer {
     }
 }
 
-fn no_answer(error: &TransportError) -> CallAnswer {
+fn classify_error(error: &TransportError) -> CallAnswer {
     let reason = error.to_string();
     match error {
         TransportError::NotSent { .. } => CallAnswer::NotSent { reason },
@@ -279,11 +286,11 @@ mod tests {
     #[test]
     fn a_call_that_exhausts_its_rate_limit_retries_does_not_fail_the_others() {
         let mut next = (0, 0);
-        for tries in 1..=LIMITED_TRIES {
-            next = go_on(next.0, next.1, 0);
+        for tries in 1..=MAX_RATE_LIMIT_RETRIES {
+            next = next_retry(next.0, next.1, 0);
             assert_eq!(next, (0, tries));
         }
-        assert_eq!(go_on(next.0, next.1, 0), (1, 0), "the second call has its own retries");
-        assert_eq!(go_on(next.0, next.1, 2), (2, 1), "the calls before it were accepted");
+        assert_eq!(next_retry(next.0, next.1, 0), (1, 0), "the second call has its own retries");
+        assert_eq!(next_retry(next.0, next.1, 2), (2, 1), "the calls before it were accepted");
     }
 }

@@ -23,11 +23,11 @@ use crate::v1::executor::event::Type;
 use crate::v1::executor::{Call, Event as WireEvent, call};
 
 /// Maximum number of unacknowledged updates, and of queued calls, before the executor has to wait.
-const LIMIT: usize = 4096;
+const MAX_PENDING: usize = 4096;
 /// How long a stopping driver waits for acknowledgements from a connected agent.
-const LINGER_MS: u64 = 5_000;
+const STOP_TIMEOUT_MS: u64 = 5_000;
 /// Initial backoff between attempts to subscribe.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A command from the executor.
 #[derive(Debug)]
@@ -45,16 +45,16 @@ pub(super) enum Input {
     OpenFailed { reason: String },
     Event(Box<WireEvent>),
     StreamEnded { reason: String },
-    Answered { epoch: u64, answer: Answer },
+    CallCompleted { epoch: u64, outcome: CallOutcome },
     Command(Command),
 }
 
 /// Outcome of a call.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum CallOutcome {
     Accepted,
     /// Rejected: the call had no effect, and a retry would have none.
-    Refused {
+    Rejected {
         status: u16,
         reason: String,
     },
@@ -79,7 +79,7 @@ pub(super) enum Action {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Link {
+enum LinkState {
     /// Backing off until this time.
     Waiting(u64),
     Opening,
@@ -93,11 +93,11 @@ pub(super) struct Session {
     framework_id: String,
     executor_id: String,
     checkpoint: bool,
-    recovery_ms: u64,
+    recovery_timeout_ms: u64,
     backoff: Backoff,
-    link: Link,
+    link: LinkState,
     /// Time since which there has been no subscription.
-    away_since_ms: Option<u64>,
+    disconnected_at_ms: Option<u64>,
     was_subscribed: bool,
     /// Stream counter, used to ignore responses to calls made on an earlier stream.
     epoch: u64,
@@ -117,12 +117,12 @@ impl Session {
             framework_id: environment.framework_id.clone(),
             executor_id: environment.executor_id.clone(),
             checkpoint: environment.checkpoint,
-            recovery_ms: u64::try_from(recovery_ms).unwrap_or(u64::MAX),
+            recovery_timeout_ms: u64::try_from(recovery_ms).unwrap_or(u64::MAX),
             // By default a restarted agent waits only as long as this maximum, so a backoff of the full length could
             // miss it.
-            backoff: Backoff::new(BACKOFF_MIN, environment.subscription_backoff_max / 4),
-            link: Link::Waiting(0),
-            away_since_ms: Some(0),
+            backoff: Backoff::new(INITIAL_BACKOFF, environment.subscription_backoff_max / 4),
+            link: LinkState::Waiting(0),
+            disconnected_at_ms: Some(0),
             was_subscribed: false,
             epoch: 0,
             tasks: BTreeMap::new(),
@@ -136,26 +136,26 @@ impl Session {
 
     /// Returns whether there is room for another command. Otherwise the executor waits.
     pub(super) fn wants_commands(&self) -> bool {
-        self.updates.len() < LIMIT && self.queue.len() < LIMIT
+        self.updates.len() < MAX_PENDING && self.queue.len() < MAX_PENDING
     }
 
     /// Returns the time of the next tick, in milliseconds.
     pub(super) fn wake_at_ms(&self) -> Option<u64> {
         let attempt = match self.link {
-            Link::Waiting(at_ms) => Some(at_ms),
+            LinkState::Waiting(at_ms) => Some(at_ms),
             _ => None,
         };
-        [attempt, self.given_up_at_ms(), self.lingers_until_ms()].into_iter().flatten().min()
+        [attempt, self.recovery_deadline_ms(), self.stop_deadline_ms()].into_iter().flatten().min()
     }
 
     /// Returns the deadline of a stopping driver. There is none while the agent is disconnected: only this executor
     /// knows how its last tasks terminated, so it waits as if they were still running.
-    fn lingers_until_ms(&self) -> Option<u64> {
-        self.stop_by_ms.filter(|_| self.link == Link::Subscribed || !self.was_subscribed)
+    fn stop_deadline_ms(&self) -> Option<u64> {
+        self.stop_by_ms.filter(|_| self.link == LinkState::Subscribed || !self.was_subscribed)
     }
 
-    fn given_up_at_ms(&self) -> Option<u64> {
-        self.away_since_ms.map(|since_ms| since_ms.saturating_add(self.recovery_ms))
+    fn recovery_deadline_ms(&self) -> Option<u64> {
+        self.disconnected_at_ms.map(|since_ms| since_ms.saturating_add(self.recovery_timeout_ms))
     }
 
     /// Handles one input. `random` in `[0, 1)` jitters the backoff.
@@ -166,42 +166,42 @@ impl Session {
         }
         match input {
             Input::Tick => {}
-            Input::Opened => self.link = Link::Open,
-            Input::OpenFailed { reason } => self.wait(now_ms, random, &reason, &mut actions),
-            Input::StreamEnded { reason } => self.lost(now_ms, random, reason, &mut actions),
+            Input::Opened => self.link = LinkState::Open,
+            Input::OpenFailed { reason } => self.back_off(now_ms, random, &reason, &mut actions),
+            Input::StreamEnded { reason } => self.on_connection_lost(now_ms, random, reason, &mut actions),
             Input::Event(event) => self.on_event(now_ms, *event, &mut actions),
-            Input::Answered { epoch, answer } if epoch == self.epoch => {
-                self.on_answer(now_ms, random, answer, &mut actions);
+            Input::CallCompleted { epoch, outcome } if epoch == self.epoch => {
+                self.on_outcome(now_ms, random, outcome, &mut actions);
             }
-            Input::Answered { .. } => {}
+            Input::CallCompleted { .. } => {}
             Input::Command(command) => self.on_command(now_ms, command),
         }
-        self.go_on(now_ms, &mut actions);
+        self.advance(now_ms, &mut actions);
         actions
     }
 
-    fn go_on(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
+    fn advance(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         if self.ended {
             return;
         }
         if self.stop_by_ms.is_some() {
             let is_done = self.updates.is_empty() && self.queue.is_empty();
-            if is_done || self.lingers_until_ms().is_some_and(|until_ms| now_ms >= until_ms) {
+            if is_done || self.stop_deadline_ms().is_some_and(|until_ms| now_ms >= until_ms) {
                 self.end(Ok(()), actions);
                 return;
             }
         }
-        if self.given_up_at_ms().is_some_and(|at_ms| now_ms >= at_ms) {
+        if self.recovery_deadline_ms().is_some_and(|at_ms| now_ms >= at_ms) {
             actions.push(Action::Deliver(Event::Shutdown));
             self.end(Err("the agent did not come back within the recovery timeout".to_owned()), actions);
             return;
         }
         match self.link {
-            Link::Waiting(at_ms) if now_ms >= at_ms => {
-                self.link = Link::Opening;
+            LinkState::Waiting(at_ms) if now_ms >= at_ms => {
+                self.link = LinkState::Opening;
                 actions.push(Action::Open(Box::new(self.subscribe())));
             }
-            Link::Subscribed if !self.sending => {
+            LinkState::Subscribed if !self.sending => {
                 if let Some(call) = self.queue.front() {
                     self.sending = true;
                     actions.push(Action::Send { epoch: self.epoch, call: Box::new(call.clone()) });
@@ -241,17 +241,17 @@ impl Session {
                 status.executor_id = Some(v1::ExecutorId { value: Some(self.executor_id.clone()) });
                 self.updates.push_back((*status).clone());
                 // While backing off, the update needs no call: the next SUBSCRIBE includes it.
-                if !matches!(self.link, Link::Waiting(_)) {
+                if !matches!(self.link, LinkState::Waiting(_)) {
                     let update = call::Update { status: Some(*status) };
                     self.queue.push_back(Call { update: Some(update), ..self.call(call::Type::Update) });
                 }
             }
-            Command::Message(data) if self.link == Link::Subscribed => {
+            Command::Message(data) if self.link == LinkState::Subscribed => {
                 let message = call::Message { data: Some(data) };
                 self.queue.push_back(Call { message: Some(message), ..self.call(call::Type::Message) });
             }
             Command::Message(_) => {}
-            Command::Stop => _ = self.stop_by_ms.get_or_insert(now_ms.saturating_add(LINGER_MS)),
+            Command::Stop => _ = self.stop_by_ms.get_or_insert(now_ms.saturating_add(STOP_TIMEOUT_MS)),
         }
     }
 
@@ -259,23 +259,23 @@ impl Session {
         let kind = event.r#type();
         match (kind, event) {
             (Type::Subscribed, WireEvent { subscribed: Some(info), .. }) => {
-                self.link = Link::Subscribed;
-                self.away_since_ms = None;
+                self.link = LinkState::Subscribed;
+                self.disconnected_at_ms = None;
                 self.backoff.reset();
-                self.stop_by_ms = self.stop_by_ms.map(|_| now_ms.saturating_add(LINGER_MS));
+                self.stop_by_ms = self.stop_by_ms.map(|_| now_ms.saturating_add(STOP_TIMEOUT_MS));
                 let again = std::mem::replace(&mut self.was_subscribed, true);
                 actions.push(Action::Deliver(Event::Subscribed { info: Box::new(info), again }));
             }
             (Type::Launch, WireEvent { launch: Some(launch), .. }) => {
                 if let Some(task) = launch.task
-                    && self.is_new(&task)
+                    && self.track_task(&task)
                 {
                     actions.push(Action::Deliver(Event::Launch(Box::new(task))));
                 }
             }
             (Type::LaunchGroup, WireEvent { launch_group: Some(launch), .. }) => {
                 let tasks = launch.task_group.map(|group| group.tasks).unwrap_or_default();
-                let new: Vec<_> = tasks.into_iter().filter(|task| self.is_new(task)).collect();
+                let new: Vec<_> = tasks.into_iter().filter(|task| self.track_task(task)).collect();
                 if !new.is_empty() {
                     actions.push(Action::Deliver(Event::LaunchGroup(new)));
                 }
@@ -304,38 +304,38 @@ impl Session {
     }
 
     /// Records a task. Returns false for a duplicate launch.
-    fn is_new(&mut self, task: &v1::TaskInfo) -> bool {
+    fn track_task(&mut self, task: &v1::TaskInfo) -> bool {
         let id = task.task_id.clone().unwrap_or_default();
         self.tasks.insert(id.value().to_owned(), task.clone()).is_none()
     }
 
-    fn on_answer(&mut self, now_ms: u64, random: f64, answer: Answer, actions: &mut Vec<Action>) {
+    fn on_outcome(&mut self, now_ms: u64, random: f64, outcome: CallOutcome, actions: &mut Vec<Action>) {
         self.sending = false;
-        match answer {
-            Answer::Accepted => drop(self.queue.pop_front()),
-            Answer::Refused { status, reason } => {
+        match outcome {
+            CallOutcome::Accepted => drop(self.queue.pop_front()),
+            CallOutcome::Rejected { status, reason } => {
                 let update = self.queue.pop_front().and_then(|call| call.update);
-                if let Some(refused) = update.and_then(|update| update.status) {
-                    self.updates.retain(|update| update.uuid != refused.uuid);
-                    let task_id = refused.task_id;
+                if let Some(rejected) = update.and_then(|update| update.status) {
+                    self.updates.retain(|update| update.uuid != rejected.uuid);
+                    let task_id = rejected.task_id;
                     actions.push(Action::Deliver(Event::Refused { task_id, status, reason }));
                 }
             }
-            Answer::Failed { reason } => self.lost(now_ms, random, reason, actions),
+            CallOutcome::Failed { reason } => self.on_connection_lost(now_ms, random, reason, actions),
         }
     }
 
-    fn lost(&mut self, now_ms: u64, random: f64, reason: String, actions: &mut Vec<Action>) {
-        let was_subscribed = self.link == Link::Subscribed;
+    fn on_connection_lost(&mut self, now_ms: u64, random: f64, reason: String, actions: &mut Vec<Action>) {
+        let was_subscribed = self.link == LinkState::Subscribed;
         actions.push(Action::Close);
-        self.wait(now_ms, random, &reason, actions);
+        self.back_off(now_ms, random, &reason, actions);
         if was_subscribed && !self.ended {
-            self.away_since_ms = Some(now_ms);
+            self.disconnected_at_ms = Some(now_ms);
             actions.push(Action::Deliver(Event::Disconnected { reason }));
         }
     }
 
-    fn wait(&mut self, now_ms: u64, random: f64, reason: &str, actions: &mut Vec<Action>) {
+    fn back_off(&mut self, now_ms: u64, random: f64, reason: &str, actions: &mut Vec<Action>) {
         self.epoch += 1;
         self.queue.clear();
         self.sending = false;
@@ -344,8 +344,8 @@ impl Session {
             self.end(Err(format!("lost the agent, and checkpointing is disabled: {reason}")), actions);
             return;
         }
-        let pause_ms = u64::try_from(self.backoff.next(random).as_millis()).unwrap_or(u64::MAX);
-        self.link = Link::Waiting(now_ms.saturating_add(pause_ms));
+        let delay_ms = u64::try_from(self.backoff.next(random).as_millis()).unwrap_or(u64::MAX);
+        self.link = LinkState::Waiting(now_ms.saturating_add(delay_ms));
     }
 }
 

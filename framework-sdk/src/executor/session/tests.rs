@@ -78,7 +78,7 @@ fn sent(actions: &[Action]) -> (u64, u8) {
 }
 
 fn accepted(epoch: u64) -> Input {
-    Input::Answered { epoch, answer: Answer::Accepted }
+    Input::CallCompleted { epoch, outcome: CallOutcome::Accepted }
 }
 
 fn running() -> Session {
@@ -139,8 +139,8 @@ fn a_subscription_includes_tasks_without_an_acknowledged_update() {
 fn a_rejected_update_is_reported_and_not_retried() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
-    let answer = Answer::Refused { status: 400, reason: "no".to_owned() };
-    let actions = session.handle(2, 0.5, Input::Answered { epoch, answer });
+    let outcome = CallOutcome::Rejected { status: 400, reason: "no".to_owned() };
+    let actions = session.handle(2, 0.5, Input::CallCompleted { epoch, outcome });
     assert!(matches!(&actions[..], [Action::Deliver(Event::Refused { status: 400, .. })]), "{actions:?}");
     session.handle(3, 0.5, Input::StreamEnded { reason: String::new() });
     assert_eq!(opened(&session.handle(50, 0.5, Input::Tick)).1, Vec::<u8>::new());
@@ -150,8 +150,8 @@ fn a_rejected_update_is_reported_and_not_retried() {
 fn an_update_with_unknown_outcome_is_resent_with_a_new_subscription() {
     let mut session = running();
     let (epoch, _) = sent(&session.handle(1, 0.5, update("t", 1)));
-    let answer = Answer::Failed { reason: "503".to_owned() };
-    let actions = session.handle(2, 0.5, Input::Answered { epoch, answer });
+    let outcome = CallOutcome::Failed { reason: "503".to_owned() };
+    let actions = session.handle(2, 0.5, Input::CallCompleted { epoch, outcome });
     assert_eq!(actions[0], Action::Close);
     assert_eq!(opened(&session.handle(50, 0.5, Input::Tick)).1, [1]);
 }
@@ -195,8 +195,8 @@ fn it_stops_when_all_updates_are_acknowledged_or_on_timeout() {
     let mut session = running();
     session.handle(1, 0.5, update("t", 1));
     session.handle(2, 0.5, Input::Command(Command::Stop));
-    assert_eq!(session.wake_at_ms(), Some(2 + LINGER_MS));
-    assert_eq!(session.handle(2 + LINGER_MS, 0.5, Input::Tick), [Action::End(Ok(()))]);
+    assert_eq!(session.wake_at_ms(), Some(2 + STOP_TIMEOUT_MS));
+    assert_eq!(session.handle(2 + STOP_TIMEOUT_MS, 0.5, Input::Tick), [Action::End(Ok(()))]);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn kills_carry_their_grace_and_commands_wait_when_too_much_is_unacknowledged() {
     let actions = session.handle(1, 0.5, event(Type::Kill, |event| event.kill = Some(kill)));
     let [Action::Deliver(Event::Kill { grace, .. })] = &actions[..] else { panic!("{actions:?}") };
     assert_eq!(*grace, Some(Duration::from_secs(7)));
-    for _ in 0..LIMIT {
+    for _ in 0..MAX_PENDING {
         assert!(session.wants_commands());
         session.handle(2, 0.5, update("t", 9));
     }
@@ -225,14 +225,14 @@ fn final_updates_wait_for_a_disconnected_agent() {
         session.handle(0, 0.5, Input::StreamEnded { reason: String::new() });
         session.handle(0, 0.5, update("t", 1));
         session.handle(0, 0.5, Input::Command(Command::Stop));
-        assert_eq!(opened(&session.handle(LINGER_MS, 0.5, Input::Tick)).1, [1]);
+        assert_eq!(opened(&session.handle(STOP_TIMEOUT_MS, 0.5, Input::Tick)).1, [1]);
         assert_eq!(session.wake_at_ms(), Some(10_000), "the recovery timeout");
         session
     };
     let mut session = stopped();
     session.handle(9_000, 0.5, Input::Opened);
     session.handle(9_000, 0.5, subscribed());
-    assert_eq!(session.wake_at_ms(), Some(9_000 + LINGER_MS));
+    assert_eq!(session.wake_at_ms(), Some(9_000 + STOP_TIMEOUT_MS));
     assert_eq!(session.handle(9_001, 0.5, acknowledged("t", 1)), [Action::End(Ok(()))]);
 
     let actions = stopped().handle(10_000, 0.5, Input::Tick);

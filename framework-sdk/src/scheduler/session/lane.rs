@@ -15,40 +15,40 @@ use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
 
 /// Maximum concurrent acknowledgement requests. All but the first are sent only when their batch is full.
-const ACKNOWLEDGING_LIMIT: usize = 32;
+const MAX_ACK_REQUESTS: usize = 32;
 /// Maximum protobuf size of a batch. A larger call is sent alone.
-const TOGETHER_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of queued calls before the framework has to wait.
-pub(super) const QUEUE_LIMIT: usize = 1024;
+pub(super) const MAX_QUEUED_CALLS: usize = 1024;
 
 /// A call in flight.
 #[derive(Debug, Clone)]
-pub(super) struct Flight {
+pub(super) struct InFlightCall {
     pub(super) kind: Type,
     pub(super) launched: Vec<(v1::TaskId, Option<v1::AgentId>)>,
     pub(super) task_ids: Vec<v1::TaskId>,
     /// The call itself, if it is idempotent and may be retried.
-    pub(super) again: Option<Box<Call>>,
+    pub(super) retry: Option<Box<Call>>,
     /// The subscription that it belongs to.
     pub(super) subscription: u64,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lane {
+pub(super) struct CallQueue {
     /// Maximum calls per request. 0 is treated as 1.
-    pub(super) together: usize,
+    pub(super) max_batch_calls: usize,
     queue: VecDeque<Box<Call>>,
     acknowledgements: VecDeque<Box<Call>>,
-    flights: BTreeMap<u64, Flight>,
+    in_flight: BTreeMap<u64, InFlightCall>,
     /// Token of the last call of the ordered request in flight.
-    busy: Option<u64>,
+    ordered_request: Option<u64>,
     /// Token of the last call of each acknowledgement request in flight.
-    acknowledging: BTreeSet<u64>,
+    ack_requests: BTreeSet<u64>,
     next_token: u64,
 }
 
 /// Returns whether a call type is idempotent.
-fn may_repeat(kind: Type) -> bool {
+fn is_idempotent(kind: Type) -> bool {
     matches!(
         kind,
         Type::Kill | Type::Reconcile | Type::Revive | Type::Suppress | Type::Teardown | Type::Shutdown
@@ -57,7 +57,7 @@ fn may_repeat(kind: Type) -> bool {
 
 /// Returns whether a call must be sent in a request of its own, because it is slow or changes the meaning of other
 /// calls.
-fn travels_alone(call: &Call) -> bool {
+fn needs_own_request(call: &Call) -> bool {
     matches!(kind_of(call), Type::Subscribe | Type::UpdateFramework | Type::Teardown | Type::Unknown)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn kind_of(call: &Call) -> Type {
     call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown)
 }
 
-impl Lane {
+impl CallQueue {
     pub(super) fn push(&mut self, call: Box<Call>) {
         if kind_of(&call) == Type::Acknowledge {
             self.acknowledgements.push_back(call);
@@ -79,101 +79,102 @@ impl Lane {
     }
 
     /// Puts calls at the front of the queue, in the given order.
-    pub(super) fn push_first(&mut self, calls: impl DoubleEndedIterator<Item = Box<Call>>) {
+    pub(super) fn push_front(&mut self, calls: impl DoubleEndedIterator<Item = Box<Call>>) {
         calls.rev().for_each(|call| self.queue.push_front(call));
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.queue.len() >= QUEUE_LIMIT || self.acknowledgements.len() >= QUEUE_LIMIT
+        self.queue.len() >= MAX_QUEUED_CALLS || self.acknowledgements.len() >= MAX_QUEUED_CALLS
     }
 
     /// Returns whether any call is queued or in flight.
     pub(super) fn is_busy(&self) -> bool {
-        !self.flights.is_empty() || !self.queue.is_empty() || !self.acknowledgements.is_empty()
+        !self.in_flight.is_empty() || !self.queue.is_empty() || !self.acknowledgements.is_empty()
     }
 
     /// Returns the calls of the next request to send on `subscription`, with their tokens.
     pub(super) fn next(&mut self, subscription: u64) -> Option<Vec<(u64, Box<Call>)>> {
-        let together = self.together.max(1);
+        let max_calls = self.max_batch_calls.max(1);
         let waiting = self.acknowledgements.len();
-        let limit = if waiting >= together { ACKNOWLEDGING_LIMIT } else { 1 };
-        let acknowledges = waiting > 0 && self.acknowledging.len() < limit;
+        let limit = if waiting >= max_calls { MAX_ACK_REQUESTS } else { 1 };
+        let acknowledges = waiting > 0 && self.ack_requests.len() < limit;
         let calls: VecDeque<Box<Call>> = if acknowledges {
-            self.acknowledgements.drain(..waiting.min(together)).collect()
-        } else if self.busy.is_none() {
-            let count = self.next_in_order(together);
+            self.acknowledgements.drain(..waiting.min(max_calls)).collect()
+        } else if self.ordered_request.is_none() {
+            let count = self.next_batch_len(max_calls);
             self.queue.drain(..count).collect()
         } else {
             return None;
         };
-        let calls: Vec<_> = calls.into_iter().map(|call| (self.depart(&call, subscription), call)).collect();
+        let calls: Vec<_> =
+            calls.into_iter().map(|call| (self.mark_in_flight(&call, subscription), call)).collect();
         let last = calls.last()?.0;
         if acknowledges {
-            self.acknowledging.insert(last);
+            self.ack_requests.insert(last);
         } else {
-            self.busy = Some(last);
+            self.ordered_request = Some(last);
         }
         Some(calls)
     }
 
     /// Returns how many calls at the front of the queue fit into one request.
-    fn next_in_order(&self, together: usize) -> usize {
-        let alone = self.queue.front().is_some_and(|first| travels_alone(first));
-        if alone || together == 1 || self.queue.len() < 2 {
+    fn next_batch_len(&self, max_calls: usize) -> usize {
+        let alone = self.queue.front().is_some_and(|first| needs_own_request(first));
+        if alone || max_calls == 1 || self.queue.len() < 2 {
             return self.queue.len().min(1);
         }
         let mut bytes = 0;
-        let fitting = self.queue.iter().take(together).take_while(|call| {
+        let fitting = self.queue.iter().take(max_calls).take_while(|call| {
             bytes += length::<Call>(call);
-            bytes <= TOGETHER_BYTES && !travels_alone(call)
+            bytes <= MAX_BATCH_BYTES && !needs_own_request(call)
         });
         fitting.count().max(1)
     }
 
     /// Records a call as in flight and returns its token.
-    fn depart(&mut self, call: &Call, subscription: u64) -> u64 {
+    fn mark_in_flight(&mut self, call: &Call, subscription: u64) -> u64 {
         let token = self.next_token;
         self.next_token += 1;
         let kind = kind_of(call);
-        let flight = Flight {
+        let in_flight = InFlightCall {
             kind,
-            launched: calls::launched(call),
-            task_ids: calls::concerned(call),
-            again: may_repeat(kind).then(|| Box::new(call.clone())),
+            launched: calls::launched_tasks(call),
+            task_ids: calls::affected_tasks(call),
+            retry: is_idempotent(kind).then(|| Box::new(call.clone())),
             subscription,
         };
-        self.flights.insert(token, flight);
+        self.in_flight.insert(token, in_flight);
         token
     }
 
     /// Removes a completed call and returns its record.
-    pub(super) fn answered(&mut self, token: u64) -> Option<Flight> {
-        let flight = self.flights.remove(&token)?;
-        if self.busy == Some(token) {
-            self.busy = None;
+    pub(super) fn complete(&mut self, token: u64) -> Option<InFlightCall> {
+        let in_flight = self.in_flight.remove(&token)?;
+        if self.ordered_request == Some(token) {
+            self.ordered_request = None;
         }
-        self.acknowledging.remove(&token);
-        Some(flight)
+        self.ack_requests.remove(&token);
+        Some(in_flight)
     }
 
     /// Handles the loss of the subscription: drops the calls that are invalid on a new one, and returns the failures to
     /// report to the framework. Calls in flight no longer block the queue, because the master rejects them if they
     /// arrive late.
-    pub(super) fn lost(&mut self, reason: &str) -> Vec<CallFailed> {
-        self.busy = None;
-        self.acknowledging.clear();
+    pub(super) fn on_disconnected(&mut self, reason: &str) -> Vec<CallFailed> {
+        self.ordered_request = None;
+        self.ack_requests.clear();
         // Agents retry their updates, which triggers these acknowledgements again.
         self.acknowledgements.clear();
         let mut failed = Vec::new();
         self.queue.retain(|call| {
             let kind = kind_of(call);
-            if may_repeat(kind) {
+            if is_idempotent(kind) {
                 return true;
             }
             if kind != Type::Decline {
                 failed.push(CallFailed {
                     call: kind,
-                    task_ids: calls::concerned(call),
+                    task_ids: calls::affected_tasks(call),
                     outcome: Outcome::NotSent { reason: reason.to_owned() },
                 });
             }

@@ -8,9 +8,9 @@ use rand::{Rng, SeedableRng};
 use super::super::calls;
 use super::super::event::{CallFailed, Event, Outcome};
 use super::input::{Action, Command, Input, SessionConfig};
-use super::lane::{Lane, kind_of};
-use super::roles::Roles;
-use super::tasks::{Tasks, Verdict};
+use super::lane::{CallQueue, kind_of};
+use super::roles::SuppressedRoles;
+use super::tasks::{TaskTracker, UpdateAction};
 use crate::backoff::Backoff;
 use crate::v1;
 use crate::v1::scheduler::call::Type;
@@ -20,7 +20,7 @@ use crate::v1::scheduler::{Call, Event as WireEvent};
 /// Mesos' default heartbeat interval, for masters that do not report theirs.
 const DEFAULT_HEARTBEAT_MS: u64 = 15_000;
 /// A subscription that lasted this long resets the backoff.
-const SETTLED_MS: u64 = 1_000;
+const BACKOFF_RESET_MS: u64 = 1_000;
 
 /// State machine of a framework's subscription.
 #[derive(Debug)]
@@ -28,17 +28,17 @@ pub struct Session {
     config: SessionConfig,
     pub(super) phase: Phase,
     backoff: Backoff,
-    random: SmallRng,
-    pub(super) roles: Roles,
-    pub(super) tasks: Tasks,
-    pub(super) lane: Lane,
+    rng: SmallRng,
+    pub(super) roles: SuppressedRoles,
+    pub(super) tasks: TaskTracker,
+    pub(super) queue: CallQueue,
     /// Subscription counter, used to recognize responses to calls of earlier subscriptions.
     pub(super) subscription: u64,
     pub(super) tearing_down: bool,
     abandoned: bool,
     /// Whether the framework had an ID before this process started, so that the master may know tasks that this session
     /// does not.
-    inherits: bool,
+    is_failover: bool,
     reconcile_wait_ms: u64,
 }
 
@@ -48,7 +48,7 @@ pub(super) enum Phase {
         until_ms: u64,
     },
     Opening,
-    Greeting {
+    AwaitingSubscribed {
         stream_id: String,
         until_ms: u64,
     },
@@ -56,8 +56,8 @@ pub(super) enum Phase {
         stream_id: String,
         since_ms: u64,
         interval_ms: u64,
-        heard_at_ms: u64,
-        ask_at_ms: Option<u64>,
+        last_event_ms: u64,
+        reconcile_at_ms: Option<u64>,
     },
     Ended,
 }
@@ -69,14 +69,14 @@ impl Session {
         Session {
             phase: Phase::Waiting { until_ms: 0 },
             backoff: Backoff::new(milliseconds(config.retry_initial_ms), milliseconds(config.retry_max_ms)),
-            random: SmallRng::seed_from_u64(seed),
-            roles: Roles::new(&config.framework, &config.suppressed_roles),
-            tasks: Tasks::default(),
-            lane: Lane::default(),
+            rng: SmallRng::seed_from_u64(seed),
+            roles: SuppressedRoles::new(&config.framework, &config.suppressed_roles),
+            tasks: TaskTracker::default(),
+            queue: CallQueue::default(),
             subscription: 0,
             tearing_down: false,
             abandoned: false,
-            inherits: config.framework.id.as_ref().is_some_and(|id| !id.value().is_empty()),
+            is_failover: config.framework.id.as_ref().is_some_and(|id| !id.value().is_empty()),
             reconcile_wait_ms: config.reconcile_initial_ms,
             config,
         }
@@ -91,18 +91,18 @@ impl Session {
         match input {
             Input::Tick => {}
             Input::Opened { stream_id } => self.on_opened(now_ms, stream_id),
-            Input::OpenFailed { reason, fatal: true } => self.refused(reason, &mut actions),
+            Input::OpenFailed { reason, fatal: true } => self.on_rejected(reason, &mut actions),
             Input::OpenFailed { reason, fatal: false } | Input::StreamEnded { reason } => {
-                self.lost(now_ms, &reason, &mut actions);
+                self.on_disconnected(now_ms, &reason, &mut actions);
             }
             Input::Event(event) => self.on_event(now_ms, *event, &mut actions),
-            Input::Answered { answers } => self.on_answered(now_ms, answers, &mut actions),
+            Input::Answered { answers } => self.on_outcomes(now_ms, answers, &mut actions),
             Input::Command(command) => self.on_command(command, &mut actions),
         }
-        self.on_time(now_ms, &mut actions);
-        self.send_what_may_go(&mut actions);
+        self.on_timers(now_ms, &mut actions);
+        self.send_queued(&mut actions);
         let is_subscribed = matches!(self.phase, Phase::Subscribed { .. });
-        if self.abandoned && !self.tearing_down && !(is_subscribed && self.lane.is_busy()) {
+        if self.abandoned && !self.tearing_down && !(is_subscribed && self.queue.is_busy()) {
             self.end(Ok(()), &mut actions);
         }
         actions
@@ -111,10 +111,13 @@ impl Session {
     /// Returns the latest time at which the next [`Input::Tick`] is due.
     pub fn wake_at_ms(&self) -> Option<u64> {
         match &self.phase {
-            Phase::Waiting { until_ms } | Phase::Greeting { until_ms, .. } => Some(*until_ms),
-            Phase::Subscribed { interval_ms, heard_at_ms, ask_at_ms, .. } => {
-                let silent_at_ms = heard_at_ms.saturating_add(self.silence_ms(*interval_ms));
-                Some(ask_at_ms.map_or(silent_at_ms, |ask_at_ms| ask_at_ms.min(silent_at_ms)))
+            Phase::Waiting { until_ms } | Phase::AwaitingSubscribed { until_ms, .. } => Some(*until_ms),
+            Phase::Subscribed { interval_ms, last_event_ms, reconcile_at_ms, .. } => {
+                let timeout_at_ms = last_event_ms.saturating_add(self.heartbeat_timeout_ms(*interval_ms));
+                Some(
+                    reconcile_at_ms
+                        .map_or(timeout_at_ms, |reconcile_at_ms| reconcile_at_ms.min(timeout_at_ms)),
+                )
             }
             Phase::Opening | Phase::Ended => None,
         }
@@ -122,12 +125,12 @@ impl Session {
 
     /// Returns whether there is room for another command. Otherwise the framework has to wait.
     pub fn wants_commands(&self) -> bool {
-        !self.lane.is_full()
+        !self.queue.is_full()
     }
 
     /// Sets the maximum number of calls per request. 0 and 1 disable batching, as Apache Mesos requires.
-    pub fn take_together(&mut self, calls: usize) {
-        self.lane.together = calls;
+    pub fn set_max_batch_calls(&mut self, calls: usize) {
+        self.queue.max_batch_calls = calls;
     }
 
     /// Returns whether the framework has requested its teardown.
@@ -136,34 +139,34 @@ impl Session {
     }
 
     /// Resets the heartbeat timer after the driver deliberately paused reading the stream.
-    pub fn was_not_listening(&mut self, now_ms: u64) {
-        if let Phase::Subscribed { heard_at_ms, .. } = &mut self.phase {
-            *heard_at_ms = now_ms;
+    pub fn reset_heartbeat_timer(&mut self, now_ms: u64) {
+        if let Phase::Subscribed { last_event_ms, .. } = &mut self.phase {
+            *last_event_ms = now_ms;
         }
     }
 
-    fn silence_ms(&self, interval_ms: u64) -> u64 {
+    fn heartbeat_timeout_ms(&self, interval_ms: u64) -> u64 {
         interval_ms.saturating_mul(u64::from(self.config.missed_heartbeats))
     }
 
-    fn on_time(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
+    fn on_timers(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         match &mut self.phase {
             Phase::Waiting { until_ms } if *until_ms <= now_ms => {
                 self.phase = Phase::Opening;
                 let call = calls::subscribe(self.config.framework.clone(), self.roles.suppressed());
                 actions.push(Action::Open { call: Box::new(call) });
             }
-            Phase::Greeting { until_ms, .. } if *until_ms <= now_ms => {
-                self.lost(now_ms, "timed out waiting for SUBSCRIBED", actions);
+            Phase::AwaitingSubscribed { until_ms, .. } if *until_ms <= now_ms => {
+                self.on_disconnected(now_ms, "timed out waiting for SUBSCRIBED", actions);
             }
-            Phase::Subscribed { interval_ms, heard_at_ms, .. } => {
-                let silent_at_ms = heard_at_ms
+            Phase::Subscribed { interval_ms, last_event_ms, .. } => {
+                let timeout_at_ms = last_event_ms
                     .saturating_add(interval_ms.saturating_mul(u64::from(self.config.missed_heartbeats)));
-                if silent_at_ms <= now_ms {
-                    let reason = format!("no heartbeat for {} ms", now_ms - *heard_at_ms);
-                    self.lost(now_ms, &reason, actions);
+                if timeout_at_ms <= now_ms {
+                    let reason = format!("no heartbeat for {} ms", now_ms - *last_event_ms);
+                    self.on_disconnected(now_ms, &reason, actions);
                 } else {
-                    self.ask_again(now_ms);
+                    self.retry_reconciliation(now_ms);
                 }
             }
             _ => {}
@@ -171,31 +174,31 @@ impl Session {
     }
 
     /// Retries reconciliation. A master sends no update for a task whose agent has not re-registered yet.
-    fn ask_again(&mut self, now_ms: u64) {
-        let Phase::Subscribed { ask_at_ms, .. } = &mut self.phase else { return };
-        if ask_at_ms.is_none_or(|ask_at_ms| ask_at_ms > now_ms) {
+    fn retry_reconciliation(&mut self, now_ms: u64) {
+        let Phase::Subscribed { reconcile_at_ms, .. } = &mut self.phase else { return };
+        if reconcile_at_ms.is_none_or(|reconcile_at_ms| reconcile_at_ms > now_ms) {
             return;
         }
-        if self.tasks.has_unanswered() {
-            if !self.tasks.is_in_a_round() {
+        if self.tasks.is_reconciling() {
+            if !self.tasks.is_mid_round() {
                 self.reconcile_wait_ms = (self.reconcile_wait_ms * 2).min(self.config.reconcile_max_ms);
             }
-            let questions = self.tasks.questions();
-            *ask_at_ms = self.tasks.ask_at_ms(now_ms, self.reconcile_wait_ms);
-            self.lane.push_first(questions.into_iter().map(Box::new));
+            let reconciles = self.tasks.next_reconcile_calls();
+            *reconcile_at_ms = self.tasks.next_reconcile_ms(now_ms, self.reconcile_wait_ms);
+            self.queue.push_front(reconciles.into_iter().map(Box::new));
         } else {
-            *ask_at_ms = None;
+            *reconcile_at_ms = None;
         }
     }
 
     fn on_opened(&mut self, now_ms: u64, stream_id: String) {
         let until_ms = now_ms.saturating_add(self.config.greeting_ms);
-        self.phase = Phase::Greeting { stream_id, until_ms };
+        self.phase = Phase::AwaitingSubscribed { stream_id, until_ms };
     }
 
     fn on_event(&mut self, now_ms: u64, event: WireEvent, actions: &mut Vec<Action>) {
-        if let Phase::Subscribed { heard_at_ms, .. } = &mut self.phase {
-            *heard_at_ms = now_ms;
+        if let Phase::Subscribed { last_event_ms, .. } = &mut self.phase {
+            *last_event_ms = now_ms;
         }
         let kind = event.r#type.and_then(|kind| EventType::try_from(kind).ok()).unwrap_or(EventType::Unknown);
         let deliver = match kind {
@@ -204,7 +207,7 @@ impl Session {
             }
             EventType::Error => {
                 let message = event.error.and_then(|error| error.message);
-                return self.refused(message.unwrap_or_else(|| "no reason given".to_owned()), actions);
+                return self.on_rejected(message.unwrap_or_else(|| "no reason given".to_owned()), actions);
             }
             EventType::Update => {
                 return self.on_update(event.update.and_then(|update| update.status), actions);
@@ -236,7 +239,7 @@ impl Session {
         subscribed: v1::scheduler::event::Subscribed,
         actions: &mut Vec<Action>,
     ) {
-        let Phase::Greeting { stream_id, .. } = &self.phase else { return };
+        let Phase::AwaitingSubscribed { stream_id, .. } = &self.phase else { return };
         let interval_ms = match subscribed.heartbeat_interval_seconds {
             Some(seconds) if seconds.is_finite() && seconds > 0.0 => (seconds * 1000.0) as u64,
             _ => DEFAULT_HEARTBEAT_MS,
@@ -244,18 +247,23 @@ impl Session {
         let framework_id = subscribed.framework_id.unwrap_or_default();
         self.config.framework.id = Some(framework_id.clone());
         self.reconcile_wait_ms = self.config.reconcile_initial_ms;
-        self.tasks.ask_about_all();
-        let mut questions = self.tasks.questions();
-        if self.subscription == 0 && self.inherits {
-            questions.push(calls::reconcile(Vec::new()));
+        self.tasks.reconcile_all();
+        let mut reconciles = self.tasks.next_reconcile_calls();
+        if self.subscription == 0 && self.is_failover {
+            reconciles.push(calls::reconcile(Vec::new()));
         }
-        let ask_at_ms = self.tasks.ask_at_ms(now_ms, self.reconcile_wait_ms);
-        self.lane.push_first(questions.into_iter().map(Box::new));
+        let reconcile_at_ms = self.tasks.next_reconcile_ms(now_ms, self.reconcile_wait_ms);
+        self.queue.push_front(reconciles.into_iter().map(Box::new));
         let again = self.subscription > 0;
         self.subscription += 1;
         let stream_id = stream_id.clone();
-        self.phase =
-            Phase::Subscribed { stream_id, since_ms: now_ms, interval_ms, heard_at_ms: now_ms, ask_at_ms };
+        self.phase = Phase::Subscribed {
+            stream_id,
+            since_ms: now_ms,
+            interval_ms,
+            last_event_ms: now_ms,
+            reconcile_at_ms,
+        };
         let master = subscribed.master_info.map(Box::new);
         actions.push(Action::Deliver(Event::Subscribed { framework_id, master, again }));
     }
@@ -263,9 +271,9 @@ impl Session {
     fn on_update(&mut self, status: Option<v1::TaskStatus>, actions: &mut Vec<Action>) {
         let Some(status) = status else { return };
         match self.tasks.on_update(&status) {
-            Verdict::Deliver => actions.push(Action::Deliver(Event::Update(Box::new(status)))),
-            Verdict::AcknowledgeAgain(command) => self.on_command(command, actions),
-            Verdict::Drop => {}
+            UpdateAction::Deliver => actions.push(Action::Deliver(Event::Update(Box::new(status)))),
+            UpdateAction::AcknowledgeAgain(command) => self.on_command(command, actions),
+            UpdateAction::Drop => {}
         }
     }
 
@@ -274,10 +282,10 @@ impl Session {
             Command::Stop => self.end(Ok(()), actions),
             Command::Abandon => self.abandoned = true,
             Command::Acknowledge { agent_id, task_id, uuid } => {
-                self.tasks.taken(&uuid);
+                self.tasks.acknowledged(&uuid);
                 // Without a subscription the acknowledgement is dropped. It is sent when the agent retries the update.
                 if matches!(self.phase, Phase::Subscribed { .. }) {
-                    self.lane.push(Box::new(calls::acknowledge(agent_id, task_id, uuid)));
+                    self.queue.push(Box::new(calls::acknowledge(agent_id, task_id, uuid)));
                 }
             }
             Command::Call(call) => self.on_call(call, actions),
@@ -294,10 +302,10 @@ impl Session {
                 // The framework's implicit reconciliation cancels ours, but does not cover tasks that the master does
                 // not know. So send the rest of our round now.
                 let for_all = call.reconcile.as_ref().is_none_or(|reconcile| reconcile.tasks.is_empty());
-                while for_all && is_subscribed && self.tasks.is_in_a_round() {
-                    self.lane.push_first(self.tasks.questions().into_iter().map(Box::new));
+                while for_all && is_subscribed && self.tasks.is_mid_round() {
+                    self.queue.push_front(self.tasks.next_reconcile_calls().into_iter().map(Box::new));
                 }
-                self.tasks.framework_asks(&call);
+                self.tasks.on_framework_reconcile(&call);
             }
             Type::Teardown => {
                 self.tearing_down = true;
@@ -305,22 +313,22 @@ impl Session {
                     return self.end(Ok(()), actions);
                 }
             }
-            Type::Accept if is_subscribed => self.tasks.launching(&calls::launched(&call)),
+            Type::Accept if is_subscribed => self.tasks.track_launches(&calls::launched_tasks(&call)),
             // The offers that this call refers to became invalid with the last subscription.
             Type::Accept | Type::Message | Type::Unknown if !is_subscribed => {
                 let outcome = Outcome::NotSent { reason: "not subscribed".to_owned() };
-                let failed = CallFailed { call: kind, task_ids: calls::concerned(&call), outcome };
+                let failed = CallFailed { call: kind, task_ids: calls::affected_tasks(&call), outcome };
                 return actions.push(Action::Deliver(Event::CallFailed(failed)));
             }
             Type::Decline if !is_subscribed => return,
             _ => {}
         }
-        self.lane.push(call);
+        self.queue.push(call);
     }
 
-    pub(super) fn send_what_may_go(&mut self, actions: &mut Vec<Action>) {
+    pub(super) fn send_queued(&mut self, actions: &mut Vec<Action>) {
         let Phase::Subscribed { stream_id, .. } = &self.phase else { return };
-        while let Some(mut calls) = self.lane.next(self.subscription) {
+        while let Some(mut calls) = self.queue.next(self.subscription) {
             for (_, call) in &mut calls {
                 call.framework_id = self.config.framework.id.clone();
             }
@@ -329,30 +337,30 @@ impl Session {
     }
 
     /// Drops the subscription and schedules the next attempt.
-    pub(super) fn lost(&mut self, now_ms: u64, reason: &str, actions: &mut Vec<Action>) {
+    pub(super) fn on_disconnected(&mut self, now_ms: u64, reason: &str, actions: &mut Vec<Action>) {
         match &self.phase {
             Phase::Subscribed { since_ms, .. } => {
-                if now_ms.saturating_sub(*since_ms) >= SETTLED_MS {
+                if now_ms.saturating_sub(*since_ms) >= BACKOFF_RESET_MS {
                     self.backoff.reset();
                 }
                 actions.push(Action::Close);
-                for failed in self.lane.lost(reason) {
+                for failed in self.queue.on_disconnected(reason) {
                     let launched: Vec<_> = failed.task_ids.iter().map(|id| (id.clone(), None)).collect();
-                    self.tasks.not_launched(&launched);
+                    self.tasks.forget_launches(&launched);
                     actions.push(Action::Deliver(Event::CallFailed(failed)));
                 }
                 actions.push(Action::Deliver(Event::Disconnected { reason: reason.to_owned() }));
             }
-            Phase::Greeting { .. } => actions.push(Action::Close),
+            Phase::AwaitingSubscribed { .. } => actions.push(Action::Close),
             Phase::Opening => {}
             Phase::Waiting { .. } | Phase::Ended => return,
         }
-        let wait_ms = self.backoff.next(self.random.random()).as_millis();
+        let wait_ms = self.backoff.next(self.rng.random()).as_millis();
         let until_ms = now_ms.saturating_add(u64::try_from(wait_ms).unwrap_or(u64::MAX));
         self.phase = Phase::Waiting { until_ms };
     }
 
-    fn refused(&mut self, message: String, actions: &mut Vec<Action>) {
+    fn on_rejected(&mut self, message: String, actions: &mut Vec<Action>) {
         // After a teardown request, an error that the framework was removed means success.
         if self.tearing_down && self.subscription > 0 {
             return self.end(Ok(()), actions);
@@ -365,7 +373,7 @@ impl Session {
         if self.phase == Phase::Ended {
             return;
         }
-        if matches!(self.phase, Phase::Greeting { .. } | Phase::Subscribed { .. }) {
+        if matches!(self.phase, Phase::AwaitingSubscribed { .. } | Phase::Subscribed { .. }) {
             actions.push(Action::Close);
         }
         self.phase = Phase::Ended;

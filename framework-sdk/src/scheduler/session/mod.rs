@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!             Tick                Opened              SUBSCRIBED
-//!  Waiting ──────────▶ Opening ──────────▶ Greeting ──────────▶ Subscribed
+//!  Waiting ──────────▶ Opening ──────────▶ Awaiting ──────────▶ Subscribed
 //!     ▲                   │ failed             │ closed, timeout    │ closed, timeout, 307, 403,
 //!     └───────────────────┴────────────────────┴────────────────────┘ a call of unknown outcome
 //!

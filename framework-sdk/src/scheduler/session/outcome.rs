@@ -3,47 +3,47 @@
 
 use super::super::event::{CallFailed, Event, Outcome};
 use super::input::{Action, CallAnswer};
-use super::lane::Flight;
+use super::lane::InFlightCall;
 use super::machine::{Phase, Session};
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
 
 impl Session {
-    pub(super) fn on_answered(
+    pub(super) fn on_outcomes(
         &mut self,
         now_ms: u64,
-        answers: Vec<(u64, CallAnswer)>,
+        results: Vec<(u64, CallAnswer)>,
         actions: &mut Vec<Action>,
     ) {
-        let mut again = Vec::new();
-        for (token, answer) in answers {
-            again.extend(self.on_answer(now_ms, token, answer, actions));
+        let mut retries = Vec::new();
+        for (token, result) in results {
+            retries.extend(self.on_outcome(now_ms, token, result, actions));
         }
         // Retries keep their order and go before all queued calls.
-        self.lane.push_first(again.into_iter());
+        self.queue.push_front(retries.into_iter());
     }
 
     /// Handles one outcome. Returns the call if it is to be retried.
-    fn on_answer(
+    fn on_outcome(
         &mut self,
         now_ms: u64,
         token: u64,
-        answer: CallAnswer,
+        result: CallAnswer,
         actions: &mut Vec<Action>,
     ) -> Option<Box<Call>> {
-        let flight = self.lane.answered(token)?;
+        let sent = self.queue.complete(token)?;
         let is_current =
-            flight.subscription == self.subscription && matches!(self.phase, Phase::Subscribed { .. });
+            sent.subscription == self.subscription && matches!(self.phase, Phase::Subscribed { .. });
         // The subscription is dropped first, so that the framework gets `Disconnected` before `CallFailed`, and calls
         // that are requeued below are not discarded.
-        let (outcome, lost) = match answer {
+        let (outcome, lost) = match result {
             CallAnswer::Accepted => {
-                if flight.kind == Type::Teardown {
+                if sent.kind == Type::Teardown {
                     self.end(Ok(()), actions);
                 }
                 return None;
             }
-            CallAnswer::Refused { status: 400, .. } if flight.kind == Type::Teardown && is_current => {
+            CallAnswer::Refused { status: 400, .. } if sent.kind == Type::Teardown && is_current => {
                 // Unknown framework: it is already gone, which is what was requested.
                 self.end(Ok(()), actions);
                 return None;
@@ -60,34 +60,34 @@ impl Session {
             CallAnswer::Unknown { reason } => (Outcome::Unknown { reason: reason.clone() }, Some(reason)),
         };
         if let (Some(reason), true) = (lost, is_current) {
-            self.lost(now_ms, &reason, actions);
+            self.on_disconnected(now_ms, &reason, actions);
         }
-        self.on_failed(flight, is_current, outcome, actions)
+        self.on_failed(sent, is_current, outcome, actions)
     }
 
     fn on_failed(
         &mut self,
-        flight: Flight,
+        sent: InFlightCall,
         is_current: bool,
         outcome: Outcome,
         actions: &mut Vec<Action>,
     ) -> Option<Box<Call>> {
         // A late call is rejected for its stale stream ID regardless of its content, and 403 means "not subscribed".
         // Neither is a rejection of the call itself.
-        let is_refused = is_current && matches!(outcome, Outcome::Refused { status, .. } if status != 403);
-        match (flight.kind, flight.again) {
+        let is_rejected = is_current && matches!(outcome, Outcome::Refused { status, .. } if status != 403);
+        match (sent.kind, sent.retry) {
             // Agents retry their updates, and declined offers become invalid with the subscription anyway.
             (Type::Acknowledge | Type::Decline, _) => return None,
-            (_, Some(call)) if !is_refused => {
-                let is_overtaken = flight.subscription != self.subscription && self.roles.is_overtaken(&call);
-                return (!is_overtaken).then_some(call);
+            (_, Some(call)) if !is_rejected => {
+                let is_superseded = sent.subscription != self.subscription && self.roles.is_superseded(&call);
+                return (!is_superseded).then_some(call);
             }
             _ => {}
         }
         if !matches!(outcome, Outcome::Unknown { .. }) {
-            self.tasks.not_launched(&flight.launched);
+            self.tasks.forget_launches(&sent.launched);
         }
-        let failed = CallFailed { call: flight.kind, task_ids: flight.task_ids, outcome };
+        let failed = CallFailed { call: sent.kind, task_ids: sent.task_ids, outcome };
         actions.push(Action::Deliver(Event::CallFailed(failed)));
         None
     }

@@ -9,19 +9,19 @@ use crate::v1::scheduler::call::Type;
 
 /// The framework's roles and those that are suppressed.
 #[derive(Debug, Clone)]
-pub(super) struct Roles {
+pub(super) struct SuppressedRoles {
     all: BTreeSet<String>,
     suppressed: BTreeSet<String>,
 }
 
-impl Roles {
+impl SuppressedRoles {
     pub(super) fn new(framework: &v1::FrameworkInfo, suppressed: &[String]) -> Self {
         let all = if framework.roles.is_empty() {
             BTreeSet::from([framework.role.clone().unwrap_or_else(|| "*".to_owned())])
         } else {
             framework.roles.iter().cloned().collect()
         };
-        Roles { all, suppressed: suppressed.iter().cloned().collect() }
+        SuppressedRoles { all, suppressed: suppressed.iter().cloned().collect() }
     }
 
     /// Suppresses these roles, or all roles if the list is empty.
@@ -49,12 +49,12 @@ impl Roles {
     /// Returns whether retrying a call of an earlier subscription could only undo later calls. The current subscription
     /// already started with the roles that were suppressed at that time. REVIVE also clears decline filters, which is
     /// harmless as long as none of its roles is suppressed.
-    pub(super) fn is_overtaken(&self, call: &Call) -> bool {
+    pub(super) fn is_superseded(&self, call: &Call) -> bool {
         match kind_of(call) {
             Type::Suppress => true,
             Type::Revive => {
-                let named = call.revive.as_ref().map(|revive| revive.roles.as_slice()).unwrap_or_default();
-                self.suppressed.iter().any(|role| named.is_empty() || named.contains(role))
+                let revived = call.revive.as_ref().map(|revive| revive.roles.as_slice()).unwrap_or_default();
+                self.suppressed.iter().any(|role| revived.is_empty() || revived.contains(role))
             }
             _ => false,
         }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn an_empty_list_means_all_roles_and_unknown_roles_are_ignored() {
         let framework = v1::FrameworkInfo { roles: vec!["a".into(), "b".into()], ..Default::default() };
-        let mut roles = Roles::new(&framework, &[]);
+        let mut roles = SuppressedRoles::new(&framework, &[]);
         roles.suppress(&["b".into(), "z".into()]);
         assert_eq!(roles.suppressed(), ["b"]);
         roles.suppress(&[]);
@@ -83,17 +83,17 @@ mod tests {
     #[test]
     fn a_late_revive_does_not_undo_a_later_suppress() {
         let framework = v1::FrameworkInfo { roles: vec!["a".into(), "b".into()], ..Default::default() };
-        let mut roles = Roles::new(&framework, &[]);
-        assert!(!roles.is_overtaken(&calls::revive(Vec::new())));
+        let mut roles = SuppressedRoles::new(&framework, &[]);
+        assert!(!roles.is_superseded(&calls::revive(Vec::new())));
         roles.suppress(&["b".into()]);
-        assert!(!roles.is_overtaken(&calls::revive(vec!["a".into()])));
-        assert!(roles.is_overtaken(&calls::revive(vec!["b".into()])));
-        assert!(roles.is_overtaken(&calls::revive(Vec::new())));
+        assert!(!roles.is_superseded(&calls::revive(vec!["a".into()])));
+        assert!(roles.is_superseded(&calls::revive(vec!["b".into()])));
+        assert!(roles.is_superseded(&calls::revive(Vec::new())));
     }
 
     #[test]
     fn a_framework_without_roles_has_the_default_one() {
-        let mut roles = Roles::new(&v1::FrameworkInfo::default(), &[]);
+        let mut roles = SuppressedRoles::new(&v1::FrameworkInfo::default(), &[]);
         roles.suppress(&[]);
         assert_eq!(roles.suppressed(), ["*"]);
     }

@@ -20,10 +20,10 @@ fn session(framework_id: Option<&str>) -> Session {
 }
 
 fn wire(kind: EventType) -> Input {
-    Input::Event(Box::new(of(kind)))
+    Input::Event(Box::new(wire_event(kind)))
 }
 
-fn of(kind: EventType) -> WireEvent {
+fn wire_event(kind: EventType) -> WireEvent {
     WireEvent { r#type: Some(kind as i32), ..Default::default() }
 }
 
@@ -33,7 +33,7 @@ fn subscribed() -> Input {
         heartbeat_interval_seconds: Some(1.0),
         master_info: None,
     };
-    Input::Event(Box::new(WireEvent { subscribed: Some(subscribed), ..of(EventType::Subscribed) }))
+    Input::Event(Box::new(WireEvent { subscribed: Some(subscribed), ..wire_event(EventType::Subscribed) }))
 }
 
 fn status(task: &str, state: v1::TaskState, uuid: Option<&'static [u8]>) -> v1::TaskStatus {
@@ -48,10 +48,10 @@ fn status(task: &str, state: v1::TaskState, uuid: Option<&'static [u8]>) -> v1::
 
 fn update(status: v1::TaskStatus) -> Input {
     let update = event::Update { status: Some(status) };
-    Input::Event(Box::new(WireEvent { update: Some(update), ..of(EventType::Update) }))
+    Input::Event(Box::new(WireEvent { update: Some(update), ..wire_event(EventType::Update) }))
 }
 
-fn answer_to_question(task: &str, state: v1::TaskState) -> Input {
+fn reconciliation_update(task: &str, state: v1::TaskState) -> Input {
     let reason = Some(v1::task_status::Reason::Reconciliation as i32);
     update(v1::TaskStatus { reason, ..status(task, state, None) })
 }
@@ -100,8 +100,8 @@ fn delivered(actions: &[Action]) -> Vec<Event> {
     actions.iter().filter_map(delivered).collect()
 }
 
-fn answered(session: &mut Session, now_ms: u64, token: u64, answer: CallAnswer) -> Vec<Action> {
-    session.handle(now_ms, Input::Answered { answers: vec![(token, answer)] })
+fn complete_call(session: &mut Session, now_ms: u64, token: u64, result: CallAnswer) -> Vec<Action> {
+    session.handle(now_ms, Input::Answered { answers: vec![(token, result)] })
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn an_accept_of_unknown_outcome_is_reconciled_on_a_new_stream_and_never_retried(
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(10, launch("t")));
     assert_eq!(kinds(&calls), [Type::Accept]);
-    let actions = answered(&mut session, 20, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
+    let actions = complete_call(&mut session, 20, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
     assert_eq!(actions[0], Action::Close, "the lost call must be invalidated");
     let failed = CallFailed {
         call: Type::Accept,
@@ -176,9 +176,9 @@ fn an_accept_of_unknown_outcome_is_reconciled_on_a_new_stream_and_never_retried(
     assert_eq!(delivered(&actions)[1], Event::CallFailed(failed));
     let calls = subscribe(&mut session, 100);
     assert_eq!(kinds(&calls), [Type::Reconcile]);
-    let asked = &calls[0].1.reconcile.as_ref().unwrap().tasks;
-    assert_eq!(asked[0].task_id, Some(id("t")));
-    let actions = session.handle(110, answer_to_question("t", v1::TaskState::TaskLost));
+    let reconciled = &calls[0].1.reconcile.as_ref().unwrap().tasks;
+    assert_eq!(reconciled[0].task_id, Some(id("t")));
+    let actions = session.handle(110, reconciliation_update("t", v1::TaskState::TaskLost));
     assert_eq!(delivered(&actions).len(), 1, "the framework learns the task's state");
     assert_eq!(session.tasks.known(), [""; 0]);
 }
@@ -191,15 +191,15 @@ fn an_accept_without_effect_is_reported_and_its_tasks_are_forgotten() {
         (CallAnswer::NotLeading, true),
         (CallAnswer::NotSent { reason: "no".into() }, true),
     ];
-    for (answer, is_lost) in cases {
+    for (result, is_lost) in cases {
         let mut session = session(None);
         subscribe(&mut session, 0);
         let calls = sent(&session.handle(10, launch("t")));
-        let actions = answered(&mut session, 20, calls[0].0, answer.clone());
-        assert_eq!(actions.contains(&Action::Close), is_lost, "{answer:?}");
+        let actions = complete_call(&mut session, 20, calls[0].0, result.clone());
+        assert_eq!(actions.contains(&Action::Close), is_lost, "{result:?}");
         let last = delivered(&actions).pop();
-        assert!(matches!(last, Some(Event::CallFailed(_))), "{answer:?}: {actions:?}");
-        assert_eq!(session.tasks.known(), [""; 0], "{answer:?}");
+        assert!(matches!(last, Some(Event::CallFailed(_))), "{result:?}: {actions:?}");
+        assert_eq!(session.tasks.known(), [""; 0], "{result:?}");
     }
 }
 
@@ -219,20 +219,20 @@ fn calls_are_sequential_and_acknowledgements_are_sent_in_parallel() {
     assert_eq!(kinds(&first), [Type::Suppress]);
     assert_eq!(sent(&session.handle(2, command(calls::revive(Vec::new())))), []);
     session.handle(3, update(status("t", v1::TaskState::TaskRunning, Some(b"1"))));
-    let taken = Command::acknowledge(&status("t", v1::TaskState::TaskRunning, Some(b"1"))).unwrap();
-    assert_eq!(kinds(&sent(&session.handle(4, Input::Command(taken)))), [Type::Acknowledge]);
-    let next = sent(&answered(&mut session, 5, first[0].0, CallAnswer::Accepted));
+    let ack = Command::acknowledge(&status("t", v1::TaskState::TaskRunning, Some(b"1"))).unwrap();
+    assert_eq!(kinds(&sent(&session.handle(4, Input::Command(ack)))), [Type::Acknowledge]);
+    let next = sent(&complete_call(&mut session, 5, first[0].0, CallAnswer::Accepted));
     assert_eq!(kinds(&next), [Type::Revive]);
 }
 
 /// Completes all calls of a request with the same outcome.
-fn all_answered(
+fn complete_all(
     session: &mut Session,
     now_ms: u64,
     calls: &[(u64, Call)],
-    answer: &CallAnswer,
+    result: &CallAnswer,
 ) -> Vec<Action> {
-    let answers = calls.iter().map(|(token, _)| (*token, answer.clone())).collect();
+    let answers = calls.iter().map(|(token, _)| (*token, result.clone())).collect();
     session.handle(now_ms, Input::Answered { answers })
 }
 
@@ -245,7 +245,7 @@ fn acknowledgement(number: u8) -> Input {
 #[test]
 fn calls_queued_during_a_request_are_batched_into_the_next() {
     let mut session = session(None);
-    session.take_together(3);
+    session.set_max_batch_calls(3);
     subscribe(&mut session, 0);
     let first = sent(&session.handle(1, acknowledgement(0)));
     assert_eq!(kinds(&first), [Type::Acknowledge], "nothing is held back");
@@ -260,26 +260,26 @@ fn calls_queued_during_a_request_are_batched_into_the_next() {
     for call in [calls::suppress(Vec::new()), calls::revive(Vec::new()), calls::teardown()] {
         assert_eq!(session.handle(8, command(call)), []);
     }
-    let next = requests(&answered(&mut session, 9, kill[0].0, CallAnswer::Accepted));
+    let next = requests(&complete_call(&mut session, 9, kill[0].0, CallAnswer::Accepted));
     assert_eq!(next.len(), 1);
     assert_eq!(kinds(&next[0]), [Type::Suppress, Type::Revive], "TEARDOWN is not batched");
-    let last = all_answered(&mut session, 10, &next[0], &CallAnswer::Accepted);
+    let last = complete_all(&mut session, 10, &next[0], &CallAnswer::Accepted);
     assert_eq!(kinds(&sent(&last)), [Type::Teardown]);
 }
 
 #[test]
 fn a_lost_batch_is_retried_in_order() {
     let mut session = session(None);
-    session.take_together(64);
+    session.set_max_batch_calls(64);
     subscribe(&mut session, 0);
     let first = sent(&session.handle(1, command(calls::kill(id("a"), None, None))));
     session.handle(2, command(calls::suppress(Vec::new())));
     session.handle(3, launch("t"));
     session.handle(4, command(calls::revive(Vec::new())));
-    let together = sent(&answered(&mut session, 5, first[0].0, CallAnswer::Accepted));
-    assert_eq!(kinds(&together), [Type::Suppress, Type::Accept, Type::Revive]);
+    let batch = sent(&complete_call(&mut session, 5, first[0].0, CallAnswer::Accepted));
+    assert_eq!(kinds(&batch), [Type::Suppress, Type::Accept, Type::Revive]);
     session.handle(6, command(calls::kill(id("b"), None, None)));
-    let lost = all_answered(&mut session, 7, &together, &CallAnswer::Unknown { reason: "cut".into() });
+    let lost = complete_all(&mut session, 7, &batch, &CallAnswer::Unknown { reason: "cut".into() });
     let [Event::Disconnected { .. }, Event::CallFailed(failed)] = &delivered(&lost)[..] else {
         panic!("{lost:?}")
     };
@@ -291,21 +291,21 @@ fn a_lost_batch_is_retried_in_order() {
 #[test]
 fn calls_of_a_stale_subscription_are_retried_without_undoing_later_ones() {
     let mut session = session(None);
-    session.take_together(64);
+    session.set_max_batch_calls(64);
     subscribe(&mut session, 0);
     let first = sent(&session.handle(1, command(calls::kill(id("a"), None, None))));
     session.handle(2, command(calls::kill(id("b"), None, None)));
     session.handle(3, command(calls::suppress(Vec::new())));
     session.handle(4, command(calls::kill(id("c"), None, None)));
-    let late = sent(&answered(&mut session, 5, first[0].0, CallAnswer::Accepted));
+    let late = sent(&complete_call(&mut session, 5, first[0].0, CallAnswer::Accepted));
     assert_eq!(kinds(&late), [Type::Kill, Type::Suppress, Type::Kill]);
     session.handle(6, Input::StreamEnded { reason: String::new() });
     assert_eq!(subscribe(&mut session, 100), []);
     let revive = sent(&session.handle(101, command(calls::revive(Vec::new()))));
     assert_eq!(kinds(&revive), [Type::Revive]);
-    let refused = CallAnswer::Refused { status: 400, reason: "stream id 's0' is not that of it".into() };
-    assert_eq!(all_answered(&mut session, 102, &late, &refused), []);
-    let again = sent(&answered(&mut session, 103, revive[0].0, CallAnswer::Accepted));
+    let rejected = CallAnswer::Refused { status: 400, reason: "stream id 's0' is not that of it".into() };
+    assert_eq!(complete_all(&mut session, 102, &late, &rejected), []);
+    let again = sent(&complete_call(&mut session, 103, revive[0].0, CallAnswer::Accepted));
     let killed = |(_, call): &(u64, Call)| call.kill.as_ref()?.task_id.clone();
     assert_eq!(again.iter().map(killed).collect::<Vec<_>>(), [Some(id("b")), Some(id("c"))]);
 }
@@ -317,8 +317,8 @@ fn a_teardown_of_a_stale_subscription_is_retried() {
     let late = sent(&session.handle(1, command(calls::teardown())));
     session.handle(2, Input::StreamEnded { reason: String::new() });
     subscribe(&mut session, 100);
-    let refused = CallAnswer::Refused { status: 400, reason: "stream id 's0' is not that of it".into() };
-    let again = sent(&answered(&mut session, 101, late[0].0, refused));
+    let rejected = CallAnswer::Refused { status: 400, reason: "stream id 's0' is not that of it".into() };
+    let again = sent(&complete_call(&mut session, 101, late[0].0, rejected));
     assert_eq!(kinds(&again), [Type::Teardown]);
 }
 
@@ -328,13 +328,13 @@ fn a_kill_is_retried_after_a_leader_change_but_a_decline_is_not() {
     subscribe(&mut session, 0);
     let kill = sent(&session.handle(1, command(calls::kill(id("t"), None, None))));
     session.handle(2, command(calls::decline(Vec::new(), None)));
-    answered(&mut session, 3, kill[0].0, CallAnswer::Unknown { reason: "cut".into() });
+    complete_call(&mut session, 3, kill[0].0, CallAnswer::Unknown { reason: "cut".into() });
     session.handle(4, command(calls::kill(id("u"), None, None)));
     let calls = subscribe(&mut session, 100);
     assert_eq!(kinds(&calls), [Type::Kill]);
-    let calls = sent(&answered(&mut session, 101, calls[0].0, CallAnswer::Accepted));
+    let calls = sent(&complete_call(&mut session, 101, calls[0].0, CallAnswer::Accepted));
     assert_eq!(calls[0].1.kill.as_ref().unwrap().task_id, Some(id("u")));
-    assert_eq!(sent(&answered(&mut session, 102, calls[0].0, CallAnswer::Accepted)), []);
+    assert_eq!(sent(&complete_call(&mut session, 102, calls[0].0, CallAnswer::Accepted)), []);
 }
 
 #[test]
@@ -356,8 +356,8 @@ fn an_update_reaches_the_framework_once() {
     assert_eq!(delivered(&session.handle(1, update(running()))).len(), 1);
     assert_eq!(session.handle(2, update(running())), [], "the framework is still processing it");
     session.handle(3, Input::StreamEnded { reason: String::new() });
-    let taken = Command::acknowledge(&running()).unwrap();
-    assert_eq!(session.handle(4, Input::Command(taken)), [], "nothing is sent while disconnected");
+    let ack = Command::acknowledge(&running()).unwrap();
+    assert_eq!(session.handle(4, Input::Command(ack)), [], "nothing is sent while disconnected");
     subscribe(&mut session, 100);
     let again = session.handle(101, update(running()));
     assert_eq!(delivered(&again), []);
@@ -374,10 +374,10 @@ fn reconciliation_drops_unchanged_states_and_retries_until_every_task_is_reporte
     session.handle(2, Input::StreamEnded { reason: String::new() });
     let calls = subscribe(&mut session, 100);
     assert_eq!(calls[0].1.reconcile.as_ref().unwrap().tasks.len(), 3);
-    answered(&mut session, 100, calls[0].0, CallAnswer::Accepted);
-    let same = session.handle(101, answer_to_question("same", v1::TaskState::TaskRunning));
+    complete_call(&mut session, 100, calls[0].0, CallAnswer::Accepted);
+    let same = session.handle(101, reconciliation_update("same", v1::TaskState::TaskRunning));
     assert_eq!(delivered(&same), []);
-    let changed = session.handle(102, answer_to_question("changed", v1::TaskState::TaskFinished));
+    let changed = session.handle(102, reconciliation_update("changed", v1::TaskState::TaskFinished));
     assert_eq!(delivered(&changed).len(), 1);
     let mut now_ms = 102;
     let calls = loop {
@@ -388,13 +388,13 @@ fn reconciliation_drops_unchanged_states_and_retries_until_every_task_is_reporte
             break calls;
         }
     };
-    let asked = &calls[0].1.reconcile.as_ref().unwrap().tasks;
-    assert_eq!(asked.len(), 1);
-    assert_eq!(asked[0].task_id, Some(id("silent")));
+    let reconciled = &calls[0].1.reconcile.as_ref().unwrap().tasks;
+    assert_eq!(reconciled.len(), 1);
+    assert_eq!(reconciled[0].task_id, Some(id("silent")));
     let wanted = session.handle(now_ms, command(calls::reconcile(Vec::new())));
     assert_eq!(sent(&wanted), [], "one call at a time");
-    let heard = session.handle(now_ms, answer_to_question("silent", v1::TaskState::TaskRunning));
-    assert_eq!(delivered(&heard).len(), 1, "the framework requested this reconciliation");
+    let actions = session.handle(now_ms, reconciliation_update("silent", v1::TaskState::TaskRunning));
+    assert_eq!(delivered(&actions).len(), 1, "the framework requested this reconciliation");
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn an_error_is_final() {
     let mut session = session(None);
     subscribe(&mut session, 0);
     let error = Some(event::Error { message: Some("failed over".into()) });
-    let event = Input::Event(Box::new(WireEvent { error, ..of(EventType::Error) }));
+    let event = Input::Event(Box::new(WireEvent { error, ..wire_event(EventType::Error) }));
     let actions = session.handle(1, event);
     assert_eq!(delivered(&actions), [Event::Error("failed over".into())]);
     assert_eq!(actions.last(), Some(&Action::End(Err("failed over".into()))));
@@ -417,11 +417,11 @@ fn a_teardown_succeeds_even_if_its_response_is_lost() {
     assert!(!session.is_leaving());
     let calls = sent(&session.handle(1, command(calls::teardown())));
     assert!(session.is_leaving());
-    answered(&mut session, 2, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
+    complete_call(&mut session, 2, calls[0].0, CallAnswer::Unknown { reason: "cut".into() });
     session.handle(100, Input::Tick);
     session.handle(101, Input::Opened { stream_id: "s".into() });
     let error = Some(event::Error { message: Some("framework has been removed".into()) });
-    let event = Input::Event(Box::new(WireEvent { error, ..of(EventType::Error) }));
+    let event = Input::Event(Box::new(WireEvent { error, ..wire_event(EventType::Error) }));
     assert_eq!(session.handle(102, event).last(), Some(&Action::End(Ok(()))));
 }
 
@@ -431,7 +431,7 @@ fn an_abandoned_session_finishes_its_pending_calls() {
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(1, command(calls::kill(id("t"), None, None))));
     assert_eq!(session.handle(2, Input::Command(Command::Abandon)), []);
-    let actions = answered(&mut session, 3, calls[0].0, CallAnswer::Accepted);
+    let actions = complete_call(&mut session, 3, calls[0].0, CallAnswer::Accepted);
     assert_eq!(actions.last(), Some(&Action::End(Ok(()))));
 }
 
@@ -441,10 +441,10 @@ fn an_abandoned_teardown_is_retried_after_a_leader_change() {
     subscribe(&mut session, 0);
     let calls = sent(&session.handle(1, command(calls::teardown())));
     session.handle(2, Input::Command(Command::Abandon));
-    answered(&mut session, 3, calls[0].0, CallAnswer::NotLeading);
+    complete_call(&mut session, 3, calls[0].0, CallAnswer::NotLeading);
     let calls = subscribe(&mut session, 100);
     assert_eq!(kinds(&calls), [Type::Teardown]);
-    let actions = answered(&mut session, 101, calls[0].0, CallAnswer::Accepted);
+    let actions = complete_call(&mut session, 101, calls[0].0, CallAnswer::Accepted);
     assert_eq!(actions.last(), Some(&Action::End(Ok(()))));
 }
 
@@ -460,21 +460,21 @@ fn malformed_events_are_ignored() {
         let actions = session.handle(1, Input::Event(Box::new(event)));
         assert_eq!(actions, [], "{kind}");
     }
-    assert_eq!(answered(&mut session, 2, 99, CallAnswer::Accepted), []);
+    assert_eq!(complete_call(&mut session, 2, 99, CallAnswer::Accepted), []);
 }
 
 #[test]
 fn many_tasks_are_reconciled_in_parts_and_none_is_skipped() {
-    for (asks_too, expected) in [(false, [1_000, 1_000, 500, 0]), (true, [2_500, 0, 0, 0])] {
+    for (framework_reconciles, expected) in [(false, [1_000, 1_000, 500, 0]), (true, [2_500, 0, 0, 0])] {
         let mut session = session(None);
         subscribe(&mut session, 0);
         for number in 0..2_500 {
             session.handle(1, update(status(&format!("t{number}"), v1::TaskState::TaskRunning, None)));
         }
         session.handle(2, Input::StreamEnded { reason: "gone".into() });
-        let (mut asked, mut parts) = (std::collections::BTreeSet::new(), Vec::new());
+        let (mut reconciled, mut parts) = (std::collections::BTreeSet::new(), Vec::new());
         let mut calls = subscribe(&mut session, 100);
-        if asks_too {
+        if framework_reconciles {
             calls.extend(sent(&session.handle(100, command(calls::reconcile(Vec::new())))));
         }
         for now_ms in [100, 350, 600, 850] {
@@ -483,11 +483,11 @@ fn many_tasks_are_reconciled_in_parts_and_none_is_skipped() {
             while let Some((token, call)) = calls.pop() {
                 let tasks = call.reconcile.unwrap().tasks;
                 count += tasks.len();
-                asked.extend(tasks.into_iter().map(|task| task.task_id.unwrap().value));
-                calls.extend(sent(&answered(&mut session, now_ms, token, CallAnswer::Accepted)));
+                reconciled.extend(tasks.into_iter().map(|task| task.task_id.unwrap().value));
+                calls.extend(sent(&complete_call(&mut session, now_ms, token, CallAnswer::Accepted)));
             }
             parts.push(count);
         }
-        assert_eq!((parts, asked.len()), (expected.to_vec(), 2_500));
+        assert_eq!((parts, reconciled.len()), (expected.to_vec(), 2_500));
     }
 }

@@ -66,7 +66,8 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
     let sandbox = PathBuf::from(variable("MESOS_SANDBOX")?);
-    let client = Client::new(masters).context("create the master client")?.patience(Duration::from_secs(3));
+    let client =
+        Client::new(masters).context("create the master client")?.retry_timeout(Duration::from_secs(3));
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
     info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
     let locator = MastersLocator::new(client, &scope);

@@ -106,7 +106,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     let job = read_job(args, program)?;
     let (name, mut spec) = (&job.name, driver_spec(&job)?);
     let client =
-        || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.patience(LEADER_TIMEOUT));
+        || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.retry_timeout(LEADER_TIMEOUT));
     if let Some(dir) = &args.from {
         // --check does not contact the cluster.
         if !args.check {
