@@ -14,12 +14,12 @@ fn main() {
             println!("cargo::rerun-if-changed={path}");
         }
     }
-    let facts = [
+    let variables = [
         ("TEPUI_GIT_SHA", git(&["rev-parse", "HEAD"])),
         ("TEPUI_GIT_BRANCH", git(&["symbolic-ref", "--quiet", "HEAD"])),
         ("TEPUI_GIT_TAG", git(&["describe", "--exact-match", "--tags"])),
     ];
-    for (name, value) in facts {
+    for (name, value) in variables {
         if let Some(value) = value {
             println!("cargo::rustc-env={name}={value}");
         }

@@ -87,7 +87,7 @@ pub(crate) enum Command {
     Config(commands::config::ConfigArgs),
     /// Run the shim of one container (started by the agent).
     #[command(hide = true)]
-    Supervise(commands::supervise::SuperviseArgs),
+    Supervise(commands::supervise::ShimArgs),
     /// Run the default executor for task groups (started by the agent).
     #[command(hide = true)]
     Executor(commands::executor::ExecutorArgs),
@@ -164,13 +164,13 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         runtime.thread_keep_alive(Duration::from_millis(50));
     }
     let runtime = runtime.enable_all().build().context("start the async runtime")?;
-    let result = runtime.block_on(perform(cli.command, cli.config));
+    let result = runtime.block_on(run_command(cli.command, cli.config));
     // Blocking calls, such as a read of standard input, may never return.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }
 
-async fn perform(command: Command, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
+async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Result<ExitCode> {
     let verbosity = match &command {
         Command::Master(args) => args.log.start(SERVER_LOG)?,
         Command::Agent(args) => args.log.start(SERVER_LOG)?,

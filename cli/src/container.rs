@@ -17,14 +17,14 @@ use crate::commands::logs;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a just-launched task to get a container ID from its agent and report it to the masters.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MEDIA: MediaType = MediaType::Protobuf;
-const RECORDS: &str = "application/recordio";
-const RECORD_BYTES_MAX: usize = 1 << 20;
+const RECORDIO_MEDIA_TYPE: &str = "application/recordio";
+const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// A task's container and the agent that runs it.
 #[derive(Clone, Debug)]
-pub(crate) struct Container {
+pub(crate) struct ContainerClient {
     client: reqwest::Client,
     agent: String,
     pub(crate) id: v1::ContainerId,
@@ -32,36 +32,36 @@ pub(crate) struct Container {
     pub(crate) has_terminal: bool,
 }
 
-impl Container {
+impl ContainerClient {
     /// Finds the container of a task, or of a driver's latest generation.
     ///
     /// # Errors
     /// Fails if the task does not exist, has terminated, or does not start within ten seconds.
     pub(crate) async fn find(client: &Client, name: &str, framework: Option<&str>) -> anyhow::Result<Self> {
-        let task_id = logs::task_id(client, name, None).await?;
-        let until = Instant::now() + START_TIMEOUT;
+        let task_id = logs::resolve_task_id(client, name, None).await?;
+        let deadline = Instant::now() + START_TIMEOUT;
         let (task, id) = loop {
-            let task = logs::find(client, &task_id, framework).await?;
+            let task = logs::find_task(client, &task_id, framework).await?;
             let state = task.state();
             anyhow::ensure!(!state.is_terminal(), "task {task_id} is not running: {}", state.as_str_name());
             let status = task.statuses.iter().rev().find_map(|status| status.container_status.as_ref());
             if let Some(id) = status.and_then(|status| status.container_id.clone()) {
                 break (task, id);
             }
-            anyhow::ensure!(Instant::now() < until, "task {task_id} has not started yet");
-            tokio::time::sleep(LOOK_AGAIN).await;
+            anyhow::ensure!(Instant::now() < deadline, "task {task_id} has not started yet");
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let agent_id = task.agent_id.as_ref().map(|id| id.value()).unwrap_or_default();
         let agent = logs::agent_address(client, agent_id).await?;
         let has_terminal = task.container.as_ref().is_some_and(|container| container.tty_info.is_some());
-        Self::at(agent, id, has_terminal)
+        Self::new(agent, id, has_terminal)
     }
 
     /// Creates a client for container `id` on the agent at `host:port`.
     ///
     /// # Errors
     /// Fails if the HTTP client cannot be created.
-    pub(crate) fn at(agent: String, id: v1::ContainerId, has_terminal: bool) -> anyhow::Result<Self> {
+    pub(crate) fn new(agent: String, id: v1::ContainerId, has_terminal: bool) -> anyhow::Result<Self> {
         let client = reqwest::Client::builder()
             .tls_certs_only([])
             .no_proxy()
@@ -77,8 +77,8 @@ impl Container {
     /// Fails if the agent does not respond or rejects the call.
     pub(crate) async fn call(&self, call: &Call) -> anyhow::Result<Response> {
         let request = self.post(MEDIA.as_str()).header("accept", MEDIA.as_str());
-        let answer = self.send(request.body(wire::encode(MEDIA, call))).await?;
-        let body = answer.bytes().await.context("read the agent's response")?;
+        let response = self.send(request.body(wire::encode(MEDIA, call))).await?;
+        let body = response.bytes().await.context("read the agent's response")?;
         if body.is_empty() {
             return Ok(Response::default());
         }
@@ -89,19 +89,21 @@ impl Container {
     ///
     /// # Errors
     /// Fails if the agent does not respond or rejects the call.
-    pub(crate) async fn listen(&self, call: &Call) -> anyhow::Result<Said> {
-        let request =
-            self.post(MEDIA.as_str()).header("accept", RECORDS).header("message-accept", MEDIA.as_str());
-        let answer = self.send(request.body(wire::encode(MEDIA, call))).await?;
-        anyhow::ensure!(answer.status() == 200, "a container with this ID already exists");
-        Ok(Said { answer, decoder: Decoder::new(RECORD_BYTES_MAX) })
+    pub(crate) async fn open_output(&self, call: &Call) -> anyhow::Result<OutputStream> {
+        let request = self
+            .post(MEDIA.as_str())
+            .header("accept", RECORDIO_MEDIA_TYPE)
+            .header("message-accept", MEDIA.as_str());
+        let response = self.send(request.body(wire::encode(MEDIA, call))).await?;
+        anyhow::ensure!(response.status() == 200, "a container with this ID already exists");
+        Ok(OutputStream { response, decoder: Decoder::new(MAX_RECORD_BYTES) })
     }
 
     /// Streams input to a container until the input ends or the container terminates.
     ///
     /// # Errors
     /// Fails if the agent does not respond or rejects the call.
-    pub(crate) async fn tell(
+    pub(crate) async fn send_input(
         &self,
         id: &v1::ContainerId,
         input: impl Stream<Item = ProcessIo> + Send + 'static,
@@ -125,7 +127,7 @@ impl Container {
             ..Default::default()
         });
         let records = futures::stream::once(std::future::ready(first)).chain(rest).map(record);
-        let request = self.post(RECORDS).header("message-content-type", MEDIA.as_str());
+        let request = self.post(RECORDIO_MEDIA_TYPE).header("message-content-type", MEDIA.as_str());
         self.send(request.body(reqwest::Body::wrap_stream(records))).await.map(drop)
     }
 
@@ -134,24 +136,24 @@ impl Container {
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::Response> {
-        let answer =
+        let response =
             request.send().await.with_context(|| format!("send a request to agent {}", self.agent))?;
-        let status = answer.status();
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let reason = answer.text().await.unwrap_or_default();
+        let reason = response.text().await.unwrap_or_default();
         anyhow::bail!("agent {} returned {}: {}", self.agent, status.as_u16(), reason.trim())
     }
 }
 
 /// Output stream of a container.
-pub(crate) struct Said {
-    answer: reqwest::Response,
+pub(crate) struct OutputStream {
+    response: reqwest::Response,
     decoder: Decoder,
 }
 
-impl Said {
+impl OutputStream {
     /// Returns the next record, or `None` at the end of the stream.
     ///
     /// # Errors
@@ -161,8 +163,8 @@ impl Said {
             if let Some(record) = self.decoder.next_record().context("read a container output record")? {
                 return Ok(Some(wire::decode(MEDIA, &record).context("decode the container output")?));
             }
-            match self.answer.chunk().await.context("receive the container output")? {
-                Some(piece) => self.decoder.push(&piece),
+            match self.response.chunk().await.context("receive the container output")? {
+                Some(chunk) => self.decoder.push(&chunk),
                 None => return Ok(None),
             }
         }

@@ -27,7 +27,7 @@ pub(crate) const INTERRUPTED: u8 = 130;
 pub(crate) struct NoLeader(pub(crate) String);
 
 /// Prints an error and returns its exit code.
-pub(crate) fn conclude(error: &anyhow::Error) -> ExitCode {
+pub(crate) fn handle_error(error: &anyhow::Error) -> ExitCode {
     if is_closed_pipe(error) {
         return ExitCode::SUCCESS;
     }
@@ -43,11 +43,11 @@ pub(crate) fn conclude(error: &anyhow::Error) -> ExitCode {
 /// Prints an error with its causes to standard error.
 pub(crate) fn report(error: &anyhow::Error) {
     // A failure to write to standard error cannot be reported.
-    let _ = writeln!(io::stderr(), "error: {}", told(error));
+    let _ = writeln!(io::stderr(), "error: {}", format_error(error));
 }
 
 /// Formats an error and its causes without repeating any: many errors already include their cause in their message.
-fn told(error: &anyhow::Error) -> String {
+fn format_error(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -100,10 +100,10 @@ mod tests {
     #[test]
     fn an_unreachable_cluster_has_its_own_code() {
         let unreachable = OperatorError::Call(CallError::Unreachable("nobody".into()));
-        let refused = OperatorError::Call(CallError::Refused { status: 400, reason: String::new() });
+        let rejected = OperatorError::Call(CallError::Refused { status: 400, reason: String::new() });
         let wrap = |error: OperatorError| Err::<(), _>(error).context("get the tasks").unwrap_err();
         assert_eq!(code(&wrap(unreachable)), UNREACHABLE);
-        assert_eq!(code(&wrap(refused)), FAILED);
+        assert_eq!(code(&wrap(rejected)), FAILED);
         assert_eq!(code(&NoLeader("x".into()).into()), UNREACHABLE);
         assert_eq!(code(&anyhow::anyhow!("x")), FAILED);
     }
@@ -117,22 +117,22 @@ mod tests {
         }
         let busy = Listen { source: io::Error::other("Address already in use") };
         let error = anyhow::Error::from(busy).context("start the master");
-        assert_eq!(told(&error), "start the master: cannot listen: Address already in use");
-        assert_eq!(told(&anyhow::anyhow!("x").context("y").context("z")), "z: y: x");
+        assert_eq!(format_error(&error), "start the master: cannot listen: Address already in use");
+        assert_eq!(format_error(&anyhow::anyhow!("x").context("y").context("z")), "z: y: x");
     }
 
     #[test]
     fn a_401_error_names_the_credential_variables() {
-        let refused = |status| CallError::Refused { status, reason: String::new() };
-        let told_of = |error: anyhow::Error| told(&error.context("get the tasks"));
+        let rejected = |status| CallError::Refused { status, reason: String::new() };
+        let message_of = |error: anyhow::Error| format_error(&error.context("get the tasks"));
         for error in [
-            OperatorError::Call(refused(401)).into(),
-            refused(401).into(),
+            OperatorError::Call(rejected(401)).into(),
+            rejected(401).into(),
             DriverError("m:5050 answered 401".into()).into(),
         ] {
-            let text = told_of(error);
+            let text = message_of(error);
             assert!(text.contains("TEPUI_PRINCIPAL and TEPUI_SECRET"), "{text}");
         }
-        assert!(!told_of(OperatorError::Call(refused(403)).into()).contains("TEPUI"));
+        assert!(!message_of(OperatorError::Call(rejected(403)).into()).contains("TEPUI"));
     }
 }

@@ -38,22 +38,22 @@ pub(crate) const ORIGIN: Origin = Origin {
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|command| command == commands::supervise::NAME) {
-        return commands::supervise::supervise(arguments);
+        return commands::supervise::run_raw(arguments);
     }
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(settings::Refused::Usage(error)) => {
+        Err(settings::ParseError::Usage(error)) => {
             // `--help` and `--version` also arrive here and exit with 0. A closed pipe is ignored.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE));
         }
-        Err(settings::Refused::File(error)) => {
+        Err(settings::ParseError::File(error)) => {
             exit::report(&error);
             return ExitCode::from(exit::USAGE);
         }
     };
     match args::dispatch(cli) {
         Ok(code) => code,
-        Err(error) => exit::conclude(&error),
+        Err(error) => exit::handle_error(&error),
     }
 }

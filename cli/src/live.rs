@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Read timeout after which the next master is tried. Heartbeats arrive every five seconds.
-const SILENCE: Duration = Duration::from_secs(12);
+const READ_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum length of a line in the stream.
 const MAX_LINE_BYTES: usize = 4 << 20;
 
@@ -22,28 +22,28 @@ pub type Objects = BTreeMap<(String, String), Value>;
 
 /// The live view and the background task that updates it.
 #[derive(Debug)]
-pub struct Live {
+pub struct LiveView {
     objects: Arc<Mutex<Objects>>,
     changed: watch::Receiver<u64>,
     task: JoinHandle<()>,
 }
 
-impl Live {
+impl LiveView {
     /// Follows the events of these masters (`host:port`), one at a time.
     pub fn follow(masters: Vec<String>) -> Self {
         let objects = Arc::new(Mutex::new(Objects::new()));
         let (sender, changed) = watch::channel(0);
-        let mut follower = Follower { objects: Arc::clone(&objects), changed: sender, fresh: None };
+        let mut reader = EventReader { objects: Arc::clone(&objects), changed: sender, snapshot: None };
         #[expect(clippy::disallowed_methods, reason = "owned by this value, aborted when it is dropped")]
         let task = tokio::spawn(async move {
             for master in masters.iter().cycle() {
-                if let Err(reason) = follower.listen(master).await {
+                if let Err(reason) = reader.read_events(master).await {
                     tracing::debug!(%master, %reason, "event stream ended");
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         });
-        Live { objects, changed, task }
+        LiveView { objects, changed, task }
     }
 
     /// Calls `read` with the current objects.
@@ -63,32 +63,32 @@ impl Live {
         })
     }
 
-    /// Waits for a change, for at most `within`.
-    pub async fn changed(&mut self, within: Duration) {
+    /// Waits for a change, for at most `timeout`.
+    pub async fn changed(&mut self, timeout: Duration) {
         // A closed channel means that no more changes will come. Sleep so that the caller does not spin until its
         // deadline.
-        if let Ok(Err(_closed)) = tokio::time::timeout(within, self.changed.changed()).await {
-            tokio::time::sleep(within).await;
+        if let Ok(Err(_closed)) = tokio::time::timeout(timeout, self.changed.changed()).await {
+            tokio::time::sleep(timeout).await;
         }
     }
 }
 
-impl Drop for Live {
+impl Drop for LiveView {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// Reader of the event stream.
-struct Follower {
+struct EventReader {
     objects: Arc<Mutex<Objects>>,
     changed: watch::Sender<u64>,
     /// Objects of a snapshot that is still being received.
-    fresh: Option<Objects>,
+    snapshot: Option<Objects>,
 }
 
-impl Follower {
-    async fn listen(&mut self, master: &str) -> anyhow::Result<()> {
+impl EventReader {
+    async fn read_events(&mut self, master: &str) -> anyhow::Result<()> {
         tepui_sdk::transport::install_crypto();
         let client = reqwest::Client::builder()
             .tls_certs_only([])
@@ -96,14 +96,14 @@ impl Follower {
             .connect_timeout(Duration::from_secs(2))
             .build()
             .context("create the HTTP client")?;
-        let answer =
+        let response =
             client.get(format!("http://{master}/tepui/v1/events")).send().await?.error_for_status()?;
-        let mut body = answer.bytes_stream();
+        let mut body = response.bytes_stream();
         let mut buffer: Vec<u8> = Vec::new();
         let mut event = String::new();
         loop {
-            let piece = tokio::time::timeout(SILENCE, body.next()).await.context("no heartbeat")?;
-            buffer.extend_from_slice(&piece.context("end of stream")??);
+            let chunk = tokio::time::timeout(READ_TIMEOUT, body.next()).await.context("no heartbeat")?;
+            buffer.extend_from_slice(&chunk.context("end of stream")??);
             anyhow::ensure!(buffer.len() < MAX_LINE_BYTES, "a line is too long");
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = buffer.drain(..=end).collect();
@@ -120,10 +120,10 @@ impl Follower {
 
     fn on_event(&mut self, event: &str, data: &str) -> anyhow::Result<()> {
         match event {
-            "snapshot-begin" => self.fresh = Some(Objects::new()),
+            "snapshot-begin" => self.snapshot = Some(Objects::new()),
             "ready" => {
-                if let Some(fresh) = self.fresh.take() {
-                    *self.objects.lock().unwrap_or_else(PoisonError::into_inner) = fresh;
+                if let Some(snapshot) = self.snapshot.take() {
+                    *self.objects.lock().unwrap_or_else(PoisonError::into_inner) = snapshot;
                 }
             }
             "object" => {
@@ -133,8 +133,8 @@ impl Follower {
                     anyhow::bail!("an event without kind and id");
                 };
                 let object = message["object"].take();
-                match &mut self.fresh {
-                    Some(fresh) => put(fresh, kind, id, object),
+                match &mut self.snapshot {
+                    Some(snapshot) => put(snapshot, kind, id, object),
                     None => put(
                         &mut self.objects.lock().unwrap_or_else(PoisonError::into_inner),
                         kind,
@@ -162,32 +162,32 @@ fn put(objects: &mut Objects, kind: String, id: String, object: Value) {
 mod tests {
     use super::*;
 
-    fn follower() -> (Follower, Arc<Mutex<Objects>>) {
+    fn event_reader() -> (EventReader, Arc<Mutex<Objects>>) {
         let objects = Arc::new(Mutex::new(Objects::new()));
         let (changed, _) = watch::channel(0);
-        (Follower { objects: Arc::clone(&objects), changed, fresh: None }, objects)
+        (EventReader { objects: Arc::clone(&objects), changed, snapshot: None }, objects)
     }
 
     #[test]
     fn a_snapshot_replaces_the_view_only_when_it_is_complete() {
-        let (mut follower, objects) = follower();
-        follower.on_event("object", r#"{"kind":"agent","id":"a","object":{"n":1}}"#).unwrap();
-        follower.on_event("snapshot-begin", "{}").unwrap();
-        follower.on_event("object", r#"{"kind":"agent","id":"b","object":{"n":2}}"#).unwrap();
+        let (mut reader, objects) = event_reader();
+        reader.on_event("object", r#"{"kind":"agent","id":"a","object":{"n":1}}"#).unwrap();
+        reader.on_event("snapshot-begin", "{}").unwrap();
+        reader.on_event("object", r#"{"kind":"agent","id":"b","object":{"n":2}}"#).unwrap();
         assert_eq!(objects.lock().unwrap().len(), 1);
         assert!(objects.lock().unwrap().contains_key(&("agent".into(), "a".into())));
-        follower.on_event("ready", "{}").unwrap();
+        reader.on_event("ready", "{}").unwrap();
         assert!(objects.lock().unwrap().contains_key(&("agent".into(), "b".into())));
         assert_eq!(objects.lock().unwrap().len(), 1);
     }
 
     #[test]
     fn null_removes_an_object_and_malformed_events_are_rejected() {
-        let (mut follower, objects) = follower();
-        follower.on_event("object", r#"{"kind":"task","id":"t","object":{}}"#).unwrap();
-        follower.on_event("object", r#"{"kind":"task","id":"t","object":null}"#).unwrap();
+        let (mut reader, objects) = event_reader();
+        reader.on_event("object", r#"{"kind":"task","id":"t","object":{}}"#).unwrap();
+        reader.on_event("object", r#"{"kind":"task","id":"t","object":null}"#).unwrap();
         assert!(objects.lock().unwrap().is_empty());
-        assert!(follower.on_event("object", "{").is_err());
-        assert!(follower.on_event("object", "{}").is_err());
+        assert!(reader.on_event("object", "{").is_err());
+        assert!(reader.on_event("object", "{}").is_err());
     }
 }

@@ -47,7 +47,7 @@ impl LogArgs {
                 let builder = builder.with_ansi(false).with_writer(Mutex::new(file));
                 let builder = builder.with_env_filter(filter).with_filter_reloading();
                 let handle = builder.reload_handle();
-                let set = move |level| drop(handle.reload(at_level(&text, level)));
+                let set = move |level| drop(handle.reload(filter_for_level(&text, level)));
                 (builder.try_init(), Arc::new(set))
             }
             None => {
@@ -55,7 +55,7 @@ impl LogArgs {
                 let builder = builder.with_ansi(is_colored).with_writer(std::io::stderr);
                 let builder = builder.with_env_filter(filter).with_filter_reloading();
                 let handle = builder.reload_handle();
-                let set = move |level| drop(handle.reload(at_level(&text, level)));
+                let set = move |level| drop(handle.reload(filter_for_level(&text, level)));
                 (builder.try_init(), Arc::new(set))
             }
         };
@@ -69,12 +69,12 @@ impl LogArgs {
 /// adds its trace messages.
 pub type SetVerbosity = Arc<dyn Fn(u32) + Send + Sync>;
 
-fn at_level(text: &str, level: u32) -> EnvFilter {
-    let ours = match level {
+fn filter_for_level(text: &str, level: u32) -> EnvFilter {
+    let directive = match level {
         0 => return EnvFilter::new(text),
         1 => "tepui=debug",
         _ => "tepui=trace",
     };
     // `tepui` matches all our crates by prefix. A module with its own level in the filter keeps it.
-    EnvFilter::new(format!("{text},{ours}"))
+    EnvFilter::new(format!("{text},{directive}"))
 }

@@ -13,8 +13,8 @@ use tepui_sdk::v1;
 use tokio::time::Instant;
 
 /// Maximum bytes per request.
-const PIECE_BYTES: u64 = 256 * 1024;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const CHUNK_BYTES: u64 = 256 * 1024;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A sandbox file and the current read offset.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct SandboxFile {
 
 /// IDs that identify a task's sandbox.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct SandboxId {
     pub(crate) agent_id: String,
     pub(crate) framework_id: String,
     pub(crate) task_id: String,
@@ -35,7 +35,7 @@ pub(crate) struct Place {
     pub(crate) executor_id: String,
 }
 
-impl Place {
+impl SandboxId {
     pub(crate) fn of(task: &v1::Task) -> Self {
         Self {
             agent_id: task.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
@@ -48,12 +48,12 @@ impl Place {
 
 impl SandboxFile {
     /// Creates a reader at the start of the named file.
-    pub(crate) fn new(masters: &LeaderCaller, place: &Place, name: &str) -> Self {
+    pub(crate) fn new(masters: &LeaderCaller, sandbox: &SandboxId, name: &str) -> Self {
         let parameters = [
-            ("agent_id", place.agent_id.as_str()),
-            ("framework_id", &place.framework_id),
-            ("task_id", &place.task_id),
-            ("executor_id", &place.executor_id),
+            ("agent_id", sandbox.agent_id.as_str()),
+            ("framework_id", &sandbox.framework_id),
+            ("task_id", &sandbox.task_id),
+            ("executor_id", &sandbox.executor_id),
             ("path", name),
         ];
         // The host is a placeholder: only the path and query are used.
@@ -67,9 +67,9 @@ impl SandboxFile {
     /// # Errors
     /// Fails if the masters or the agent do not respond, or reject the request.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Bytes> {
-        let Some(response) = self.ask(self.offset, PIECE_BYTES).await? else { return Ok(Bytes::new()) };
+        let Some(response) = self.fetch(self.offset, CHUNK_BYTES).await? else { return Ok(Bytes::new()) };
         // The agent may have discarded the start of a long file, so the data can begin at a later offset.
-        let offset = number(&response, "tepui-file-offset").unwrap_or(self.offset);
+        let offset = numeric_header(&response, "tepui-file-offset").unwrap_or(self.offset);
         let data = response.bytes().await.context("read the sandbox")?;
         if !data.is_empty() {
             self.offset = offset + data.len() as u64;
@@ -82,15 +82,19 @@ impl SandboxFile {
     /// # Errors
     /// Fails if the masters or the agent do not respond, or reject the request.
     pub(crate) async fn skip_to_last(&mut self, bytes: u64) -> anyhow::Result<()> {
-        let response = self.ask(0, 0).await?;
-        let size = response.and_then(|response| number(&response, "tepui-file-size")).unwrap_or_default();
+        let response = self.fetch(0, 0).await?;
+        let size =
+            response.and_then(|response| numeric_header(&response, "tepui-file-size")).unwrap_or_default();
         self.offset = size.saturating_sub(bytes);
         Ok(())
     }
 
-    async fn ask(&self, offset: u64, length: u64) -> anyhow::Result<Option<reqwest::Response>> {
+    async fn fetch(&self, offset: u64, length: u64) -> anyhow::Result<Option<reqwest::Response>> {
         let request = Request::get(format!("{}&offset={offset}&length={length}", self.address));
-        match self.masters.open(&request.answer_within(ANSWER_TIMEOUT), Instant::now() + ANSWER_TIMEOUT).await
+        match self
+            .masters
+            .open(&request.answer_within(REQUEST_TIMEOUT), Instant::now() + REQUEST_TIMEOUT)
+            .await
         {
             Ok(response) => Ok(Some(response)),
             Err(CallError::Refused { status: 404, .. }) => Ok(None),
@@ -99,6 +103,6 @@ impl SandboxFile {
     }
 }
 
-fn number(response: &reqwest::Response, header: &str) -> Option<u64> {
+fn numeric_header(response: &reqwest::Response, header: &str) -> Option<u64> {
     response.headers().get(header)?.to_str().ok()?.parse().ok()
 }

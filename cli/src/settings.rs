@@ -17,7 +17,7 @@ pub(crate) const SERVERS: [&str; 2] = ["master", "agent"];
 
 /// Error from parsing the command line.
 #[derive(Debug)]
-pub(crate) enum Refused {
+pub(crate) enum ParseError {
     /// A usage error, or a request for help or the version.
     Usage(clap::Error),
     /// The settings file is invalid.
@@ -25,18 +25,18 @@ pub(crate) enum Refused {
 }
 
 /// Parses a complete command line.
-pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Refused> {
+pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, ParseError> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let matches = matches(&arguments)?;
-    Cli::from_arg_matches(&matches).map_err(Refused::Usage)
+    Cli::from_arg_matches(&matches).map_err(ParseError::Usage)
 }
 
 /// Returns the definition of the whole command line, with all aliases and environment variables.
 pub fn command_line() -> clap::Command {
-    decorate(Cli::command(), None)
+    add_aliases_and_env(Cli::command(), None)
 }
 
-pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, Refused> {
+pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, ParseError> {
     let command = command_line();
     // This first pass only finds `--config`. The second pass applies the file and reports errors.
     let first = command.clone().ignore_errors(true).try_get_matches_from(arguments);
@@ -44,25 +44,26 @@ pub(crate) fn matches(arguments: &[OsString]) -> Result<ArgMatches, Refused> {
     let command = match path {
         None => command,
         Some(path) => {
-            let file = read(&path).map_err(Refused::File)?;
-            with_file(command, &file).map_err(Refused::File)?
+            let file = read(&path).map_err(ParseError::File)?;
+            with_file(command, &file).map_err(ParseError::File)?
         }
     };
-    command.try_get_matches_from(arguments).map_err(Refused::Usage)
+    command.try_get_matches_from(arguments).map_err(ParseError::Usage)
 }
 
 fn read(path: &PathBuf) -> anyhow::Result<toml::Table> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("read the settings file {shown}"))?;
-    text.parse().with_context(|| format!("parse the settings file {shown}"))
+    let file_name = path.display();
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("read the settings file {file_name}"))?;
+    text.parse().with_context(|| format!("parse the settings file {file_name}"))
 }
 
 /// Leaks a string. This is harmless because flag definitions live as long as the process.
-fn forever(text: String) -> &'static str {
+fn leak_str(text: String) -> &'static str {
     Box::leak(text.into_boxed_str())
 }
 
-fn decorate(command: clap::Command, name: Option<&str>) -> clap::Command {
+fn add_aliases_and_env(command: clap::Command, name: Option<&str>) -> clap::Command {
     let prefix =
         name.filter(|name| SERVERS.contains(name)).map(|name| format!("TEPUI_{}_", name.to_uppercase()));
     let command = command.mut_args(|arg| {
@@ -70,16 +71,16 @@ fn decorate(command: clap::Command, name: Option<&str>) -> clap::Command {
         let underscored = long.replace('-', "_");
         let arg = match (&prefix, arg.get_env().is_some()) {
             (Some(prefix), false) if arg.get_id() != "help" && arg.get_id() != "version" => {
-                arg.env(forever(format!("{prefix}{}", underscored.to_uppercase()))).hide_env_values(true)
+                arg.env(leak_str(format!("{prefix}{}", underscored.to_uppercase()))).hide_env_values(true)
             }
             _ => arg,
         };
-        if underscored == long { arg } else { arg.alias(forever(underscored)) }
+        if underscored == long { arg } else { arg.alias(leak_str(underscored)) }
     });
     let names: Vec<String> = command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
-    names
-        .into_iter()
-        .fold(command, |command, name| command.mut_subcommand(name.clone(), |sub| decorate(sub, Some(&name))))
+    names.into_iter().fold(command, |command, name| {
+        command.mut_subcommand(name.clone(), |sub| add_aliases_and_env(sub, Some(&name)))
+    })
 }
 
 /// Makes the file's values the defaults of the flags.
@@ -107,7 +108,7 @@ fn with_file(mut command: clap::Command, file: &toml::Table) -> anyhow::Result<c
                 }
                 _ => anyhow::bail!("{section}.{key} must be a string, a number or a boolean"),
             };
-            let (id, text) = (id.clone(), forever(text));
+            let (id, text) = (id.clone(), leak_str(text));
             command = command.mut_subcommand(section.clone(), |sub| {
                 sub.mut_arg(id, |arg| arg.default_value(text).required(false))
             });
@@ -125,18 +126,18 @@ pub(crate) struct Setting {
     pub(crate) source: String,
 }
 
-/// Returns the settings that a server would start with, given the `further` arguments, and the source of each value.
+/// Returns the settings that a server would start with, given `extra_args`, and the source of each value.
 pub(crate) fn explain(
     server: &str,
     config: Option<&PathBuf>,
-    further: &[String],
+    extra_args: &[String],
 ) -> anyhow::Result<Vec<Setting>> {
     let mut arguments: Vec<OsString> = vec!["tepui".into(), server.into()];
     if let Some(config) = config {
         arguments.extend(["--config".into(), config.into()]);
     }
-    arguments.extend(further.iter().map(OsString::from));
-    let plain = decorate(Cli::command(), None);
+    arguments.extend(extra_args.iter().map(OsString::from));
+    let plain = add_aliases_and_env(Cli::command(), None);
     let file = config.map(read).transpose()?.unwrap_or_default();
     let mut command = with_file(plain, &file)?;
     // No server is started, so a missing required flag is shown as unset instead of failing.
@@ -193,7 +194,7 @@ mod tests {
 
     #[test]
     fn the_declarations_are_consistent() {
-        decorate(Cli::command(), None).debug_assert();
+        add_aliases_and_env(Cli::command(), None).debug_assert();
     }
 
     #[test]
@@ -207,17 +208,17 @@ mod tests {
     #[test]
     fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
         let file = file("[master]\nport = 7000\npeer_port = 7001\nwork-dir = \"/x\"\n");
-        let further = ["--port".to_owned(), "8000".to_owned()];
-        let settings = explain("master", Some(&file.path().to_path_buf()), &further).unwrap();
-        let told = |name| {
+        let extra_args = ["--port".to_owned(), "8000".to_owned()];
+        let settings = explain("master", Some(&file.path().to_path_buf()), &extra_args).unwrap();
+        let resolved = |name| {
             let setting = find(&settings, name);
             (setting.value.clone().unwrap_or_default(), setting.source.clone())
         };
-        assert_eq!(told("port"), ("8000".into(), "flag".into()));
-        assert_eq!(told("peer-port"), ("7001".into(), "file".into()));
-        assert_eq!(told("work-dir"), ("/x".into(), "file".into()));
-        assert_eq!(told("ip").1, "default");
-        assert_eq!(told("cluster").1, "unset");
+        assert_eq!(resolved("port"), ("8000".into(), "flag".into()));
+        assert_eq!(resolved("peer-port"), ("7001".into(), "file".into()));
+        assert_eq!(resolved("work-dir"), ("/x".into(), "file".into()));
+        assert_eq!(resolved("ip").1, "default");
+        assert_eq!(resolved("cluster").1, "unset");
     }
 
     #[test]

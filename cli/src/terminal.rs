@@ -18,18 +18,18 @@ use tokio::sync::{mpsc, oneshot};
 use crate::commands::signals::interrupted;
 use crate::exit::INTERRUPTED;
 
-const PIECE_BYTES: usize = 8 << 10;
+const CHUNK_BYTES: usize = 8 << 10;
 /// Capacity of the queue of input chunks for the container.
-const PIECES: usize = 16;
+const INPUT_QUEUE_CAPACITY: usize = 16;
 /// Heartbeat interval. Keeps the agent and any middlebox from closing an idle connection.
-const HEARTBEAT: Duration = Duration::from_secs(30);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// Detach key sequence: Ctrl-P followed by Ctrl-Q, as in the Mesos CLI.
-const LEAVE: [u8; 2] = [0x10, 0x11];
+const DETACH_KEYS: [u8; 2] = [0x10, 0x11];
 
 /// Guard that keeps the local terminal in raw mode, and restores the previous mode when dropped.
-pub(crate) struct Raw(Termios);
+pub(crate) struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     /// Puts the terminal in raw mode.
     ///
     /// # Errors
@@ -43,29 +43,29 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         let _gone = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-/// Runs a command that may hold a [`Raw`], and drops it on a termination signal. The default signal action would leave
+/// Runs a command that may hold a [`RawMode`], and drops it on a termination signal. The default signal action would leave
 /// the terminal in raw mode.
 ///
 /// # Errors
 /// Returns the command's error.
-pub(crate) async fn guarded(
+pub(crate) async fn run_interruptible(
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
     tokio::select! {
         biased;
-        () = interrupted(), if is_here() => Ok(ExitCode::from(INTERRUPTED)),
-        ended = command => ended,
+        () = interrupted(), if is_interactive() => Ok(ExitCode::from(INTERRUPTED)),
+        result = command => result,
     }
 }
 
 /// Returns whether both standard input and standard output are terminals.
-pub(crate) fn is_here() -> bool {
+pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
@@ -81,54 +81,58 @@ pub(crate) fn tty_info() -> v1::TtyInfo {
 
 /// Selects the events that are sent to a container in addition to its input.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Typing {
+pub(crate) struct InputOptions {
     /// Send the size of the local terminal and its changes.
-    pub(crate) at_terminal: bool,
+    pub(crate) is_terminal: bool,
     /// Send EOF when standard input ends.
-    pub(crate) tells_end: bool,
+    pub(crate) sends_eof: bool,
 }
 
-/// Returns this process's standard input as a stream of `ProcessIo` messages. If given, `leave` is notified when the
+/// Returns this process's standard input as a stream of `ProcessIo` messages. If given, `detach` is notified when the
 /// detach keys are pressed.
 ///
 /// # Errors
 /// Fails if the SIGWINCH handler cannot be installed.
 pub(crate) fn input(
-    typing: Typing,
-    leave: Option<oneshot::Sender<()>>,
+    options: InputOptions,
+    detach: Option<oneshot::Sender<()>>,
 ) -> anyhow::Result<impl Stream<Item = ProcessIo> + Send + 'static> {
-    let (pieces, waiting) = mpsc::channel(PIECES);
+    let (sender, receiver) = mpsc::channel(INPUT_QUEUE_CAPACITY);
     // A read of standard input cannot be canceled, so it runs on a detached thread, where it blocks nothing.
-    thread::spawn(move || read(typing, leave, &pieces));
-    let typed = stream::unfold(waiting, async |mut waiting| {
-        match tokio::time::timeout(HEARTBEAT, waiting.recv()).await {
-            Ok(piece) => piece.map(|piece| (piece, waiting)),
-            Err(_) => Some((heartbeat(), waiting)),
+    thread::spawn(move || read_stdin(options, detach, &sender));
+    let typed = stream::unfold(receiver, async |mut receiver| {
+        match tokio::time::timeout(HEARTBEAT_INTERVAL, receiver.recv()).await {
+            Ok(chunk) => chunk.map(|chunk| (chunk, receiver)),
+            Err(_) => Some((heartbeat(), receiver)),
         }
     });
-    let resized = typing.at_terminal.then(|| signal(SignalKind::window_change())).transpose();
+    let resized = options.is_terminal.then(|| signal(SignalKind::window_change())).transpose();
     let resized = stream::unfold(resized.context("watch the terminal size")?, async |resized| {
         let mut resized = resized?;
         resized.recv().await.map(|()| (size(), Some(resized)))
     });
     // The first heartbeat gives the agent the interval. When heartbeats stop, the agent lets another client attach.
-    let first = std::iter::once(heartbeat()).chain(typing.at_terminal.then(size));
+    let first = std::iter::once(heartbeat()).chain(options.is_terminal.then(size));
     Ok(stream::iter(first).chain(stream::select(typed, resized)))
 }
 
-fn read(typing: Typing, mut leave: Option<oneshot::Sender<()>>, pieces: &mpsc::Sender<ProcessIo>) {
-    let (mut piece, mut keys) = (vec![0; PIECE_BYTES], Keys::default());
+fn read_stdin(
+    options: InputOptions,
+    mut detach: Option<oneshot::Sender<()>>,
+    sender: &mpsc::Sender<ProcessIo>,
+) {
+    let (mut chunk, mut keys) = (vec![0; CHUNK_BYTES], DetachDetector::default());
     loop {
-        let length = io::stdin().lock().read(&mut piece).unwrap_or(0);
-        let mut data = piece.get(..length).unwrap_or_default().to_vec();
-        let leaves = leave.is_some() && keys.take_out(&mut data);
+        let length = io::stdin().lock().read(&mut chunk).unwrap_or(0);
+        let mut data = chunk.get(..length).unwrap_or_default().to_vec();
+        let detaches = detach.is_some() && keys.strip_sequence(&mut data);
         // An empty chunk signals EOF.
-        let is_told = !data.is_empty() || (length == 0 && typing.tells_end);
-        if (is_told && pieces.blocking_send(stdin(data)).is_err()) || length == 0 {
+        let should_send = !data.is_empty() || (length == 0 && options.sends_eof);
+        if (should_send && sender.blocking_send(stdin(data)).is_err()) || length == 0 {
             return;
         }
-        if let Some(leave) = leave.take_if(|_| leaves) {
-            let _gone = leave.send(());
+        if let Some(detach) = detach.take_if(|_| detaches) {
+            let _gone = detach.send(());
             return;
         }
     }
@@ -136,32 +140,32 @@ fn read(typing: Typing, mut leave: Option<oneshot::Sender<()>>, pieces: &mpsc::S
 
 /// Detector of the detach key sequence.
 #[derive(Debug, Default)]
-struct Keys {
+struct DetachDetector {
     /// Whether the first key was pressed and is being held back.
     first: bool,
 }
 
-impl Keys {
+impl DetachDetector {
     /// Removes the detach sequence from `typed` and returns whether it occurred. A trailing Ctrl-P is held back until
     /// the next key.
-    fn take_out(&mut self, typed: &mut Vec<u8>) -> bool {
-        let (mut told, mut leaves) = (Vec::with_capacity(typed.len() + 1), false);
+    fn strip_sequence(&mut self, typed: &mut Vec<u8>) -> bool {
+        let (mut kept, mut detaches) = (Vec::with_capacity(typed.len() + 1), false);
         for key in typed.drain(..) {
             if std::mem::take(&mut self.first) {
-                if key == LEAVE[1] {
-                    leaves = true;
+                if key == DETACH_KEYS[1] {
+                    detaches = true;
                     break;
                 }
-                told.push(LEAVE[0]);
+                kept.push(DETACH_KEYS[0]);
             }
-            if key == LEAVE[0] {
+            if key == DETACH_KEYS[0] {
                 self.first = true;
             } else {
-                told.push(key);
+                kept.push(key);
             }
         }
-        *typed = told;
-        leaves
+        *typed = kept;
+        detaches
     }
 }
 
@@ -180,7 +184,7 @@ fn size() -> ProcessIo {
 }
 
 fn heartbeat() -> ProcessIo {
-    let interval = Some(v1::DurationInfo { nanoseconds: i64::try_from(HEARTBEAT.as_nanos()).ok() });
+    let interval = Some(v1::DurationInfo { nanoseconds: i64::try_from(HEARTBEAT_INTERVAL.as_nanos()).ok() });
     let r#type = Some(control::Type::Heartbeat.into());
     control(process_io::Control {
         r#type,
@@ -195,11 +199,11 @@ mod tests {
 
     #[test]
     fn only_the_full_detach_sequence_detaches() {
-        let mut keys = Keys::default();
+        let mut keys = DetachDetector::default();
         let mut press = |typed: &[u8]| {
             let mut typed = typed.to_vec();
-            let leaves = keys.take_out(&mut typed);
-            (typed, leaves)
+            let detaches = keys.strip_sequence(&mut typed);
+            (typed, detaches)
         };
         assert_eq!(press(b"a\x11\x10"), (b"a\x11".to_vec(), false));
         assert_eq!(press(b"b\x10\x10"), (b"\x10b\x10".to_vec(), false));

@@ -62,7 +62,7 @@ impl Site {
 
     async fn event(&mut self) -> anyhow::Result<Option<v1::TaskStatus>> {
         let event = tokio::time::timeout(PATIENCE, self.framework.next()).await.with_context(|| {
-            format!("no scheduler event received for {PATIENCE:?}\n{}", self.cluster.tails())
+            format!("no scheduler event received for {PATIENCE:?}\n{}", self.cluster.log_tails())
         })??;
         match event {
             Event::Offers(offers) => self.offers.extend(offers),

@@ -116,7 +116,7 @@ impl Bench {
             anyhow::ensure!(
                 began.elapsed() < PATIENCE,
                 "no write succeeded within {PATIENCE:?}\n{}",
-                self.cluster.tails()
+                self.cluster.log_tails()
             );
             tokio::time::sleep(Duration::from_millis(2)).await;
         }

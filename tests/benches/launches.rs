@@ -164,12 +164,12 @@ pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         anyhow::ensure!(
             began.elapsed() < PATIENCE * 5,
             "{running} of {total} tasks ran\n{}",
-            cluster.tails()
+            cluster.log_tails()
         );
         let event = tokio::select! {
             event = framework.next() => event?,
             ended = agents.join_next() => {
-                anyhow::bail!("a simulated agent exited: {ended:?}\n{}", cluster.tails());
+                anyhow::bail!("a simulated agent exited: {ended:?}\n{}", cluster.log_tails());
             }
         };
         match event {

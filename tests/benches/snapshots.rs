@@ -31,7 +31,7 @@ async fn join(cluster: &mut LocalCluster, operator: &Client) -> anyhow::Result<G
         if status.members.iter().filter(|member| member.voter()).count() > index && !status.changing() {
             return Ok(status);
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "a master failed to join\n{}", cluster.tails());
+        anyhow::ensure!(began.elapsed() < PATIENCE, "a master failed to join\n{}", cluster.log_tails());
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }

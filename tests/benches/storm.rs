@@ -187,9 +187,9 @@ async fn round(
         frameworks.len() == FRAMEWORKS && agents.iter().all(Option::is_some)
     });
     let (served, all) = tokio::join!(reader, all);
-    all.with_context(|| cluster.tails())?;
+    all.with_context(|| cluster.log_tails())?;
     let ms = |instant: Instant| instant.saturating_duration_since(at).as_secs_f64() * 1_000.0;
-    samples.served.push(ms(served.with_context(|| cluster.tails())?));
+    samples.served.push(ms(served.with_context(|| cluster.log_tails())?));
     samples.agents.extend(agents.into_iter().flatten().max().map(ms));
     samples.half.extend(half.into_iter().flatten().max().map(ms));
     samples.most.extend(most.into_iter().flatten().max().map(ms));

@@ -61,7 +61,12 @@ pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f6
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
     let deadline = Instant::now() + PATIENCE * 5;
     let register: Register = loop {
-        anyhow::ensure!(Instant::now() < deadline, "job {} did not finish\n{}", job.name, cluster.tails());
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "job {} did not finish\n{}",
+            job.name,
+            cluster.log_tails()
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
         let Ok(found) = client.state_get(&job.name, REGISTER_KEY).await else { continue };
         let register = serde_json::from_slice::<Register>(&found.value.unwrap_or_default());

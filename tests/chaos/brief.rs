@@ -46,7 +46,7 @@ pub async fn interrupt(settings: &Settings, rounds: u64) -> anyhow::Result<Brief
     for round in 1..=rounds {
         Box::pin(campaign.round(round, &mut brief))
             .await
-            .with_context(|| format!("round {round}\n{}", campaign.cluster.tails()))?;
+            .with_context(|| format!("round {round}\n{}", campaign.cluster.log_tails()))?;
         if !brief.losses.is_empty() {
             break;
         }

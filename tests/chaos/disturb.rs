@@ -189,7 +189,7 @@ impl Campaign {
             Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.clear()?,
             Fault::FewFiles(_) => {
                 if let Some((pid, before)) = begun.limited
-                    && !self.cluster.master_has_ended(begun.leader)
+                    && !self.cluster.master_has_exited(begun.leader)
                 {
                     hosts::allow_files(pid, before)?;
                 }
@@ -252,7 +252,7 @@ impl Campaign {
             self.ends_or_goes_on(self.reach.masters - 1).await?;
         }
         for master in 0..self.reach.masters {
-            if self.cluster.master_has_ended(master) {
+            if self.cluster.master_has_exited(master) {
                 let may = fault.may_end_a_master() && !Mind::is_odd(&self.cluster, master);
                 anyhow::ensure!(may, "master {} exited unexpectedly", master + 1);
                 self.ended.push(format!("{}: a master exited and was restarted", fault.kind()));
@@ -266,7 +266,7 @@ impl Campaign {
     /// exit and lags only slightly until then, so it would pass for healthy and never be restarted.
     async fn ends_or_goes_on(&mut self, master: usize) -> anyhow::Result<()> {
         let (address, began, mut had) = (self.cluster.masters().swap_remove(master), Instant::now(), None);
-        while !self.cluster.master_has_ended(master) {
+        while !self.cluster.master_has_exited(master) {
             if let Ok(raft) = self.operator.get_raft(&address).await
                 && raft.applied_index() > *had.get_or_insert(raft.last_log_index())
             {
@@ -291,7 +291,7 @@ impl Campaign {
         self.cluster.start_master(master)?;
         let cluster = std::cell::RefCell::new(&mut self.cluster);
         eventually(&format!("exit of the master with the corrupt {name}"), || async {
-            cluster.borrow_mut().master_has_ended(master).then_some(())
+            cluster.borrow_mut().master_has_exited(master).then_some(())
         })
         .await?;
         hosts::restore(&folder, &files)?;

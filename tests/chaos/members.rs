@@ -82,11 +82,11 @@ impl Campaign {
     async fn renew(&mut self, master: usize, number: u64) -> anyhow::Result<()> {
         self.remove(number).await?;
         let since = Instant::now();
-        while !self.cluster.master_has_ended(master) {
+        while !self.cluster.master_has_exited(master) {
             anyhow::ensure!(since.elapsed() < PATIENCE, "master {} still runs after its removal", master + 1);
             tokio::time::sleep(PAUSE).await;
         }
-        self.cluster.renew_master(master)?;
+        self.cluster.replace_master(master)?;
         self.cluster.start_master(master)
     }
 

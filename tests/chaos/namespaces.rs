@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui::cluster::Place;
+use tepui::cluster::Placement;
 
 use super::network::{Site, Trouble, Weather};
 
@@ -26,7 +26,7 @@ const BUFFER: u32 = 16 << 10;
 #[derive(Debug)]
 pub(super) struct Namespaces {
     /// The masters' network settings, followed by the agents'.
-    pub(super) places: Vec<Place>,
+    pub(super) places: Vec<Placement>,
     sites: Vec<Site>,
     switch: String,
     /// Whether the kernel supports `netem`, which delays packets by a given time.
@@ -69,10 +69,10 @@ impl Namespaces {
             ip(&["-n", &name, "addr", "add", &own, "dev", "uplink"])?;
             ip(&["-n", &name, "link", "set", "uplink", "up"])?;
             ip(&["-n", &name, "link", "set", "lo", "up"])?;
-            places.push(Place {
+            places.push(Placement {
                 listen: address(number),
-                reached: address(number),
-                through: vec!["nsenter".to_owned(), format!("--net=/run/netns/{name}"), "--".to_owned()],
+                advertised: address(number),
+                wrapper: vec!["nsenter".to_owned(), format!("--net=/run/netns/{name}"), "--".to_owned()],
                 environment: Vec::new(),
             });
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use tepui::cluster::{LocalCluster, Place};
+use tepui::cluster::{LocalCluster, Placement};
 
 use super::gateways::{Gateways, Spot};
 use super::namespaces::Namespaces;
@@ -62,7 +62,7 @@ pub(crate) fn between(ones: &[Site], others: &[Site], trouble: Trouble) -> Weath
 #[derive(Debug)]
 pub(super) enum Network {
     /// Loopback, with a proxy in front of every port that a master listens on.
-    Gateways { gateways: Gateways, places: Vec<Place> },
+    Gateways { gateways: Gateways, places: Vec<Placement> },
     /// A network namespace for each server, joined by a bridge.
     Namespaces(Namespaces),
 }
@@ -78,13 +78,13 @@ impl Network {
         }
         let places = (1..=masters).map(|number| {
             let reached = std::net::Ipv4Addr::new(127, 77, 0, u8::try_from(number).unwrap_or(u8::MAX));
-            Place { reached, ..Place::default() }
+            Placement { advertised: reached, ..Placement::default() }
         });
         Ok(Network::Gateways { gateways: Gateways::default(), places: places.collect() })
     }
 
     /// Returns the masters' network settings, followed by the agents'.
-    pub(super) fn places(&self) -> &[Place] {
+    pub(super) fn places(&self) -> &[Placement] {
         match self {
             Network::Gateways { places, .. } => places,
             Network::Namespaces(namespaces) => &namespaces.places,
@@ -105,7 +105,8 @@ impl Network {
         );
         for (index, (place, peer)) in places.iter().zip(cluster.peer_ports()).enumerate() {
             for port in [peer, port_of(&cluster.masters()[index])] {
-                let spot = Spot { front: (place.reached, port).into(), target: (place.listen, port).into() };
+                let spot =
+                    Spot { front: (place.advertised, port).into(), target: (place.listen, port).into() };
                 gateways.stand(spot, Site::Master(index)).await?;
             }
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tepui::cluster::{LocalCluster, Options, Place};
+use tepui::cluster::{LocalCluster, Options, Placement};
 use tepui_sdk::operator::Client;
 
 use super::clients::Clients;
@@ -72,7 +72,7 @@ pub async fn run(
         let fault = first.copied().unwrap_or(drawn);
         let cycle = Box::pin(campaign.cycle(number, fault, &mut report))
             .await
-            .with_context(|| format!("cycle {number} ({fault})\n{}", campaign.cluster.tails()))?;
+            .with_context(|| format!("cycle {number} ({fault})\n{}", campaign.cluster.log_tails()))?;
         tell(&cycle, &report.losses)?;
         report.cycles.push(cycle);
         if !report.losses.is_empty() {
@@ -109,8 +109,8 @@ impl Campaign {
             options.master_args.extend(SmallDisk::limits());
         }
         let mut network = Network::prepare(settings.full, settings.masters, settings.agents)?;
-        options.places = network.places().to_vec();
-        options.places.resize_with(settings.masters + settings.agents, Place::default);
+        options.placements = network.places().to_vec();
+        options.placements.resize_with(settings.masters + settings.agents, Placement::default);
         let clocks = match Clocks::build(&folder.join("clocks")) {
             Ok(clocks) => Some(clocks),
             Err(error) => {
@@ -119,7 +119,7 @@ impl Campaign {
             }
         };
         if let Some(clocks) = &clocks {
-            for (host, place) in options.places.iter_mut().enumerate() {
+            for (host, place) in options.placements.iter_mut().enumerate() {
                 place.environment.extend(clocks.environment(host)?);
             }
         }
@@ -143,7 +143,7 @@ impl Campaign {
         let book: Book = Arc::new(Mutex::new(Ledger::default()));
         let drivers = Drivers::submit(&operator, &folder.join("drivers"), registers.clone(), book.clone())
             .await
-            .with_context(|| cluster.tails())?;
+            .with_context(|| cluster.log_tails())?;
         let mut tasks = Tasks::start(cluster.masters(), &folder.join("marks"))?;
         if let Some(pause) = Duration::from_secs(1).checked_div(settings.launches) {
             tasks.launch_steadily(pause);
@@ -179,7 +179,7 @@ impl Campaign {
             ended: Vec::new(),
             without,
         };
-        campaign.healthy().await.with_context(|| campaign.cluster.tails())?;
+        campaign.healthy().await.with_context(|| campaign.cluster.log_tails())?;
         Ok(campaign)
     }
 

@@ -63,7 +63,7 @@ impl Seen {
     /// Checks the recount of a finished stream.
     fn ended(&mut self, count: &demo::Recount) {
         self.counted += 1;
-        if !count.agrees() || count.records_in != demo::RECORDS {
+        if !count.is_correct() || count.records_in != demo::RECORDS {
             self.violations.push(format!(
                 "{}: {} departures lost, {} duplicated, {:?}",
                 self.name, count.lost, count.duplicated, count.differences
@@ -130,7 +130,7 @@ async fn month(
 ) -> anyhow::Result<()> {
     let folder = folder.join(number.to_string());
     let name = format!("stream-{number}");
-    let files = demo::lay_out(&folder)?;
+    let files = demo::write_files(&folder)?;
     let text =
         std::fs::read_to_string(&files.job)?.replacen("name = \"flights\"", &format!("name = \"{name}\""), 1);
     let job = tepui_streaming::Job::from_toml_str(&text)?;

@@ -195,7 +195,7 @@ impl Context {
             timings: Vec::new(),
             _folder: folder,
         };
-        context.settled().await.with_context(|| context.cluster.tails())?;
+        context.settled().await.with_context(|| context.cluster.log_tails())?;
         crate::harness::wait_for_followers(&context.cluster).await?;
         Ok(context)
     }

@@ -110,7 +110,7 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
                     Err(error) if outcome == Outcome::Passed => {
                         outcome = Outcome::Failed(format!(
                             "failed to reset the cluster: {error:#}\n{}",
-                            cluster.cluster.tails()
+                            cluster.cluster.log_tails()
                         ));
                     }
                     Err(_again) => {}

@@ -77,7 +77,7 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
         }
         leaders.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
     });
-    agreed.await.with_context(|| cluster.tails())
+    agreed.await.with_context(|| cluster.log_tails())
 }
 
 /// Prepares a cluster's directories and ports without starting any process.
@@ -118,7 +118,7 @@ impl TestCluster {
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "{active} of {count} agents after {PATIENCE:?}\n{}",
-                self.cluster.tails()
+                self.cluster.log_tails()
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

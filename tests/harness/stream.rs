@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, find_processes};
 use tepui::demo::picture;
-use tepui::live::Live;
+use tepui::live::LiveView;
 use tepui_proto::tepui::operator::RaftMember;
 use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
@@ -89,7 +89,7 @@ pub struct Struck {
 pub struct SteadyStream {
     cluster: LocalCluster,
     operator: Client,
-    live: Live,
+    live: LiveView,
     output: PathBuf,
     /// Number of records per partition, if the stream is finite.
     records: Option<u64>,
@@ -114,7 +114,7 @@ impl SteadyStream {
         spec.supervise.get_or_insert_default().healthy_after_ms = Some(1_000);
         let operator = Client::new(cluster.masters())?.retry_timeout(PATIENCE);
         operator.submit_driver(spec).await.context("submit the stream")?;
-        let live = Live::follow(cluster.masters());
+        let live = LiveView::follow(cluster.masters());
         let output = folder.join("out");
         let mut stream = Self { cluster, operator, live, output, records, ended: Vec::new() };
         stream.further(AFTERWARDS).await?;
@@ -169,8 +169,9 @@ impl SteadyStream {
             }
         }
         // The cached state may predate the kill, so count commits by their timestamps.
-        let since =
-            |stream: &picture::Stream| stream.commits.iter().filter(|(_, at)| *at > killed_ms).count();
+        let since = |stream: &picture::StreamProgress| {
+            stream.commits.iter().filter(|(_, at)| *at > killed_ms).count()
+        };
         let goes_on = self.until(|stream| since(stream) >= AFTERWARDS).await;
         let goes_on = goes_on.with_context(|| format!("the {} was killed", victim.describe()))?;
         let commits = picture::stream(&self.live, JOB).commits;
@@ -211,13 +212,13 @@ impl SteadyStream {
     /// Restarts servers that exited unexpectedly, and keeps the tails of their logs.
     fn revive(&mut self) -> anyhow::Result<()> {
         for index in 0..self.cluster.masters().len() {
-            if self.cluster.master_has_ended(index) {
+            if self.cluster.master_has_exited(index) {
                 self.ended.push(last_words(&self.cluster, &format!("master-{}", index + 1)));
                 self.cluster.start_master(index)?;
             }
         }
         for index in 0..self.cluster.agents().len() {
-            if self.cluster.agent_has_ended(index) {
+            if self.cluster.agent_has_exited(index) {
                 self.ended.push(last_words(&self.cluster, &format!("agent-{}", index + 1)));
                 self.cluster.start_agent(index)?;
             }
@@ -237,7 +238,7 @@ impl SteadyStream {
     }
 
     /// Waits until `is_there` holds for the stream. Returns `false` if the stream finishes first.
-    async fn until(&mut self, is_there: impl Fn(&picture::Stream) -> bool) -> anyhow::Result<bool> {
+    async fn until(&mut self, is_there: impl Fn(&picture::StreamProgress) -> bool) -> anyhow::Result<bool> {
         let deadline = Instant::now() + STANDSTILL;
         loop {
             let stream = picture::stream(&self.live, JOB);
@@ -249,7 +250,7 @@ impl SteadyStream {
                 Instant::now() < deadline && driver.state != "FAILED",
                 "the stream is stalled at batch {}: {driver:?}\n{}",
                 stream.batch,
-                self.cluster.tails()
+                self.cluster.log_tails()
             );
             self.live.changed(Duration::from_millis(50)).await;
         }

@@ -39,7 +39,7 @@ pub(crate) async fn caught_up(test: &TestCluster, id: u64) -> anyhow::Result<()>
         (!member.silent() && member.matched_index >= status.last_log_index).then_some(())
     })
     .await
-    .with_context(|| test.cluster.tails())
+    .with_context(|| test.cluster.log_tails())
 }
 
 /// Returns the JSON output of `tepui raft status` and this master's row in it.
@@ -162,8 +162,8 @@ async fn die_half_way(test: &mut TestCluster, paused: &[usize], witness: usize) 
         says(test, witness).await.filter(GetRaft::changing).map(drop)
     });
     tokio::select! {
-        answer = asking => anyhow::bail!("the removal returned early: {answer:?}\n{}", test.cluster.tails()),
-        half = half => half.with_context(|| test.cluster.tails())?,
+        answer = asking => anyhow::bail!("the removal returned early: {answer:?}\n{}", test.cluster.log_tails()),
+        half = half => half.with_context(|| test.cluster.log_tails())?,
     }
     test.cluster.kill_master(0);
     Ok(())
@@ -181,7 +181,7 @@ async fn has_place(test: &mut TestCluster, id: u64) -> anyhow::Result<usize> {
         members.iter().any(|member| member.node_id() == id).then_some(())
     })
     .await
-    .with_context(|| test.cluster.tails())?;
+    .with_context(|| test.cluster.log_tails())?;
     Ok(index)
 }
 

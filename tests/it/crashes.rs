@@ -65,7 +65,7 @@ async fn driver_crashes_at_every_fail_point_lose_and_duplicate_nothing() -> anyh
     let (spec, sums) = stream(folder.path(), "sums", summed, &points)?;
     operator.submit_driver(spec).await?;
     for (name, deaths) in [("records", POINTS.len()), ("sums", points.len())] {
-        let driver = end(&operator, name).await.with_context(|| test.cluster.tails())?;
+        let driver = end(&operator, name).await.with_context(|| test.cluster.log_tails())?;
         let killed = |message: &str| message.contains("SIGKILL");
         let seen = driver.attempts.iter().filter(|attempt| killed(attempt.message())).count();
         assert_eq!((seen, driver.attempts.len()), (deaths, deaths + 1), "{name}: {:#?}", driver.attempts);

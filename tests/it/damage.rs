@@ -59,7 +59,7 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
     // The master is not repaired: it is removed and rejoins empty with the next node ID.
     let id = u64::try_from(victim)? + 1;
     done(&test, &["remove", &id.to_string()]).await?;
-    test.cluster.renew_master(victim)?;
+    test.cluster.replace_master(victim)?;
     test.cluster.start_master(victim)?;
     let left: Vec<u64> = (1..=4).filter(|one| *one != id).collect();
     voters(&test, &left).await

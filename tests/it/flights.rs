@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui::cluster::{NODE_VARIABLE, find_processes};
 use tepui::demo::{self, picture};
-use tepui::live::Live;
+use tepui::live::LiveView;
 use tepui_sdk::v1::TaskState::TaskRunning;
 use tepui_tests::harness::{self, PATIENCE, TestCluster};
 
@@ -19,8 +19,8 @@ const JOB: &str = "flights";
 /// A cluster that is streaming the month of departures.
 struct Streaming {
     test: TestCluster,
-    live: Live,
-    files: demo::Files,
+    live: LiveView,
+    files: demo::DemoFiles,
     _folder: tempfile::TempDir,
 }
 
@@ -28,26 +28,26 @@ impl Streaming {
     async fn begin() -> anyhow::Result<Streaming> {
         let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
         let folder = tempfile::tempdir()?;
-        let files = demo::lay_out(folder.path())?;
+        let files = demo::write_files(folder.path())?;
         let text = std::fs::read_to_string(&files.job)?;
         let job =
             tepui_streaming::Job::from_toml_str(&text.replace("interval_ms = 500", "interval_ms = 200"))?;
         tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
-        let live = Live::follow(test.cluster.masters());
+        let live = LiveView::follow(test.cluster.masters());
         let mut streaming = Streaming { test, live, files, _folder: folder };
         streaming.beyond("the first batches", 5).await?;
         Ok(streaming)
     }
 
     /// Waits until `is_there` holds for the live cluster state.
-    async fn wait(&mut self, what: &str, is_there: impl Fn(&Live) -> bool) -> anyhow::Result<()> {
+    async fn wait(&mut self, what: &str, is_there: impl Fn(&LiveView) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + PATIENCE;
         while !is_there(&self.live) {
             let driver = picture::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "timed out after {PATIENCE:?} waiting for {what}: {driver:?}\n{}",
-                self.test.cluster.tails()
+                self.test.cluster.log_tails()
             );
             self.live.changed(Duration::from_millis(100)).await;
         }
@@ -78,7 +78,7 @@ impl Streaming {
         self.wait("the stream to finish", |live| picture::driver(live, JOB).state == "FINISHED").await?;
         let count = demo::recount(&self.files.input, &self.files.output)?;
         assert!(
-            count.agrees(),
+            count.is_correct(),
             "{} lost, {} duplicated: {:?}",
             count.lost,
             count.duplicated,
@@ -92,7 +92,7 @@ impl Streaming {
         let drivers = self.test.operator()?.get_drivers(Some(JOB)).await?;
         let attempts: Vec<_> = drivers.iter().flat_map(|driver| &driver.attempts).collect();
         let found = drivers.first().and_then(|driver| driver.generation);
-        assert_eq!(found, Some(generation), "{because}: {attempts:#?}\n{}", self.test.cluster.tails());
+        assert_eq!(found, Some(generation), "{because}: {attempts:#?}\n{}", self.test.cluster.log_tails());
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ async fn raft(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<Output> 
 pub(crate) async fn done(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
     let output = raft(test, arguments).await?;
     let text = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{arguments:?}: {text}\n{}", test.cluster.tails());
+    anyhow::ensure!(output.status.success(), "{arguments:?}: {text}\n{}", test.cluster.log_tails());
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn voters(test: &TestCluster, expected: &[u64]) -> anyhow::Resu
         (voters.eq(expected.iter().copied()) && !status.changing()).then_some(())
     })
     .await
-    .map_err(|error| anyhow::anyhow!("{error}\n{}", test.cluster.tails()))
+    .map_err(|error| anyhow::anyhow!("{error}\n{}", test.cluster.log_tails()))
 }
 
 /// Starts another master and waits until the voters are `expected`.
@@ -66,11 +66,11 @@ pub(crate) async fn join(test: &mut TestCluster, expected: &[u64]) -> anyhow::Re
 /// Waits for a master to exit on its own, and returns what it logged since its last start.
 pub(crate) async fn end(test: &mut TestCluster, index: usize) -> anyhow::Result<String> {
     let deadline = std::time::Instant::now() + PATIENCE;
-    while !test.cluster.master_has_ended(index) {
+    while !test.cluster.master_has_exited(index) {
         anyhow::ensure!(
             std::time::Instant::now() < deadline,
             "the master did not exit\n{}",
-            test.cluster.tails()
+            test.cluster.log_tails()
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

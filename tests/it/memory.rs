@@ -98,6 +98,6 @@ async fn a_master_with_corrupt_memory_exits_and_recovers_from_its_disk() -> anyh
     caught_up(&test, 3).await?;
     let twice = || async { (compared(&http, &address).await? >= 2.0).then_some(()) };
     harness::eventually("two consistency checks", twice).await?;
-    assert!(!test.cluster.master_has_ended(2), "{}", test.cluster.tails());
+    assert!(!test.cluster.master_has_exited(2), "{}", test.cluster.log_tails());
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use tepui::live::Live;
+use tepui::live::LiveView;
 use tepui_tests::harness::{self, PATIENCE};
 
 use crate::TEPUI;
@@ -38,7 +38,7 @@ async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Res
             assert!(!asset.is_empty(), "{url} is empty");
             assert!(!String::from_utf8_lossy(&asset).contains("https://"), "{url} has an external reference");
         }
-        let mut live = Live::follow(vec![master]);
+        let mut live = LiveView::follow(vec![master]);
         let deadline = std::time::Instant::now() + PATIENCE;
         while live.all("agent").len() < 2 || live.all("master").len() < 3 {
             anyhow::ensure!(std::time::Instant::now() < deadline, "agents {:?}", live.all("agent"));

@@ -45,7 +45,7 @@ async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
         let drivers = operator.get_drivers(Some("own-words")).await.ok()?;
         drivers.iter().any(|driver| driver.state() == DriverState::DriverFinished).then_some(())
     });
-    finished.await.with_context(|| test.cluster.tails())?;
+    finished.await.with_context(|| test.cluster.log_tails())?;
 
     let mut expected: BTreeMap<usize, u64> = BTreeMap::new();
     for line in csv::Reader::from_path(examples.join("data/lines/rhymes.csv"))?.records() {

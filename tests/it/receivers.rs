@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::demo::{self, picture};
-use tepui::live::Live;
+use tepui::live::LiveView;
 use tepui_streaming::Job;
 use tepui_tests::harness::{self, PATIENCE, TestCluster, doors};
 use tokio::task::JoinSet;
@@ -62,12 +62,12 @@ async fn send(job: Job, sender: u64, over: Arc<AtomicBool>) -> anyhow::Result<u6
     Ok(number * RECORDS)
 }
 
-async fn wait(test: &TestCluster, live: &mut Live, what: &str, batches: u64) -> anyhow::Result<()> {
+async fn wait(test: &TestCluster, live: &mut LiveView, what: &str, batches: u64) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     let wanted = picture::stream(live, JOB).batch + batches;
     while picture::stream(live, JOB).batch < wanted {
         let driver = picture::driver(live, JOB);
-        anyhow::ensure!(Instant::now() < deadline, "no {what}: {driver:?}\n{}", test.cluster.tails());
+        anyhow::ensure!(Instant::now() < deadline, "no {what}: {driver:?}\n{}", test.cluster.log_tails());
         live.changed(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -79,7 +79,7 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     let folder = tempfile::tempdir()?;
     let job = job(folder.path())?;
     tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
-    let mut live = Live::follow(test.cluster.masters());
+    let mut live = LiveView::follow(test.cluster.masters());
     let (mut senders, over) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for sender in 0..SENDERS {
         senders.spawn(send(job.clone(), sender, Arc::clone(&over)));
@@ -111,7 +111,7 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     let mut seen = BTreeMap::<String, u32>::new();
     let deadline = Instant::now() + PATIENCE;
     while seen.len() as u64 != all {
-        anyhow::ensure!(Instant::now() < deadline, "{} of {all}\n{}", seen.len(), test.cluster.tails());
+        anyhow::ensure!(Instant::now() < deadline, "{} of {all}\n{}", seen.len(), test.cluster.log_tails());
         tokio::time::sleep(Duration::from_millis(200)).await;
         seen.clear();
         for file in tepui_streaming::local::published_files(&job.sink.path)? {

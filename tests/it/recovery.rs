@@ -154,7 +154,7 @@ async fn the_survivor_of_a_lost_majority_recovers_with_every_task() -> anyhow::R
     // The other masters rejoin with empty directories; then the recovered master is no longer needed.
     test.cluster.stop_master(2, PATIENCE).await?;
     for master in [1, 2] {
-        test.cluster.renew_master(master)?;
+        test.cluster.replace_master(master)?;
         test.cluster.start_master(master)?;
     }
     harness::eventually("three voters", || async {
@@ -165,7 +165,7 @@ async fn the_survivor_of_a_lost_majority_recovers_with_every_task() -> anyhow::R
     .await?;
     test.cluster.kill_master(0);
     framework.launch(vec![task("joined", "true")]).await?;
-    framework.wait_state("joined", TaskFinished).await.with_context(|| test.cluster.tails())?;
+    framework.wait_state("joined", TaskFinished).await.with_context(|| test.cluster.log_tails())?;
     test.wait_for_agents(2).await?;
     for agent in ["agent-1", "agent-2"] {
         let log = test.cluster.log(agent);

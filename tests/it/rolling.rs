@@ -203,7 +203,7 @@ async fn the_feature_level_rises_with_the_last_master_and_prevents_a_rollback() 
     test.cluster.master_arguments(victim).extend(["--feature-level".to_owned(), "0".to_owned()]);
     test.cluster.start_master(victim)?;
     harness::eventually("the older build to exit", || {
-        let ended = test.cluster.master_has_ended(victim);
+        let ended = test.cluster.master_has_exited(victim);
         async move { ended.then_some(()) }
     })
     .await?;

@@ -28,7 +28,7 @@ async fn beyond(operator: &Client, job: &str, wanted: u64) -> anyhow::Result<()>
 
 /// Writes a job file for the same job under another name, with its own directories. Its output is below that of the
 /// first job.
-fn renamed(files: &demo::Files, folder: &Path, name: &str) -> anyhow::Result<String> {
+fn renamed(files: &demo::DemoFiles, folder: &Path, name: &str) -> anyhow::Result<String> {
     let path = |path: std::path::PathBuf| toml::Value::String(path.display().to_string());
     let changes = [
         ("name", toml::Value::String(name.to_owned())),
@@ -45,7 +45,7 @@ async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let (masters, operator) = (test.cluster.masters(), test.operator()?);
     let folder = tempfile::tempdir()?;
-    let files = demo::lay_out(folder.path())?;
+    let files = demo::write_files(folder.path())?;
     let text = std::fs::read_to_string(&files.job)?;
     std::fs::write(&files.job, text.replace("interval_ms = 500", "interval_ms = 200"))?;
     let job = files.job.display().to_string();
@@ -87,7 +87,13 @@ async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     .await?;
     assert_eq!(batch(&operator, "flights").await, stopped, "the first job stays stopped");
     let count = demo::recount(&files.input, &files.output)?;
-    assert!(count.agrees(), "{} lost, {} duplicated: {:?}", count.lost, count.duplicated, count.differences);
+    assert!(
+        count.is_correct(),
+        "{} lost, {} duplicated: {:?}",
+        count.lost,
+        count.duplicated,
+        count.differences
+    );
     assert_eq!(count.records_in, demo::RECORDS);
     Ok(())
 }

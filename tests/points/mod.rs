@@ -116,11 +116,11 @@ impl Campaign {
         *self.test.cluster.agent_environment(0) = vec![(VARIABLE.to_owned(), format!("{point}:{passes}"))];
         self.test.cluster.start_agent(0)?;
         let deadline = Instant::now() + PATIENCE;
-        while !self.test.cluster.agent_has_ended(0) {
+        while !self.test.cluster.agent_has_exited(0) {
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "the agent did not hit fail point {point} {passes} times\n{}",
-                self.test.cluster.tails()
+                self.test.cluster.log_tails()
             );
             self.work(if point.starts_with("spare-") { TOGETHER_BUSY } else { TOGETHER }).await?;
         }

@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::Context;
 
-use super::{LocalCluster, Node, Place};
+use super::{LocalCluster, Node, Placement};
 
 impl LocalCluster {
     /// Prepares an additional master that joins through the existing ones, and returns its index. Does not start it.
@@ -16,10 +16,11 @@ impl LocalCluster {
     pub fn add_master(&mut self) -> anyhow::Result<usize> {
         let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let (index, secret) = (self.masters.len(), self.secret_file());
-        let mut node = Node::new(&self.options, "master", index + 1, api, &secret, Place::default());
+        let mut node = Node::new(&self.options, "master", index + 1, api, &secret, Placement::default());
         node.peer_port = Some(peer);
-        let own = ["--peer-port".to_owned(), peer.to_string(), "--join".to_owned(), self.contacts(index)];
-        node.arguments.extend(own.into_iter().chain(self.options.master_args.iter().cloned()));
+        let join_args =
+            ["--peer-port".to_owned(), peer.to_string(), "--join".to_owned(), self.join_addresses(index)];
+        node.arguments.extend(join_args.into_iter().chain(self.options.master_args.iter().cloned()));
         self.masters.push(node);
         Ok(index)
     }
@@ -30,7 +31,7 @@ impl LocalCluster {
     /// Fails if the master is running or the data cannot be deleted.
     pub fn wipe_master(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &mut self.masters[index];
-        anyhow::ensure!(node.has_ended(), "{} is running", node.name);
+        anyhow::ensure!(node.has_exited(), "{} is running", node.name);
         // The directory itself is kept, because it may be a mount point.
         if !node.work_dir.exists() {
             return Ok(());
@@ -48,18 +49,18 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if its directory cannot be emptied.
-    pub fn renew_master(&mut self, index: usize) -> anyhow::Result<()> {
+    pub fn replace_master(&mut self, index: usize) -> anyhow::Result<()> {
         self.wipe_master(index)?;
-        let contacts = self.contacts(index);
+        let contacts = self.join_addresses(index);
         let node = &mut self.masters[index];
-        node.arguments.retain(|word| word != "--bootstrap");
+        node.arguments.retain(|argument| argument != "--bootstrap");
         for flag in ["--node-id", "--masters", "--join", "--hostname"] {
-            if let Some(at) = node.arguments.iter().position(|word| word == flag) {
-                node.arguments.drain(at..(at + 2).min(node.arguments.len()));
+            if let Some(position) = node.arguments.iter().position(|argument| argument == flag) {
+                node.arguments.drain(position..(position + 2).min(node.arguments.len()));
             }
         }
-        let reached = node.place.reached.to_string();
-        node.arguments.extend(["--join".to_owned(), contacts, "--hostname".to_owned(), reached]);
+        let hostname = node.placement.advertised.to_string();
+        node.arguments.extend(["--join".to_owned(), contacts, "--hostname".to_owned(), hostname]);
         Ok(())
     }
 
@@ -71,34 +72,35 @@ impl LocalCluster {
     pub fn move_master(&mut self, index: usize) -> anyhow::Result<String> {
         let (api, peer) = (self.ports.reserve_any()?, self.ports.reserve_any()?);
         let node = &mut self.masters[index];
-        let host = node.place.reached;
-        let there = format!("{host}:{peer}/{api}");
-        let own = node.peer_port.map(|peer| {
+        let host = node.placement.advertised;
+        let new_address = format!("{host}:{peer}/{api}");
+        let old_address = node.peer_port.map(|peer| {
             let port = node.address.rsplit(':').next().unwrap_or_default();
             format!("{host}:{peer}/{port}")
         });
         for (flag, value) in [("--port", api), ("--peer-port", peer)] {
-            if let Some(at) = node.arguments.iter().position(|word| word == flag)
-                && let Some(word) = node.arguments.get_mut(at + 1)
+            if let Some(position) = node.arguments.iter().position(|argument| argument == flag)
+                && let Some(argument) = node.arguments.get_mut(position + 1)
             {
-                *word = value.to_string();
+                *argument = value.to_string();
             }
         }
-        if let (Some(at), Some(own)) = (node.arguments.iter().position(|word| word == "--masters"), own)
-            && let Some(list) = node.arguments.get_mut(at + 1)
+        if let (Some(position), Some(old_address)) =
+            (node.arguments.iter().position(|argument| argument == "--masters"), old_address)
+            && let Some(list) = node.arguments.get_mut(position + 1)
         {
-            *list = list.replace(&own, &there);
+            *list = list.replace(&old_address, &new_address);
         }
         node.address = format!("{host}:{api}");
         node.peer_port = Some(peer);
-        Ok(there)
+        Ok(new_address)
     }
 
-    /// Returns the advertised peer addresses of all masters except `but`, separated by commas.
-    fn contacts(&self, but: usize) -> String {
-        let others = self.masters.iter().enumerate().filter(|(index, _)| *index != but);
+    /// Returns the advertised peer addresses of all masters except `except`, separated by commas.
+    fn join_addresses(&self, except: usize) -> String {
+        let others = self.masters.iter().enumerate().filter(|(index, _)| *index != except);
         let contacts: Vec<String> = others
-            .filter_map(|(_, node)| Some(format!("{}:{}", node.place.reached, node.peer_port?)))
+            .filter_map(|(_, node)| Some(format!("{}:{}", node.placement.advertised, node.peer_port?)))
             .collect();
         contacts.join(",")
     }

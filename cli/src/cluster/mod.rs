@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-pub use place::Place;
+pub use place::Placement;
 use ports::PortReservations;
 pub use processes::{Process, find as find_processes};
-use processes::{pause, resume, sweep};
+use processes::{kill_all, pause, resume};
 
 /// Environment variable that marks every process of a cluster, including tasks. Its value is the cluster directory.
 ///
@@ -52,7 +52,7 @@ pub struct Options {
     /// Local ports of fault-injecting proxies through which the masters reach each other. Empty for direct connections.
     pub peer_gateways: Vec<u16>,
     /// Network placement of the masters, followed by that of the agents. Servers without an entry use loopback.
-    pub places: Vec<Place>,
+    pub placements: Vec<Placement>,
 }
 
 impl Options {
@@ -70,7 +70,7 @@ impl Options {
             agent_variants: Vec::new(),
             log: crate::logging::SERVER_LOG.to_owned(),
             peer_gateways: Vec::new(),
-            places: Vec::new(),
+            placements: Vec::new(),
         }
     }
 }
@@ -81,7 +81,7 @@ struct Node {
     name: String,
     address: String,
     work_dir: PathBuf,
-    place: Place,
+    placement: Placement,
     /// Peer port; masters only.
     peer_port: Option<u16>,
     arguments: Vec<String>,
@@ -132,21 +132,21 @@ impl LocalCluster {
         }
         let mut ports = PortReservations::default();
         let addresses = ports.reserve_for_masters(&options.dir, options.masters)?;
-        let place = |index: usize| options.places.get(index).cloned().unwrap_or_default();
+        let placement = |index: usize| options.placements.get(index).cloned().unwrap_or_default();
         let mut gateways = options.peer_gateways.iter();
         let members: Vec<String> = addresses
             .iter()
             .zip(0..)
             .map(|((api, peer), index)| {
                 let peer = gateways.next().unwrap_or(peer);
-                format!("{}={}:{peer}/{api}", index + 1, place(index).reached)
+                format!("{}={}:{peer}/{api}", index + 1, placement(index).advertised)
             })
             .collect();
         let masters: Vec<Node> = addresses
             .iter()
             .zip(1..)
             .map(|((api, peer), id)| {
-                let mut node = Node::new(&options, "master", id, *api, &secret, place(id - 1));
+                let mut node = Node::new(&options, "master", id, *api, &secret, placement(id - 1));
                 node.peer_port = Some(*peer);
                 node.arguments.extend(
                     ["--node-id", &id.to_string(), "--peer-port", &peer.to_string()].map(str::to_owned),
@@ -162,15 +162,15 @@ impl LocalCluster {
         let list = masters.iter().map(|node| node.address.clone()).collect::<Vec<_>>().join(",");
         let mut agents = Vec::new();
         for id in 1..=options.agents {
-            let place = place(options.masters + id - 1);
-            let mut node = Node::new(&options, "agent", id, ports.reserve_any()?, &secret, place);
+            let placement = placement(options.masters + id - 1);
+            let mut node = Node::new(&options, "agent", id, ports.reserve_any()?, &secret, placement);
             let common = (options.resources.clone(), Vec::new());
-            let (resources, own) = options.agent_variants.get(id - 1).unwrap_or(&common);
+            let (resources, extra) = options.agent_variants.get(id - 1).unwrap_or(&common);
             node.arguments.extend(["--masters", &list, "--resources", resources].map(str::to_owned));
             if options.distinct_hosts {
                 node.arguments.extend(["--hostname".to_owned(), format!("host-{id}.test")]);
             }
-            node.arguments.extend(options.agent_args.iter().chain(own).cloned());
+            node.arguments.extend(options.agent_args.iter().chain(extra).cloned());
             agents.push(node);
         }
         tepui_sdk::transport::install_crypto();
@@ -241,7 +241,7 @@ impl LocalCluster {
 
     /// Returns an agent's extra environment variables. Changes take effect at its next start.
     pub fn agent_environment(&mut self, index: usize) -> &mut Vec<(String, String)> {
-        &mut self.agents[index].place.environment
+        &mut self.agents[index].placement.environment
     }
 
     /// Returns the PID of a running master.
@@ -285,17 +285,17 @@ impl LocalCluster {
     /// Sends SIGTERM to a master and waits for it to exit.
     ///
     /// # Errors
-    /// Fails if it has not exited after `within`.
-    pub async fn stop_master(&mut self, index: usize, within: Duration) -> anyhow::Result<()> {
-        self.masters[index].stop(within).await
+    /// Fails if it has not exited after `timeout`.
+    pub async fn stop_master(&mut self, index: usize, timeout: Duration) -> anyhow::Result<()> {
+        self.masters[index].stop(timeout).await
     }
 
     /// Sends SIGTERM to an agent and waits for it to exit. Its tasks keep running.
     ///
     /// # Errors
-    /// Fails if it has not exited after `within`.
-    pub async fn stop_agent(&mut self, index: usize, within: Duration) -> anyhow::Result<()> {
-        self.agents[index].stop(within).await
+    /// Fails if it has not exited after `timeout`.
+    pub async fn stop_agent(&mut self, index: usize, timeout: Duration) -> anyhow::Result<()> {
+        self.agents[index].stop(timeout).await
     }
 
     /// Sends SIGKILL to the agent process only. Its tasks keep running.
@@ -310,7 +310,7 @@ impl LocalCluster {
         let at = Instant::now();
         self.agents[index].kill();
         let work_dir = self.agents[index].work_dir.clone();
-        sweep(&[(NODE_VARIABLE, &work_dir), ("TEPUI_WORK_DIR", &work_dir)]);
+        kill_all(&[(NODE_VARIABLE, &work_dir), ("TEPUI_WORK_DIR", &work_dir)]);
         at
     }
 
@@ -336,25 +336,28 @@ impl LocalCluster {
     }
 
     /// Returns whether a master has exited. If so, it can be started again.
-    pub fn master_has_ended(&mut self, index: usize) -> bool {
-        self.masters[index].has_ended()
+    pub fn master_has_exited(&mut self, index: usize) -> bool {
+        self.masters[index].has_exited()
     }
 
     /// Returns whether an agent has exited. If so, it can be started again.
-    pub fn agent_has_ended(&mut self, index: usize) -> bool {
-        self.agents[index].has_ended()
+    pub fn agent_has_exited(&mut self, index: usize) -> bool {
+        self.agents[index].has_exited()
     }
 
     /// Returns the index of the running master that the most running masters report as leader, if there is one.
     pub async fn leader(&self) -> Option<usize> {
         let mut votes: BTreeMap<usize, usize> = BTreeMap::new();
         for node in self.masters.iter().filter(|node| node.process.is_some()) {
-            let Ok(answer) = self.client.get(format!("http://{}/redirect", node.address)).send().await else {
+            let Ok(response) = self.client.get(format!("http://{}/redirect", node.address)).send().await
+            else {
                 continue;
             };
-            let location = answer.headers().get("location").and_then(|value| value.to_str().ok());
-            let named = location.map(|location| location.trim_start_matches('/').to_owned());
-            if let Some(index) = self.masters.iter().position(|node| Some(&node.address) == named.as_ref()) {
+            let location = response.headers().get("location").and_then(|value| value.to_str().ok());
+            let leader_address = location.map(|location| location.trim_start_matches('/').to_owned());
+            if let Some(index) =
+                self.masters.iter().position(|node| Some(&node.address) == leader_address.as_ref())
+            {
                 *votes.entry(index).or_default() += 1;
             }
         }
@@ -366,21 +369,21 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if there is no leader in time. The message includes the tails of the servers' logs.
-    pub async fn wait_for_leader(&self, within: Duration) -> anyhow::Result<usize> {
-        let deadline = Instant::now() + within;
+    pub async fn wait_for_leader(&self, timeout: Duration) -> anyhow::Result<usize> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(index) = self.leader().await {
                 return Ok(index);
             }
             if Instant::now() > deadline {
-                anyhow::bail!("no leading master after {within:?}\n{}", self.tails());
+                anyhow::bail!("no leading master after {timeout:?}\n{}", self.log_tails());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Returns the last lines of each server's log.
-    pub fn tails(&self) -> String {
+    pub fn log_tails(&self) -> String {
         let mut text = String::new();
         for node in self.masters.iter().chain(&self.agents) {
             let log = self.log(&node.name);
@@ -407,12 +410,12 @@ impl LocalCluster {
         for node in self.agents.iter_mut().chain(&mut self.masters) {
             node.kill();
         }
-        sweep(&[(CLUSTER_VARIABLE, &self.options.dir)]);
+        kill_all(&[(CLUSTER_VARIABLE, &self.options.dir)]);
         // Tasks may have their own environment, but it always contains their agent's work directory.
-        let folders: Vec<PathBuf> = self.agents.iter().map(|node| node.work_dir.clone()).collect();
-        for folder in &folders {
-            sweep(&[("TEPUI_WORK_DIR", folder), (NODE_VARIABLE, folder)]);
-            tepui_agent::remove_cgroups(folder);
+        let work_dirs: Vec<PathBuf> = self.agents.iter().map(|node| node.work_dir.clone()).collect();
+        for work_dir in &work_dirs {
+            kill_all(&[("TEPUI_WORK_DIR", work_dir), (NODE_VARIABLE, work_dir)]);
+            tepui_agent::remove_cgroups(work_dir);
         }
     }
 }
@@ -426,13 +429,13 @@ impl Drop for LocalCluster {
 }
 
 impl Node {
-    fn new(options: &Options, kind: &str, id: usize, port: u16, secret: &Path, place: Place) -> Self {
+    fn new(options: &Options, kind: &str, id: usize, port: u16, secret: &Path, placement: Placement) -> Self {
         let name = format!("{kind}-{id}");
         let work_dir = options.dir.join(&name);
         let arguments = [
             kind,
             "--ip",
-            &place.listen.to_string(),
+            &placement.listen.to_string(),
             "--port",
             &port.to_string(),
             "--work-dir",
@@ -441,8 +444,8 @@ impl Node {
             &secret.display().to_string(),
         ];
         let arguments = arguments.map(str::to_owned).to_vec();
-        let address = format!("{}:{port}", place.reached);
-        Node { name, address, work_dir, place, peer_port: None, arguments, process: None }
+        let address = format!("{}:{port}", placement.advertised);
+        Node { name, address, work_dir, placement, peer_port: None, arguments, process: None }
     }
 
     fn start(&mut self, options: &Options) -> anyhow::Result<()> {
@@ -456,17 +459,17 @@ impl Node {
             ("TEPUI_LOG", options.log.clone()),
             ("NO_COLOR", "1".to_owned()),
         ];
-        let (executable, arguments) = self.place.command(&options.executable, &self.arguments);
-        let own = self.place.environment.iter().map(|(name, value)| (name.as_str(), value.clone()));
-        let environment: Vec<(&str, String)> = environment.into_iter().chain(own).collect();
+        let (executable, arguments) = self.placement.command(&options.executable, &self.arguments);
+        let extra = self.placement.environment.iter().map(|(name, value)| (name.as_str(), value.clone()));
+        let environment: Vec<(&str, String)> = environment.into_iter().chain(extra).collect();
         let process = Process::start(&executable, &arguments, &environment, log)
             .with_context(|| format!("start {}", self.name))?;
         self.process = Some(process);
         Ok(())
     }
 
-    fn has_ended(&mut self) -> bool {
-        if self.process.as_mut().is_some_and(Process::has_ended) {
+    fn has_exited(&mut self) -> bool {
+        if self.process.as_mut().is_some_and(Process::has_exited) {
             self.process = None;
         }
         self.process.is_none()
@@ -478,8 +481,8 @@ impl Node {
         }
     }
 
-    async fn stop(&mut self, within: Duration) -> anyhow::Result<()> {
+    async fn stop(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let Some(mut process) = self.process.take() else { return Ok(()) };
-        process.stop(within).await.with_context(|| format!("stop {}", self.name))
+        process.stop(timeout).await.with_context(|| format!("stop {}", self.name))
     }
 }

@@ -6,32 +6,32 @@ use std::path::{Path, PathBuf};
 
 /// Network placement of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Placement {
     /// Listen address.
     pub listen: Ipv4Addr,
     /// Address that clients and peers connect to. The ports are the same.
-    pub reached: Ipv4Addr,
+    pub advertised: Ipv4Addr,
     /// Wrapper command that is prepended to the server's command, such as `nsenter`. It must exec the command.
-    pub through: Vec<String>,
+    pub wrapper: Vec<String>,
     /// Extra environment variables.
     pub environment: Vec<(String, String)>,
 }
 
-impl Default for Place {
+impl Default for Placement {
     fn default() -> Self {
-        let (listen, reached) = (Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST);
-        Place { listen, reached, through: Vec::new(), environment: Vec::new() }
+        let (listen, advertised) = (Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST);
+        Placement { listen, advertised, wrapper: Vec::new(), environment: Vec::new() }
     }
 }
 
-impl Place {
+impl Placement {
     /// Returns the executable and its arguments, with the wrapper command applied.
     pub(super) fn command(&self, executable: &Path, arguments: &[String]) -> (PathBuf, Vec<String>) {
-        let Some((first, rest)) = self.through.split_first() else {
+        let Some((first, rest)) = self.wrapper.split_first() else {
             return (executable.to_path_buf(), arguments.to_vec());
         };
-        let own = std::iter::once(executable.display().to_string());
-        let all = rest.iter().cloned().chain(own).chain(arguments.iter().cloned()).collect();
+        let program = std::iter::once(executable.display().to_string());
+        let all = rest.iter().cloned().chain(program).chain(arguments.iter().cloned()).collect();
         (PathBuf::from(first), all)
     }
 }
@@ -45,11 +45,11 @@ mod tests {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let (executable, arguments) = (Path::new("/x/tepui"), words("master --port 1"));
         assert_eq!(
-            Place::default().command(executable, &arguments),
+            Placement::default().command(executable, &arguments),
             (executable.to_path_buf(), arguments.clone())
         );
-        let inside = Place { through: words("nsenter --net=/n"), ..Place::default() };
+        let wrapped = Placement { wrapper: words("nsenter --net=/n"), ..Placement::default() };
         let expected = (PathBuf::from("nsenter"), words("--net=/n /x/tepui master --port 1"));
-        assert_eq!(inside.command(executable, &arguments), expected);
+        assert_eq!(wrapped.command(executable, &arguments), expected);
     }
 }

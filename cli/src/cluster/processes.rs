@@ -49,7 +49,7 @@ impl Process {
     }
 
     /// Returns whether the process has exited or was killed, and reaps it if so.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
@@ -63,14 +63,14 @@ impl Process {
     /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// Fails, and kills the process, if it is still running after `within`.
-    pub async fn stop(&mut self, within: Duration) -> anyhow::Result<()> {
+    /// Fails, and kills the process, if it is still running after `timeout`.
+    pub async fn stop(&mut self, timeout: Duration) -> anyhow::Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         while self.child.try_wait()?.is_none() {
             if Instant::now() > deadline {
                 self.kill();
-                anyhow::bail!("still running {within:?} after SIGTERM");
+                anyhow::bail!("still running {timeout:?} after SIGTERM");
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -95,12 +95,12 @@ pub(super) fn resume(pid: i32) {
 pub fn find(markers: &[(&str, &Path)]) -> Vec<i32> {
     let wanted: Vec<Vec<u8>> =
         markers.iter().map(|(name, path)| format!("{name}={}", path.display()).into_bytes()).collect();
-    let own = std::process::id().cast_signed();
+    let own_pid = std::process::id().cast_signed();
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries
         .filter_map(Result::ok)
         .filter_map(|entry| entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()))
-        .filter(|pid| *pid != own)
+        .filter(|pid| *pid != own_pid)
         .filter(|pid| {
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environment
@@ -111,7 +111,7 @@ pub fn find(markers: &[(&str, &Path)]) -> Vec<i32> {
 }
 
 /// Kills all processes that `find` returns. Repeats until none is left, because a dying parent may fork once more.
-pub(super) fn sweep(markers: &[(&str, &Path)]) {
+pub(super) fn kill_all(markers: &[(&str, &Path)]) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let pids = find(markers);

@@ -128,7 +128,7 @@ struct IsolationArgs {
 }
 
 /// The same limit as in Mesos. Until the timeout expires, the state of the agent's executors is unknown.
-const REREGISTRATION_TIMEOUT_MAX: Duration = Duration::from_secs(15);
+const MAX_REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Timers")]
@@ -161,7 +161,7 @@ struct TimerArgs {
     gc_delay: Option<Duration>,
     /// Fraction of the disk to keep free, from 0 to 1. Sandboxes are kept for `gc-delay * (1 - headroom - disk usage)`
     /// [default: 0.1].
-    #[arg(long, value_parser = parse_share, value_name = "FRACTION")]
+    #[arg(long, value_parser = parse_fraction, value_name = "FRACTION")]
     gc_disk_headroom: Option<f64>,
 }
 
@@ -170,14 +170,14 @@ struct TimerArgs {
 /// # Errors
 /// Fails if the agent cannot start or hits a fatal error.
 pub async fn run(args: AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    let mut config = config(&args)?;
+    let mut config = build_config(&args)?;
     config.log_level = Some(LogLevelSetter::new(move |level| verbosity(level)));
     let server = Server::start(config).await.context("start the agent")?;
     server.run_until(interrupted()).await.context("run the agent")?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn config(args: &AgentArgs) -> anyhow::Result<Config> {
+fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     let mut config = Config::new(parse_masters(&args.masters), &args.work_dir);
     config.ip = args.ip;
     config.port = args.port;
@@ -198,7 +198,7 @@ fn config(args: &AgentArgs) -> anyhow::Result<Config> {
     };
     config.jwt_secret_key.clone_from(&args.jwt_secret_key);
     config.authenticate_http_executors = args.authenticate_http_executors;
-    config.isolation = isolation(&args.isolation)?;
+    config.isolation = build_isolation(&args.isolation)?;
     config.fetcher_cache_bytes = args.isolation.fetcher_cache_size.unwrap_or(config.fetcher_cache_bytes);
     config.frameworks_home.clone_from(&args.isolation.frameworks_home);
     config.image_dir.clone_from(&args.isolation.image_dir);
@@ -218,24 +218,26 @@ fn config(args: &AgentArgs) -> anyhow::Result<Config> {
     set(&mut config.timers.executor_shutdown_grace, args.timers.executor_shutdown_grace_period);
     set(&mut config.timers.recovery_timeout, args.timers.recovery_timeout);
     anyhow::ensure!(
-        config.timers.executor_reregistration_timeout <= REREGISTRATION_TIMEOUT_MAX,
+        config.timers.executor_reregistration_timeout <= MAX_REREGISTRATION_TIMEOUT,
         "--executor-reregistration-timeout must not be longer than 15secs"
     );
     Ok(config)
 }
 
-fn parse_share(text: &str) -> Result<f64, String> {
-    let share: Option<f64> = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
-    share.ok_or_else(|| "must be a number from 0 to 1".to_owned())
+fn parse_fraction(text: &str) -> Result<f64, String> {
+    let fraction: Option<f64> = text.parse().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
+    fraction.ok_or_else(|| "must be a number from 0 to 1".to_owned())
 }
 
 fn parse_policy(text: &str) -> Result<ReconfigurationPolicy, String> {
     use ReconfigurationPolicy::{Additive, Equal};
     let all = [Equal, Additive];
-    all.into_iter().find(|one| one.name() == text).ok_or_else(|| "must be 'equal' or 'additive'".to_owned())
+    all.into_iter()
+        .find(|policy| policy.name() == text)
+        .ok_or_else(|| "must be 'equal' or 'additive'".to_owned())
 }
 
-fn isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
+fn build_isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
     let mut isolation = Isolation::default();
     isolation.set_isolators(&args.isolation)?;
     isolation.cgroup_options.enable_cfs = args.cgroups_enable_cfs;
@@ -261,7 +263,7 @@ mod tests {
              --switch_user=false --fetcher_cache_size 1MB";
         let cli = crate::settings::parse(line.split(' ').map(Into::into)).unwrap();
         let Command::Agent(args) = cli.command else { panic!("not an agent") };
-        let config = config(&args).unwrap();
+        let config = build_config(&args).unwrap();
         assert_eq!(config.masters, ["a:1", "b:2"]);
         assert_eq!((config.port, config.work_dir), (7, PathBuf::from("/x")));
         assert_eq!(config.resources.as_deref(), Some("cpus:1"));
@@ -272,7 +274,7 @@ mod tests {
             let line = format!("tepui agent --work_dir /x {flags}");
             let cli = crate::settings::parse(line.split_whitespace().map(Into::into)).unwrap();
             let Command::Agent(args) = cli.command else { panic!("not an agent") };
-            super::config(&args).unwrap().isolation.max_output_bytes
+            super::build_config(&args).unwrap().isolation.max_output_bytes
         };
         assert_eq!(output_max(""), Some(1 << 30));
         assert_eq!(output_max("--container-output-max 10MB"), Some(10 << 20));

@@ -7,7 +7,7 @@ use anyhow::Context;
 use tepui_sdk::v1::DrainState;
 
 use super::fate::Action;
-use super::tally::{Scalars, own};
+use super::tally::{ScalarTotals, non_revocable};
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
@@ -49,8 +49,8 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
         for agent in &agents.agents {
             let info = agent.agent_info.clone().unwrap_or_default();
             let id = info.id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
-            let total = Scalars::of(&own(&agent.total_resources));
-            let used = Scalars::of(&own(&agent.allocated_resources));
+            let total = ScalarTotals::of(&non_revocable(&agent.total_resources));
+            let used = ScalarTotals::of(&non_revocable(&agent.allocated_resources));
             let drain = agent.drain_info.as_ref().map(|drain| drain.state());
             let state = match (agent.active(), agent.deactivated()) {
                 _ if drain == Some(DrainState::Draining) => "draining",

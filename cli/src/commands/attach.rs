@@ -9,9 +9,9 @@ use tepui_proto::v1::agent::{Call, call};
 use tokio::sync::oneshot;
 
 use crate::args::ClientArgs;
-use crate::container::Container;
-use crate::output::note;
-use crate::terminal::{self, Raw, Typing};
+use crate::container::ContainerClient;
+use crate::output::print_status;
+use crate::terminal::{self, InputOptions, RawMode};
 
 /// Flags of `tepui attach`.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,44 +37,44 @@ pub struct AttachArgs {
 /// # Errors
 /// Fails if no leading master responds, the task is not running, or its agent rejects the request.
 pub async fn run(args: AttachArgs) -> anyhow::Result<ExitCode> {
-    terminal::guarded(Box::pin(attach(args))).await
+    terminal::run_interruptible(Box::pin(attach(args))).await
 }
 
 async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let container = Container::find(&client, &args.task, args.framework.as_deref()).await?;
+    let container = ContainerClient::find(&client, &args.task, args.framework.as_deref()).await?;
     let attach = call::AttachContainerOutput { container_id: Some(container.id.clone()) };
     let r#type = Some(call::Type::AttachContainerOutput.into());
     let call = Call { r#type, attach_container_output: Some(attach), ..Default::default() };
-    let said = container.listen(&call).await?;
+    let output = container.open_output(&call).await?;
     if args.no_stdin || !container.has_terminal {
-        said.print().await?;
+        output.print().await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let at_terminal = terminal::is_here();
-    let (leave, left) = oneshot::channel();
-    let mut raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
+    let is_terminal = terminal::is_interactive();
+    let (detach, detached) = oneshot::channel();
+    let mut raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
     // EOF on local standard input must not terminate the task.
-    let typing = Typing { at_terminal, tells_end: false };
-    let input = terminal::input(typing, at_terminal.then_some(leave))?;
-    let left = async {
-        if left.await.is_err() {
+    let options = InputOptions { is_terminal, sends_eof: false };
+    let input = terminal::input(options, is_terminal.then_some(detach))?;
+    let detached = async {
+        if detached.await.is_err() {
             pending().await
         }
     };
-    let mut left = pin!(left);
-    let mut print = pin!(said.print());
-    let mut tell = pin!(container.tell(&container.id, input));
-    let mut is_told = false;
+    let mut detached = pin!(detached);
+    let mut print = pin!(output.print());
+    let mut forward = pin!(container.send_input(&container.id, input));
+    let mut input_done = false;
     let printed = loop {
         tokio::select! {
             printed = &mut print => break Some(printed),
-            () = &mut left => break None,
-            told = &mut tell, if !is_told => {
-                is_told = true;
-                if let Err(error) = told {
+            () = &mut detached => break None,
+            result = &mut forward, if !input_done => {
+                input_done = true;
+                if let Err(error) = result {
                     raw = None;
-                    note(&format!("failed to forward input to the task: {error:#}"));
+                    print_status(&format!("failed to forward input to the task: {error:#}"));
                 }
             }
         }
@@ -82,7 +82,7 @@ async fn attach(args: AttachArgs) -> anyhow::Result<ExitCode> {
     drop(raw);
     match printed {
         Some(printed) => printed?,
-        None => note("\ndetached; the task is still running"),
+        None => print_status("\ndetached; the task is still running"),
     }
     Ok(ExitCode::SUCCESS)
 }

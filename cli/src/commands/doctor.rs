@@ -29,14 +29,14 @@ pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     output::print(args.output, &findings, || {
         let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {
-            let sign = match finding.status {
+            let status = match finding.status {
                 FindingStatus::Passed => "ok",
                 FindingStatus::Degraded => "degraded",
                 FindingStatus::Failed => "FAILED",
             };
             table.row([
                 if finding.name == WORK_DIR_CHECK { "work directory" } else { finding.name }.to_owned(),
-                sign.to_owned(),
+                status.to_owned(),
                 finding.detail.clone(),
                 finding.advice.clone(),
             ]);

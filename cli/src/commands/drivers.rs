@@ -39,9 +39,9 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
     output::print(args.client.output, &Drivers { drivers: &drivers }, || {
-        let mut text = overview(&drivers);
+        let mut text = render_overview(&drivers);
         if args.name.is_some() {
-            drivers.iter().for_each(|driver| text.push_str(&detail(driver)));
+            drivers.iter().for_each(|driver| text.push_str(&render_detail(driver)));
         }
         text
     })?;
@@ -49,33 +49,34 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns a driver's state without the `DRIVER_` prefix.
-pub(crate) fn state(driver: &Driver) -> &'static str {
+pub(crate) fn state_name(driver: &Driver) -> &'static str {
     let name = driver.state().as_str_name();
     name.strip_prefix("DRIVER_").unwrap_or(name)
 }
 
 /// Returns whether a driver is in a terminal state, in which the masters no longer launch it.
-pub(crate) fn has_ended(driver: &Driver) -> bool {
+pub(crate) fn is_terminal(driver: &Driver) -> bool {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
     matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled)
 }
 
 /// Describes the resources that a queued driver is waiting for.
-fn lacks(driver: &Driver) -> Option<String> {
+fn queued_reason(driver: &Driver) -> Option<String> {
     let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
     let resources = Resources::from_proto(&spec.resources).ok()?;
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
 
-fn overview(drivers: &[Driver]) -> String {
+fn render_overview(drivers: &[Driver]) -> String {
     let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "AGENT", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
     for driver in drivers {
         let next = driver.next_launch_in_ms.map(|ms| format!("next launch in {}", milliseconds(ms)));
-        let note = next.or_else(|| lacks(driver)).or_else(|| driver.message.clone()).unwrap_or_default();
+        let note =
+            next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).unwrap_or_default();
         table.row([
             driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default(),
-            state(driver).to_owned(),
+            state_name(driver).to_owned(),
             driver.generation().to_string(),
             driver.restarts().to_string(),
             driver.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
@@ -86,7 +87,7 @@ fn overview(drivers: &[Driver]) -> String {
     table.render()
 }
 
-fn detail(driver: &Driver) -> String {
+fn render_detail(driver: &Driver) -> String {
     let mut attempts =
         Table::new(["GENERATION", "TASK", "AGENT", "FINAL STATE", "DURATION", "MESSAGE"], "no launches yet");
     for attempt in &driver.attempts {
@@ -95,7 +96,7 @@ fn detail(driver: &Driver) -> String {
             attempt.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             attempt.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             attempt.state.map(|_| attempt.state().as_str_name().to_owned()).unwrap_or_default(),
-            lasted(attempt),
+            format_duration(attempt),
             attempt.message().to_owned(),
         ]);
     }
@@ -111,7 +112,7 @@ fn detail(driver: &Driver) -> String {
     format!("\n{}\n{}", attempts.render(), registers.render())
 }
 
-fn lasted(attempt: &Attempt) -> String {
+fn format_duration(attempt: &Attempt) -> String {
     match (attempt.started_at_ms, attempt.ended_at_ms) {
         (Some(started), Some(ended)) => milliseconds(ended.saturating_sub(started)),
         _ => String::new(),

@@ -7,9 +7,9 @@ use tepui_proto::v1::agent::{Call, call};
 use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
-use crate::container::Container;
+use crate::container::ContainerClient;
 use crate::exit;
-use crate::terminal::{self, Raw, Typing};
+use crate::terminal::{self, InputOptions, RawMode};
 
 /// Flags of `tepui exec`.
 #[derive(Clone, Debug, clap::Args)]
@@ -40,19 +40,19 @@ pub struct ExecArgs {
 /// # Errors
 /// Fails if no leading master responds, the task is not running, or its agent rejects the request.
 pub async fn run(args: ExecArgs) -> anyhow::Result<ExitCode> {
-    terminal::guarded(Box::pin(exec(args))).await
+    terminal::run_interruptible(Box::pin(exec(args))).await
 }
 
 async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let container = Container::find(&client, &args.task, args.framework.as_deref()).await?;
-    let at_terminal = !args.no_tty && terminal::is_here();
+    let container = ContainerClient::find(&client, &args.task, args.framework.as_deref()).await?;
+    let is_terminal = !args.no_tty && terminal::is_interactive();
     let value = format!("exec-{}", uuid::Uuid::new_v4());
     let id = v1::ContainerId { value: Some(value), parent: Some(Box::new(container.id.clone())) };
     let session = call::LaunchNestedContainerSession {
         container_id: Some(id.clone()),
-        command: Some(command(&args.command, at_terminal)),
-        container: at_terminal.then(|| v1::ContainerInfo {
+        command: Some(build_command(&args.command, is_terminal)),
+        container: is_terminal.then(|| v1::ContainerInfo {
             r#type: Some(v1::container_info::Type::Mesos.into()),
             tty_info: Some(terminal::tty_info()),
             ..Default::default()
@@ -60,34 +60,34 @@ async fn exec(args: ExecArgs) -> anyhow::Result<ExitCode> {
     };
     let r#type = Some(call::Type::LaunchNestedContainerSession.into());
     let call = Call { r#type, launch_nested_container_session: Some(session), ..Default::default() };
-    let said = container.listen(&call).await?;
-    let raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
-    let input = terminal::input(Typing { at_terminal, tells_end: true }, None)?;
-    let tell = async {
+    let output = container.open_output(&call).await?;
+    let raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
+    let input = terminal::input(InputOptions { is_terminal, sends_eof: true }, None)?;
+    let forward = async {
         // A command may exit before it has read all its input, so input errors are ignored.
-        let _told = container.tell(&id, input).await;
+        let _result = container.send_input(&id, input).await;
         std::future::pending().await
     };
-    let printed = tokio::select! { printed = said.print() => printed, never = tell => never };
+    let printed = tokio::select! { printed = output.print() => printed, never = forward => never };
     drop(raw);
     printed?;
     let wait = call::WaitContainer { container_id: Some(id.clone()) };
     let r#type = Some(call::Type::WaitContainer.into());
-    let ended = container.call(&Call { r#type, wait_container: Some(wait), ..Default::default() }).await?;
-    let ended = ended.wait_container.context("unexpected response to WAIT_CONTAINER")?;
+    let waited = container.call(&Call { r#type, wait_container: Some(wait), ..Default::default() }).await?;
+    let waited = waited.wait_container.context("unexpected response to WAIT_CONTAINER")?;
     let remove = call::RemoveContainer { container_id: Some(id) };
     let r#type = Some(call::Type::RemoveContainer.into());
     // A failure is harmless: the nested container is removed with the task.
     let _removed =
         container.call(&Call { r#type, remove_container: Some(remove), ..Default::default() }).await;
-    match ended.exit_status {
-        Some(status) => Ok(code(status)),
-        None => anyhow::bail!("the command's exit status is unknown: {}", ended.message()),
+    match waited.exit_status {
+        Some(status) => Ok(exit_code(status)),
+        None => anyhow::bail!("the command's exit status is unknown: {}", waited.message()),
     }
 }
 
 /// Converts a wait status to an exit code as shells do: 128 + n for signal n.
-fn code(wait_status: i32) -> ExitCode {
+fn exit_code(wait_status: i32) -> ExitCode {
     let code = match wait_status & 0x7f {
         0 => (wait_status >> 8) & 0xff,
         signal => 128 + signal,
@@ -95,15 +95,15 @@ fn code(wait_status: i32) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(exit::FAILED))
 }
 
-fn command(words: &[String], at_terminal: bool) -> v1::CommandInfo {
-    let kind = std::env::var("TERM").ok().filter(|_| at_terminal);
-    let variables = kind.map(|value| v1::environment::Variable {
+fn build_command(command_line: &[String], is_terminal: bool) -> v1::CommandInfo {
+    let term = std::env::var("TERM").ok().filter(|_| is_terminal);
+    let variables = term.map(|value| v1::environment::Variable {
         name: Some("TERM".to_owned()),
         value: Some(value),
         ..Default::default()
     });
-    let (program, arguments) = match words.split_first() {
-        Some((program, _)) => (program.clone(), words.to_vec()),
+    let (program, arguments) = match command_line.split_first() {
+        Some((program, _)) => (program.clone(), command_line.to_vec()),
         None => ("/bin/sh".to_owned(), vec!["sh".to_owned()]),
     };
     v1::CommandInfo {
@@ -121,8 +121,8 @@ mod tests {
 
     #[test]
     fn wait_statuses_map_to_shell_exit_codes() {
-        assert_eq!(code(3 << 8), ExitCode::from(3));
-        assert_eq!(code(9), ExitCode::from(137));
-        assert_eq!(code(0), ExitCode::SUCCESS);
+        assert_eq!(exit_code(3 << 8), ExitCode::from(3));
+        assert_eq!(exit_code(9), ExitCode::from(137));
+        assert_eq!(exit_code(0), ExitCode::SUCCESS);
     }
 }

@@ -17,19 +17,19 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 /// Default kill grace period, the same as for command tasks.
-const GRACE: Duration = Duration::from_secs(3);
+const DEFAULT_KILL_GRACE: Duration = Duration::from_secs(3);
 /// Part of the executor's shutdown grace period that is reserved for reporting the tasks' terminal states.
-const PARTING: Duration = Duration::from_secs(1);
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(1);
 /// Capacity of the queue of status updates for the agent.
-const UPDATES: usize = 64;
-const KILLS: usize = 4;
+const UPDATE_QUEUE_CAPACITY: usize = 64;
+const KILL_QUEUE_CAPACITY: usize = 4;
 
 /// Flags of `tepui executor`. There are none: it is configured through the environment.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ExecutorArgs {}
 
 /// A task that has not terminated.
-struct Live {
+struct LiveTask {
     task_id: Option<v1::TaskId>,
     /// The task's container, nested in the executor's.
     container_id: v1::ContainerId,
@@ -39,7 +39,7 @@ struct Live {
     killed: bool,
 }
 
-impl Live {
+impl LiveTask {
     /// Returns the container status for the task's updates. It has only the ID; the agent adds the rest.
     fn container_status(&self) -> Option<Box<v1::ContainerStatus>> {
         let container_id = Some(self.container_id.clone());
@@ -49,16 +49,16 @@ impl Live {
 
 struct Executor {
     environment: ExecutorEnvironment,
-    supervisor_command: Vec<OsString>,
+    shim_command: Vec<OsString>,
     handle: Handle,
-    live: BTreeMap<String, Live>,
+    live: BTreeMap<String, LiveTask>,
     groups: u64,
     /// The executor's container, as reported by the agent.
     container_id: Option<v1::ContainerId>,
     tasks: JoinSet<()>,
     updates: mpsc::Sender<v1::TaskStatus>,
     /// Whether the framework supports `TASK_KILLING`.
-    tells_killing: bool,
+    supports_task_killing: bool,
 }
 
 /// Runs tasks until none is left.
@@ -69,28 +69,28 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     let environment = ExecutorEnvironment::from_env().context("this command must be started by an agent")?;
     let program = std::env::current_exe().context("locate the current executable")?;
     let (driver, handle, events) = Driver::new(environment.clone())?;
-    let (updates, told) = mpsc::channel(UPDATES);
+    let (updates, task_updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     let executor = Executor {
         environment,
-        supervisor_command: vec![program.into_os_string(), super::supervise::NAME.into()],
+        shim_command: vec![program.into_os_string(), super::supervise::NAME.into()],
         handle,
         live: BTreeMap::new(),
         groups: 0,
         container_id: None,
         tasks: JoinSet::new(),
         updates,
-        tells_killing: false,
+        supports_task_killing: false,
     };
-    let (ended, _worked) = tokio::join!(driver.run(), executor.work(events, told));
-    ended?;
+    let (result, _worked) = tokio::join!(driver.run(), executor.run(events, task_updates));
+    result?;
     Ok(ExitCode::SUCCESS)
 }
 
 impl Executor {
-    async fn work(
+    async fn run(
         mut self,
         mut events: Events,
-        mut told: mpsc::Receiver<v1::TaskStatus>,
+        mut task_updates: mpsc::Receiver<v1::TaskStatus>,
     ) -> Result<(), DriverGone> {
         loop {
             tokio::select! {
@@ -98,7 +98,7 @@ impl Executor {
                     Some(event) => self.on_event(event).await?,
                     None => return Ok(()),
                 },
-                Some(status) = told.recv() => self.on_update(status).await?,
+                Some(status) = task_updates.recv() => self.on_update(status).await?,
                 Some(_ended) = self.tasks.join_next() => {}
             }
         }
@@ -108,14 +108,15 @@ impl Executor {
         match event {
             Event::Subscribed { info, .. } => {
                 let capabilities = info.framework_info.iter().flat_map(|framework| &framework.capabilities);
-                self.tells_killing = capabilities.into_iter().any(|one| one.r#type() == TaskKillingState);
+                self.supports_task_killing =
+                    capabilities.into_iter().any(|capability| capability.r#type() == TaskKillingState);
                 self.container_id = info.container_id;
             }
             Event::Launch(task) => self.launch(vec![*task]),
             Event::LaunchGroup(tasks) => self.launch(tasks),
             Event::Kill { task_id, grace } => self.kill(task_id.value(), grace).await?,
             Event::Shutdown => {
-                let grace = self.environment.shutdown_grace.saturating_sub(PARTING);
+                let grace = self.environment.shutdown_grace.saturating_sub(SHUTDOWN_MARGIN);
                 self.kill_all(|_| true, Some(grace)).await?;
                 if self.live.is_empty() {
                     self.handle.stop().await?;
@@ -146,15 +147,15 @@ impl Executor {
                 parent_sandbox: sandbox.clone(),
                 sandbox: sandbox.join(GroupTask::SANDBOXES_DIR).join(&id),
                 runtime_dir: sandbox.join(GroupTask::RUNTIME_DIR).join(&name),
-                shim_command: self.supervisor_command.clone(),
-                grace: GRACE,
+                shim_command: self.shim_command.clone(),
+                grace: DEFAULT_KILL_GRACE,
                 info,
             };
-            let (kills, asked) = mpsc::channel(KILLS);
+            let (kills, kill_requests) = mpsc::channel(KILL_QUEUE_CAPACITY);
             let task_id = task.info.task_id.clone();
-            let live = Live { task_id, container_id, group: self.groups, kills, killed: false };
+            let live = LiveTask { task_id, container_id, group: self.groups, kills, killed: false };
             self.live.insert(id, live);
-            self.tasks.spawn(task.run(asked, self.updates.clone()));
+            self.tasks.spawn(task.run(kill_requests, self.updates.clone()));
         }
     }
 
@@ -168,9 +169,9 @@ impl Executor {
         if !state.is_terminal() {
             return Ok(());
         }
-        let Some(ended) = self.live.remove(&id) else { return Ok(()) };
+        let Some(terminated) = self.live.remove(&id) else { return Ok(()) };
         if state != TaskState::TaskFinished {
-            self.kill_all(|live| live.group == ended.group, None).await?;
+            self.kill_all(|live| live.group == terminated.group, None).await?;
         }
         if self.live.is_empty() {
             self.handle.stop().await?;
@@ -180,11 +181,11 @@ impl Executor {
 
     async fn kill_all(
         &mut self,
-        which: impl Fn(&Live) -> bool,
+        matches: impl Fn(&LiveTask) -> bool,
         grace: Option<Duration>,
     ) -> Result<(), DriverGone> {
         let ids: Vec<String> =
-            self.live.iter().filter(|(_, live)| which(live)).map(|(id, _)| id.clone()).collect();
+            self.live.iter().filter(|(_, live)| matches(live)).map(|(id, _)| id.clone()).collect();
         for id in ids {
             self.kill(&id, grace).await?;
         }
@@ -195,8 +196,8 @@ impl Executor {
         let Some(live) = self.live.get_mut(id) else { return Ok(()) };
         let first = !std::mem::replace(&mut live.killed, true);
         // A full queue already holds enough kill requests.
-        let _asked = live.kills.try_send(grace);
-        if first && self.tells_killing {
+        let _sent = live.kills.try_send(grace);
+        if first && self.supports_task_killing {
             let killing = v1::TaskStatus {
                 task_id: live.task_id.clone(),
                 state: Some(TaskState::TaskKilling.into()),

@@ -33,11 +33,11 @@ pub struct ExplainArgs {
 pub async fn run(args: ExplainArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let explained = client.explain_offers(&args.framework).await.context("explain the framework's offers")?;
-    output::print(args.client.output, &explained, || text(&explained))?;
+    output::print(args.client.output, &explained, || render(&explained))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(explained: &ExplainOffers) -> String {
+fn render(explained: &ExplainOffers) -> String {
     let mut lines = Vec::new();
     let mut line = |line: String| lines.push(line);
     let id = explained.framework_id.as_ref().map_or("", |id| id.value());
@@ -49,15 +49,15 @@ fn text(explained: &ExplainOffers) -> String {
     for role in &explained.roles {
         line(String::new());
         line(format!("role {}", role.role()));
-        role_lines(role, &mut line);
+        render_role(role, &mut line);
         if !role.obstacles.is_empty() {
-            line(obstacles(&role.obstacles).trim_end().to_owned());
+            line(render_obstacles(&role.obstacles).trim_end().to_owned());
         }
     }
     lines.join("\n")
 }
 
-fn role_lines(role: &RoleOffers, line: &mut impl FnMut(String)) {
+fn render_role(role: &RoleOffers, line: &mut impl FnMut(String)) {
     for blocked in &role.blocked {
         line(format!("  no offers: {blocked}"));
     }
@@ -78,38 +78,38 @@ fn role_lines(role: &RoleOffers, line: &mut impl FnMut(String)) {
     if let Some(quota_role) = &role.quota_role {
         line(format!(
             "  quota of {quota_role}: guarantee {}, limit {}, used {}",
-            amounts(&role.guarantees),
-            amounts(&role.limits),
-            amounts(&role.consumed)
+            format_amounts(&role.guarantees),
+            format_amounts(&role.limits),
+            format_amounts(&role.consumed)
         ));
     }
     line(format!(
         "  most free on one agent: {}; minimum offer: {}",
-        amounts(&role.largest_free),
+        format_amounts(&role.largest_free),
         role.min_allocatable()
     ));
 }
 
-fn obstacles(obstacles: &[OfferObstacle]) -> String {
+fn render_obstacles(obstacles: &[OfferObstacle]) -> String {
     let mut table = Table::new(["AGENTS", "REASON", "EXPIRES", "EXAMPLES"], "no agents");
-    for one in obstacles {
-        let examples: Vec<&str> = one.examples.iter().map(|id| id.value()).collect();
+    for obstacle in obstacles {
+        let examples: Vec<&str> = obstacle.examples.iter().map(|id| id.value()).collect();
         table.row([
-            one.agents().to_string(),
-            one.text().to_owned(),
-            one.ends_in_ms.map(|ms| format!("in {}", milliseconds(ms))).unwrap_or_default(),
+            obstacle.agents().to_string(),
+            obstacle.text().to_owned(),
+            obstacle.ends_in_ms.map(|ms| format!("in {}", milliseconds(ms))).unwrap_or_default(),
             examples.join(" "),
         ]);
     }
     table.render()
 }
 
-fn amounts(amounts: &BTreeMap<String, Scalar>) -> String {
+fn format_amounts(amounts: &BTreeMap<String, Scalar>) -> String {
     if amounts.is_empty() {
         return "none".to_owned();
     }
-    let one = |(name, scalar): (&String, &Scalar)| format!("{name}:{}", quantity(scalar.value()));
-    amounts.iter().map(one).collect::<Vec<_>>().join(";")
+    let format_entry = |(name, scalar): (&String, &Scalar)| format!("{name}:{}", quantity(scalar.value()));
+    amounts.iter().map(format_entry).collect::<Vec<_>>().join(";")
 }
 
 #[cfg(test)]
@@ -134,7 +134,7 @@ mod tests {
             ..Default::default()
         };
         let explained = ExplainOffers { name: Some("f".to_owned()), roles: vec![role], ..Default::default() };
-        let text = text(&explained);
+        let text = render(&explained);
         for part in ["f (), not connected", "role a", "1 min 1 s", "limit cpus:1.5", "in 900 ms"] {
             assert!(text.contains(part), "{part} in {text}");
         }

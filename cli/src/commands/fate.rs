@@ -60,30 +60,32 @@ pub async fn run(action: Action) -> anyhow::Result<ExitCode> {
             let drain =
                 DrainAgent { agent_id: Some(id(&agent)), max_grace_period, mark_gone: Some(mark_gone) };
             client.client()?.drain_agent(drain).await.with_context(|| format!("drain agent {agent}"))?;
-            output::note(&format!("agent {agent} is being drained; `tepui agents` shows the progress"));
+            output::print_status(&format!(
+                "agent {agent} is being drained; `tepui agents` shows the progress"
+            ));
         }
         Action::Deactivate(args) => {
             let client = args.client.client()?;
-            settle("deactivate", &args.agent, client.deactivate_agent(id(&args.agent)).await)?;
+            report_result("deactivate", &args.agent, client.deactivate_agent(id(&args.agent)).await)?;
         }
         Action::Reactivate(args) => {
             let client = args.client.client()?;
-            settle("reactivate", &args.agent, client.reactivate_agent(id(&args.agent)).await)?;
+            report_result("reactivate", &args.agent, client.reactivate_agent(id(&args.agent)).await)?;
         }
         Action::Gone(args) => {
             let client: Client = args.client.client()?;
-            settle("mark gone", &args.agent, client.mark_agent_gone(id(&args.agent)).await)?;
+            report_result("mark gone", &args.agent, client.mark_agent_gone(id(&args.agent)).await)?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn settle(
-    what: &str,
+fn report_result(
+    action: &str,
     agent: &str,
-    answer: Result<(), tepui_sdk::operator::OperatorError>,
+    result: Result<(), tepui_sdk::operator::OperatorError>,
 ) -> anyhow::Result<()> {
-    answer.with_context(|| format!("{what} agent {agent}"))?;
-    output::note(&format!("{what}: agent {agent}: done"));
+    result.with_context(|| format!("{action} agent {agent}"))?;
+    output::print_status(&format!("{action}: agent {agent}: done"));
     Ok(())
 }

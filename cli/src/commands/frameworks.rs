@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use super::tally::{Scalars, roles};
+use super::tally::{ScalarTotals, format_roles};
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
@@ -50,13 +50,13 @@ pub async fn run(args: FrameworksArgs) -> anyhow::Result<ExitCode> {
                 (false, true) => "connected",
                 (false, false) => "disconnected",
             };
-            let used = Scalars::of(&framework.allocated_resources);
+            let used = ScalarTotals::of(&framework.allocated_resources);
             let count = counts.get(id.as_str()).copied().unwrap_or_default();
             table.row([
                 id,
                 info.name().to_owned(),
                 info.user().to_owned(),
-                roles(&info),
+                format_roles(&info),
                 state.to_owned(),
                 count.to_string(),
                 used.amount("cpus"),

@@ -34,6 +34,6 @@ pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
         .kill_driver(&args.name, grace_ms)
         .await
         .with_context(|| format!("kill the driver {}", args.name))?;
-    output::note(&format!("driver {} is being killed", args.name));
+    output::print_status(&format!("driver {} is being killed", args.name));
     Ok(ExitCode::SUCCESS)
 }

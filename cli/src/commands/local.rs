@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::signals::StopRequests;
+use super::signals::ShutdownSignals;
 use crate::cluster::{LocalCluster, Options};
 use crate::logging::SERVER_LOG;
 use crate::output::{self, Format};
 
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Flags of `tepui local`.
 #[derive(Clone, Debug, clap::Args)]
@@ -46,7 +46,7 @@ pub struct LocalArgs {
 /// # Errors
 /// Fails if the cluster does not start.
 pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
-    let mut stop = StopRequests::listen().context("listen for Ctrl-C")?;
+    let mut stop = ShutdownSignals::listen().context("listen for Ctrl-C")?;
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(
@@ -67,7 +67,7 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     options.log = args.log.clone();
     let mut cluster = LocalCluster::start(options)?;
     let outcome = tokio::select! {
-        leader = cluster.wait_for_leader(START_LIMIT) => leader.and_then(|leader| announce(&cluster, leader, args.output)),
+        leader = cluster.wait_for_leader(START_TIMEOUT) => leader.and_then(|leader| print_addresses(&cluster, leader, args.output)),
         () = stop.next() => Ok(false),
     };
     if let Ok(true) = outcome {
@@ -78,9 +78,9 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn announce(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Result<bool> {
+fn print_addresses(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Result<bool> {
     let (masters, agents) = (cluster.masters(), cluster.agents());
-    let told = serde_json::json!({
+    let addresses = serde_json::json!({
         "masters": masters,
         "agents": agents,
         "leader": masters[leader],
@@ -88,7 +88,7 @@ fn announce(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Re
         "dir": cluster.dir(),
         "secret_file": cluster.secret_file(),
     });
-    output::print(format, &told, || {
+    output::print(format, &addresses, || {
         let list = masters.join(",");
         format!(
             "masters    {list}\nagents     {}\ndashboard  http://{}/\ndata       {}\n\n\

@@ -12,12 +12,12 @@ use tepui_sdk::v1;
 
 use super::merged_logs;
 use crate::args::ClientArgs;
-use crate::output::note;
-use crate::sandbox::{Place, SandboxFile};
+use crate::output::print_status;
+use crate::sandbox::{SandboxFile, SandboxId};
 
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of file polls per poll of the task's state.
-const LOOKS_PER_STATE: u32 = 5;
+const POLLS_PER_STATE_CHECK: u32 = 5;
 
 /// Flags of `tepui logs`.
 #[derive(Clone, Debug, clap::Args)]
@@ -65,24 +65,24 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         merged_logs::run(&client, framework, name, args.follow).await?;
         return Ok(ExitCode::SUCCESS);
     };
-    let task_id = task_id(&client, wanted, args.generation).await?;
-    let task = find(&client, &task_id, args.framework.as_deref()).await?;
-    let place = Place::of(&task);
-    let framework_id = place.framework_id.clone();
-    let mut file = SandboxFile::new(client.caller(), &place, name);
+    let task_id = resolve_task_id(&client, wanted, args.generation).await?;
+    let task = find_task(&client, &task_id, args.framework.as_deref()).await?;
+    let sandbox = SandboxId::of(&task);
+    let framework_id = sandbox.framework_id.clone();
+    let mut file = SandboxFile::new(client.caller(), &sandbox, name);
     if let Some(bytes) = args.tail {
         file.skip_to_last(bytes).await.context("read the sandbox")?;
     }
-    let (mut looks, mut is_away) = (0, false);
-    let mut end = ending(&task);
+    let (mut polls, mut is_unreachable) = (0, false);
+    let mut termination = termination_message(&task);
     loop {
         // The file is read once more after the task is known to have terminated, so no output is missed.
         match copy(&mut file).await? {
-            Ok(()) => is_away = false,
+            Ok(()) => is_unreachable = false,
             // Tasks survive agent restarts and leader changes, so keep polling.
-            Err(error) if args.follow && end.is_none() && may_pass(&error) => {
-                if !std::mem::replace(&mut is_away, true) {
-                    note(&format!("waiting for the agent: {}", error.root_cause()));
+            Err(error) if args.follow && termination.is_none() && is_transient(&error) => {
+                if !std::mem::replace(&mut is_unreachable, true) {
+                    print_status(&format!("waiting for the agent: {}", error.root_cause()));
                 }
             }
             Err(error) => return Err(error.context("read the sandbox")),
@@ -90,21 +90,21 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         if !args.follow {
             return Ok(ExitCode::SUCCESS);
         }
-        if let Some(end) = &end {
-            note(end);
+        if let Some(termination) = &termination {
+            print_status(termination);
             return Ok(ExitCode::SUCCESS);
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
-        looks += 1;
-        if looks % LOOKS_PER_STATE == 0 {
-            let task = find(&client, &task_id, Some(&framework_id)).await;
-            end = task.ok().as_ref().and_then(ending);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        polls += 1;
+        if polls % POLLS_PER_STATE_CHECK == 0 {
+            let task = find_task(&client, &task_id, Some(&framework_id)).await;
+            termination = task.ok().as_ref().and_then(termination_message);
         }
     }
 }
 
 /// Describes how a task terminated. Returns `None` if it has not.
-pub(super) fn ending(task: &v1::Task) -> Option<String> {
+pub(super) fn termination_message(task: &v1::Task) -> Option<String> {
     let state = Some(task.state()).filter(|state| state.is_terminal())?;
     let id = task.task_id.as_ref().map_or("", v1::TaskId::value);
     // The masters learn the state before they store its update if the framework has not acknowledged an earlier one.
@@ -115,7 +115,7 @@ pub(super) fn ending(task: &v1::Task) -> Option<String> {
     })
 }
 
-fn may_pass(error: &anyhow::Error) -> bool {
+fn is_transient(error: &anyhow::Error) -> bool {
     !matches!(error.downcast_ref(), Some(CallError::Refused { status: 400..500, .. }))
 }
 
@@ -133,7 +133,11 @@ async fn copy(file: &mut SandboxFile) -> io::Result<anyhow::Result<()>> {
 }
 
 /// Resolves a driver name to the task ID of the given or latest generation. Returns any other name unchanged.
-pub(crate) async fn task_id(client: &Client, name: &str, generation: Option<u64>) -> anyhow::Result<String> {
+pub(crate) async fn resolve_task_id(
+    client: &Client,
+    name: &str,
+    generation: Option<u64>,
+) -> anyhow::Result<String> {
     // An Apache Mesos master has no driver API.
     let drivers = client.get_drivers(Some(name)).await.unwrap_or_default();
     let Some(driver) = drivers.first() else { return Ok(name.to_owned()) };
@@ -149,7 +153,7 @@ pub(crate) async fn task_id(client: &Client, name: &str, generation: Option<u64>
     current.or(last).with_context(|| format!("driver {name} has not been launched yet"))
 }
 
-pub(crate) async fn find(
+pub(crate) async fn find_task(
     client: &Client,
     task_id: &str,
     framework_id: Option<&str>,
@@ -159,8 +163,8 @@ pub(crate) async fn find(
     let mut found: Vec<v1::Task> = all
         .filter(|task| task.task_id.as_ref().is_some_and(|id| id.value() == task_id))
         .filter(|task| {
-            let of = task.framework_id.as_ref().map(|id| id.value());
-            framework_id.is_none_or(|wanted| of == Some(wanted))
+            let owner = task.framework_id.as_ref().map(|id| id.value());
+            framework_id.is_none_or(|wanted| owner == Some(wanted))
         })
         .collect();
     anyhow::ensure!(

@@ -40,7 +40,7 @@ enum Action {
     /// Add a maintenance window for the given machines to the schedule.
     Plan {
         /// Machines, each as HOSTNAME, IP or HOSTNAME/IP.
-        #[arg(required = true, value_parser = machine)]
+        #[arg(required = true, value_parser = parse_machine)]
         machines: Vec<MachineId>,
         /// Time from now until the window starts.
         #[arg(long = "in", default_value = "0secs", value_parser = parse_duration, value_name = "DURATION")]
@@ -65,14 +65,14 @@ enum Action {
 #[derive(Clone, Debug, clap::Args)]
 struct MachinesArgs {
     /// Machines, each as HOSTNAME, IP or HOSTNAME/IP.
-    #[arg(required = true, value_parser = machine)]
+    #[arg(required = true, value_parser = parse_machine)]
     machines: Vec<MachineId>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 /// Parses `host`, `10.0.0.1` or `host/10.0.0.1`.
-fn machine(text: &str) -> Result<MachineId, String> {
+fn parse_machine(text: &str) -> Result<MachineId, String> {
     let (hostname, ip) = match text.split_once('/') {
         Some((hostname, ip)) => (Some(hostname), Some(ip)),
         None if text.parse::<IpAddr>().is_ok() => (None, Some(text)),
@@ -92,7 +92,7 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
     match args.action {
         Action::Schedule { file: None, client } => {
             let schedule = client.client()?.get_maintenance_schedule().await.context("get the schedule")?;
-            output::put(&String::from_utf8_lossy(&wire::encode(MediaType::Json, &schedule)))?;
+            output::print_text(&String::from_utf8_lossy(&wire::encode(MediaType::Json, &schedule)))?;
         }
         Action::Schedule { file: Some(path), client } => {
             let text = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
@@ -113,15 +113,17 @@ pub async fn run(args: MaintenanceArgs) -> anyhow::Result<ExitCode> {
                     Table::new(["MACHINE", "STATE", "ACCEPTED", "DECLINED"], "no machines scheduled");
                 for machine in &status.draining_machines {
                     let count = |wanted: &str| {
-                        let named =
-                            machine.statuses.iter().filter(|one| one.status().as_str_name() == wanted);
-                        named.count().to_string()
+                        let matching = machine
+                            .statuses
+                            .iter()
+                            .filter(|response| response.status().as_str_name() == wanted);
+                        matching.count().to_string()
                     };
                     let id = machine.id.clone().unwrap_or_default();
-                    table.row([name(&id), "draining".to_owned(), count("ACCEPT"), count("DECLINE")]);
+                    table.row([machine_name(&id), "draining".to_owned(), count("ACCEPT"), count("DECLINE")]);
                 }
                 for id in &status.down_machines {
-                    table.row([name(id), "down".to_owned(), String::new(), String::new()]);
+                    table.row([machine_name(id), "down".to_owned(), String::new(), String::new()]);
                 }
                 table.render()
             })?;
@@ -144,7 +146,7 @@ fn window(machine_ids: Vec<MachineId>, begin: Duration, length: Option<Duration>
     Window { machine_ids, unavailability: Some(Unavailability { start, duration }) }
 }
 
-fn name(id: &MachineId) -> String {
+fn machine_name(id: &MachineId) -> String {
     match (id.hostname(), id.ip()) {
         (hostname, "") => hostname.to_owned(),
         ("", ip) => ip.to_owned(),
@@ -159,10 +161,10 @@ mod tests {
     #[test]
     fn a_machine_is_a_hostname_an_ip_or_both() {
         for text in ["node-7", "10.0.0.7", "node-7/10.0.0.7"] {
-            assert_eq!(name(&machine(text).unwrap()), text);
+            assert_eq!(machine_name(&parse_machine(text).unwrap()), text);
         }
         for bad in ["", "/10.0.0.7", "node-7/", "node-7/x"] {
-            assert!(machine(bad).is_err(), "{bad}");
+            assert!(parse_machine(bad).is_err(), "{bad}");
         }
     }
 }

@@ -189,14 +189,14 @@ impl RaftProfile {
 /// # Errors
 /// Fails if the master cannot start or hits a fatal error.
 pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    let mut config = config(&args)?;
+    let mut config = build_config(&args)?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
     let server = Server::start(config).await.context("start the master")?;
     server.run_until(interrupted()).await.context("run the master")?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn config(args: &MasterArgs) -> anyhow::Result<Config> {
+fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     // Checked here and not by clap, so that `config show` can report the flag as unset.
     let node_id = match args.node_id {
         Some(number) => number,
@@ -258,11 +258,11 @@ impl TimerArgs {
         config.root_submissions = self.root_submissions.unwrap_or(config.root_submissions);
         config.raft_snapshot_entries = self.raft_snapshot_entries;
         config.raft_keep_entries = self.raft_keep_entries;
-        let house = self.raft_profile.map_or(config.raft_timing, RaftProfile::timing);
+        let defaults = self.raft_profile.map_or(config.raft_timing, RaftProfile::timing);
         config.raft_timing = Timing {
-            heartbeat_ms: milliseconds(self.raft_heartbeat, house.heartbeat_ms)?,
-            election_min_ms: milliseconds(self.raft_election_min, house.election_min_ms)?,
-            election_max_ms: milliseconds(self.raft_election_max, house.election_max_ms)?,
+            heartbeat_ms: milliseconds(self.raft_heartbeat, defaults.heartbeat_ms)?,
+            election_min_ms: milliseconds(self.raft_election_min, defaults.election_min_ms)?,
+            election_max_ms: milliseconds(self.raft_election_max, defaults.election_max_ms)?,
         };
         Ok(())
     }
@@ -283,18 +283,21 @@ mod tests {
         let line = line.split_whitespace().map(Into::into);
         let cli = crate::settings::parse(line).unwrap();
         let Command::Master(args) = cli.command else { panic!("not a master") };
-        config(&args).unwrap()
+        build_config(&args).unwrap()
     }
 
     #[test]
     fn without_flags_the_library_defaults_apply() {
         let config = parsed("tepui master --node-id 1 --work_dir /x");
-        let house = Config::new(1, "/x");
-        assert_eq!(config.timers, house.timers);
-        assert_eq!(config.limits, house.limits);
-        assert_eq!(config.raft_timing, house.raft_timing);
-        assert_eq!(config.disk, house.disk);
-        assert_eq!((config.ip, config.port, config.peer_port), (house.ip, house.port, house.peer_port));
+        let defaults = Config::new(1, "/x");
+        assert_eq!(config.timers, defaults.timers);
+        assert_eq!(config.limits, defaults.limits);
+        assert_eq!(config.raft_timing, defaults.raft_timing);
+        assert_eq!(config.disk, defaults.disk);
+        assert_eq!(
+            (config.ip, config.port, config.peer_port),
+            (defaults.ip, defaults.port, defaults.peer_port)
+        );
     }
 
     #[test]
@@ -307,8 +310,8 @@ mod tests {
 
     #[test]
     fn flags_reach_the_configuration() {
-        let folder = tempfile::tempdir().unwrap();
-        let credentials = folder.path().join("credentials");
+        let dir = tempfile::tempdir().unwrap();
+        let credentials = dir.path().join("credentials");
         std::fs::write(&credentials, "alice secret\n").unwrap();
         let config = parsed(&format!(
             "tepui master --node-id 2 --work-dir /x --masters 1=a:1/2,2=b:3/4 --port 4 --peer_port 3 \
@@ -326,8 +329,11 @@ mod tests {
         assert_eq!(config.raft_timing.election_max_ms, 200);
         assert_eq!((config.disk.low_bytes, config.disk.full_bytes), (9, 8));
         assert_eq!(config.disk.slow_sync, Duration::from_secs(1));
-        let guarded = &config.authentication;
-        assert_eq!((guarded.readonly, guarded.readwrite, guarded.frameworks), (false, true, true));
+        let authentication = &config.authentication;
+        assert_eq!(
+            (authentication.readonly, authentication.readwrite, authentication.frameworks),
+            (false, true, true)
+        );
         config.validate().unwrap();
     }
 }

@@ -65,7 +65,7 @@ impl HttpArgs {
             credentials,
         };
         if let Some(value) = &self.rate_limits {
-            config.rate_limits = rate_limits(value)?;
+            config.rate_limits = load_rate_limits(value)?;
         }
         config.per_framework_metrics = self.publish_per_framework_metrics;
         config.limits.stream_bytes = self.max_stream_bytes.unwrap_or(config.limits.stream_bytes);
@@ -77,7 +77,7 @@ impl HttpArgs {
 }
 
 /// Parses `--rate-limits`: inline JSON or, as in Mesos, the path of a JSON file.
-fn rate_limits(value: &str) -> anyhow::Result<RateLimits> {
+fn load_rate_limits(value: &str) -> anyhow::Result<RateLimits> {
     let text = match value.trim_start().starts_with('{') {
         true => value.to_owned(),
         false => {
@@ -95,18 +95,21 @@ mod tests {
     #[test]
     fn rate_limits_come_from_the_flag_or_from_a_file() {
         let text = r#"{"limits":[{"principal":"foo","qps":55.5,"capacity":100}]}"#;
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("limits.json");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("limits.json");
         std::fs::write(&path, text).unwrap();
-        let direct = rate_limits(text).unwrap();
+        let direct = load_rate_limits(text).unwrap();
         assert!(direct.limits.contains_key("foo"));
         for value in [path.display().to_string(), format!("file://{}", path.display())] {
-            assert_eq!(rate_limits(&value).unwrap(), direct);
+            assert_eq!(load_rate_limits(&value).unwrap(), direct);
         }
-        let error = rate_limits(r#"{"limits":[{"principal":"foo","qps":0}]}"#).unwrap_err().to_string();
+        let error = load_rate_limits(r#"{"limits":[{"principal":"foo","qps":0}]}"#).unwrap_err().to_string();
         assert_eq!(error, "invalid rate_limits: limits[0].qps must be a number above 0");
         assert!(
-            rate_limits("/nowhere/limits.json").unwrap_err().to_string().contains("/nowhere/limits.json")
+            load_rate_limits("/nowhere/limits.json")
+                .unwrap_err()
+                .to_string()
+                .contains("/nowhere/limits.json")
         );
     }
 }

@@ -45,17 +45,17 @@ pub(super) struct OfferArgs {
 
 impl OfferArgs {
     pub(super) fn apply(&self, config: &mut Config) {
-        let house = OfferConfig::default();
+        let defaults = OfferConfig::default();
         config.offers = OfferConfig {
-            role_sorter: self.role_sorter.unwrap_or(house.role_sorter),
-            framework_sorter: self.framework_sorter.unwrap_or(house.framework_sorter),
-            roles: self.roles.as_deref().map(named),
+            role_sorter: self.role_sorter.unwrap_or(defaults.role_sorter),
+            framework_sorter: self.framework_sorter.unwrap_or(defaults.framework_sorter),
+            roles: self.roles.as_deref().map(non_empty_roles),
             min_allocatable_resources: self
                 .min_allocatable_resources
                 .clone()
-                .unwrap_or(house.min_allocatable_resources),
+                .unwrap_or(defaults.min_allocatable_resources),
             fair_sharing_excluded_resource_names: self.fair_sharing_excluded_resource_names.clone(),
-            filter_gpu_resources: self.filter_gpu_resources.unwrap_or(house.filter_gpu_resources),
+            filter_gpu_resources: self.filter_gpu_resources.unwrap_or(defaults.filter_gpu_resources),
         };
         config.whitelist.clone_from(&self.agent_whitelist);
         config.domain.clone_from(&self.domain);
@@ -64,7 +64,7 @@ impl OfferArgs {
 }
 
 /// Drops empty entries, so that `--roles=` allows only `*`.
-fn named(roles: &[String]) -> BTreeSet<String> {
+fn non_empty_roles(roles: &[String]) -> BTreeSet<String> {
     roles.iter().filter(|role| !role.is_empty()).cloned().collect()
 }
 
@@ -72,8 +72,8 @@ fn named(roles: &[String]) -> BTreeSet<String> {
 pub(super) fn parse_domain(text: &str) -> Result<DomainInfo, String> {
     let domain: DomainInfo = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let fault = domain.fault_domain.as_ref();
-    let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|one| !one.name().is_empty());
-    let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|one| !one.name().is_empty());
+    let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|info| !info.name().is_empty());
+    let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|info| !info.name().is_empty());
     if region && zone { Ok(domain) } else { Err("region and zone names are required".to_owned()) }
 }
 
@@ -110,7 +110,7 @@ mod tests {
         let wanted = OfferConfig {
             role_sorter: Sorter::Random,
             framework_sorter: Sorter::Random,
-            roles: Some(named(&["a".to_owned(), "b/c".to_owned()])),
+            roles: Some(non_empty_roles(&["a".to_owned(), "b/c".to_owned()])),
             min_allocatable_resources: "disk:5".to_owned(),
             fair_sharing_excluded_resource_names: vec!["gpus".to_owned(), "disk".to_owned()],
             filter_gpu_resources: false,

@@ -18,19 +18,19 @@ impl FromStr for RateLimit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not of the form N/DURATION, such as 1/10mins");
-        let (count, duration) = text.split_once('/').ok_or_else(wrong)?;
-        let count: u32 = count.trim().parse().map_err(|_| wrong())?;
+        let invalid = || format!("{text:?} is not of the form N/DURATION, such as 1/10mins");
+        let (count, duration) = text.split_once('/').ok_or_else(invalid)?;
+        let count: u32 = count.trim().parse().map_err(|_| invalid())?;
         let duration = parse_duration(duration.trim())?;
         if count == 0 || duration.is_zero() {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(RateLimit { count, duration })
     }
 }
 
 /// Parses a percentage such as `80%`.
-fn percent(text: &str) -> Result<u32, String> {
+fn parse_percent(text: &str) -> Result<u32, String> {
     let number = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
     number.filter(|number| *number <= 100).ok_or_else(|| format!("{text:?} is not a percentage up to 100%"))
 }
@@ -43,7 +43,7 @@ pub(super) struct RemovalArgs {
     agent_removal_rate_limit: Option<RateLimit>,
     /// After a leader change, mark no agent unreachable while more than this percentage of all agents has not
     /// re-registered [default: 100%].
-    #[arg(long, value_parser = percent, value_name = "PERCENT")]
+    #[arg(long, value_parser = parse_percent, value_name = "PERCENT")]
     recovery_agent_removal_limit: Option<u32>,
     /// Interval between garbage collections of unreachable and gone agents in the registry [default: 15mins].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
@@ -87,7 +87,10 @@ mod tests {
         for bad in ["", "1", "0/1secs", "1/0secs", "x/1secs", "1/never"] {
             assert_eq!(limit(bad), None, "{bad}");
         }
-        assert_eq!((percent("80%"), percent("0"), percent("100%")), (Ok(80), Ok(0), Ok(100)));
-        assert!(percent("101%").is_err() && percent("most").is_err());
+        assert_eq!(
+            (parse_percent("80%"), parse_percent("0"), parse_percent("100%")),
+            (Ok(80), Ok(0), Ok(100))
+        );
+        assert!(parse_percent("101%").is_err() && parse_percent("most").is_err());
     }
 }

@@ -34,6 +34,6 @@ pub async fn run(args: RestartDriverArgs) -> anyhow::Result<ExitCode> {
         .restart_driver(&args.name, grace_ms)
         .await
         .with_context(|| format!("restart the driver {}", args.name))?;
-    output::note(&format!("driver {} is being restarted", args.name));
+    output::print_status(&format!("driver {} is being restarted", args.name));
     Ok(ExitCode::SUCCESS)
 }

@@ -6,19 +6,19 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listener for SIGINT, SIGTERM and SIGHUP. Once it exists, these signals no longer terminate the process, so create it
 /// before anything that needs cleanup.
-pub(crate) struct StopRequests {
+pub(crate) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl StopRequests {
+impl ShutdownSignals {
     /// Installs the signal handlers.
     ///
     /// # Errors
     /// Fails if a handler cannot be installed.
     pub(crate) fn listen() -> io::Result<Self> {
-        Ok(StopRequests {
+        Ok(ShutdownSignals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             hangup: signal(SignalKind::hangup())?,
@@ -37,8 +37,8 @@ impl StopRequests {
 
 /// Waits for a termination signal. For callers that need no cleanup if one arrives before this is polled.
 pub(crate) async fn interrupted() {
-    match StopRequests::listen() {
-        Ok(mut requests) => requests.next().await,
-        Err(_refused) => std::future::pending().await,
+    match ShutdownSignals::listen() {
+        Ok(mut signals) => signals.next().await,
+        Err(_error) => std::future::pending().await,
     }
 }

@@ -10,7 +10,7 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::master::response::GetState;
 
 use super::drivers;
-use super::tally::{Scalars, own};
+use super::tally::{ScalarTotals, non_revocable};
 use crate::args::ClientArgs;
 use crate::output;
 
@@ -32,20 +32,20 @@ pub async fn run(args: StateArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let state = client.get_state().await.context("get the state")?;
     let text = match args.client.output {
-        output::Format::Table => glance(&client, &state).await,
+        output::Format::Table => render_summary(&client, &state).await,
         output::Format::Json => String::new(),
     };
     output::print(args.client.output, &state, || text)?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn glance(client: &Client, state: &GetState) -> String {
+async fn render_summary(client: &Client, state: &GetState) -> String {
     let agents = state.get_agents.as_ref().map(|agents| agents.agents.as_slice()).unwrap_or_default();
     let frameworks = state.get_frameworks.as_ref().map(|all| all.frameworks.as_slice()).unwrap_or_default();
-    let (mut total, mut used) = (Scalars::default(), Scalars::default());
+    let (mut total, mut used) = (ScalarTotals::default(), ScalarTotals::default());
     for agent in agents {
-        total.add(&own(&agent.total_resources));
-        used.add(&own(&agent.allocated_resources));
+        total.add(&non_revocable(&agent.total_resources));
+        used.add(&non_revocable(&agent.allocated_resources));
     }
     let active = agents.iter().filter(|agent| agent.active()).count();
     let connected = frameworks.iter().filter(|framework| framework.connected()).count();
@@ -64,8 +64,8 @@ async fn glance(client: &Client, state: &GetState) -> String {
     // Older masters and Apache Mesos masters have no driver API.
     if let Ok(all) = client.get_drivers(None).await {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        all.iter().for_each(|driver| *counts.entry(drivers::state(driver)).or_default() += 1);
-        let _ = writeln!(text, "drivers     {}", listed(&counts));
+        all.iter().for_each(|driver| *counts.entry(drivers::state_name(driver)).or_default() += 1);
+        let _ = writeln!(text, "drivers     {}", format_counts(&counts));
     }
     text
 }
@@ -74,18 +74,18 @@ fn task_counts(state: &GetState) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     if let Some(tasks) = &state.get_tasks {
         for task in tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks) {
-            *counts.entry(short(task)).or_default() += 1;
+            *counts.entry(short_state(task)).or_default() += 1;
         }
     }
-    listed(&counts)
+    format_counts(&counts)
 }
 
-fn short(task: &v1::Task) -> &'static str {
+fn short_state(task: &v1::Task) -> &'static str {
     let name = task.state().as_str_name();
     name.strip_prefix("TASK_").unwrap_or(name)
 }
 
-fn listed(counts: &BTreeMap<&str, usize>) -> String {
+fn format_counts(counts: &BTreeMap<&str, usize>) -> String {
     if counts.is_empty() {
         return "none".to_owned();
     }

@@ -21,7 +21,7 @@ use crate::args::{ClientArgs, parse_duration};
 use crate::output;
 
 /// The demo submits while its cluster is still coming up.
-const SUBMIT_PATIENCE: Duration = Duration::from_secs(30);
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `tepui submit`.
 #[derive(Clone, Debug, clap::Args)]
@@ -108,7 +108,7 @@ enum Policy {
 }
 
 /// Default resources of a supervised command.
-const RESOURCES: &str = "cpus:0.1;mem:64";
+const DEFAULT_RESOURCES: &str = "cpus:0.1;mem:64";
 
 /// Submits a driver.
 ///
@@ -119,53 +119,53 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         Some(path) => {
             let job = read_job(path)?;
             let mut spec = driver_spec(&job)?;
-            if let Some(folder) = &args.from {
+            if let Some(dir) = &args.from {
                 // `--check` contacts no cluster.
                 if !args.check {
                     ensure_not_started(&args.client.client()?, &job.name).await?;
                 }
-                begin_from(&mut spec, &job, folder)?;
+                begin_from(&mut spec, &job, dir)?;
             }
             if args.check {
-                output::note(&format!("{} is a valid job, {}", job.name, job.guarantee()));
+                output::print_status(&format!("{} is a valid job, {}", job.name, job.guarantee()));
                 return Ok(ExitCode::SUCCESS);
             }
             spec
         }
         None => command_spec(&args)?,
     };
-    args.adjust(&mut spec)?;
+    args.apply(&mut spec)?;
     let client = args.client.client()?;
     ensure_resumable(&client, &spec).await?;
     if args.job.is_some()
         && args.from.is_none()
-        && let Some(folder) = inherit_savepoint(&client, &mut spec).await?
+        && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
     {
-        output::note(&format!(
-            "{} has no position yet and still starts from savepoint {folder}",
+        output::print_status(&format!(
+            "{} has no position yet and still starts from savepoint {dir}",
             spec.name()
         ));
     }
-    if let Some(folder) = &args.savepoint {
-        savepoint::take(&client, spec.name(), folder).await?;
+    if let Some(dir) = &args.savepoint {
+        savepoint::take(&client, spec.name(), dir).await?;
     }
-    if args.replace && lives(&client, spec.name()).await? {
+    if args.replace && is_active(&client, spec.name()).await? {
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
-        output::note(&format!("driver {name} is restarting with the new specification"));
+        output::print_status(&format!("driver {name} is restarting with the new specification"));
         return Ok(ExitCode::SUCCESS);
     }
-    let answer = client.submit_driver(spec).await.context("submit the driver")?;
-    output::print(args.client.output, &answer, || {
-        let verb = if answer.created() { "submitted" } else { "was already submitted" };
-        format!("driver {} {verb}\n", answer.name())
+    let response = client.submit_driver(spec).await.context("submit the driver")?;
+    output::print(args.client.output, &response, || {
+        let verb = if response.created() { "submitted" } else { "was already submitted" };
+        format!("driver {} {verb}\n", response.name())
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn lives(client: &Client, name: &str) -> anyhow::Result<bool> {
+async fn is_active(client: &Client, name: &str) -> anyhow::Result<bool> {
     let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
-    Ok(known.first().is_some_and(|driver| !drivers::has_ended(driver)))
+    Ok(known.first().is_some_and(|driver| !drivers::is_terminal(driver)))
 }
 
 /// Submits a validated job, whose paths must be absolute, to the masters at `host:port`.
@@ -173,17 +173,17 @@ async fn lives(client: &Client, name: &str) -> anyhow::Result<bool> {
 /// # Errors
 /// Fails if no leading master responds or a different driver has the same name.
 pub async fn submit_job(masters: &[String], job: &Job) -> anyhow::Result<SubmitDriver> {
-    let client = Client::new(masters.to_vec())?.retry_timeout(SUBMIT_PATIENCE);
+    let client = Client::new(masters.to_vec())?.retry_timeout(SUBMIT_TIMEOUT);
     client.submit_driver(driver_spec(job)?).await.context("submit the driver")
 }
 
 pub(crate) fn read_job(path: &Path) -> anyhow::Result<Job> {
-    let shown = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("read {shown}"))?;
-    let job = Job::from_toml_str(&text).with_context(|| format!("invalid job file {shown}"))?;
-    let path = std::path::absolute(path).with_context(|| format!("resolve the directory of {shown}"))?;
-    let folder = path.parent().unwrap_or(&path);
-    job.with_base(folder).with_context(|| format!("invalid job file {shown}"))
+    let file_name = path.display();
+    let text = std::fs::read_to_string(path).with_context(|| format!("read {file_name}"))?;
+    let job = Job::from_toml_str(&text).with_context(|| format!("invalid job file {file_name}"))?;
+    let path = std::path::absolute(path).with_context(|| format!("resolve the directory of {file_name}"))?;
+    let dir = path.parent().unwrap_or(&path);
+    job.with_base(dir).with_context(|| format!("invalid job file {file_name}"))
 }
 
 fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
@@ -191,7 +191,7 @@ fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
         name: args.name.clone().or_else(|| Some(run::base_name(args.command.first()?).to_owned())),
         role: args.role.clone(),
         command: Some(run::command(&args.command, &args.env)?),
-        resources: Resources::parse(RESOURCES).context("parse the default resources")?.to_proto(),
+        resources: Resources::parse(DEFAULT_RESOURCES).context("parse the default resources")?.to_proto(),
         // No lease by default: most programs do not renew one and would be treated as hung.
         lease_ms: Some(0),
         ..DriverSpec::default()
@@ -200,7 +200,7 @@ fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
 
 impl SubmitArgs {
     /// Overrides the driver specification with the flags.
-    fn adjust(&self, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    fn apply(&self, spec: &mut DriverSpec) -> anyhow::Result<()> {
         let milliseconds = |duration: Option<Duration>| {
             duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
         };
@@ -216,14 +216,14 @@ impl SubmitArgs {
             Policy::OnFailure => supervise::Policy::OnFailure as i32,
             Policy::Never => supervise::Policy::Never as i32,
         });
-        let said = spec.supervise.take().unwrap_or_default();
+        let defaults = spec.supervise.take().unwrap_or_default();
         spec.supervise = Some(Supervise {
-            policy: policy.or(said.policy),
-            max_restarts: self.max_restarts.or(said.max_restarts),
-            within_ms: milliseconds(self.within).or(said.within_ms),
-            backoff_initial_ms: milliseconds(self.backoff).or(said.backoff_initial_ms),
-            backoff_max_ms: milliseconds(self.backoff_max).or(said.backoff_max_ms),
-            healthy_after_ms: said.healthy_after_ms,
+            policy: policy.or(defaults.policy),
+            max_restarts: self.max_restarts.or(defaults.max_restarts),
+            within_ms: milliseconds(self.within).or(defaults.within_ms),
+            backoff_initial_ms: milliseconds(self.backoff).or(defaults.backoff_initial_ms),
+            backoff_max_ms: milliseconds(self.backoff_max).or(defaults.backoff_max_ms),
+            healthy_after_ms: defaults.healthy_after_ms,
         });
         Ok(())
     }
@@ -240,7 +240,7 @@ mod tests {
             panic!("not a submission")
         };
         let mut spec = command_spec(&args).unwrap();
-        args.adjust(&mut spec).unwrap();
+        args.apply(&mut spec).unwrap();
         spec
     }
 

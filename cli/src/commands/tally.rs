@@ -9,11 +9,11 @@ use crate::output::{megabytes, quantity};
 
 /// Totals of scalar resources, by name.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Scalars(BTreeMap<String, f64>);
+pub(crate) struct ScalarTotals(BTreeMap<String, f64>);
 
-impl Scalars {
+impl ScalarTotals {
     pub(crate) fn of(resources: &[v1::Resource]) -> Self {
-        let mut scalars = Scalars::default();
+        let mut scalars = ScalarTotals::default();
         scalars.add(resources);
         scalars
     }
@@ -31,7 +31,7 @@ impl Scalars {
     }
 
     /// Formats one resource as `used/total`.
-    pub(crate) fn share(&self, total: &Scalars, name: &str) -> String {
+    pub(crate) fn share(&self, total: &ScalarTotals, name: &str) -> String {
         format!("{}/{}", amount(name, self.get(name)), amount(name, total.get(name)))
     }
 
@@ -48,12 +48,12 @@ fn amount(name: &str, value: f64) -> String {
 }
 
 /// Returns the non-revocable resources. Revocable ones oversubscribe the same capacity and would count it twice.
-pub(crate) fn own(resources: &[v1::Resource]) -> Vec<v1::Resource> {
-    resources.iter().filter(|one| one.revocable.is_none()).cloned().collect()
+pub(crate) fn non_revocable(resources: &[v1::Resource]) -> Vec<v1::Resource> {
+    resources.iter().filter(|resource| resource.revocable.is_none()).cloned().collect()
 }
 
 /// Returns a framework's roles, separated by commas.
-pub(crate) fn roles(framework: &v1::FrameworkInfo) -> String {
+pub(crate) fn format_roles(framework: &v1::FrameworkInfo) -> String {
     match framework.roles.as_slice() {
         [] => framework.role.clone().unwrap_or_else(|| "*".to_owned()),
         roles => roles.join(","),
@@ -66,8 +66,8 @@ mod tests {
 
     #[test]
     fn shares_are_formatted_with_units() {
-        let total = Scalars::of(&Resources::parse("cpus:4;mem:2048;ports:[1-2]").unwrap().to_proto());
-        let mut used = Scalars::of(&Resources::parse("cpus:0.5;mem:512").unwrap().to_proto());
+        let total = ScalarTotals::of(&Resources::parse("cpus:4;mem:2048;ports:[1-2]").unwrap().to_proto());
+        let mut used = ScalarTotals::of(&Resources::parse("cpus:0.5;mem:512").unwrap().to_proto());
         used.add(&Resources::parse("cpus:0.5").unwrap().to_proto());
         assert_eq!(used.share(&total, "cpus"), "1/4");
         assert_eq!(used.share(&total, "mem"), "512 MiB/2 GiB");
@@ -78,6 +78,6 @@ mod tests {
     fn revocable_resources_are_not_counted() {
         let mut all = Resources::parse("cpus:4").unwrap().to_proto();
         all.push(v1::Resource { revocable: Some(Default::default()), ..all[0].clone() });
-        assert_eq!(Scalars::of(&own(&all)).amount("cpus"), "4");
+        assert_eq!(ScalarTotals::of(&non_revocable(&all)).amount("cpus"), "4");
     }
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_sdk::v1;
 
-use super::tally::Scalars;
+use super::tally::ScalarTotals;
 use crate::args::ClientArgs;
 use crate::output::{self, Table};
 
@@ -42,7 +42,7 @@ pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
     let framework = match &args.framework {
         Some(wanted) => {
             let frameworks = client.get_frameworks().await.context("get the frameworks")?;
-            Some(named(wanted, &frameworks))
+            Some(matching_framework_ids(wanted, &frameworks))
         }
         None => None,
     };
@@ -63,7 +63,7 @@ pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
         let headings = ["ID", "NAME", "STATE", "FRAMEWORK", "AGENT", "CPUS", "MEM"];
         let mut table = Table::new(headings, "no tasks");
         for task in tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks) {
-            let used = Scalars::of(&task.resources);
+            let used = ScalarTotals::of(&task.resources);
             table.row([
                 task.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
                 task.name().to_owned(),
@@ -80,7 +80,7 @@ pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the framework IDs that match `wanted`, which is an ID or a name.
-fn named(wanted: &str, frameworks: &v1::master::response::GetFrameworks) -> Vec<String> {
+fn matching_framework_ids(wanted: &str, frameworks: &v1::master::response::GetFrameworks) -> Vec<String> {
     let infos = frameworks.frameworks.iter().chain(&frameworks.completed_frameworks);
     let infos = infos.filter_map(|framework| framework.framework_info.as_ref());
     let ids = infos.filter(|info| info.name() == wanted).filter_map(|info| info.id.as_ref());

@@ -7,16 +7,16 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::picture::{self, Stream};
+use super::picture::{self, StreamProgress};
 use crate::cluster::{CLUSTER_VARIABLE, LocalCluster, find_processes};
-use crate::live::Live;
+use crate::live::LiveView;
 
 /// What the demo kills, in order, each with the fraction of the records after which it is killed.
 pub(super) const PLAN: [(Victim, f64); 3] =
     [(Victim::Leader, 0.15), (Victim::Driver, 0.40), (Victim::DriversAgent, 0.65)];
 
 /// Fraction of the records after which it is too late to kill: batches must remain to be committed afterward.
-const LATEST: f64 = 0.92;
+const MAX_KILL_PROGRESS: f64 = 0.92;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victim {
@@ -40,7 +40,7 @@ impl Victim {
 pub(super) struct Kill {
     pub(super) victim: Victim,
     /// Description of the killed master, driver generation or agent.
-    pub(super) what: String,
+    pub(super) description: String,
     /// Last committed batch at the time of the kill.
     pub(super) batch: u64,
     /// Time of the kill, in milliseconds since the Unix epoch.
@@ -53,7 +53,7 @@ pub(super) struct Kill {
 
 impl Kill {
     /// Sets `gap_ms` if a batch has been committed since the kill.
-    pub(super) fn observe(&mut self, stream: &Stream) {
+    pub(super) fn observe(&mut self, stream: &StreamProgress) {
         if self.gap_ms.is_some() || stream.batch <= self.batch {
             return;
         }
@@ -68,23 +68,23 @@ impl Kill {
 ///
 /// # Errors
 /// Fails if the victim cannot be found or the stream has progressed too far.
-pub(super) async fn strike(
+pub(super) async fn kill_victim(
     cluster: &mut LocalCluster,
-    live: &Live,
+    live: &LiveView,
     job: &str,
     victim: Victim,
     total: u64,
 ) -> anyhow::Result<Kill> {
     let stream = picture::stream(live, job);
     anyhow::ensure!(
-        (stream.records as f64) < total as f64 * LATEST,
+        (stream.records as f64) < total as f64 * MAX_KILL_PROGRESS,
         "the stream was at {} of {total} records when {} was to be killed: too late to prove anything",
         stream.records,
         victim.describe()
     );
-    let mut struck = Kill {
+    let mut record = Kill {
         victim,
-        what: String::new(),
+        description: String::new(),
         batch: stream.batch,
         at_ms: now_ms(),
         gap_ms: None,
@@ -93,15 +93,15 @@ pub(super) async fn strike(
     match victim {
         Victim::Leader => {
             let leader = cluster.wait_for_leader(Duration::from_secs(20)).await?;
-            struck.what = format!("master {}", leader + 1);
+            record.description = format!("master {}", leader + 1);
             cluster.kill_master(leader);
-            struck.master = Some(leader);
+            record.master = Some(leader);
         }
         Victim::Driver => {
             let driver = picture::driver(live, job);
             let pids = driver_processes(cluster.dir(), driver.generation);
             anyhow::ensure!(!pids.is_empty(), "no process of driver generation {}", driver.generation);
-            struck.what = format!("generation {}, process {}", driver.generation, pids[0]);
+            record.description = format!("generation {}, process {}", driver.generation, pids[0]);
             for pid in pids {
                 kill(Pid::from_raw(pid), Signal::SIGKILL).context("kill the driver")?;
             }
@@ -112,13 +112,13 @@ pub(super) async fn strike(
                 .with_context(|| format!("no address of agent {}", driver.agent_id))?;
             let agent = cluster.agents().iter().position(|found| *found == address);
             let agent = agent.with_context(|| format!("no agent at {address}"))?;
-            struck.what = format!("agent {} at {address}", agent + 1);
+            record.description = format!("agent {} at {address}", agent + 1);
             cluster.kill_agent_host(agent);
         }
     }
     // Taken after the victim is dead, so that a commit it still completed does not count as recovery.
-    struck.at_ms = now_ms();
-    Ok(struck)
+    record.at_ms = now_ms();
+    Ok(record)
 }
 
 /// Returns the PIDs of one generation of the stream's driver.
@@ -150,13 +150,13 @@ mod tests {
     fn only_a_commit_after_the_kill_counts() {
         let mut kill = Kill {
             victim: Victim::Driver,
-            what: String::new(),
+            description: String::new(),
             batch: 5,
             at_ms: 1_000,
             gap_ms: None,
             master: None,
         };
-        let mut stream = Stream { batch: 6, commits: vec![(6, 990)], ..Stream::default() };
+        let mut stream = StreamProgress { batch: 6, commits: vec![(6, 990)], ..StreamProgress::default() };
         kill.observe(&stream);
         assert_eq!(kill.gap_ms, None);
         stream.commits.extend([(7, 1_800), (8, 2_500)]);

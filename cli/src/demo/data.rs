@@ -19,7 +19,7 @@ pub const RECORDS: u64 = 27_004;
 
 /// Paths of the demo's files.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct DemoFiles {
     pub input: PathBuf,
     pub output: PathBuf,
     pub job: PathBuf,
@@ -29,11 +29,12 @@ pub struct Files {
 ///
 /// # Errors
 /// Fails if a file cannot be written or the embedded data is malformed.
-pub fn lay_out(dir: &Path) -> anyhow::Result<Files> {
-    let files = Files { input: dir.join("input"), output: dir.join("output"), job: dir.join("flights.toml") };
+pub fn write_files(dir: &Path) -> anyhow::Result<DemoFiles> {
+    let files =
+        DemoFiles { input: dir.join("input"), output: dir.join("output"), job: dir.join("flights.toml") };
     fs::create_dir_all(&files.input).with_context(|| format!("create {}", files.input.display()))?;
     fs::create_dir_all(&files.output).with_context(|| format!("create {}", files.output.display()))?;
-    for (day, text) in split_by_day(&unpack()?)? {
+    for (day, text) in split_by_day(&decompress()?)? {
         let path = files.input.join(format!("{day}.csv"));
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
     }
@@ -41,7 +42,7 @@ pub fn lay_out(dir: &Path) -> anyhow::Result<Files> {
     Ok(files)
 }
 
-fn unpack() -> anyhow::Result<String> {
+fn decompress() -> anyhow::Result<String> {
     let mut text = String::new();
     flate2::read::GzDecoder::new(MONTH)
         .read_to_string(&mut text)
@@ -69,7 +70,7 @@ fn split_by_day(month: &str) -> anyhow::Result<BTreeMap<String, String>> {
 }
 
 /// Returns the example job with its directories replaced by the demo's.
-fn job(files: &Files, dir: &Path) -> anyhow::Result<String> {
+fn job(files: &DemoFiles, dir: &Path) -> anyhow::Result<String> {
     let mut job: toml::Table = JOB.parse().context("parse the embedded job")?;
     for (section, key, value) in [
         ("source", "path", files.input.as_path()),
@@ -91,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_month_splits_into_31_days_and_loses_no_line() {
-        let days = split_by_day(&unpack().unwrap()).unwrap();
+        let days = split_by_day(&decompress().unwrap()).unwrap();
         assert_eq!(days.len(), 31);
         let records: u64 = days.values().map(|day| day.lines().count() as u64 - 1).sum();
         assert_eq!(records, RECORDS);
@@ -100,7 +101,7 @@ mod tests {
     #[test]
     fn the_job_points_at_the_demo_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let files = lay_out(dir.path()).unwrap();
+        let files = write_files(dir.path()).unwrap();
         let job: toml::Table = fs::read_to_string(&files.job).unwrap().parse().unwrap();
         assert_eq!(job["source"]["path"].as_str(), files.input.to_str());
         assert_eq!(job["sink"]["path"].as_str(), files.output.to_str());

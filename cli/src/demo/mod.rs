@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 use crate::cluster::{LocalCluster, Options};
-use crate::commands::signals::StopRequests;
-use crate::live::Live;
+use crate::commands::signals::ShutdownSignals;
+use crate::live::LiveView;
 use chaos::Kill;
 pub use chaos::driver_processes;
-pub use data::{Files, RECORDS, lay_out};
+pub use data::{DemoFiles, RECORDS, write_files};
 pub use recount::{Counts, Recount, recount};
 
 /// Timeout of the whole demo.
-const LIMIT: Duration = Duration::from_secs(300);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Flags of `tepui demo`.
 #[derive(Clone, Debug, clap::Args)]
@@ -52,7 +52,7 @@ pub struct DemoArgs {
 /// Fails if the demo cannot be set up. A wrong result is not an error: it returns exit code 1.
 #[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
-    let mut stop = StopRequests::listen().context("listen for Ctrl-C")?;
+    let mut stop = ShutdownSignals::listen().context("listen for Ctrl-C")?;
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(
@@ -75,17 +75,17 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let mut cluster = LocalCluster::prepare(options)?;
 
     let outcome = tokio::select! {
-        outcome = Box::pin(story(&mut cluster, &args)) => outcome,
+        outcome = Box::pin(run_scenario(&mut cluster, &args)) => outcome,
         () = stop.next() => {
             println!("interrupted: stopping everything");
             cluster.stop_all();
             return Ok(ExitCode::from(130));
         }
     };
-    let good = match outcome {
-        Ok(good) => good,
+    let passed = match outcome {
+        Ok(passed) => passed,
         Err(error) => {
-            println!("the demo failed: {error:#}\n{}", cluster.tails());
+            println!("the demo failed: {error:#}\n{}", cluster.log_tails());
             false
         }
     };
@@ -103,14 +103,14 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     } else {
         cluster.stop_all();
     }
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Starts the cluster, runs the job and verifies the output. Returns whether the result is correct.
 #[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
-async fn story(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bool> {
-    let began = Instant::now();
-    let files = data::lay_out(cluster.dir())?;
+async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bool> {
+    let start = Instant::now();
+    let files = data::write_files(cluster.dir())?;
     for index in 0..cluster.masters().len() {
         cluster.start_master(index)?;
     }
@@ -120,15 +120,15 @@ async fn story(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bo
     let leader = cluster.wait_for_leader(Duration::from_secs(60)).await?;
     println!("three masters, three agents in {}", cluster.dir().display());
     println!("dashboard: http://{}/", cluster.masters()[leader]);
-    let mut live = Live::follow(cluster.masters());
-    wait(&mut live, began, "three agents", |live| picture::registered_agents(live) == 3).await?;
+    let mut live = LiveView::follow(cluster.masters());
+    wait_until(&mut live, start, "three agents", |live| picture::registered_agents(live) == 3).await?;
 
     let text = std::fs::read_to_string(&files.job).context("read the job")?;
     let job = tepui_streaming::Job::from_toml_str(&text)?;
     submit(cluster, &job).await?;
     println!("submitted {} over {} departures of January 2013", job.name, data::RECORDS);
 
-    let kills = follow(cluster, &mut live, &job.name, began, !args.no_chaos).await?;
+    let kills = follow(cluster, &mut live, &job.name, start, !args.no_chaos).await?;
     println!();
     let result = recount(&files.input, &files.output)?;
     println!("{}", report::table(&result));
@@ -138,22 +138,25 @@ async fn story(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bo
     }
     println!("{}", report::verdict(&result));
     let every_kill_survived = kills.iter().all(|kill| kill.gap_ms.is_some());
-    Ok(result.agrees() && result.records_in == data::RECORDS && every_kill_survived)
+    Ok(result.is_correct() && result.records_in == data::RECORDS && every_kill_survived)
 }
 
 async fn submit(cluster: &LocalCluster, job: &tepui_streaming::Job) -> anyhow::Result<()> {
-    crate::commands::submit::submit_job(&cluster.masters(), job).await.map(|_answer| ())
+    crate::commands::submit::submit_job(&cluster.masters(), job).await.map(|_response| ())
 }
 
 /// Waits until a condition holds in the live view.
-async fn wait(
-    live: &mut Live,
-    began: Instant,
+async fn wait_until(
+    live: &mut LiveView,
+    start: Instant,
     what: &str,
-    is_there: impl Fn(&Live) -> bool,
+    condition: impl Fn(&LiveView) -> bool,
 ) -> anyhow::Result<()> {
-    while !is_there(live) {
-        anyhow::ensure!(began.elapsed() < LIMIT, "timed out after {LIMIT:?} waiting for {what}");
+    while !condition(live) {
+        anyhow::ensure!(
+            start.elapsed() < DEMO_TIMEOUT,
+            "timed out after {DEMO_TIMEOUT:?} waiting for {what}"
+        );
         live.changed(Duration::from_millis(200)).await;
     }
     Ok(())
@@ -163,16 +166,16 @@ async fn wait(
 #[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 async fn follow(
     cluster: &mut LocalCluster,
-    live: &mut Live,
+    live: &mut LiveView,
     job: &str,
-    began: Instant,
+    start: Instant,
     chaos: bool,
 ) -> anyhow::Result<Vec<Kill>> {
     let mut plan: &[_] = if chaos { &chaos::PLAN } else { &[] };
     let mut kills: Vec<Kill> = Vec::new();
-    let mut shown = (Instant::now(), 0);
+    let mut last_report = (Instant::now(), 0);
     loop {
-        anyhow::ensure!(began.elapsed() < LIMIT, "the stream has not finished after {LIMIT:?}");
+        anyhow::ensure!(start.elapsed() < DEMO_TIMEOUT, "the stream has not finished after {DEMO_TIMEOUT:?}");
         live.changed(Duration::from_millis(200)).await;
         let stream = picture::stream(live, job);
         let driver = picture::driver(live, job);
@@ -186,25 +189,26 @@ async fn follow(
                 cluster.start_master(master)?;
             }
         }
-        let settled = kills.last().is_none_or(|kill| kill.gap_ms.is_some());
+        let recovered = kills.last().is_none_or(|kill| kill.gap_ms.is_some());
         if let Some(((victim, at), rest)) = plan.split_first()
-            && settled
+            && recovered
             && stream.records as f64 >= data::RECORDS as f64 * at
             && driver.state == "RUNNING"
             && (picture::registered_agents(live) == 3)
         {
-            let kill = chaos::strike(cluster, live, job, *victim, data::RECORDS).await?;
-            println!("  kill -9 {} ({})", victim.describe(), kill.what);
+            let kill = chaos::kill_victim(cluster, live, job, *victim, data::RECORDS).await?;
+            println!("  kill -9 {} ({})", victim.describe(), kill.description);
             kills.push(kill);
             plan = rest;
         }
-        if shown.0.elapsed() >= Duration::from_secs(1) {
-            let rate = (stream.records.saturating_sub(shown.1)) as f64 / shown.0.elapsed().as_secs_f64();
+        if last_report.0.elapsed() >= Duration::from_secs(1) {
+            let rate =
+                (stream.records.saturating_sub(last_report.1)) as f64 / last_report.0.elapsed().as_secs_f64();
             let leader = cluster.leader().await.map_or("-".to_owned(), |index| (index + 1).to_string());
             println!(
                 "{}",
                 report::progress(
-                    began.elapsed(),
+                    start.elapsed(),
                     stream.records,
                     data::RECORDS,
                     rate,
@@ -214,12 +218,12 @@ async fn follow(
                     &driver.state
                 )
             );
-            shown = (Instant::now(), stream.records);
+            last_report = (Instant::now(), stream.records);
         }
         match driver.state.as_str() {
             "FINISHED" => break,
             "FAILED" | "KILLED" => anyhow::bail!("the driver ended as {}: {}", driver.state, driver.message),
-            _going_on => {}
+            _active => {}
         }
     }
     // The live view may have changed since the kills were last checked.

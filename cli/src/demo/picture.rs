@@ -4,11 +4,11 @@
 
 use serde_json::Value;
 
-use crate::live::Live;
+use crate::live::LiveView;
 
 /// Progress of a stream.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Stream {
+pub struct StreamProgress {
     /// Records in committed batches.
     pub records: u64,
     /// Number of the last committed batch.
@@ -21,7 +21,7 @@ pub struct Stream {
 
 /// State of a supervised driver.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Driver {
+pub struct DriverStatus {
     pub state: String,
     pub generation: u64,
     pub agent_id: String,
@@ -37,24 +37,26 @@ fn text(value: &Value, path: &str) -> String {
 }
 
 /// Returns a stream's progress from its register.
-pub fn stream(live: &Live, job: &str) -> Stream {
+pub fn stream(live: &LiveView, job: &str) -> StreamProgress {
     let registers = live.all("register");
     let found = registers.iter().find(|object| object["scope"] == job && object["key"] == "stream");
-    let Some(value) = found.map(|object| &object["value"]) else { return Stream::default() };
+    let Some(value) = found.map(|object| &object["value"]) else { return StreamProgress::default() };
     let commits = value["stats"].as_array().map(Vec::as_slice).unwrap_or_default();
-    Stream {
+    StreamProgress {
         records: number(value, "/totals/records"),
         batch: number(value, "/committed/batch"),
         finished: value["finished"].as_bool().unwrap_or_default(),
-        commits: commits.iter().map(|one| (number(one, "/batch"), number(one, "/at"))).collect(),
+        commits: commits.iter().map(|commit| (number(commit, "/batch"), number(commit, "/at"))).collect(),
     }
 }
 
 /// Returns a driver's state.
-pub fn driver(live: &Live, name: &str) -> Driver {
+pub fn driver(live: &LiveView, name: &str) -> DriverStatus {
     let drivers = live.all("driver");
-    let Some(object) = drivers.iter().find(|object| object["name"] == name) else { return Driver::default() };
-    Driver {
+    let Some(object) = drivers.iter().find(|object| object["name"] == name) else {
+        return DriverStatus::default();
+    };
+    DriverStatus {
         state: text(object, "/state").trim_start_matches("DRIVER_").to_owned(),
         generation: number(object, "/generation"),
         agent_id: text(object, "/agent_id"),
@@ -63,12 +65,12 @@ pub fn driver(live: &Live, name: &str) -> Driver {
 }
 
 /// Returns the number of registered agents.
-pub fn registered_agents(live: &Live) -> usize {
+pub fn registered_agents(live: &LiveView) -> usize {
     live.all("agent").iter().filter(|agent| agent["state"] == "registered").count()
 }
 
 /// Returns `host:port` of an agent.
-pub fn agent_address(live: &Live, agent_id: &str) -> Option<String> {
+pub fn agent_address(live: &LiveView, agent_id: &str) -> Option<String> {
     let agents = live.all("agent");
     let agent = agents.iter().find(|agent| agent["agent_id"] == agent_id)?;
     Some(format!("{}:{}", agent["ip"].as_str()?, agent["port"].as_u64()?))

@@ -47,7 +47,7 @@ pub struct Recount {
 
 impl Recount {
     /// Returns whether the output matches the input in every figure.
-    pub fn agrees(&self) -> bool {
+    pub fn is_correct(&self) -> bool {
         self.lost == 0
             && self.duplicated == 0
             && self.differences.is_empty()
@@ -135,11 +135,11 @@ fn read_output(output: &Path, result: &mut Recount) -> anyhow::Result<BTreeMap<K
 }
 
 /// Returns all published CSV files below a directory, sorted. Names that begin with `.` or `_` are unpublished.
-fn files_below(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn files_below(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let entries = fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))?;
+    let entries = fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
     for entry in entries {
-        let path = entry.with_context(|| format!("list {}", folder.display()))?.path();
+        let path = entry.with_context(|| format!("list {}", dir.display()))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with('.') || name.starts_with('_') {
             continue;
@@ -159,18 +159,18 @@ struct Columns<const N: usize>([usize; N]);
 
 impl<const N: usize> Columns<N> {
     fn find(path: &Path, header: &csv::StringRecord, names: [&str; N]) -> anyhow::Result<Self> {
-        let mut places = [0; N];
-        for (place, name) in places.iter_mut().zip(names) {
-            *place = header
+        let mut indexes = [0; N];
+        for (index, name) in indexes.iter_mut().zip(names) {
+            *index = header
                 .iter()
                 .position(|column| column == name)
                 .with_context(|| format!("{} has no column {name}", path.display()))?;
         }
-        Ok(Columns(places))
+        Ok(Columns(indexes))
     }
 
     fn cells<'row>(&self, row: &'row csv::StringRecord) -> [&'row str; N] {
-        self.0.map(|place| row.get(place).unwrap_or_default())
+        self.0.map(|index| row.get(index).unwrap_or_default())
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn matching_input_and_output_agree() {
         let result = compare("2013-01-01T00:00:00Z,UA,2,1,2\n2013-01-01T00:00:00Z,AA,1,1,-3\n");
-        assert!(result.agrees(), "{result:?}");
+        assert!(result.is_correct(), "{result:?}");
         assert_eq!((result.records_in, result.counted), (3, 3));
         assert_eq!(result.carriers["UA"], Counts { flights: 2, departed: 1, delay_minutes: 2 });
     }
@@ -203,16 +203,16 @@ mod tests {
     #[test]
     fn a_missing_row_is_lost_and_a_repeated_one_duplicated() {
         let lost = compare("2013-01-01T00:00:00Z,UA,2,1,2\n");
-        assert_eq!((lost.lost, lost.duplicated, lost.agrees()), (1, 0, false));
+        assert_eq!((lost.lost, lost.duplicated, lost.is_correct()), (1, 0, false));
         let row = "2013-01-01T00:00:00Z,AA,1,1,-3\n";
         let twice = compare(&format!("2013-01-01T00:00:00Z,UA,2,1,2\n{row}{row}"));
-        assert_eq!((twice.lost, twice.duplicated, twice.agrees()), (0, 1, false));
+        assert_eq!((twice.lost, twice.duplicated, twice.is_correct()), (0, 1, false));
     }
 
     #[test]
     fn a_wrong_sum_is_a_difference() {
         let wrong = compare("2013-01-01T00:00:00Z,UA,2,1,3\n2013-01-01T00:00:00Z,AA,1,1,-3\n");
-        assert_eq!((wrong.lost, wrong.duplicated, wrong.agrees()), (0, 0, false));
+        assert_eq!((wrong.lost, wrong.duplicated, wrong.is_correct()), (0, 0, false));
     }
 
     #[test]
@@ -220,6 +220,6 @@ mod tests {
         let split = compare(
             "2013-01-01T00:00:00Z,UA,1,1,2\n2013-01-01T00:00:00Z,UA,1,0,\n2013-01-01T00:00:00Z,AA,1,1,-3\n",
         );
-        assert!(!split.agrees());
+        assert!(!split.is_correct());
     }
 }

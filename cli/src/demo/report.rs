@@ -51,7 +51,7 @@ pub(super) fn kills(kills: &[Kill]) -> String {
             text,
             "killed {} ({}) after batch {}: {gap}",
             kill.victim.describe(),
-            kill.what,
+            kill.description,
             kill.batch
         );
     }

@@ -24,8 +24,8 @@ pub enum Format {
 /// Fails if standard output cannot be written.
 pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<()> {
     match format {
-        Format::Table => put(&text()),
-        Format::Json => put(&json::pretty(value)?),
+        Format::Table => print_text(&text()),
+        Format::Json => print_text(&json::pretty(value)?),
     }
 }
 
@@ -33,7 +33,7 @@ pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> Str
 ///
 /// # Errors
 /// Fails if standard output cannot be written.
-pub fn put(text: &str) -> anyhow::Result<()> {
+pub fn print_text(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     if !text.is_empty() && !text.ends_with('\n') {
@@ -43,7 +43,7 @@ pub fn put(text: &str) -> anyhow::Result<()> {
 }
 
 /// Prints a status message to standard error.
-pub(crate) fn note(text: &str) {
+pub(crate) fn print_status(text: &str) {
     // A failure to write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "{text}");
 }

@@ -58,7 +58,7 @@ impl Table {
             for column in 0..columns {
                 let cell = row.get(column).map_or("", String::as_str);
                 let blanks = " ".repeat(widths[column].saturating_sub(cell.chars().count()));
-                let cell = if is_colored { paint(cell, index == 0) } else { cell.to_owned() };
+                let cell = if is_colored { colorize(cell, index == 0) } else { cell.to_owned() };
                 let gap = if column == 0 { "" } else { GAP };
                 // Writing to a string cannot fail.
                 let _ = if numeric[column] {
@@ -87,7 +87,7 @@ fn is_address(cell: &str) -> bool {
     cell.contains(':') || cell.matches(['.', '-']).count() > 1
 }
 
-fn paint(cell: &str, is_heading: bool) -> String {
+fn colorize(cell: &str, is_heading: bool) -> String {
     let code = match cell {
         _ if is_heading => "1",
         "RUNNING" | "TASK_RUNNING" | "FINISHED" | "TASK_FINISHED" | "leader" | "yes" | "registered" => "32",

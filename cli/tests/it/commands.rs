@@ -41,7 +41,7 @@ fn task(id: &str, state: v1::TaskState) -> v1::Task {
     }
 }
 
-fn answer(call: &v1::master::Call) -> v1::master::Response {
+fn respond(call: &v1::master::Call) -> v1::master::Response {
     let tasks = v1::master::response::GetTasks {
         tasks: vec![task("t-1", v1::TaskState::TaskRunning)],
         completed_tasks: vec![task("t-0", v1::TaskState::TaskFailed)],
@@ -98,7 +98,7 @@ fn answer(call: &v1::master::Call) -> v1::master::Response {
 
 async fn master() -> ScriptedMaster {
     let master = ScriptedMaster::start().await.expect("a master");
-    master.on_operator(|call, _| Ok(answer(call)));
+    master.on_operator(|call, _| Ok(respond(call)));
     master.on_tepui(|call, _| {
         let spec = DriverSpec {
             name: Some("flights".into()),
@@ -227,8 +227,8 @@ async fn help_has_examples() {
 
 #[tokio::test]
 async fn config_show_accepts_the_config_flag_in_any_position() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let path = folder.path().join("c.toml");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("c.toml");
     std::fs::write(&path, "[master]\nport = 7123\n").expect("the file is written");
     let path = path.to_str().expect("a UTF-8 path");
     for arguments in [
@@ -238,11 +238,11 @@ async fn config_show_accepts_the_config_flag_in_any_position() {
         ["config", "show", "master", "--file", path],
     ] {
         let output = tepui("", &arguments).await;
-        let shown = text(&output.stdout);
-        let line = shown.lines().find(|line| line.starts_with("port ")).unwrap_or_default();
-        assert!(line.contains("7123") && line.ends_with("file"), "{arguments:?}: {shown}");
+        let stdout = text(&output.stdout);
+        let line = stdout.lines().find(|line| line.starts_with("port ")).unwrap_or_default();
+        assert!(line.contains("7123") && line.ends_with("file"), "{arguments:?}: {stdout}");
     }
     let output = tepui("", &["config", "show", "master", "--", "--port", "many"]).await;
-    let said = text(&output.stderr);
-    assert!(said.starts_with("error: invalid value") && output.status.code() == Some(2), "{said}");
+    let stderr = text(&output.stderr);
+    assert!(stderr.starts_with("error: invalid value") && output.status.code() == Some(2), "{stderr}");
 }

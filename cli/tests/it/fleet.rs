@@ -30,7 +30,7 @@ fn machine(hostname: &str) -> v1::MachineId {
     v1::MachineId { hostname: Some(hostname.to_owned()), ip: None }
 }
 
-fn answer(call: &Call) -> Response {
+fn respond(call: &Call) -> Response {
     let window = |name: &str| v1::maintenance::Window {
         machine_ids: vec![machine(name)],
         unavailability: Some(v1::Unavailability {
@@ -90,7 +90,7 @@ async fn agent_and_maintenance_commands_send_the_expected_calls() {
         if !call.r#type().as_str_name().starts_with("GET_") {
             log.lock().expect("the log").push(call.clone());
         }
-        Ok(answer(call))
+        Ok(respond(call))
     });
     let calls: [&[&str]; 7] = [
         &["agents", "drain", "a-1", "--max-grace", "1500ms", "--mark-gone"],
@@ -134,7 +134,7 @@ async fn agent_and_maintenance_commands_send_the_expected_calls() {
 #[tokio::test]
 async fn drain_and_maintenance_states_are_printed() {
     let master = ScriptedMaster::start().await.expect("a master");
-    master.on_operator(|call, _| Ok(answer(call)));
+    master.on_operator(|call, _| Ok(respond(call)));
     let cases: [(&[&str], &[&str]); 3] = [
         (&["agents"], &["drained"]),
         (&["maintenance", "status"], &["busy", "draining", "1", "open", "down"]),

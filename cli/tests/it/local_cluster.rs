@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use tepui::cluster::{LocalCluster, Options, find_processes};
 
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_tepui");
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Fixture {
     cluster: LocalCluster,
@@ -27,7 +27,7 @@ fn options(dir: &Path, masters: usize, agents: usize) -> Options {
 async fn cluster(masters: usize, agents: usize) -> Fixture {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = LocalCluster::start(options(dir.path(), masters, agents)).expect("the cluster starts");
-    cluster.wait_for_leader(LIMIT).await.expect("a leader");
+    cluster.wait_for_leader(TIMEOUT).await.expect("a leader");
     Fixture { cluster, _dir: dir }
 }
 
@@ -57,8 +57,8 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Reruns a command until it succeeds and its output satisfies `is_good`.
-async fn until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str) -> bool) -> String {
-    let deadline = Instant::now() + LIMIT;
+async fn run_until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str) -> bool) -> String {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = tepui(cluster, arguments).await;
         let out = text(&output.stdout);
@@ -69,7 +69,7 @@ async fn until(cluster: &LocalCluster, arguments: &[&str], is_good: impl Fn(&str
             Instant::now() < deadline,
             "{arguments:?}: {out}{}\n{}",
             text(&output.stderr),
-            cluster.tails()
+            cluster.log_tails()
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -107,7 +107,7 @@ async fn run_relays_the_output_and_the_exit_code() {
     let killed = tepui(&cluster, &["run", "kill -9 $$"]).await;
     assert_eq!(killed.status.code(), Some(137), "{}", text(&killed.stderr));
 
-    let tasks = until(&cluster, &["tasks", "--all", "-o", "json"], |out| {
+    let tasks = run_until(&cluster, &["tasks", "--all", "-o", "json"], |out| {
         let tasks: serde_json::Value = serde_json::from_str(out).expect("JSON");
         tasks["completed_tasks"].as_array().is_some_and(|tasks| tasks.len() == 3)
     });
@@ -131,7 +131,7 @@ async fn a_running_command_survives_a_leader_crash() {
     let output =
         tokio::task::spawn_blocking(move || child.wait_with_output()).await.expect("the command exits");
     let output = output.expect("the command exits");
-    assert_eq!(text(&output.stdout), "end\n", "{}\n{}", text(&output.stderr), cluster.tails());
+    assert_eq!(text(&output.stdout), "end\n", "{}\n{}", text(&output.stderr), cluster.log_tails());
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
 }
 
@@ -152,7 +152,7 @@ async fn ctrl_c_kills_the_task_with_all_its_processes() {
         let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.contains("sleep")
     };
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while find_processes(&[("TEPUI_WORK_DIR", &work_dir)]).iter().any(is_task) {
         assert!(Instant::now() < deadline, "the task is still running");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -169,17 +169,17 @@ async fn a_supervised_command_is_restarted_followed_and_killed() {
         let output = tepui(&cluster, &submit).await;
         assert!(text(&output.stdout).contains(expected), "{}", text(&output.stderr));
     }
-    until(&cluster, &["drivers"], |out| out.contains("RUNNING") && out.contains("job.g2")).await;
+    run_until(&cluster, &["drivers"], |out| out.contains("RUNNING") && out.contains("job.g2")).await;
     let detail = tepui(&cluster, &["status", "job"]).await;
     assert!(text(&detail.stdout).contains("exited with status 1"), "{}", text(&detail.stdout));
     let first = tepui(&cluster, &["logs", "job", "--generation", "1"]).await;
     assert_eq!(text(&first.stdout), "generation 1\n", "{}", text(&first.stderr));
-    until(&cluster, &["logs", "job"], |out| out == "generation 2\n").await;
+    run_until(&cluster, &["logs", "job"], |out| out == "generation 2\n").await;
 
     let following = command(&cluster, &["logs", "job", "-f"]).spawn().expect("the command starts");
     let killed = tepui(&cluster, &["kill-driver", "job", "--grace", "100ms"]).await;
     assert!(killed.status.success(), "{}", text(&killed.stderr));
-    until(&cluster, &["drivers"], |out| out.contains("KILLED")).await;
+    run_until(&cluster, &["drivers"], |out| out.contains("KILLED")).await;
     let followed =
         tokio::task::spawn_blocking(move || following.wait_with_output()).await.expect("the command exits");
     assert_eq!(text(&followed.expect("the command exits").stdout), "generation 2\n");
@@ -211,12 +211,12 @@ async fn ctrl_c_stops_a_local_cluster_and_its_tasks() {
         .expect("the command exits")
         .expect("the command exits");
     assert!(status.success());
-    assert_eq!(left_over(&dir), Vec::<String>::new());
+    assert_eq!(leftover_processes(&dir), Vec::<String>::new());
     let _ = task.kill();
     let _ = task.wait();
 }
 
-fn left_over(dir: &Path) -> Vec<String> {
+fn leftover_processes(dir: &Path) -> Vec<String> {
     let line = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     find_processes(&[("LOCAL_TEPUI_CLUSTER", dir)]).into_iter().map(line).collect()
 }
@@ -229,12 +229,12 @@ async fn a_restarted_cluster_keeps_a_driver_that_is_waiting_for_resources() {
     assert!(submitted.status.success(), "{}", text(&submitted.stderr));
     let options = |masters| options(dir.path(), masters, 1);
     for (masters, words) in [(3, "is it already running"), (1, "needs --masters 3")] {
-        let refused =
+        let error =
             LocalCluster::start(options(masters)).expect_err("a second cluster in the same directory");
-        assert!(refused.to_string().contains(words), "{refused:#}");
+        assert!(error.to_string().contains(words), "{error:#}");
     }
     drop(cluster);
     let again = LocalCluster::start(options(3)).expect("the cluster starts again");
-    again.wait_for_leader(LIMIT).await.expect("a leader");
-    until(&again, &["drivers", "big"], |out| out.contains("waiting for an agent with cpus:64")).await;
+    again.wait_for_leader(TIMEOUT).await.expect("a leader");
+    run_until(&again, &["drivers", "big"], |out| out.contains("waiting for an agent with cpus:64")).await;
 }

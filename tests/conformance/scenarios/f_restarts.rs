@@ -95,7 +95,7 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(log.contains("resources were"), "the log does not give the reason: {log}");
 
     // The agent may grow while the task keeps running.
-    anyhow::ensure!(cx.cluster.agent_has_ended(index), "the agent is still running");
+    anyhow::ensure!(cx.cluster.agent_has_exited(index), "the agent is still running");
     cx.cluster.agent_arguments(index)[place] = with_cpus(cpus + 1.0);
     cx.cluster.start_agent(index)?;
     let offered = |all: &[v1::Resource]| (amount(all, "cpus") - cpus - 1.0).abs() < 0.000_5;

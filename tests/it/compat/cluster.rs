@@ -119,7 +119,7 @@ async fn work_directories_of_every_earlier_build_open() -> anyhow::Result<()> {
         unpack(&packed, test.cluster.dir())?;
         test.cluster.start_master(0)?;
         let went_on = goes_on(&mut test).await;
-        went_on.with_context(|| format!("{}\n{}", packed.display(), test.cluster.tails()))?;
+        went_on.with_context(|| format!("{}\n{}", packed.display(), test.cluster.log_tails()))?;
     }
     Ok(())
 }

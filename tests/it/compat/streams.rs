@@ -238,7 +238,7 @@ async fn on_each_fixture(
         test.cluster.start_agent(0)?;
         test.cluster.start_agent(1)?;
         test.wait_for_agents(2).await?;
-        check(&test).await.with_context(|| format!("{}\n{}", fixture.display(), test.cluster.tails()))?;
+        check(&test).await.with_context(|| format!("{}\n{}", fixture.display(), test.cluster.log_tails()))?;
     }
     Ok(())
 }

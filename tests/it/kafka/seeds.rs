@@ -162,7 +162,7 @@ async fn topic_and_table_have_each_record_once_despite_kills() -> anyhow::Result
         // A single partition preserves the order, so that no record is late.
         broker.create_topic(&topic(seed), 1).await;
         let last = Box::pin(run(&mut test, seed, describe(seed, &broker, &database, folder.path())?)).await;
-        let last = last.with_context(|| format!("TEPUI_STREAM_SEED={seed}\n{}", test.cluster.tails()))?;
+        let last = last.with_context(|| format!("TEPUI_STREAM_SEED={seed}\n{}", test.cluster.log_tails()))?;
         let rows =
             Postgres::query(&database.url(), &format!("SELECT window_start, key, n, sum FROM sums_{seed}"))
                 .await;

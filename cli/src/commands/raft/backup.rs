@@ -15,7 +15,7 @@ use tepui_scheduler::offline::{BackupReport, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
 
-use super::status::{Report, ask_all};
+use super::status::{MasterReport, query_all};
 use crate::args::ClientArgs;
 use crate::exit::NoLeader;
 use crate::output::{self, Table};
@@ -45,7 +45,7 @@ pub(crate) struct BackupArgs {
 }
 
 #[derive(Serialize)]
-struct Done {
+struct BackupResult {
     file: PathBuf,
     /// Source master; absent with `--verify`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,8 +59,8 @@ struct Done {
 /// # Errors
 /// Fails if no master returns a backup, the file cannot be written, or it is corrupt.
 pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
-    let done = if args.verify {
-        Done { report: verified(&args.file).await?, file: args.file, from: None }
+    let result = if args.verify {
+        BackupResult { report: verify_file(&args.file).await?, file: args.file, from: None }
     } else {
         anyhow::ensure!(
             args.force || !args.file.exists(),
@@ -70,80 +70,78 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
         let client = args.client.client()?;
         let from = match args.from {
             Some(from) => from,
-            None => giver(&client, args.client.masters()).await?,
+            None => choose_source(&client, args.client.masters()).await?,
         };
-        let report = take(&client, &from, &args.file, args.force).await?;
-        Done { file: args.file, from: Some(from), report }
+        let report = take_backup(&client, &from, &args.file, args.force).await?;
+        BackupResult { file: args.file, from: Some(from), report }
     };
-    output::print(args.client.output, &done, || table(&done))?;
+    output::print(args.client.output, &result, || render(&result))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the follower with the highest applied index, or the leader if no follower responds.
-async fn giver(client: &Client, masters: Vec<String>) -> anyhow::Result<String> {
-    let reports = ask_all(client, masters).await;
+async fn choose_source(client: &Client, masters: Vec<String>) -> anyhow::Result<String> {
+    let reports = query_all(client, masters).await;
     let reason = reports.iter().find_map(|report| report.error.clone());
-    let rank = |report: &Report| -> Option<(bool, u64)> {
+    let rank = |report: &MasterReport| -> Option<(bool, u64)> {
         let status: &GetRaft = report.status.as_ref()?;
         Some((status.role() == "follower", status.applied_index()))
     };
     let best = reports.into_iter().filter(|report| report.status.is_some()).max_by_key(rank);
     let best = best.ok_or_else(|| NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())))?;
-    Ok(best.asked)
+    Ok(best.address)
 }
 
-async fn take(client: &Client, from: &str, file: &Path, force: bool) -> anyhow::Result<BackupReport> {
+async fn take_backup(client: &Client, from: &str, file: &Path, force: bool) -> anyhow::Result<BackupReport> {
     let mut name = file.file_name().context("the backup path has no file name")?.to_owned();
     name.push(".partial");
-    let draft = file.with_file_name(name);
-    let taken = receive(client, from, &draft).await;
-    let kept = match taken {
-        Ok(report) => keep(&draft, file, force).map(|()| report),
+    let partial = file.with_file_name(name);
+    let downloaded = download(client, from, &partial).await;
+    let result = match downloaded {
+        Ok(report) => finalize(&partial, file, force).map(|()| report),
         Err(error) => Err(error),
     };
-    if kept.is_err() {
+    if result.is_err() {
         // A partial backup is useless. If it cannot be removed, the next attempt overwrites it.
-        drop(fs::remove_file(&draft));
+        drop(fs::remove_file(&partial));
     }
-    kept
+    result
 }
 
-/// Streams the backup from the master into `draft`, then fsyncs and verifies it.
-async fn receive(client: &Client, from: &str, draft: &Path) -> anyhow::Result<BackupReport> {
+/// Streams the backup from the master into `partial`, then fsyncs and verifies it.
+async fn download(client: &Client, from: &str, partial: &Path) -> anyhow::Result<BackupReport> {
     let mut response = client.backup(from).await.with_context(|| format!("get a backup from {from}"))?;
     let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(draft);
-    let mut out = BufWriter::new(file.with_context(|| format!("write {}", draft.display()))?);
-    while let Some(piece) = response.chunk().await.with_context(|| format!("read the backup from {from}"))? {
-        out.write_all(&piece).with_context(|| format!("write {}", draft.display()))?;
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(partial);
+    let mut out = BufWriter::new(file.with_context(|| format!("write {}", partial.display()))?);
+    while let Some(chunk) = response.chunk().await.with_context(|| format!("read the backup from {from}"))? {
+        out.write_all(&chunk).with_context(|| format!("write {}", partial.display()))?;
     }
-    let file = out.into_inner().with_context(|| format!("write {}", draft.display()))?;
-    file.sync_all().with_context(|| format!("sync {}", draft.display()))?;
-    verified(draft).await.context("the downloaded backup failed verification")
+    let file = out.into_inner().with_context(|| format!("write {}", partial.display()))?;
+    file.sync_all().with_context(|| format!("sync {}", partial.display()))?;
+    verify_file(partial).await.context("the downloaded backup failed verification")
 }
 
-async fn verified(file: &Path) -> anyhow::Result<BackupReport> {
+async fn verify_file(file: &Path) -> anyhow::Result<BackupReport> {
     let file = file.to_owned();
     Ok(tokio::task::spawn_blocking(move || verify_backup(&file)).await??)
 }
 
 /// Durably gives the file its final name.
-fn keep(draft: &Path, file: &Path, force: bool) -> anyhow::Result<()> {
-    let named = if force {
-        fs::rename(draft, file)
+fn finalize(partial: &Path, file: &Path, force: bool) -> anyhow::Result<()> {
+    let renamed = if force {
+        fs::rename(partial, file)
     } else {
         // Unlike a rename, a hard link never replaces a file that another process created in the meantime.
-        fs::hard_link(draft, file).and_then(|()| fs::remove_file(draft))
+        fs::hard_link(partial, file).and_then(|()| fs::remove_file(partial))
     };
-    named.with_context(|| format!("rename the backup to {}", file.display()))?;
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .with_context(|| format!("sync {}", folder.display()))
+    renamed.with_context(|| format!("rename the backup to {}", file.display()))?;
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
 }
 
-fn table(done: &Done) -> String {
-    let Done { file, from, report } = done;
+fn render(result: &BackupResult) -> String {
+    let BackupResult { file, from, report } = result;
     let contents = &report.contents;
     let mut table = Table::new(["BACKUP", ""], "nothing");
     let rows = [

@@ -14,12 +14,12 @@ use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tokio::time::Instant;
 
-use super::status::ask_all;
+use super::status::query_all;
 use crate::args::ClientArgs;
 use crate::exit::NoLeader;
 use crate::output;
 
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Flags of `tepui raft add`.
 #[derive(Clone, Debug, clap::Args)]
@@ -95,7 +95,7 @@ pub(crate) struct SnapshotArgs {
 
 /// Result for `--output json`.
 #[derive(Serialize)]
-struct Done {
+struct ChangeResult {
     node_id: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<u64>,
@@ -105,9 +105,9 @@ struct Done {
     bytes: Option<u64>,
 }
 
-impl Done {
-    fn of(node_id: u64) -> Done {
-        Done { node_id, leader: None, index: None, bytes: None }
+impl ChangeResult {
+    fn new(node_id: u64) -> ChangeResult {
+        ChangeResult { node_id, leader: None, index: None, bytes: None }
     }
 }
 
@@ -118,16 +118,16 @@ impl Done {
 pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
-    let known = leader(&client, &args.client).await?;
-    match known.members.iter().find(|member| member.node_id() == args.node) {
+    let status = wait_for_leader(&client, &args.client).await?;
+    match status.members.iter().find(|member| member.node_id() == args.node) {
         Some(member) if member.voter() => anyhow::bail!("master {} is already a voter", args.node),
         Some(_) => {}
         None => {
-            let waiting = known.members.iter().filter(|member| !member.voter());
-            let waiting: Vec<String> = waiting.map(|member| member.node_id().to_string()).collect();
-            let waiting = if waiting.is_empty() { "none".to_owned() } else { waiting.join(", ") };
+            let learners = status.members.iter().filter(|member| !member.voter());
+            let learners: Vec<String> = learners.map(|member| member.node_id().to_string()).collect();
+            let learners = if learners.is_empty() { "none".to_owned() } else { learners.join(", ") };
             anyhow::bail!(
-                "master {} not found (learners: {waiting}); start a new master with `tepui master --join …`, \
+                "master {} not found (learners: {learners}); start a new master with `tepui master --join …`, \
                  which assigns its node ID",
                 args.node
             );
@@ -137,11 +137,13 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
         let outcome = client.raft_add(args.node).await;
         match outcome {
             Ok(()) => break,
-            Err(error) if may_help(&error) && Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+            Err(error) if is_retryable(&error) && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await
+            }
             Err(error) => return Err(error).with_context(|| format!("promote master {}", args.node)),
         }
     }
-    output::print(args.client.output, &Done::of(args.node), || {
+    output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("master {} is now a voter\n", args.node)
     })?;
     Ok(ExitCode::SUCCESS)
@@ -156,13 +158,13 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
     let deadline = Instant::now() + args.client.timeout;
     let mut tried = false;
     loop {
-        let known = leader(&client, &args.client).await?;
-        let member = known.members.iter().any(|member| member.node_id() == args.node);
+        let status = wait_for_leader(&client, &args.client).await?;
+        let member = status.members.iter().any(|member| member.node_id() == args.node);
         if tried && !member {
             // An earlier attempt with an unknown outcome succeeded.
             break;
         }
-        let outcome = if known.leader == Some(args.node) && known.members.len() > 1 {
+        let outcome = if status.leader == Some(args.node) && status.members.len() > 1 {
             client.raft_transfer(None).await.map(|_| false)
         } else {
             tried = true;
@@ -171,11 +173,13 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
         match outcome {
             Ok(true) => break,
             Ok(false) => {}
-            Err(error) if may_help(&error) && Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+            Err(error) if is_retryable(&error) && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await
+            }
             Err(error) => return Err(error).with_context(|| format!("remove master {}", args.node)),
         }
     }
-    output::print(args.client.output, &Done::of(args.node), || {
+    output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("master {} removed; its node ID will not be reused\n", args.node)
     })?;
     Ok(ExitCode::SUCCESS)
@@ -192,7 +196,7 @@ pub(crate) async fn relocate(args: MoveArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let moved = client.raft_move(args.node, peer, &format!("{host}:{api}")).await;
     moved.with_context(|| format!("move master {}", args.node))?;
-    output::print(args.client.output, &Done::of(args.node), || {
+    output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("address of master {} changed to {}\n", args.node, args.to)
     })?;
     Ok(ExitCode::SUCCESS)
@@ -204,14 +208,14 @@ pub(crate) async fn relocate(args: MoveArgs) -> anyhow::Result<ExitCode> {
 /// Fails if the target master cannot become leader.
 pub(crate) async fn transfer(args: TransferArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let known = leader(&client, &args.client).await?;
+    let status = wait_for_leader(&client, &args.client).await?;
     let to = match args.node {
         // On a retry after an unknown outcome, the transfer may already have happened.
-        Some(node) if known.leader == Some(node) => node,
+        Some(node) if status.leader == Some(node) => node,
         node => client.raft_transfer(node).await.context("transfer leadership")?,
     };
-    let done = Done { leader: Some(to), ..Done::of(to) };
-    output::print(args.client.output, &done, || format!("master {to} is the leader\n"))?;
+    let result = ChangeResult { leader: Some(to), ..ChangeResult::new(to) };
+    output::print(args.client.output, &result, || format!("master {to} is the leader\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -221,37 +225,39 @@ pub(crate) async fn transfer(args: TransferArgs) -> anyhow::Result<ExitCode> {
 /// Fails if the master does not respond or has nothing to write.
 pub(crate) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let known = leader(&client, &args.client).await?;
-    let node = args.node.or(known.leader).context("no leading master")?;
-    let member = known.members.iter().find(|member| member.node_id() == node);
+    let status = wait_for_leader(&client, &args.client).await?;
+    let node = args.node.or(status.leader).context("no leading master")?;
+    let member = status.members.iter().find(|member| member.node_id() == node);
     let member = member.with_context(|| format!("master {node} not found"))?;
-    let taken = client.raft_snapshot(member.api_addr()).await;
-    let taken = taken.with_context(|| format!("take a snapshot on master {node}"))?;
-    let done = Done { index: taken.index, bytes: taken.bytes, ..Done::of(node) };
-    output::print(args.client.output, &done, || {
-        format!("snapshot of master {node} through entry {}: {} bytes\n", taken.index(), taken.bytes())
+    let snapshot = client.raft_snapshot(member.api_addr()).await;
+    let snapshot = snapshot.with_context(|| format!("take a snapshot on master {node}"))?;
+    let result = ChangeResult { index: snapshot.index, bytes: snapshot.bytes, ..ChangeResult::new(node) };
+    output::print(args.client.output, &result, || {
+        format!("snapshot of master {node} through entry {}: {} bytes\n", snapshot.index(), snapshot.bytes())
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Waits for a leader and returns its Raft status.
-async fn leader(client: &Client, args: &ClientArgs) -> anyhow::Result<GetRaft> {
+async fn wait_for_leader(client: &Client, args: &ClientArgs) -> anyhow::Result<GetRaft> {
     let deadline = Instant::now() + args.timeout;
     loop {
-        let reports = ask_all(client, args.masters()).await;
-        let mut known = reports.iter().filter_map(|report| report.status.as_ref());
-        if let Some(leads) = known.find(|status| status.leader == status.node_id && status.leader.is_some()) {
-            return Ok(leads.clone());
+        let reports = query_all(client, args.masters()).await;
+        let mut statuses = reports.iter().filter_map(|report| report.status.as_ref());
+        if let Some(leader_status) =
+            statuses.find(|status| status.leader == status.node_id && status.leader.is_some())
+        {
+            return Ok(leader_status.clone());
         }
         if Instant::now() >= deadline {
             let reason = reports.iter().find_map(|report| report.error.clone());
             return Err(NoLeader(reason.unwrap_or_else(|| "no master is the leader".to_owned())).into());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns whether an error is retryable.
-fn may_help(error: &OperatorError) -> bool {
+fn is_retryable(error: &OperatorError) -> bool {
     matches!(error, OperatorError::Call(CallError::Unreachable(_) | CallError::Unknown(_)))
 }

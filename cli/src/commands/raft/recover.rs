@@ -15,7 +15,7 @@ use super::restore;
 use crate::output::{self, Format, Table};
 
 /// The word that the operator must type to confirm.
-const WORD: &str = "recover";
+const CONFIRMATION: &str = "recover";
 
 /// Flags of `tepui raft recover`.
 #[derive(Clone, Debug, clap::Args)]
@@ -54,13 +54,13 @@ pub(crate) struct RecoverArgs {
 /// the new directory is not empty.
 pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     let mut survivors = Vec::new();
-    for folder in &args.survivors {
-        let read = offline::inspect_replica(folder).await;
-        survivors.push(read.with_context(|| format!("read the survivor {}", folder.display()))?);
+    for dir in &args.survivors {
+        let read = offline::inspect_replica(dir).await;
+        survivors.push(read.with_context(|| format!("read the survivor {}", dir.display()))?);
     }
-    survivors.sort_by_key(|one| std::cmp::Reverse(one.freshness()));
+    survivors.sort_by_key(|survivor| std::cmp::Reverse(survivor.freshness()));
     let best = survivors.first().context("no survivor directory given")?;
-    if let Some(other) = survivors.iter().find(|one| one.cluster_id != best.cluster_id) {
+    if let Some(other) = survivors.iter().find(|survivor| survivor.cluster_id != best.cluster_id) {
         anyhow::bail!(
             "{} belongs to cluster {} but {} to cluster {}; pass survivors of one cluster only",
             best.dir.display(),
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let Some(into) = args.into else {
-        output::print(args.output, &survivors, || table(&survivors))?;
+        output::print(args.output, &survivors, || render(&survivors))?;
         return Ok(ExitCode::SUCCESS);
     };
     if let Some(master) = &args.master {
@@ -81,8 +81,8 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
             master.node_id
         );
     }
-    output::note(&table(&survivors));
-    output::note(&format!(
+    output::print_status(&render(&survivors));
+    output::print_status(&format!(
         "The new cluster will start from the state of master {} at entry {} of term {}.\n\
          Acknowledged writes after that entry will be lost. Never start the former cluster again.",
         best.node_id, best.index, best.term
@@ -90,8 +90,8 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.yes {
         confirm()?;
     }
-    let founded = offline::recover(&best.dir, &into, args.master.map(|master| master.peer())).await?;
-    restore::told(args.output, &founded)?;
+    let cluster = offline::recover(&best.dir, &into, args.master.map(|master| master.peer())).await?;
+    restore::print_summary(args.output, &cluster)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -99,29 +99,29 @@ fn confirm() -> anyhow::Result<()> {
     let stdin = std::io::stdin();
     anyhow::ensure!(stdin.is_terminal(), "cannot confirm without a terminal; pass --yes to proceed");
     let mut out = std::io::stderr();
-    write!(out, "Type {WORD:?} to continue: ")?;
+    write!(out, "Type {CONFIRMATION:?} to continue: ")?;
     out.flush()?;
     let mut line = String::new();
     stdin.lock().read_line(&mut line)?;
-    anyhow::ensure!(line.trim() == WORD, "not confirmed: nothing was changed");
+    anyhow::ensure!(line.trim() == CONFIRMATION, "not confirmed: nothing was changed");
     Ok(())
 }
 
-fn table(survivors: &[ReplicaReport]) -> String {
+fn render(survivors: &[ReplicaReport]) -> String {
     let headings =
         ["DIR", "NODE", "TERM", "INDEX", "COMMITTED", "EPOCH", "AGENTS", "TASKS", "CLUSTER", "NOTE"];
     let mut table = Table::new(headings, "no survivors");
-    for (number, one) in survivors.iter().enumerate() {
+    for (number, survivor) in survivors.iter().enumerate() {
         table.row([
-            one.dir.display().to_string(),
-            one.node_id.to_string(),
-            one.term.to_string(),
-            one.index.to_string(),
-            one.committed.to_string(),
-            one.contents.epoch.to_string(),
-            one.contents.agents.to_string(),
-            one.contents.tasks.to_string(),
-            one.cluster_id.clone(),
+            survivor.dir.display().to_string(),
+            survivor.node_id.to_string(),
+            survivor.term.to_string(),
+            survivor.index.to_string(),
+            survivor.committed.to_string(),
+            survivor.contents.epoch.to_string(),
+            survivor.contents.agents.to_string(),
+            survivor.contents.tasks.to_string(),
+            survivor.cluster_id.clone(),
             if number == 0 { "most up to date".to_owned() } else { String::new() },
         ]);
     }

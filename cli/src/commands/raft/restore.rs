@@ -40,35 +40,36 @@ pub(crate) struct RestoreArgs {
 /// # Errors
 /// Fails if the backup is corrupt or the directory is not empty.
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    let me = args.master.peer();
-    let founded = offline::restore(&args.file, &args.work_dir, args.master.node_id, me, &args.after).await?;
-    told(args.output, &founded)?;
+    let peer = args.master.peer();
+    let cluster =
+        offline::restore(&args.file, &args.work_dir, args.master.node_id, peer, &args.after).await?;
+    print_summary(args.output, &cluster)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a summary of the new cluster and the next steps.
-pub(super) fn told(format: Format, founded: &BootstrapReport) -> anyhow::Result<()> {
-    output::print(format, founded, || {
+pub(super) fn print_summary(format: Format, cluster: &BootstrapReport) -> anyhow::Result<()> {
+    output::print(format, cluster, || {
         let mut table = Table::new(["NEW CLUSTER", ""], "nothing");
         let rows = [
-            ("directory", founded.dir.display().to_string()),
-            ("cluster", founded.cluster_id.clone()),
-            ("former cluster", founded.former_cluster_id.clone()),
-            ("first master", founded.node_id.to_string()),
-            ("last entry", format!("{} of term {}", founded.index, founded.term)),
-            ("epoch", founded.contents.epoch.to_string()),
-            ("agents", founded.contents.agents.to_string()),
-            ("frameworks", founded.contents.frameworks.to_string()),
-            ("tasks", founded.contents.tasks.to_string()),
+            ("directory", cluster.dir.display().to_string()),
+            ("cluster", cluster.cluster_id.clone()),
+            ("former cluster", cluster.former_cluster_id.clone()),
+            ("first master", cluster.node_id.to_string()),
+            ("last entry", format!("{} of term {}", cluster.index, cluster.term)),
+            ("epoch", cluster.contents.epoch.to_string()),
+            ("agents", cluster.contents.agents.to_string()),
+            ("frameworks", cluster.contents.frameworks.to_string()),
+            ("tasks", cluster.contents.tasks.to_string()),
         ];
         for (name, value) in rows {
             table.row([name.to_owned(), value]);
         }
         table.render()
     })?;
-    let (id, folder) = (founded.node_id, founded.dir.display());
-    output::note(&format!(
-        "Start it with: tepui master --node-id {id} --work-dir {folder} …\nNever start a master of the former cluster again, and take a new backup soon."
+    let (id, dir) = (cluster.node_id, cluster.dir.display());
+    output::print_status(&format!(
+        "Start it with: tepui master --node-id {id} --work-dir {dir} …\nNever start a master of the former cluster again, and take a new backup soon."
     ));
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use futures::future::join_all;
 use tepui_sdk::tepui::operator::response::GetRaft;
 
-use super::view::View;
+use super::view::StatusView;
 use crate::args::ClientArgs;
 use crate::exit::NoLeader;
 use crate::output;
@@ -21,8 +21,8 @@ pub(crate) struct StatusArgs {
 }
 
 /// Result of querying one master.
-pub(super) struct Report {
-    pub(super) asked: String,
+pub(super) struct MasterReport {
+    pub(super) address: String,
     pub(super) status: Option<GetRaft>,
     pub(super) error: Option<String>,
 }
@@ -33,39 +33,43 @@ pub(super) struct Report {
 /// Fails if no master responds.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let reports = ask_all(&client, args.client.masters()).await;
+    let reports = query_all(&client, args.client.masters()).await;
     if reports.iter().all(|report| report.status.is_none()) {
         let reason = reports.iter().find_map(|report| report.error.clone());
         return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())).into());
     }
-    let view = View::of(reports);
-    output::print(args.client.output, &view, || view.text())?;
+    let view = StatusView::from_reports(reports);
+    output::print(args.client.output, &view, || view.render())?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Queries these masters and all other members that they report.
-pub(super) async fn ask_all(client: &tepui_sdk::operator::Client, masters: Vec<String>) -> Vec<Report> {
-    let mut reports = ask(client, &masters).await;
+pub(super) async fn query_all(
+    client: &tepui_sdk::operator::Client,
+    masters: Vec<String>,
+) -> Vec<MasterReport> {
+    let mut reports = query(client, &masters).await;
     // One reachable master is enough: its member list names the others.
-    let known = reports.iter().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.members);
-    let mut further: Vec<String> = known.filter_map(|member| member.api_addr.clone()).collect();
-    further.sort();
-    further.dedup();
-    further.retain(|address| !masters.contains(address) && !is_listed(&reports, address));
-    reports.extend(ask(client, &further).await);
+    let members =
+        reports.iter().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.members);
+    let mut others: Vec<String> = members.filter_map(|member| member.api_addr.clone()).collect();
+    others.sort();
+    others.dedup();
+    others.retain(|address| !masters.contains(address) && !is_listed(&reports, address));
+    reports.extend(query(client, &others).await);
     reports
 }
 
-async fn ask(client: &tepui_sdk::operator::Client, masters: &[String]) -> Vec<Report> {
+async fn query(client: &tepui_sdk::operator::Client, masters: &[String]) -> Vec<MasterReport> {
     let reports = masters.iter().map(async |address| match client.get_raft(address).await {
-        Ok(status) => Report { asked: address.clone(), status: Some(status), error: None },
-        Err(error) => Report { asked: address.clone(), status: None, error: Some(error.to_string()) },
+        Ok(status) => MasterReport { address: address.clone(), status: Some(status), error: None },
+        Err(error) => MasterReport { address: address.clone(), status: None, error: Some(error.to_string()) },
     });
     join_all(reports).await
 }
 
 /// Returns whether the member at `address` has already responded, possibly under another address.
-fn is_listed(reports: &[Report], address: &str) -> bool {
+fn is_listed(reports: &[MasterReport], address: &str) -> bool {
     reports.iter().filter_map(|report| report.status.as_ref()).any(|status| {
         let own = status.members.iter().find(|member| member.node_id == status.node_id);
         own.is_some_and(|member| member.api_addr() == address)

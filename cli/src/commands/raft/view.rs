@@ -7,12 +7,12 @@ use serde::Serialize;
 use tepui_sdk::tepui::operator::RaftMember;
 use tepui_sdk::tepui::operator::response::GetRaft;
 
-use super::status::Report;
+use super::status::MasterReport;
 use crate::output::Table;
 
 /// Raft status of the whole cluster.
 #[derive(Serialize)]
-pub(super) struct View {
+pub(super) struct StatusView {
     /// Node ID of the master that reports itself as leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<u64>,
@@ -50,49 +50,50 @@ struct Row {
     error: Option<String>,
 }
 
-impl View {
+impl StatusView {
     /// Merges the masters' responses.
-    pub(super) fn of(reports: Vec<Report>) -> View {
-        let leads = |status: &&GetRaft| status.leader.is_some() && status.leader == status.node_id;
+    pub(super) fn from_reports(reports: Vec<MasterReport>) -> StatusView {
+        let is_leader = |status: &&GetRaft| status.leader.is_some() && status.leader == status.node_id;
         let all = || reports.iter().filter_map(|report| report.status.as_ref());
-        let leader = all().filter(leads).max_by_key(|status| status.term()).cloned();
+        let leader = all().filter(is_leader).max_by_key(|status| status.term()).cloned();
         // Without a leader, use the membership of the master with the longest log.
         let best = leader.clone().or_else(|| all().max_by_key(|status| status.last_log_index()).cloned());
         let best = best.unwrap_or_default();
-        let member_of = |report: &Report| {
-            let own = report.status.as_ref().map(|status| status.node_id());
-            let here = |member: &&RaftMember| match own {
-                Some(own) => member.node_id() == own,
-                None => member.api_addr() == report.asked,
+        let member_of = |report: &MasterReport| {
+            let node_id = report.status.as_ref().map(|status| status.node_id());
+            let is_same = |member: &&RaftMember| match node_id {
+                Some(node_id) => member.node_id() == node_id,
+                None => member.api_addr() == report.address,
             };
-            best.members.iter().find(here)
+            best.members.iter().find(is_same)
         };
         let mut masters: Vec<Row> = reports
             .iter()
             .map(|report| {
-                let row = member_of(report).map(|member| told(member, leader.as_ref())).unwrap_or_default();
-                let own = report.status.as_ref().map(|status| status.node_id());
+                let row =
+                    member_of(report).map(|member| member_row(member, leader.as_ref())).unwrap_or_default();
+                let node_id = report.status.as_ref().map(|status| status.node_id());
                 Row {
-                    node_id: row.node_id.or(own),
-                    address: report.asked.clone(),
+                    node_id: row.node_id.or(node_id),
+                    address: report.address.clone(),
                     status: report.status.clone(),
                     error: report.error.clone(),
                     ..row
                 }
             })
             .collect();
-        let shown: BTreeSet<u64> = masters.iter().filter_map(|row| row.node_id).collect();
-        let others = best.members.iter().filter(|member| !shown.contains(&member.node_id()));
-        masters.extend(others.map(|member| told(member, leader.as_ref())));
+        let listed: BTreeSet<u64> = masters.iter().filter_map(|row| row.node_id).collect();
+        let others = best.members.iter().filter(|member| !listed.contains(&member.node_id()));
+        masters.extend(others.map(|member| member_row(member, leader.as_ref())));
         masters.sort_by_key(|row| row.node_id.unwrap_or(u64::MAX));
         let changing = best.changing();
         let voters = || masters.iter().filter(|row| row.vote == Some("voter"));
         let majority = leader.is_some() && 2 * voters().filter(|row| row.silent).count() < voters().count();
-        View { leader: leader.map(|status| status.node_id()), majority, changing, masters }
+        StatusView { leader: leader.map(|status| status.node_id()), majority, changing, masters }
     }
 
     /// Renders the table and a summary line.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let headings = [
             "NODE",
             "MASTER",
@@ -112,7 +113,7 @@ impl View {
         let mut table = Table::new(headings, "no masters");
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         for row in &self.masters {
-            let of = |pick: fn(&GetRaft) -> Option<u64>| match &row.status {
+            let cell = |pick: fn(&GetRaft) -> Option<u64>| match &row.status {
                 Some(status) => number(pick(status)),
                 None => String::new(),
             };
@@ -125,16 +126,16 @@ impl View {
                 row.peer_address.clone().unwrap_or_default(),
                 role,
                 row.vote.unwrap_or("-").to_owned(),
-                of(|status| status.term),
-                of(|status| status.epoch),
-                of(|status| status.last_log_index),
-                of(|status| status.committed_index),
-                of(|status| status.applied_index),
-                of(|status| status.snapshot_index),
+                cell(|status| status.term),
+                cell(|status| status.epoch),
+                cell(|status| status.last_log_index),
+                cell(|status| status.committed_index),
+                cell(|status| status.applied_index),
+                cell(|status| status.snapshot_index),
                 level.map_or_else(String::new, |status| {
                     format!("{} of {}", status.cluster_feature_level(), status.feature_level())
                 }),
-                self.heard(row),
+                self.last_contact(row),
                 row.note(),
             ]);
         }
@@ -149,7 +150,7 @@ impl View {
         format!("{}{state}\n", table.render())
     }
 
-    fn heard(&self, row: &Row) -> String {
+    fn last_contact(&self, row: &Row) -> String {
         match (self.leader, row.heard_ms_ago) {
             (Some(leader), _) if row.node_id == Some(leader) => "-".to_owned(),
             (_, Some(ago)) if ago < 10_000 => format!("{ago} ms ago"),
@@ -162,18 +163,19 @@ impl View {
 
 impl Row {
     fn note(&self) -> String {
-        let unanswered = self.status.is_none();
-        let missed = (self.silent && !unanswered).then(|| "no contact with the leader".to_owned());
+        let unresponsive = self.status.is_none();
+        let missed = (self.silent && !unresponsive).then(|| "no contact with the leader".to_owned());
         let log =
-            self.matched_index.filter(|_| unanswered).map(|at| format!("log replicated at least to {at}"));
-        let stranger = self.vote.is_none().then(|| "not a member".to_owned());
-        let notes: Vec<String> = [stranger, missed, log, self.error.clone()].into_iter().flatten().collect();
+            self.matched_index.filter(|_| unresponsive).map(|at| format!("log replicated at least to {at}"));
+        let non_member = self.vote.is_none().then(|| "not a member".to_owned());
+        let notes: Vec<String> =
+            [non_member, missed, log, self.error.clone()].into_iter().flatten().collect();
         notes.join("; ")
     }
 }
 
 /// Builds a member's row from the member list alone, without its own status.
-fn told(member: &RaftMember, leader: Option<&GetRaft>) -> Row {
+fn member_row(member: &RaftMember, leader: Option<&GetRaft>) -> Row {
     Row {
         node_id: member.node_id,
         address: member.api_addr().to_owned(),
@@ -191,20 +193,20 @@ fn told(member: &RaftMember, leader: Option<&GetRaft>) -> Row {
 mod tests {
     use super::*;
 
-    fn member(id: u64, voter: bool, heard: Option<u64>) -> RaftMember {
+    fn member(id: u64, voter: bool, contact_ms: Option<u64>) -> RaftMember {
         RaftMember {
             node_id: Some(id),
             peer_addr: Some(format!("h{id}:5060")),
             api_addr: Some(format!("h{id}:5050")),
             voter: Some(voter),
             matched_index: Some(40 + id),
-            silent: heard.is_none_or(|ago| ago > 1_000).then_some(true),
-            heard_ms_ago: heard,
+            silent: contact_ms.is_none_or(|ago| ago > 1_000).then_some(true),
+            heard_ms_ago: contact_ms,
             ..RaftMember::default()
         }
     }
 
-    fn says(id: u64, role: &str, members: &[RaftMember]) -> Report {
+    fn report_from(id: u64, role: &str, members: &[RaftMember]) -> MasterReport {
         let status = GetRaft {
             node_id: Some(id),
             role: Some(role.to_owned()),
@@ -215,7 +217,7 @@ mod tests {
             members: members.to_vec(),
             ..GetRaft::default()
         };
-        Report { asked: format!("h{id}:5050"), status: Some(status), error: None }
+        MasterReport { address: format!("h{id}:5050"), status: Some(status), error: None }
     }
 
     #[test]
@@ -227,13 +229,20 @@ mod tests {
             member(4, false, None),
         ];
         let stale = [member(1, true, None), member(9, true, None)];
-        let dead = Report { asked: "h3:5050".to_owned(), status: None, error: Some("refused".to_owned()) };
-        let gone = Report { asked: "old:5050".to_owned(), status: None, error: Some("refused".to_owned()) };
-        let view = View::of(vec![gone, dead, says(2, "follower", &stale), says(1, "leader", &leaders)]);
+        let dead =
+            MasterReport { address: "h3:5050".to_owned(), status: None, error: Some("refused".to_owned()) };
+        let gone =
+            MasterReport { address: "old:5050".to_owned(), status: None, error: Some("refused".to_owned()) };
+        let view = StatusView::from_reports(vec![
+            gone,
+            dead,
+            report_from(2, "follower", &stale),
+            report_from(1, "leader", &leaders),
+        ]);
         assert_eq!((view.leader, view.changing), (Some(1), false));
         let ids: Vec<_> = view.masters.iter().map(|row| row.node_id).collect();
         assert_eq!(ids, [Some(1), Some(2), Some(3), Some(4), None]);
-        let text = view.text();
+        let text = view.render();
         let lines: Vec<&str> = text.lines().collect();
         let has = |line: usize, words: &[&str]| {
             assert!(words.iter().all(|word| lines[line].contains(word)), "{words:?} in\n{text}");
@@ -249,10 +258,11 @@ mod tests {
     #[test]
     fn a_membership_change_and_a_missing_leader_are_reported() {
         let members = [member(1, true, None), member(2, true, None)];
-        let mut report = says(2, "follower", &members);
-        let text = |report: &Report| {
-            let copy = Report { asked: report.asked.clone(), status: report.status.clone(), error: None };
-            View::of(vec![copy]).text()
+        let mut report = report_from(2, "follower", &members);
+        let text = |report: &MasterReport| {
+            let copy =
+                MasterReport { address: report.address.clone(), status: report.status.clone(), error: None };
+            StatusView::from_reports(vec![copy]).render()
         };
         assert!(text(&report).ends_with("no leading master\n"), "{}", text(&report));
         if let Some(status) = &mut report.status {
@@ -266,9 +276,9 @@ mod tests {
         let own = RaftMember { silent: None, ..member(1, true, None) };
         let members =
             [own, member(2, true, Some(2_000)), member(3, true, Some(61_000)), member(4, false, Some(1))];
-        let view = View::of(vec![says(1, "leader", &members)]);
+        let view = StatusView::from_reports(vec![report_from(1, "leader", &members)]);
         assert_eq!(serde_json::to_value(&view).unwrap()["majority"], false);
-        let text = view.text();
+        let text = view.render();
         assert!(text.lines().last().unwrap().starts_with("NO MAJORITY"), "{text}");
     }
 }

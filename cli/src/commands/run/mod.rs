@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! mod       flags, and setup of the scheduler driver
-//! request   the task's command and resources
+//! spec      the task's command and resources
 //! runner    handling of offers, status updates and Ctrl-C
 //! output    copying of the task's stdout and stderr
-//! typing    forwarding of input to a task with a terminal
-//! verdict   mapping of the terminal status to an exit code
+//! input     forwarding of input to a task with a terminal
+//! exit_code mapping of the terminal status to an exit code
 //! ```
 
 mod output;
@@ -26,13 +26,13 @@ use tepui_sdk::transport::Transport;
 use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
-use request::Request;
+use request::TaskSpec;
 pub(super) use request::{base_name, command};
 use runner::Runner;
 
 /// Far longer than a leader change takes. If `tepui run` is killed, its task keeps running for this long.
 const FAILOVER_TIMEOUT_SECONDS: f64 = 60.0;
-const LEAVE_LIMIT: Duration = Duration::from_secs(5);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags of `tepui run`.
 #[derive(Clone, Debug, clap::Args)]
@@ -88,7 +88,7 @@ pub struct RunArgs {
 /// # Errors
 /// Fails if no leading master is found, or the cluster rejects or loses the task.
 pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let request = Request::new(&args)?;
+    let request = TaskSpec::new(&args)?;
     let framework = v1::FrameworkInfo {
         user: Some(request.user.clone()),
         name: Some(format!("tepui run {}", request.name)),
@@ -106,7 +106,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut runner = Runner::new(request, handle.clone(), masters, args.client.timeout, args.quiet);
     let outcome = tokio::select! {
         outcome = Box::pin(runner.run(events)) => outcome,
-        refused = &mut drive => match refused {
+        result = &mut drive => match result {
             Ok(()) => Err(anyhow::anyhow!("the connection to the masters was closed")),
             Err(error) => Err(error).context("stay connected to the masters"),
         },
@@ -115,7 +115,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     if handle.teardown().await.is_ok() {
         drop(handle);
         drop(runner);
-        let _ = tokio::time::timeout(LEAVE_LIMIT, drive).await;
+        let _ = tokio::time::timeout(TEARDOWN_TIMEOUT, drive).await;
     }
     outcome.map(ExitCode::from)
 }

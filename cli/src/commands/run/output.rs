@@ -8,42 +8,42 @@ use tepui_sdk::leader_call::LeaderCaller;
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::sandbox::{Place, SandboxFile};
+use crate::sandbox::{SandboxFile, SandboxId};
 
 /// How long to retry an unresponsive agent for the remaining output.
-const REST_LIMIT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Both output files of one task.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct OutputRelay {
     stdout: SandboxFile,
     stderr: SandboxFile,
 }
 
-impl Output {
-    pub(super) fn new(masters: &LeaderCaller, place: &Place) -> Self {
-        let file = |name| SandboxFile::new(masters, place, name);
-        Output { stdout: file("stdout"), stderr: file("stderr") }
+impl OutputRelay {
+    pub(super) fn new(masters: &LeaderCaller, sandbox: &SandboxId) -> Self {
+        let file = |name| SandboxFile::new(masters, sandbox, name);
+        OutputRelay { stdout: file("stdout"), stderr: file("stderr") }
     }
 
     /// Copies all output that is available.
     ///
     /// # Errors
     /// Fails if this process's output is closed. An unresponsive agent is not an error, because it may recover.
-    pub(super) async fn copy(&mut self) -> io::Result<Progress> {
+    pub(super) async fn copy(&mut self) -> io::Result<CopyResult> {
         loop {
             let (out, err) = tokio::join!(self.stdout.read(), self.stderr.read());
             let (out, err) = match (out, err) {
                 (Ok(out), Ok(err)) => (out, err),
                 (out, err) => {
                     // Write what the successful read returned: its offset has advanced, so the data is not read again.
-                    let (out, err) = (told(out), told(err));
+                    let (out, err) = (data_or_empty(out), data_or_empty(err));
                     write(&out, &err)?;
-                    return Ok(Progress::Silent);
+                    return Ok(CopyResult::Unresponsive);
                 }
             };
             if out.is_empty() && err.is_empty() {
-                return Ok(Progress::UpToDate);
+                return Ok(CopyResult::UpToDate);
             }
             write(&out, &err)?;
         }
@@ -53,11 +53,11 @@ impl Output {
     ///
     /// # Errors
     /// Fails if this process's output is closed.
-    pub(super) async fn copy_rest(&mut self) -> io::Result<Progress> {
-        let deadline = Instant::now() + REST_LIMIT;
+    pub(super) async fn drain(&mut self) -> io::Result<CopyResult> {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
             let progress = self.copy().await?;
-            if progress == Progress::UpToDate || Instant::now() >= deadline {
+            if progress == CopyResult::UpToDate || Instant::now() >= deadline {
                 return Ok(progress);
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -67,14 +67,14 @@ impl Output {
 
 /// Result of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum CopyResult {
     /// All available output has been written.
     UpToDate,
     /// The agent did not respond.
-    Silent,
+    Unresponsive,
 }
 
-fn told(read: anyhow::Result<Bytes>) -> Bytes {
+fn data_or_empty(read: anyhow::Result<Bytes>) -> Bytes {
     read.unwrap_or_else(|error| {
         debug!(error = format!("{error:#}"), "failed to read the task's output");
         Bytes::new()

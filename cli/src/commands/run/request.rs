@@ -9,7 +9,7 @@ use crate::terminal;
 
 /// A validated task specification.
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(super) struct TaskSpec {
     pub(super) name: String,
     pub(super) user: String,
     resources: Resources,
@@ -18,26 +18,26 @@ pub(super) struct Request {
     container: Option<v1::ContainerInfo>,
 }
 
-impl Request {
+impl TaskSpec {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         let resources = match &args.resources {
             Some(text) => Resources::parse(text).context("parse --resources")?,
             None => Resources::from_scalars([
-                ("cpus", amount("--cpus", args.cpus)?),
-                ("mem", amount("--mem", args.mem)?),
-                ("disk", amount("--disk", args.disk)?),
+                ("cpus", parse_amount("--cpus", args.cpus)?),
+                ("mem", parse_amount("--mem", args.mem)?),
+                ("disk", parse_amount("--disk", args.disk)?),
             ]),
         };
         anyhow::ensure!(!resources.is_empty(), "a task needs some resources");
         let user = match &args.user {
             Some(user) => user.clone(),
-            None => own_user(),
+            None => current_user(),
         };
         let base = base_name(args.command.first().context("no command given")?);
         // `TERM` comes first, so that `--env TERM=...` overrides it.
-        let kind = std::env::var("TERM").ok().filter(|_| args.tty).map(|kind| format!("TERM={kind}"));
-        let variables: Vec<String> = kind.into_iter().chain(args.env.iter().cloned()).collect();
-        Ok(Request {
+        let term = std::env::var("TERM").ok().filter(|_| args.tty).map(|term| format!("TERM={term}"));
+        let variables: Vec<String> = term.into_iter().chain(args.env.iter().cloned()).collect();
+        Ok(TaskSpec {
             name: args.name.clone().unwrap_or_else(|| base.to_owned()),
             user,
             resources,
@@ -74,18 +74,18 @@ impl Request {
     }
 
     /// Formats the task's scalar resources for display.
-    pub(super) fn needs(&self) -> String {
+    pub(super) fn format_resources(&self) -> String {
         let scalars = self.resources.scalars();
         scalars.iter().map(|(name, amount)| format!("{name}:{amount}")).collect::<Vec<_>>().join(";")
     }
 }
 
-fn amount(flag: &str, value: f64) -> anyhow::Result<Millis> {
+fn parse_amount(flag: &str, value: f64) -> anyhow::Result<Millis> {
     let millis = Millis::from_f64(value).filter(|_| value >= 0.0);
     millis.with_context(|| format!("{flag} {value} is not a valid non-negative amount"))
 }
 
-fn own_user() -> String {
+fn current_user() -> String {
     let uid = nix::unistd::geteuid();
     match nix::unistd::User::from_uid(uid) {
         Ok(Some(user)) => user.name,
@@ -127,18 +127,18 @@ mod tests {
     use super::*;
     use crate::args::Command;
 
-    fn request(line: &[&str]) -> anyhow::Result<Request> {
+    fn parse_spec(line: &[&str]) -> anyhow::Result<TaskSpec> {
         let line = ["tepui", "run"].iter().chain(line).map(Into::into);
         let Command::Run(args) = crate::settings::parse(line).unwrap().command else { panic!("not a run") };
-        Request::new(&args)
+        TaskSpec::new(&args)
     }
 
     #[test]
     fn one_argument_is_a_shell_command_and_several_are_a_program() {
-        let shell = request(&["echo a; echo b"]).unwrap();
+        let shell = parse_spec(&["echo a; echo b"]).unwrap();
         assert_eq!((shell.command.shell(), shell.command.value()), (true, "echo a; echo b"));
         assert_eq!(shell.name, "echo");
-        let program = request(&["--env", "A=b=c", "--", "/bin/ls", "-l"]).unwrap();
+        let program = parse_spec(&["--env", "A=b=c", "--", "/bin/ls", "-l"]).unwrap();
         assert_eq!((program.command.shell(), program.command.value()), (false, "/bin/ls"));
         assert_eq!(program.command.arguments, ["/bin/ls", "-l"]);
         let variables = program.command.environment.clone().unwrap().variables;
@@ -148,15 +148,15 @@ mod tests {
 
     #[test]
     fn an_offer_fits_if_it_covers_all_resources() {
-        let request = request(&["--cpus", "1", "--mem", "100", "true"]).unwrap();
+        let spec = parse_spec(&["--cpus", "1", "--mem", "100", "true"]).unwrap();
         let offer = |text: &str| {
             let resources = Resources::parse(text).unwrap().allocate("*").to_proto();
             v1::Offer { resources, ..Default::default() }
         };
-        assert!(request.fits(&offer("cpus:1;mem:100;disk:5")));
-        assert!(!request.fits(&offer("cpus:0.9;mem:100")));
-        assert!(!request.fits(&offer("cpus:2")));
-        assert_eq!(request.needs(), "cpus:1;mem:100");
+        assert!(spec.fits(&offer("cpus:1;mem:100;disk:5")));
+        assert!(!spec.fits(&offer("cpus:0.9;mem:100")));
+        assert!(!spec.fits(&offer("cpus:2")));
+        assert_eq!(spec.format_resources(), "cpus:1;mem:100");
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
             (vec!["--cpus=-1", "true"], "--cpus"),
             (vec!["--cpus", "0", "--mem", "0", "true"], "needs some resources"),
         ] {
-            let error = request(&line).unwrap_err();
+            let error = parse_spec(&line).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
         }
     }

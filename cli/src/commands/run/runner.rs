@@ -9,46 +9,46 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::scheduler::call::Type;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::output::{Output, Progress};
-use super::request::Request;
-use super::typing::Typist;
-use super::verdict::{exit_code, never_began};
+use super::output::{CopyResult, OutputRelay};
+use super::request::TaskSpec;
+use super::typing::InputForwarder;
+use super::verdict::{exit_code, never_started};
 use crate::commands::signals::interrupted;
 use crate::exit::{INTERRUPTED, NoLeader};
-use crate::output::note;
-use crate::sandbox::Place;
+use crate::output::print_status;
+use crate::sandbox::SandboxId;
 
 const COPY_INTERVAL: Duration = Duration::from_millis(100);
 /// Shorter poll interval for a task with a terminal, where the user waits for the echo of each key.
 const ECHO_INTERVAL: Duration = Duration::from_millis(30);
-const HINT_AFTER: Duration = Duration::from_secs(5);
+const HINT_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of launches of a command that is dropped before it starts. Each launch has a new task ID.
-const LAUNCH_LIMIT: u32 = 5;
+const MAX_LAUNCHES: u32 = 5;
 
 pub(super) struct Runner {
-    request: Request,
+    spec: TaskSpec,
     handle: Handle,
     masters: LeaderCaller,
-    patience: Duration,
+    timeout: Duration,
     is_quiet: bool,
     framework_id: String,
     /// The task that is launching or running.
-    task: Option<Launched>,
+    task: Option<LaunchedTask>,
     launches: u32,
-    output: Option<Output>,
-    typist: Typist,
+    output: Option<OutputRelay>,
+    input: InputForwarder,
     interrupts: u32,
 }
 
-struct Launched {
+struct LaunchedTask {
     task_id: v1::TaskId,
     agent_id: Option<v1::AgentId>,
     agent: String,
 }
 
-impl Launched {
-    fn place(&self, framework_id: &str) -> Place {
-        Place {
+impl LaunchedTask {
+    fn sandbox(&self, framework_id: &str) -> SandboxId {
+        SandboxId {
             agent_id: self.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             framework_id: framework_id.to_owned(),
             task_id: self.task_id.value().to_owned(),
@@ -59,35 +59,35 @@ impl Launched {
 
 impl Runner {
     pub(super) fn new(
-        request: Request,
+        spec: TaskSpec,
         handle: Handle,
         masters: LeaderCaller,
-        patience: Duration,
+        timeout: Duration,
         is_quiet: bool,
     ) -> Self {
         Runner {
-            request,
+            spec,
             handle,
             masters,
-            patience,
+            timeout,
             is_quiet,
             framework_id: String::new(),
             task: None,
             launches: 0,
             output: None,
-            typist: Typist::default(),
+            input: InputForwarder::default(),
             interrupts: 0,
         }
     }
 
     /// Follows the task until it terminates and returns the exit code.
     pub(super) async fn run(&mut self, mut events: Events) -> anyhow::Result<u8> {
-        let begun = Instant::now();
-        let pause = if self.request.has_terminal() { ECHO_INTERVAL } else { COPY_INTERVAL };
-        let mut copying = tokio::time::interval(pause);
+        let start = Instant::now();
+        let interval = if self.spec.has_terminal() { ECHO_INTERVAL } else { COPY_INTERVAL };
+        let mut copying = tokio::time::interval(interval);
         copying.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut signal = Box::pin(interrupted());
-        let mut hint = Box::pin(tokio::time::sleep(HINT_AFTER));
+        let mut hint = Box::pin(tokio::time::sleep(HINT_DELAY));
         let mut is_hinted = false;
         loop {
             tokio::select! {
@@ -102,9 +102,9 @@ impl Runner {
                         output.copy().await.context("copy the task's output")?;
                     }
                 }
-                failed = self.typist.failed() => {
+                failed = self.input.failed() => {
                     let id = self.task.as_ref().map_or("", |task| task.task_id.value());
-                    note(&format!("failed to forward input to the task: {failed:#}; retry with `tepui attach {id}`"));
+                    print_status(&format!("failed to forward input to the task: {failed:#}; retry with `tepui attach {id}`"));
                 }
                 () = &mut signal => {
                     signal = Box::pin(interrupted());
@@ -112,22 +112,22 @@ impl Runner {
                         return Ok(INTERRUPTED);
                     }
                 }
-                () = tokio::time::sleep_until(begun + self.patience), if self.framework_id.is_empty() => {
-                    return Err(NoLeader(format!("timed out after {:?}", self.patience)).into());
+                () = tokio::time::sleep_until(start + self.timeout), if self.framework_id.is_empty() => {
+                    return Err(NoLeader(format!("timed out after {:?}", self.timeout)).into());
                 }
                 () = &mut hint, if !is_hinted => {
                     is_hinted = true;
                     if self.launches == 0 && !self.framework_id.is_empty() {
-                        self.say(&format!("waiting for an agent with {} free", self.request.needs()));
+                        self.print_status(&format!("waiting for an agent with {} free", self.spec.format_resources()));
                     }
                 }
             }
         }
     }
 
-    fn say(&self, text: &str) {
+    fn print_status(&self, text: &str) {
         if !self.is_quiet {
-            note(text);
+            print_status(text);
         }
     }
 
@@ -144,26 +144,26 @@ impl Runner {
     }
 
     async fn on_offers(&mut self, offers: Vec<v1::Offer>) -> anyhow::Result<()> {
-        let mut refused = Vec::new();
+        let mut declined = Vec::new();
         for offer in offers {
             let Some(offer_id) = offer.id.clone() else { continue };
-            if self.task.is_some() || self.interrupts > 0 || !self.request.fits(&offer) {
-                refused.push(offer_id);
+            if self.task.is_some() || self.interrupts > 0 || !self.spec.fits(&offer) {
+                declined.push(offer_id);
                 continue;
             }
             self.launches += 1;
             let task_id = format!("run-{}", uuid::Uuid::new_v4().simple());
-            let task = self.request.task(&task_id, &offer);
-            self.task = Some(Launched {
+            let task = self.spec.task(&task_id, &offer);
+            self.task = Some(LaunchedTask {
                 task_id: v1::TaskId { value: Some(task_id) },
                 agent_id: offer.agent_id.clone(),
-                agent: address(&offer),
+                agent: agent_address(&offer),
             });
             self.handle.launch(vec![offer_id], vec![task]).await?;
             self.handle.suppress(Vec::new()).await?;
         }
-        if !refused.is_empty() {
-            self.handle.decline(refused, None).await?;
+        if !declined.is_empty() {
+            self.handle.decline(declined, None).await?;
         }
         Ok(())
     }
@@ -177,20 +177,20 @@ impl Runner {
         if self.output.is_none() && matches!(state, v1::TaskState::TaskStarting | v1::TaskState::TaskRunning)
         {
             let id = task.task_id.value();
-            self.output = Some(Output::new(&self.masters, &task.place(&self.framework_id)));
-            self.say(&format!("task {id} is running on {}", task.agent));
+            self.output = Some(OutputRelay::new(&self.masters, &task.sandbox(&self.framework_id)));
+            self.print_status(&format!("task {id} is running on {}", task.agent));
         }
-        if state == v1::TaskState::TaskRunning && self.request.has_terminal() {
-            self.typist.begin(&task.agent, &status)?;
+        if state == v1::TaskState::TaskRunning && self.spec.has_terminal() {
+            self.input.start(&task.agent, &status)?;
         }
         if state == v1::TaskState::TaskUnreachable {
             // Input cannot reach the task. Leave raw mode, so that Ctrl-C reaches this process until the task is back.
-            self.typist = Typist::default();
-            self.say("the task's agent is unreachable; waiting for it");
+            self.input = InputForwarder::default();
+            self.print_status("the task's agent is unreachable; waiting for it");
         }
-        if never_began(&status) && self.interrupts == 0 && self.launches < LAUNCH_LIMIT {
-            self.say(&format!("the launch was dropped ({}); retrying", status.message()));
-            self.launch_again().await?;
+        if never_started(&status) && self.interrupts == 0 && self.launches < MAX_LAUNCHES {
+            self.print_status(&format!("the launch was dropped ({}); retrying", status.message()));
+            self.relaunch().await?;
             return Ok(None);
         }
         if !state.is_terminal() {
@@ -200,25 +200,27 @@ impl Runner {
     }
 
     async fn finish(&mut self, status: &v1::TaskStatus) -> anyhow::Result<u8> {
-        let place = self.task.as_ref().map(|task| task.place(&self.framework_id));
+        let sandbox = self.task.as_ref().map(|task| task.sandbox(&self.framework_id));
         // A short task may terminate before any update reported it as running.
-        if let (None, Some(place), true) = (&self.output, place, status.state() != v1::TaskState::TaskError) {
-            self.output = Some(Output::new(&self.masters, &place));
+        if let (None, Some(sandbox), true) =
+            (&self.output, sandbox, status.state() != v1::TaskState::TaskError)
+        {
+            self.output = Some(OutputRelay::new(&self.masters, &sandbox));
         }
         let copied = match &mut self.output {
-            Some(output) => output.copy_rest().await.context("copy the task's output")?,
-            None => Progress::UpToDate,
+            Some(output) => output.drain().await.context("copy the task's output")?,
+            None => CopyResult::UpToDate,
         };
         // Leave raw mode before printing messages.
-        self.typist = Typist::default();
-        if copied == Progress::Silent {
-            note("the agent is not responding; the output may be incomplete");
+        self.input = InputForwarder::default();
+        if copied == CopyResult::Unresponsive {
+            print_status("the agent is not responding; the output may be incomplete");
         }
         if self.interrupts > 0 {
             return Ok(INTERRUPTED);
         }
         if status.state() != v1::TaskState::TaskFinished {
-            self.say(&format!("{}: {}", status.state().as_str_name(), status.message()));
+            self.print_status(&format!("{}: {}", status.state().as_str_name(), status.message()));
         }
         Ok(exit_code(status))
     }
@@ -231,16 +233,16 @@ impl Runner {
             Outcome::Refused { status, reason } if status != 403 => {
                 anyhow::bail!("the master rejected the launch: {status} {reason}")
             }
-            Outcome::Refused { .. } | Outcome::NotSent { .. } => self.launch_again().await,
+            Outcome::Refused { .. } | Outcome::NotSent { .. } => self.relaunch().await,
             // The driver reconciles with the next leader, and the result arrives as a status update.
             Outcome::Unknown { .. } => Ok(()),
         }
     }
 
-    async fn launch_again(&mut self) -> anyhow::Result<()> {
+    async fn relaunch(&mut self) -> anyhow::Result<()> {
         self.task = None;
         self.output = None;
-        self.typist = Typist::default();
+        self.input = InputForwarder::default();
         Ok(self.handle.revive(Vec::new()).await?)
     }
 
@@ -249,7 +251,7 @@ impl Runner {
         self.interrupts += 1;
         match &self.task {
             Some(task) if self.interrupts == 1 => {
-                self.say("killing the task; press Ctrl-C again to exit immediately");
+                self.print_status("killing the task; press Ctrl-C again to exit immediately");
                 self.handle.kill(task.task_id.clone(), task.agent_id.clone(), None).await?;
                 Ok(false)
             }
@@ -258,7 +260,7 @@ impl Runner {
     }
 }
 
-fn address(offer: &v1::Offer) -> String {
+fn agent_address(offer: &v1::Offer) -> String {
     let listed = offer.url.as_ref().and_then(|url| url.address.as_ref());
     let host = listed.and_then(|address| address.ip.clone().or_else(|| address.hostname.clone()));
     let port = listed.and_then(|address| address.port).unwrap_or(5051);

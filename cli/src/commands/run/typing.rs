@@ -9,50 +9,50 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tepui_sdk::v1;
 
-use crate::container::Container;
-use crate::terminal::{self, Raw, Typing};
+use crate::container::ContainerClient;
+use crate::terminal::{self, InputOptions, RawMode};
 
 /// Delay before an input error is reported. The task may have just terminated, in which case its update arrives first.
-const END_PATIENCE: Duration = Duration::from_secs(1);
+const ERROR_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// Forwards input once the task is running.
 #[derive(Default)]
-pub(super) struct Typist {
-    telling: Option<BoxFuture<'static, anyhow::Result<()>>>,
-    raw: Option<Raw>,
-    begun: bool,
+pub(super) struct InputForwarder {
+    forwarding: Option<BoxFuture<'static, anyhow::Result<()>>>,
+    raw: Option<RawMode>,
+    started: bool,
 }
 
-impl Typist {
+impl InputForwarder {
     /// Starts forwarding on the first update that has a container ID. Later calls have no effect.
     ///
     /// # Errors
     /// Fails if the local terminal cannot be set up.
-    pub(super) fn begin(&mut self, agent: &str, running: &v1::TaskStatus) -> anyhow::Result<()> {
+    pub(super) fn start(&mut self, agent: &str, running: &v1::TaskStatus) -> anyhow::Result<()> {
         let id = running.container_status.as_ref().and_then(|status| status.container_id.clone());
-        let Some(id) = id.filter(|_| !self.begun) else { return Ok(()) };
-        let container = Container::at(agent.to_owned(), id, true)?;
-        let at_terminal = terminal::is_here();
-        self.raw = at_terminal.then(Raw::start).transpose().context("put the terminal in raw mode")?;
-        let input = terminal::input(Typing { at_terminal, tells_end: true }, None)?;
-        let tell = async move {
-            let told = container.tell(&container.id, input).await;
-            if told.is_err() {
-                tokio::time::sleep(END_PATIENCE).await;
+        let Some(id) = id.filter(|_| !self.started) else { return Ok(()) };
+        let container = ContainerClient::new(agent.to_owned(), id, true)?;
+        let is_terminal = terminal::is_interactive();
+        self.raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
+        let input = terminal::input(InputOptions { is_terminal, sends_eof: true }, None)?;
+        let forward = async move {
+            let result = container.send_input(&container.id, input).await;
+            if result.is_err() {
+                tokio::time::sleep(ERROR_REPORT_DELAY).await;
             }
-            told
+            result
         };
-        self.telling = Some(tell.boxed());
-        self.begun = true;
+        self.forwarding = Some(forward.boxed());
+        self.started = true;
         Ok(())
     }
 
     /// Forwards input while it is polled. Completes only if forwarding fails.
     pub(super) async fn failed(&mut self) -> anyhow::Error {
-        if let Some(telling) = &mut self.telling {
-            let told = telling.await;
-            self.telling = None;
-            if let Err(error) = told {
+        if let Some(forwarding) = &mut self.forwarding {
+            let result = forwarding.await;
+            self.forwarding = None;
+            if let Err(error) = result {
                 self.raw = None;
                 return error;
             }

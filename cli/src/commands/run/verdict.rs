@@ -15,15 +15,15 @@ pub(super) fn exit_code(status: &TaskStatus) -> u8 {
         return code.max(1);
     }
     let signal = status.message().split_once("terminated with signal ");
-    if let Some(word) = signal.and_then(|(_, rest)| rest.split_whitespace().next()) {
-        let number = word.parse().ok().or_else(|| Signal::from_str(word).ok().map(|signal| signal as i32));
+    if let Some(name) = signal.and_then(|(_, rest)| rest.split_whitespace().next()) {
+        let number = name.parse().ok().or_else(|| Signal::from_str(name).ok().map(|signal| signal as i32));
         return number.and_then(|number| u8::try_from(number + 128).ok()).unwrap_or(1);
     }
     1
 }
 
 /// Returns whether the task certainly never started, so that relaunching it cannot run it twice.
-pub(super) fn never_began(status: &TaskStatus) -> bool {
+pub(super) fn never_started(status: &TaskStatus) -> bool {
     // LOST and GONE are also reported for tasks that ran; DROPPED never is.
     status.state() == TaskState::TaskDropped
 }

@@ -17,7 +17,7 @@ use crate::commands::drivers;
 use crate::output;
 
 /// How long to wait for a batch's output to be published to the sink.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Flags of `tepui stream savepoint`.
 #[derive(Clone, Debug, clap::Args)]
@@ -45,25 +45,25 @@ pub(super) async fn run(args: SavepointArgs) -> anyhow::Result<ExitCode> {
 ///
 /// # Errors
 /// Fails if the job does not exist, has no committed state, or its files are not accessible from this host.
-pub(crate) async fn take(client: &Client, name: &str, folder: &Path) -> anyhow::Result<()> {
-    let (driver, job) = find(client, name).await?;
+pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Result<()> {
+    let (driver, job) = find_job(client, name).await?;
     // A terminated driver publishes no more output, so there is nothing to wait for.
-    let patience = if drivers::has_ended(&driver) { Duration::ZERO } else { PATIENCE };
+    let timeout = if drivers::is_terminal(&driver) { Duration::ZERO } else { PUBLISH_TIMEOUT };
     let read = async || {
         let found = client.state_get(name, REGISTER_KEY).await;
         found.map(|found| found.value().to_vec()).map_err(|error| StoreError(error.to_string()))
     };
-    let folder = std::path::absolute(folder).context("resolve the savepoint path")?;
-    let taken = savepoint::take(&job, &folder, patience, read)
+    let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
+    let taken = savepoint::take(&job, &dir, timeout, read)
         .await
         .with_context(|| format!("take a savepoint of {name}"))?;
     let (batch, records) = (taken.committed.batch, taken.totals.records);
-    output::note(&format!("{name} after batch {batch}, {records} records: {}", folder.display()));
+    output::print_status(&format!("{name} after batch {batch}, {records} records: {}", dir.display()));
     Ok(())
 }
 
 /// Returns the driver of a streaming job, and the job as last submitted.
-pub(super) async fn find(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
+pub(super) async fn find_job(client: &Client, name: &str) -> anyhow::Result<(Driver, Job)> {
     let found = client.get_drivers(Some(name)).await.context("look up the driver")?;
     let driver = found.into_iter().next().with_context(|| format!("driver {name:?} not found"))?;
     let spec = driver.spec.clone().unwrap_or_default();

@@ -29,20 +29,20 @@ pub(super) struct ScaleArgs {
 /// executors, and launches or terminates executors to match.
 pub(super) async fn run(args: ScaleArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
-    let (driver, _) = savepoint::find(&client, name).await?;
+    let (driver, _) = savepoint::find_job(&client, name).await?;
     anyhow::ensure!(
-        !drivers::has_ended(&driver),
+        !drivers::is_terminal(&driver),
         "{name} is {} and has no executors; set `executors.count` in the job file and resume it with `tepui submit`",
-        drivers::state(&driver)
+        drivers::state_name(&driver)
     );
     let mut spec = driver.spec.unwrap_or_default();
     let before = submit::scale(&mut spec, args.executors).with_context(|| format!("scale {name}"))?;
     let executors = if args.executors == 1 { "executor" } else { "executors" };
     if before == args.executors {
-        output::note(&format!("{name} is already set to {before} {executors}"));
+        output::print_status(&format!("{name} is already set to {before} {executors}"));
         return Ok(ExitCode::SUCCESS);
     }
     client.update_driver(spec, None).await.context("update the driver")?;
-    output::note(&format!("scaling {name} to {} {executors} (was {before})", args.executors));
+    output::print_status(&format!("scaling {name} to {} {executors} (was {before})", args.executors));
     Ok(ExitCode::SUCCESS)
 }

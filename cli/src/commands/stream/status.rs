@@ -12,12 +12,12 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
 use tepui_streaming::register::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
 
-use super::summary::Summary;
+use super::summary::StreamSummary;
 use crate::args::ClientArgs;
 use crate::commands::drivers;
 use crate::output::{self, Format, Table, milliseconds, quantity};
 
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,7 +41,7 @@ pub(super) struct StatusArgs {
 }
 
 #[derive(Serialize)]
-struct Stream {
+struct StreamStatus {
     name: String,
     state: &'static str,
     generation: u64,
@@ -52,21 +52,21 @@ struct Stream {
     #[serde(skip_serializing_if = "Option::is_none")]
     waits_for: Option<String>,
     #[serde(flatten)]
-    summary: Summary,
+    summary: StreamSummary,
 }
 
 pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     loop {
-        let streams = streams(&client, args.name.as_deref(), args.batches).await?;
+        let streams = fetch_streams(&client, args.name.as_deref(), args.batches).await?;
         if args.watch && args.client.output == Format::Table {
             // Move the cursor to the top left and clear the screen.
-            output::put("\x1b[H\x1b[J")?;
+            output::print_text("\x1b[H\x1b[J")?;
         }
         output::print(args.client.output, &streams, || {
-            let mut text = overview(&streams);
+            let mut text = render_overview(&streams);
             if args.name.is_some() {
-                streams.iter().for_each(|stream| text.push_str(&batches(stream, args.batches)));
+                streams.iter().for_each(|stream| text.push_str(&render_batches(stream, args.batches)));
             }
             text
         })?;
@@ -74,13 +74,17 @@ pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
         }
     }
 }
 
-async fn streams(client: &Client, name: Option<&str>, batches: usize) -> anyhow::Result<Vec<Stream>> {
+async fn fetch_streams(
+    client: &Client,
+    name: Option<&str>,
+    batches: usize,
+) -> anyhow::Result<Vec<StreamStatus>> {
     let drivers = client.get_drivers(name).await.context("get the drivers")?;
     if let Some(name) = name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
@@ -91,43 +95,43 @@ async fn streams(client: &Client, name: Option<&str>, batches: usize) -> anyhow:
         if !is_stream && name.is_none() {
             continue;
         }
-        let mut stream = stream(client, &driver).await?;
+        let mut stream = fetch_stream(client, &driver).await?;
         if name.is_some() && batches > stream.summary.batches.len() {
             // Jobs run by other builds, and newly started jobs, have no history.
-            let history = read(client, &stream.name, HISTORY_KEY).await?;
-            stream.summary.add_history(&history, &read(client, &stream.name, LAGS_KEY).await?);
+            let history = read_register(client, &stream.name, HISTORY_KEY).await?;
+            stream.summary.add_history(&history, &read_register(client, &stream.name, LAGS_KEY).await?);
         }
         streams.push(stream);
     }
     Ok(streams)
 }
 
-async fn read(client: &Client, job: &str, key: &str) -> anyhow::Result<Value> {
+async fn read_register(client: &Client, job: &str, key: &str) -> anyhow::Result<Value> {
     let found =
         client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
     Ok(serde_json::from_slice(found.value()).unwrap_or_default())
 }
 
-async fn stream(client: &Client, driver: &Driver) -> anyhow::Result<Stream> {
+async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<StreamStatus> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
-    let register = read(client, &name, REGISTER_KEY).await?;
-    let waiting = read(client, &name, WAITING_KEY).await?;
+    let register = read_register(client, &name, REGISTER_KEY).await?;
+    let waiting = read_register(client, &name, WAITING_KEY).await?;
     let is_current =
         driver.state() == DriverState::DriverRunning && waiting["generation"] == driver.generation();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    Ok(Stream {
-        state: drivers::state(driver),
+    Ok(StreamStatus {
+        state: drivers::state_name(driver),
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
         waits_for: waiting["for"].as_str().filter(|_| is_current).map(str::to_owned),
-        summary: Summary::read(&register, now_ms),
+        summary: StreamSummary::parse(&register, now_ms),
         name,
     })
 }
 
-fn overview(streams: &[Stream]) -> String {
+fn render_overview(streams: &[StreamStatus]) -> String {
     let headings = [
         "NAME",
         "STATE",
@@ -157,23 +161,23 @@ fn overview(streams: &[Stream]) -> String {
             time(summary.processing_ms),
             time(summary.commit_ms),
             summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
-            match ahead(summary.ahead, summary.ahead_bytes) {
+            match format_backlog(summary.backlog_records, summary.backlog_bytes) {
                 // The backlog was measured at the last commit and may have grown since.
-                known if !known.is_empty() && stream.waits_for.is_some() => format!("{known} or more"),
-                known => known,
+                backlog if !backlog.is_empty() && stream.waits_for.is_some() => format!("{backlog} or more"),
+                backlog => backlog,
             },
-            behind(summary.watermark_lag_ms),
+            format_lag(summary.watermark_lag_ms),
             summary.late.to_string(),
             summary.bad.to_string(),
         ]);
     }
     let mut text = table.render();
     for stream in streams {
-        if let Some(trouble) = &stream.summary.trouble {
-            text.push_str(&format!("\n{} stopped: {trouble}\n", stream.name));
+        if let Some(error) = &stream.summary.last_error {
+            text.push_str(&format!("\n{} stopped: {error}\n", stream.name));
         }
-        if let Some(what) = &stream.waits_for {
-            text.push_str(&format!("\n{} is waiting for {what}\n", stream.name));
+        if let Some(reason) = &stream.waits_for {
+            text.push_str(&format!("\n{} is waiting for {reason}\n", stream.name));
         }
         if let Some(warning) = &stream.summary.warning {
             text.push_str(&format!("\n{} is still running, but {warning}\n", stream.name));
@@ -182,19 +186,19 @@ fn overview(streams: &[Stream]) -> String {
     text
 }
 
-fn ahead(messages: Option<u64>, bytes: Option<u64>) -> String {
-    messages.map_or_else(|| size(bytes), |messages| messages.to_string())
+fn format_backlog(messages: Option<u64>, bytes: Option<u64>) -> String {
+    messages.map_or_else(|| format_size(bytes), |messages| messages.to_string())
 }
 
-fn size(bytes: Option<u64>) -> String {
+fn format_size(bytes: Option<u64>) -> String {
     bytes.map(|bytes| format!("{} KiB", quantity(bytes.div_ceil(1024) as f64))).unwrap_or_default()
 }
 
-fn behind(lag_ms: Option<u64>) -> String {
+fn format_lag(lag_ms: Option<u64>) -> String {
     lag_ms.map(|ms| format!("{} behind", milliseconds(ms))).unwrap_or_default()
 }
 
-fn batches(stream: &Stream, count: usize) -> String {
+fn render_batches(stream: &StreamStatus, count: usize) -> String {
     let headings = [
         "BATCH",
         "RECORDS",
@@ -215,9 +219,9 @@ fn batches(stream: &Stream, count: usize) -> String {
             milliseconds(batch.delay_ms),
             milliseconds(batch.ms),
             Some(batch.commit_ms).filter(|ms| *ms > 0).map(milliseconds).unwrap_or_default(),
-            ahead(batch.ahead, batch.ahead_bytes),
-            behind(batch.watermark_lag_ms),
-            size(batch.state_bytes),
+            format_backlog(batch.backlog_records, batch.backlog_bytes),
+            format_lag(batch.watermark_lag_ms),
+            format_size(batch.state_bytes),
             batch.generation.to_string(),
         ]);
     }

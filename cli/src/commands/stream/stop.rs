@@ -14,7 +14,7 @@ use crate::args::ClientArgs;
 use crate::commands::drivers;
 use crate::output;
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Flags of `tepui stream stop`.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,30 +37,30 @@ pub(super) struct StopArgs {
 /// finished, all committed output has reached the sink and no batch is in progress.
 pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
-    let (driver, _) = savepoint::find(&client, name).await?;
-    if let Some(folder) = &args.savepoint {
-        anyhow::ensure!(!folder.exists(), "{} already exists; the job was not stopped", folder.display());
-        if let Some(parent) = folder.parent() {
+    let (driver, _) = savepoint::find_job(&client, name).await?;
+    if let Some(dir) = &args.savepoint {
+        anyhow::ensure!(!dir.exists(), "{} already exists; the job was not stopped", dir.display());
+        if let Some(parent) = dir.parent() {
             std::fs::create_dir_all(parent)
                 .with_context(|| format!("create {}; the job was not stopped", parent.display()))?;
         }
     }
     let mut spec = driver.spec.clone().unwrap_or_default();
     publish_only(&mut spec);
-    if drivers::has_ended(&driver) {
+    if drivers::is_terminal(&driver) {
         client.submit_driver(spec).await.context("submit the final driver")?;
     } else {
         client.update_driver(spec, None).await.context("stop the driver")?;
     }
-    let deadline = Instant::now() + savepoint::PATIENCE;
+    let deadline = Instant::now() + savepoint::PUBLISH_TIMEOUT;
     loop {
-        let (driver, _) = savepoint::find(&client, name).await?;
+        let (driver, _) = savepoint::find_job(&client, name).await?;
         if driver.state() == DriverState::DriverFinished {
             break;
         }
-        let state = drivers::state(&driver);
+        let state = drivers::state_name(&driver);
         anyhow::ensure!(
-            !drivers::has_ended(&driver),
+            !drivers::is_terminal(&driver),
             "the final driver of {name} is {state} with output still unpublished; see `tepui stream status {name}`"
         );
         anyhow::ensure!(
@@ -68,11 +68,11 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
             "{name} has stopped processing, but its output is not yet published; its driver, now {state}, \
              exits once it is"
         );
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    output::note(&format!("{name} has stopped; all committed output is published"));
-    if let Some(folder) = &args.savepoint {
-        savepoint::take(&client, name, folder).await?;
+    output::print_status(&format!("{name} has stopped; all committed output is published"));
+    if let Some(dir) = &args.savepoint {
+        savepoint::take(&client, name, dir).await?;
     }
     Ok(ExitCode::SUCCESS)
 }

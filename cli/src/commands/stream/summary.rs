@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// Statistics of one stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct Summary {
+pub(super) struct StreamSummary {
     pub(super) batch: u64,
     pub(super) records: u64,
     pub(super) output_rows: u64,
@@ -24,7 +24,8 @@ pub(super) struct Summary {
     pub(super) state_bytes: Option<u64>,
     /// Why the last driver stopped, if the error needs an operator's attention.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub(super) last_error: Option<String>,
     /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
@@ -35,17 +36,19 @@ pub(super) struct Summary {
     /// Time since the last commit.
     pub(super) idle_ms: Option<u64>,
     /// Backlog of a Kafka source, in messages.
-    pub(super) ahead: Option<u64>,
+    #[serde(rename = "ahead")]
+    pub(super) backlog_records: Option<u64>,
     /// Backlog of files or received records, in bytes.
-    pub(super) ahead_bytes: Option<u64>,
+    #[serde(rename = "ahead_bytes")]
+    pub(super) backlog_bytes: Option<u64>,
     /// How far the watermark lags behind the wall clock.
     pub(super) watermark_lag_ms: Option<u64>,
-    pub(super) batches: Vec<Batch>,
+    pub(super) batches: Vec<BatchSummary>,
 }
 
 /// Statistics of one batch. Lists of batches are ordered oldest first.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Batch {
+pub(super) struct BatchSummary {
     pub(super) batch: u64,
     pub(super) records: u64,
     pub(super) ms: u64,
@@ -55,14 +58,16 @@ pub(super) struct Batch {
     /// Time of the commit, in milliseconds since the Unix epoch.
     pub(super) at: u64,
     pub(super) generation: u64,
-    /// This field and the next three are as in [`Summary`], measured after this batch.
+    /// This field and the next three are as in [`StreamSummary`], measured after this batch.
     pub(super) watermark_lag_ms: Option<u64>,
-    pub(super) ahead: Option<u64>,
-    pub(super) ahead_bytes: Option<u64>,
+    #[serde(rename = "ahead")]
+    pub(super) backlog_records: Option<u64>,
+    #[serde(rename = "ahead_bytes")]
+    pub(super) backlog_bytes: Option<u64>,
     pub(super) state_bytes: Option<u64>,
 }
 
-impl Summary {
+impl StreamSummary {
     /// Prepends older batches from the history registers to those of the job's register.
     pub(super) fn add_history(&mut self, history: &Value, lags: &Value) {
         let first = self.batches.first().map_or(u64::MAX, |first| first.batch);
@@ -70,7 +75,7 @@ impl Summary {
         let lags: BTreeMap<u64, &Value> =
             list(lags, "batches").iter().map(|row| (number(row, 0), row)).collect();
         let lag = |row: &Value, index: usize| lags.get(&number(row, 0))?[index].as_u64();
-        let older = list(history, "batches").iter().map(|row| Batch {
+        let older = list(history, "batches").iter().map(|row| BatchSummary {
             batch: number(row, 0),
             records: number(row, 1),
             ms: number(row, 2),
@@ -79,17 +84,17 @@ impl Summary {
             at: number(row, 4),
             generation: number(row, 5),
             watermark_lag_ms: lag(row, 1),
-            ahead: lag(row, 2),
-            ahead_bytes: lag(row, 3),
+            backlog_records: lag(row, 2),
+            backlog_bytes: lag(row, 3),
             state_bytes: lag(row, 4),
         });
-        self.batches.splice(..0, older.filter(|one| one.batch < first).collect::<Vec<_>>());
+        self.batches.splice(..0, older.filter(|batch| batch.batch < first).collect::<Vec<_>>());
     }
 
     /// Parses a register. `now_ms` is the current time in milliseconds since the Unix epoch.
-    pub(super) fn read(register: &Value, now_ms: u64) -> Self {
+    pub(super) fn parse(register: &Value, now_ms: u64) -> Self {
         let number = |path: &str| register.pointer(path).and_then(Value::as_u64).unwrap_or_default();
-        let batches: Vec<Batch> = list(register, "stats").iter().map(batch).collect();
+        let batches: Vec<BatchSummary> = list(register, "stats").iter().map(batch).collect();
         let (first, last) = (batches.first(), batches.last());
         let rate = first.zip(last).and_then(|(first, last)| {
             let span_ms = last.at.checked_sub(first.at).filter(|ms| *ms > 0)?;
@@ -101,9 +106,9 @@ impl Summary {
             let records: u64 = batches.iter().skip(1).map(|batch| batch.records).sum();
             Some(records as f64 * 1000.0 / span_ms as f64)
         });
-        let median = |of: fn(&Batch) -> u64| {
+        let median = |field: fn(&BatchSummary) -> u64| {
             // Zero means not yet known.
-            let mut all: Vec<u64> = batches.iter().map(of).filter(|ms| *ms > 0).collect();
+            let mut all: Vec<u64> = batches.iter().map(field).filter(|ms| *ms > 0).collect();
             all.sort_unstable();
             all.get(all.len() / 2).copied()
         };
@@ -111,9 +116,9 @@ impl Summary {
         // The backlog is unknown if the position was spilled to a file.
         let position =
             position.filter(|files| !files.contains_key("$file") && register["source"].is_string());
-        let ahead = position.map(|files| {
-            let of = |at: &Value, key: &str| at[key].as_u64().unwrap_or_default();
-            files.values().map(|at| of(at, "size").saturating_sub(of(at, "offset"))).sum()
+        let backlog_records = position.map(|files| {
+            let field = |at: &Value, key: &str| at[key].as_u64().unwrap_or_default();
+            files.values().map(|at| field(at, "size").saturating_sub(field(at, "offset"))).sum()
         });
         let watermark_ms = register.pointer("/committed/watermark_ms").and_then(Value::as_u64);
         let finished = register["finished"].as_bool().unwrap_or_default();
@@ -126,14 +131,14 @@ impl Summary {
             finished,
             guarantee: register["guarantee"].as_str().map(str::to_owned),
             state_bytes: register.pointer("/committed/state").map(state_bytes),
-            trouble: register["trouble"].as_str().map(str::to_owned),
+            last_error: register["trouble"].as_str().map(str::to_owned),
             warning: register["warning"].as_str().map(str::to_owned),
             records_per_second: rate,
             processing_ms: median(|batch| batch.ms),
             commit_ms: median(|batch| batch.commit_ms),
             idle_ms: last.map(|last| now_ms.saturating_sub(last.at)),
-            ahead,
-            ahead_bytes: register["unread_bytes"].as_u64(),
+            backlog_records,
+            backlog_bytes: register["unread_bytes"].as_u64(),
             watermark_lag_ms: watermark_ms.filter(|_| !finished).map(|at| now_ms.saturating_sub(at)),
             batches,
         }
@@ -151,9 +156,9 @@ fn state_bytes(state: &Value) -> u64 {
     files.filter_map(|file| file["bytes"].as_u64()).sum()
 }
 
-fn batch(value: &Value) -> Batch {
+fn batch(value: &Value) -> BatchSummary {
     let number = |key: &str| value[key].as_u64().unwrap_or_default();
-    Batch {
+    BatchSummary {
         batch: number("batch"),
         records: number("records"),
         ms: number("ms"),
@@ -162,8 +167,8 @@ fn batch(value: &Value) -> Batch {
         at: number("at"),
         generation: number("generation"),
         watermark_lag_ms: value["watermark_lag_ms"].as_u64(),
-        ahead: value["ahead"].as_u64(),
-        ahead_bytes: value["ahead_bytes"].as_u64(),
+        backlog_records: value["ahead"].as_u64(),
+        backlog_bytes: value["ahead_bytes"].as_u64(),
         state_bytes: value["state_bytes"].as_u64(),
     }
 }
@@ -189,25 +194,30 @@ mod tests {
             "totals": {"records": 6000, "dropped_late": 1},
             "stats": [stats(9), stats(10), stats(11)],
         });
-        let summary = Summary::read(&register, 11_500);
-        assert_eq!((summary.batch, summary.records, summary.late, summary.ahead), (12, 6000, 1, Some(3)));
+        let summary = StreamSummary::parse(&register, 11_500);
+        assert_eq!(
+            (summary.batch, summary.records, summary.late, summary.backlog_records),
+            (12, 6000, 1, Some(3))
+        );
         assert_eq!((summary.records_per_second, summary.processing_ms), (Some(500.0), Some(10)));
         assert_eq!((summary.idle_ms, summary.watermark_lag_ms), (Some(500), Some(7500)));
-        assert_eq!((summary.state_bytes, summary.ahead_bytes), (Some(81), Some(7)));
-        assert_eq!(Summary::read(&register, 17_000).records_per_second, Some(0.0));
+        assert_eq!((summary.state_bytes, summary.backlog_bytes), (Some(81), Some(7)));
+        assert_eq!(StreamSummary::parse(&register, 17_000).records_per_second, Some(0.0));
         let mut summary = summary;
         summary.add_history(
             &json!({"format": 1, "batches": [[7, 1, 2, 3, 4, 5], [8, 1, 2, 3, 4, 5, 6], [9, 0, 0, 0, 0, 0, 0]]}),
             &json!({"format": 1, "batches": [[8, 10, null, 30, 40]]}),
         );
-        let lags = |one: &Batch| [one.watermark_lag_ms, one.ahead, one.ahead_bytes, one.state_bytes];
+        let lags = |batch: &BatchSummary| {
+            [batch.watermark_lag_ms, batch.backlog_records, batch.backlog_bytes, batch.state_bytes]
+        };
         assert_eq!(lags(&summary.batches[0]), [None; 4], "written by an older build");
         assert_eq!(lags(&summary.batches[1]), [Some(10), None, Some(30), Some(40)]);
-        let numbers: Vec<u64> = summary.batches.iter().map(|one| one.batch).collect();
+        let numbers: Vec<u64> = summary.batches.iter().map(|batch| batch.batch).collect();
         assert_eq!((numbers, summary.batches[1].at), (vec![7, 8, 9, 10, 11], 4));
         assert_eq!((summary.batches[0].delay_ms, summary.batches[1].delay_ms), (0, 6));
         let spilled = json!({"committed": {"position": {"$file": {"name": "x"}}}});
-        assert_eq!(Summary::read(&spilled, 5), Summary::default());
-        assert_eq!(Summary::read(&Value::Null, 5), Summary::default());
+        assert_eq!(StreamSummary::parse(&spilled, 5), StreamSummary::default());
+        assert_eq!(StreamSummary::parse(&Value::Null, 5), StreamSummary::default());
     }
 }
