@@ -34,6 +34,6 @@ pub async fn unless_interrupted<T>(campaign: impl Future<Output = anyhow::Result
             interrupted?;
             anyhow::bail!("interrupted")
         }
-        _told = terminate.recv() => anyhow::bail!("terminated by SIGTERM"),
+        _signal = terminate.recv() => anyhow::bail!("terminated by SIGTERM"),
     }
 }

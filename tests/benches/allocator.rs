@@ -15,13 +15,13 @@ use tepui_scheduler_core::ids::{AgentId, FrameworkId};
 use super::{Figure, Settings};
 
 /// Resources of each agent.
-const AGENT: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
+const AGENT_RESOURCES: &str = "cpus:24;mem:4096;disk:4096;ports:[31000-32000]";
 /// Work budget of one slice, the same as the master's.
-const SLICE: usize = 80_000;
-const MANY_CYCLES: usize = 15;
-const TASK_ENDS: usize = 1_000;
+const SLICE_BUDGET: usize = 80_000;
+const CYCLES: usize = 15;
+const TASK_EXITS: usize = 1_000;
 /// Long enough that no decline filter expires during a run.
-const FOR_GOOD_MS: u64 = 1 << 40;
+const FOREVER_MS: u64 = 1 << 40;
 
 /// A cluster at one point of the parameter grid.
 struct Bench {
@@ -38,7 +38,7 @@ impl Bench {
     /// Puts all frameworks in one role or, with `own_roles`, each in its own.
     fn new(agents: usize, frameworks: usize, own_roles: bool) -> Bench {
         let mut allocator = Allocator::new(7);
-        let resources = Resources::parse(AGENT).unwrap_or_default().to_proto();
+        let resources = Resources::parse(AGENT_RESOURCES).unwrap_or_default().to_proto();
         let info = AgentInfo { resources, ..Default::default() };
         for agent in 0..agents {
             allocator.set_agent(&AgentId::from(format!("agent-{agent:05}")), &info);
@@ -57,8 +57,8 @@ impl Bench {
     }
 
     /// Sets every role's guarantee and limit to this multiple of one agent's resources.
-    fn quotas(&mut self, of_an_agent: f64) {
-        let milli = |units: f64| (units * of_an_agent * 1000.0) as u64;
+    fn set_quotas(&mut self, agent_multiple: f64) {
+        let milli = |units: f64| (units * agent_multiple * 1000.0) as u64;
         let amounts = Amounts::from([
             ("cpus".to_owned(), milli(24.0)),
             ("mem".to_owned(), milli(4096.0)),
@@ -72,29 +72,34 @@ impl Bench {
 
     /// Runs one allocation cycle and returns its duration in milliseconds.
     fn cycle(&mut self) -> f64 {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             let slice = Instant::now();
-            let plan = self.allocator.plan(0, SLICE);
+            let plan = self.allocator.plan(0, SLICE_BUDGET);
             self.longest_ms = self.longest_ms.max(slice.elapsed().as_secs_f64() * 1000.0);
             self.held.extend(plan.allocations);
             if !plan.has_more {
-                return began.elapsed().as_secs_f64() * 1000.0;
+                return start.elapsed().as_secs_f64() * 1000.0;
             }
         }
     }
 
     /// Recovers all allocations and, unless `refuse_ms` is zero, installs a decline filter of that duration for each.
-    fn give_back(&mut self, refuse_ms: u64) {
-        for one in std::mem::take(&mut self.held) {
-            self.allocator.recover(&one.framework, &one.role, &one.agent, &one.resources);
+    fn recover_all(&mut self, refuse_ms: u64) {
+        for allocation in std::mem::take(&mut self.held) {
+            self.allocator.recover(
+                &allocation.framework,
+                &allocation.role,
+                &allocation.agent,
+                &allocation.resources,
+            );
             if refuse_ms > 0 {
                 let until_ms = refuse_ms;
                 self.allocator.add_decline_filter(
-                    &one.framework,
-                    &one.role,
-                    &one.agent,
-                    &one.resources,
+                    &allocation.framework,
+                    &allocation.role,
+                    &allocation.agent,
+                    &allocation.resources,
                     until_ms,
                 );
             }
@@ -132,30 +137,30 @@ impl Grid {
         let own_roles = !matches!(self, Self::OneRole | Self::Declining);
         let mut bench = Bench::new(agents, frameworks, own_roles);
         match self {
-            Self::SmallQuotas => bench.quotas(0.5),
-            Self::LargeQuotas => bench.quotas(2.0),
+            Self::SmallQuotas => bench.set_quotas(0.5),
+            Self::LargeQuotas => bench.set_quotas(2.0),
             Self::OneRole | Self::Declining | Self::NoQuotas => {}
         }
         bench
     }
 
     fn refuse_ms(self) -> u64 {
-        if self == Self::Declining { FOR_GOOD_MS } else { 0 }
+        if self == Self::Declining { FOREVER_MS } else { 0 }
     }
 
     /// Measures the peak RSS of a separate process that runs all cycles.
-    fn peak(self, settings: &Settings, agents: usize, frameworks: usize, name: &str) -> Figure {
+    fn measure_peak(self, settings: &Settings, agents: usize, frameworks: usize, name: &str) -> Figure {
         let mut command = std::process::Command::new("/proc/self/exe");
         command.arg("allocator-peak").arg(format!("{self:?}"));
         command.args([agents, frameworks, cycles(settings)].map(|number| number.to_string()));
-        let answer = command.output().map(|output| output.stdout).unwrap_or_default();
-        let peak = String::from_utf8_lossy(&answer).trim().parse().unwrap_or(f64::NAN);
+        let stdout = command.output().map(|output| output.stdout).unwrap_or_default();
+        let peak = String::from_utf8_lossy(&stdout).trim().parse().unwrap_or(f64::NAN);
         let id = if matches!(self, Self::OneRole | Self::Declining) { "P1" } else { "P2" };
         Figure::of(id, &format!("peak memory, {name}"), "MB", "", vec![peak])
     }
 }
 
-/// Entry point of the process that `Grid::peak` starts. Prints its peak RSS in megabytes.
+/// Entry point of the process that `Grid::measure_peak` starts. Prints its peak RSS in megabytes.
 #[expect(clippy::print_stdout, reason = "the parent process reads the result from stdout")]
 pub fn peak(mut arguments: impl Iterator<Item = String>) -> std::process::ExitCode {
     let grids = [Grid::OneRole, Grid::Declining, Grid::NoQuotas, Grid::SmallQuotas, Grid::LargeQuotas];
@@ -168,7 +173,7 @@ pub fn peak(mut arguments: impl Iterator<Item = String>) -> std::process::ExitCo
     let mut bench = grid.build(agents, frameworks);
     for _ in 0..cycles {
         bench.cycle();
-        bench.give_back(grid.refuse_ms());
+        bench.recover_all(grid.refuse_ms());
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
@@ -178,7 +183,7 @@ pub fn peak(mut arguments: impl Iterator<Item = String>) -> std::process::ExitCo
 }
 
 fn cycles(settings: &Settings) -> usize {
-    if settings.short { 2 } else { MANY_CYCLES }
+    if settings.short { 2 } else { CYCLES }
 }
 
 /// P1: one role, no filters.
@@ -190,20 +195,20 @@ pub(super) fn full_cycles(settings: &Settings) -> Vec<Figure> {
     };
     let mut figures = Vec::new();
     for (agents, frameworks, target) in grid.iter().copied() {
-        let began = Instant::now();
+        let start = Instant::now();
         let mut bench = Grid::OneRole.build(agents, frameworks);
-        let built_ms = began.elapsed().as_secs_f64() * 1000.0;
+        let built_ms = start.elapsed().as_secs_f64() * 1000.0;
         let mut samples = Vec::new();
         for _ in 0..cycles(settings) {
             samples.push(bench.cycle());
             assert_eq!(bench.held.len(), agents, "every agent must be allocated");
-            bench.give_back(0);
+            bench.recover_all(0);
         }
         let (name, longest) = (bench.name(), bench.longest_ms);
         figures.push(Figure::of("P1", &format!("full cycle, {name}, one role"), "ms", target, samples));
         figures.push(Figure::of("P1", &format!("longest slice, {name}"), "ms", "<= 10", vec![longest]));
         figures.push(Figure::of("P1", &format!("adding them all, {name}"), "ms", "", vec![built_ms]));
-        figures.push(Grid::OneRole.peak(settings, agents, frameworks, &name));
+        figures.push(Grid::OneRole.measure_peak(settings, agents, frameworks, &name));
     }
     let (agents, frameworks) = if settings.short { (1_000, 100) } else { (10_000, 1_000) };
     figures.extend(declining(settings, agents, frameworks));
@@ -217,10 +222,10 @@ fn declining(settings: &Settings, agents: usize, frameworks: usize) -> Vec<Figur
     let mut samples = Vec::new();
     for _ in 0..cycles(settings) {
         samples.push(bench.cycle());
-        bench.give_back(Grid::Declining.refuse_ms());
+        bench.recover_all(Grid::Declining.refuse_ms());
     }
     let what = format!("cycle while every offer is declined for good, {}", bench.name());
-    let peak = Grid::Declining.peak(settings, agents, frameworks, &what);
+    let peak = Grid::Declining.measure_peak(settings, agents, frameworks, &what);
     vec![Figure::of("P1", &what, "ms", "", samples), peak]
 }
 
@@ -231,7 +236,7 @@ fn suppressing(settings: &Settings, agents: usize, frameworks: usize) -> Figure 
     let (rounds, mut next) = (cycles(settings), 0);
     for round in 0..rounds {
         samples.push(bench.cycle());
-        bench.give_back(0);
+        bench.recover_all(0);
         let until = frameworks * (round + 1) / (rounds + 1);
         for number in next..until {
             let role = bench.roles[number].clone();
@@ -262,7 +267,7 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
             let before = bench.held.len();
             idle.push(bench.cycle());
             assert_eq!(bench.held.len(), before, "a cycle on a full allocation must place nothing");
-            bench.give_back(0);
+            bench.recover_all(0);
         }
         let figure = Figure::of("P2", &format!("full cycle, {name}"), "ms", "<= 100", full);
         medians.push(figure.value);
@@ -275,7 +280,7 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
             "<= 10",
             vec![bench.longest_ms],
         ));
-        figures.push(grid.peak(settings, size, size, &name));
+        figures.push(grid.measure_peak(settings, size, size, &name));
     }
     for (kind, median) in [("small", medians[1]), ("large", medians[2])] {
         let what = format!("full cycle with {kind} quotas to one without any");
@@ -285,17 +290,22 @@ pub(super) fn quotas(settings: &Settings) -> Vec<Figure> {
 }
 
 /// P3: time from a task's termination on a full cluster until its resources are offered again.
-pub(super) fn one_end(settings: &Settings) -> Vec<Figure> {
+pub(super) fn reoffer_latency(settings: &Settings) -> Vec<Figure> {
     let (agents, frameworks) = if settings.short { (1_000, 100) } else { (50_000, 6_000) };
     let mut bench = Bench::new(agents, frameworks, false);
     bench.cycle();
     let mut samples = Vec::new();
-    for number in 0..if settings.short { 20 } else { TASK_ENDS } {
-        let one = bench.held.swap_remove(number * 37 % bench.held.len());
-        let began = Instant::now();
-        bench.allocator.recover(&one.framework, &one.role, &one.agent, &one.resources);
+    for number in 0..if settings.short { 20 } else { TASK_EXITS } {
+        let allocation = bench.held.swap_remove(number * 37 % bench.held.len());
+        let start = Instant::now();
+        bench.allocator.recover(
+            &allocation.framework,
+            &allocation.role,
+            &allocation.agent,
+            &allocation.resources,
+        );
         bench.cycle();
-        samples.push(began.elapsed().as_secs_f64() * 1000.0);
+        samples.push(start.elapsed().as_secs_f64() * 1000.0);
         assert_eq!(bench.held.len(), agents, "the agent must be offered again");
     }
     let what = format!("a task ends, its resources are offered again, {}", bench.name());

@@ -15,22 +15,22 @@ use tepui_proto::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_sdk::scheduler::Event;
 
 use super::{Figure, Settings, plot};
-use crate::harness::{MachineLock, PATIENCE, TestFramework, pss, slow_timers, task};
+use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, pss, slow_timers, task};
 
 /// Maximum number of tasks in flight (launched but not yet terminal).
-const TOGETHER: usize = 200;
+const MAX_IN_FLIGHT: usize = 200;
 /// CPUs per task, as set by the harness.
-const CPUS_EACH: f64 = 0.1;
+const CPUS_PER_TASK: f64 = 0.1;
 /// Number of tasks between two samples of the soak test.
 const SOAK_STEP: usize = 5_000;
 
 /// A cluster of one master and one agent with ample resources, plus one framework.
-struct Site {
+struct CommandBench {
     cluster: LocalCluster,
     framework: TestFramework,
     offers: Vec<v1::Offer>,
     next: usize,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     _lock: MachineLock,
 }
 
@@ -44,26 +44,27 @@ fn command(number: usize, program: &str, arguments: &[&str]) -> v1::TaskInfo {
     v1::TaskInfo { command: Some(command), ..task(&format!("t{number}"), "") }
 }
 
-impl Site {
+impl CommandBench {
     async fn start(settings: &Settings, agent_args: &[&str]) -> anyhow::Result<Self> {
         let lock = MachineLock::exclusive()?;
-        let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-        let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+        let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+        let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
         (options.masters, options.agents) = (1, 1);
         options.resources = "cpus:10000;mem:10000000;disk:1000000".to_owned();
         options.log = "warn".to_owned();
         options.master_args = slow_timers();
         options.agent_args = agent_args.iter().map(|argument| (*argument).to_owned()).collect();
         let cluster = LocalCluster::start(options)?;
-        cluster.wait_for_leader(PATIENCE).await?;
+        cluster.wait_for_leader(WAIT_TIMEOUT).await?;
         let framework = TestFramework::subscribe(cluster.masters(), "commands").await?;
-        Ok(Site { cluster, framework, offers: Vec::new(), next: 0, _folder: folder, _lock: lock })
+        Ok(CommandBench { cluster, framework, offers: Vec::new(), next: 0, _dir: dir, _lock: lock })
     }
 
-    async fn event(&mut self) -> anyhow::Result<Option<v1::TaskStatus>> {
-        let event = tokio::time::timeout(PATIENCE, self.framework.next()).await.with_context(|| {
-            format!("no scheduler event received for {PATIENCE:?}\n{}", self.cluster.log_tails())
-        })??;
+    async fn next_update(&mut self) -> anyhow::Result<Option<v1::TaskStatus>> {
+        let event =
+            tokio::time::timeout(WAIT_TIMEOUT, self.framework.next()).await.with_context(|| {
+                format!("no scheduler event received for {WAIT_TIMEOUT:?}\n{}", self.cluster.log_tails())
+            })??;
         match event {
             Event::Offers(offers) => self.offers.extend(offers),
             Event::Rescind(id) => self.offers.retain(|offer| offer.id.as_ref() != Some(&id)),
@@ -83,8 +84,10 @@ impl Site {
     /// Returns false if the offers do not suffice.
     async fn launch(&mut self, count: usize, program: &str, arguments: &[&str]) -> anyhow::Result<bool> {
         let resources = self.offers.iter().flat_map(|offer| &offer.resources);
-        let cpus = resources.filter(|one| one.name() == "cpus").filter_map(|one| one.scalar?.value);
-        if cpus.sum::<f64>() < count as f64 * CPUS_EACH {
+        let cpus = resources
+            .filter(|resource| resource.name() == "cpus")
+            .filter_map(|resource| resource.scalar?.value);
+        if cpus.sum::<f64>() < count as f64 * CPUS_PER_TASK {
             return Ok(false);
         }
         let offers = std::mem::take(&mut self.offers);
@@ -104,18 +107,18 @@ impl Site {
         Ok(true)
     }
 
-    /// Runs `total` no-op commands, up to `TOGETHER` at a time.
+    /// Runs `total` no-op commands, up to `MAX_IN_FLIGHT` at a time.
     async fn run(&mut self, total: usize) -> anyhow::Result<()> {
         let (mut launched, mut finished) = (0, 0);
         while finished < total {
-            let count = (TOGETHER - (launched - finished)).min(total - launched);
+            let count = (MAX_IN_FLIGHT - (launched - finished)).min(total - launched);
             // With small batches, the API calls would cost more than the commands.
-            if count >= (TOGETHER / 4).min(total - launched).max(1)
+            if count >= (MAX_IN_FLIGHT / 4).min(total - launched).max(1)
                 && self.launch(count, "/bin/true", &["true"]).await?
             {
                 launched += count;
             }
-            if let Some(status) = self.event().await? {
+            if let Some(status) = self.next_update().await? {
                 finished += usize::from(status.state() == TaskFinished);
             }
         }
@@ -125,14 +128,14 @@ impl Site {
     /// Runs one command and returns the time from ACCEPT to TASK_RUNNING, in milliseconds.
     async fn run_one(&mut self) -> anyhow::Result<f64> {
         while self.offers.is_empty() {
-            self.event().await?;
+            self.next_update().await?;
         }
-        let began = Instant::now();
+        let start = Instant::now();
         self.launch(1, "/bin/true", &["true"]).await?;
         let mut running_ms = None;
         loop {
-            match self.event().await?.map(|status| status.state()) {
-                Some(TaskRunning) => running_ms = Some(began.elapsed().as_secs_f64() * 1e3),
+            match self.next_update().await?.map(|status| status.state()) {
+                Some(TaskRunning) => running_ms = Some(start.elapsed().as_secs_f64() * 1e3),
                 Some(TaskFinished) => {
                     return running_ms.context("a command finished without reporting TASK_RUNNING");
                 }
@@ -144,25 +147,25 @@ impl Site {
 
 /// P10: throughput, launch latency and memory overhead of command tasks.
 pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let mut site = Site::start(settings, &[]).await?;
-    let (rounds, each, ones, kept) = if settings.short { (2, 200, 5, 5) } else { (5, 1_000, 100, 100) };
-    site.run(each / 4).await?;
-    let (mut rates, mut bare) = (Vec::new(), Vec::new());
+    let mut bench = CommandBench::start(settings, &[]).await?;
+    let (rounds, each, singles, kept) = if settings.short { (2, 200, 5, 5) } else { (5, 1_000, 100, 100) };
+    bench.run(each / 4).await?;
+    let (mut rates, mut baseline) = (Vec::new(), Vec::new());
     for _round in 0..rounds {
-        let began = Instant::now();
-        site.run(each).await?;
-        rates.push(each as f64 / began.elapsed().as_secs_f64());
+        let start = Instant::now();
+        bench.run(each).await?;
+        rates.push(each as f64 / start.elapsed().as_secs_f64());
     }
-    site.rest().await?;
+    bench.wait_for_idle().await?;
     for _round in 0..rounds {
-        bare.push(tokio::task::spawn_blocking(move || bare_rate(each)).await??);
+        baseline.push(tokio::task::spawn_blocking(move || baseline_spawn_rate(each)).await??);
     }
     let mut starts = Vec::new();
-    for _one in 0..ones {
-        starts.push(site.run_one().await?);
+    for _single in 0..singles {
+        starts.push(bench.run_one().await?);
     }
-    site.rest().await?;
-    let memory = site.memory_of_each(kept).await?;
+    bench.wait_for_idle().await?;
+    let memory = bench.memory_per_command(kept).await?;
     let what = |what| format!("commands that do nothing, one agent, one master, fsync: {what}");
     Ok(vec![
         Figure::of("P10", &what("started and ended"), "/s", ">= 1000", rates),
@@ -171,7 +174,7 @@ pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>>
             "the same program started and reaped by a thread on each core, no Tepui",
             "/s",
             "",
-            bare,
+            baseline,
         ),
         Figure::of("P10", &what("one at a time, ACCEPT to RUNNING"), "ms", "<= 5", starts),
         Figure::of("P10", "PSS of what stands beside a running command", "MB", "<= 2", memory),
@@ -179,24 +182,25 @@ pub(super) async fn commands(settings: &Settings) -> anyhow::Result<Vec<Figure>>
 }
 
 /// Measures the machine's current process spawn rate as a baseline. It varies by 50% from day to day.
-fn bare_rate(count: usize) -> anyhow::Result<f64> {
+fn baseline_spawn_rate(count: usize) -> anyhow::Result<f64> {
     let threads = std::thread::available_parallelism()?.get();
     let run =
         || (0..count / threads).try_for_each(|_| std::process::Command::new("/bin/true").status().map(drop));
-    let began = Instant::now();
+    let start = Instant::now();
     std::thread::scope(|scope| {
         let all: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        all.into_iter().try_for_each(|one| one.join().map_err(|_| io::Error::other("a thread panicked"))?)
+        all.into_iter()
+            .try_for_each(|thread| thread.join().map_err(|_| io::Error::other("a thread panicked"))?)
     })?;
-    Ok((count / threads * threads) as f64 / began.elapsed().as_secs_f64())
+    Ok((count / threads * threads) as f64 / start.elapsed().as_secs_f64())
 }
 
-impl Site {
+impl CommandBench {
     /// Waits until the agent has drained its warm pool of containers.
-    async fn rest(&self) -> anyhow::Result<()> {
+    async fn wait_for_idle(&self) -> anyhow::Result<()> {
         let agent = self.cluster.agent_pid(0).context("the agent is not running")?;
-        let deadline = Instant::now() + PATIENCE;
-        while !supervisors(agent).is_empty() {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !shim_pids(agent).is_empty() {
             anyhow::ensure!(Instant::now() < deadline, "idle shims did not exit");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -205,26 +209,27 @@ impl Site {
 
     /// Starts `count` long-running commands and returns the memory overhead of each in MB: its shim plus its share of
     /// the agent's growth.
-    async fn memory_of_each(&mut self, count: usize) -> anyhow::Result<Vec<f64>> {
+    async fn memory_per_command(&mut self, count: usize) -> anyhow::Result<Vec<f64>> {
         let agent = self.cluster.agent_pid(0).context("the agent is not running")?;
         let before = pss(agent)?;
         while !self.launch(count, "/bin/sleep", &["sleep", "1000"]).await? {
-            self.event().await?;
+            self.next_update().await?;
         }
         let mut running = 0;
         while running < count {
-            running += usize::from(self.event().await?.is_some_and(|status| status.state() == TaskRunning));
+            running +=
+                usize::from(self.next_update().await?.is_some_and(|status| status.state() == TaskRunning));
         }
         // PSS apportions shared pages correctly only while all the processes are alive.
         let own = (pss(agent)? - before).max(0.0) / count as f64;
-        let children = supervisors(agent);
+        let children = shim_pids(agent);
         anyhow::ensure!(children.len() >= count, "found {} shims for {count} commands", children.len());
         children.into_iter().map(|pid| Ok(pss(pid)? + own)).collect()
     }
 }
 
 /// Returns the PIDs of the shims. They are children of the zygote, which is a child of the agent.
-fn supervisors(agent: i32) -> Vec<i32> {
+fn shim_pids(agent: i32) -> Vec<i32> {
     children_of(agent).into_iter().flat_map(children_of).collect()
 }
 
@@ -232,17 +237,16 @@ fn supervisors(agent: i32) -> Vec<i32> {
 fn children_of(parent: i32) -> Vec<i32> {
     let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
     let lists: String =
-        threads.filter_map(|one| fs::read_to_string(one.path().join("children")).ok()).collect();
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
     lists.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// Counts the sandboxes. Each recently terminated command has one.
-fn sandboxes(work_dir: &Path) -> usize {
-    let below = |folders: Vec<std::path::PathBuf>| -> Vec<std::path::PathBuf> {
-        folders
-            .iter()
+fn count_sandboxes(work_dir: &Path) -> usize {
+    let below = |dirs: Vec<std::path::PathBuf>| -> Vec<std::path::PathBuf> {
+        dirs.iter()
             .flat_map(|path| fs::read_dir(path).into_iter().flatten().flatten())
-            .map(|one| one.path())
+            .map(|entry| entry.path())
             .collect()
     };
     let frameworks =
@@ -251,18 +255,18 @@ fn sandboxes(work_dir: &Path) -> usize {
 }
 
 /// Samples the quantities that must not grow with the number of terminated tasks.
-fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f64>> {
+fn sample_usage(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f64>> {
     let entries = |path: &Path| fs::read_dir(path).map_or(0, Iterator::count) as f64;
     // The zygote forks the shims, so it must also reap them.
     let name = |pid: i32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    let nursery = children_of(agent).into_iter().find(|pid| name(*pid).trim() == "nursery");
-    let nursery = nursery.context("the agent has no zygote process")?;
-    let zombies = [children_of(agent), children_of(nursery)]
+    let zygote = children_of(agent).into_iter().find(|pid| name(*pid).trim() == "nursery");
+    let zygote = zygote.context("the agent has no zygote process")?;
+    let zombies = [children_of(agent), children_of(zygote)]
         .into_iter()
         .flatten()
         .filter(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") Z ")))
         .count();
-    let groups: f64 = fs::read_to_string("/proc/cgroups")
+    let cgroups: f64 = fs::read_to_string("/proc/cgroups")
         .unwrap_or_default()
         .lines()
         .filter(|line| line.starts_with("memory") || line.starts_with("pids"))
@@ -270,26 +274,26 @@ fn look(agent: i32, work_dir: &Path) -> anyhow::Result<BTreeMap<&'static str, f6
         .sum();
     Ok(BTreeMap::from([
         ("memory of the agent, MB", pss(agent)?),
-        ("memory of the process that forks, MB", pss(nursery)?),
+        ("memory of the process that forks, MB", pss(zygote)?),
         ("its open files", entries(Path::new(&format!("/proc/{agent}/fd")))),
         ("its threads", entries(Path::new(&format!("/proc/{agent}/task")))),
         ("its zombies", zombies as f64),
         ("container directories", entries(&work_dir.join("meta/containers"))),
-        ("sandboxes", sandboxes(work_dir) as f64),
+        ("sandboxes", count_sandboxes(work_dir) as f64),
         (
             "its journal, MB",
-            fs::metadata(work_dir.join("meta/journal")).map_or(0, |found| found.len()) as f64 / 1e6,
+            fs::metadata(work_dir.join("meta/journal")).map_or(0, |metadata| metadata.len()) as f64 / 1e6,
         ),
-        ("control groups of the host", groups),
+        ("control groups of the host", cgroups),
         ("mounts of the host", fs::read_to_string("/proc/mounts")?.lines().count() as f64),
     ]))
 }
 
 /// Renders samples as a sparkline for the documentation, scaled to the maximum.
-fn drawn(samples: &[f64]) -> String {
-    let most = samples.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
+fn sparkline(samples: &[f64]) -> String {
+    let max = samples.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     let steps = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    let step = |value: &f64| steps[((value / most * 7.0).round() as usize).min(7)];
+    let step = |value: &f64| steps[((value / max * 7.0).round() as usize).min(7)];
     samples.iter().map(step).collect()
 }
 
@@ -297,19 +301,19 @@ fn drawn(samples: &[f64]) -> String {
 /// sparkline and as numbers.
 pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     // Sandboxes must be garbage-collected during the run.
-    let mut site = Site::start(settings, &["--gc-delay", "1mins"]).await?;
+    let mut bench = CommandBench::start(settings, &["--gc-delay", "1mins"]).await?;
     let (steps, each) = if settings.short { (3, 200) } else { (20, SOAK_STEP) };
-    let agent = site.cluster.agent_pid(0).context("the agent is not running")?;
-    let work_dir = site.cluster.agent_dir(0).to_owned();
+    let agent = bench.cluster.agent_pid(0).context("the agent is not running")?;
+    let work_dir = bench.cluster.agent_dir(0).to_owned();
     let mut curves: BTreeMap<&'static str, Vec<f64>> = BTreeMap::new();
     for _step in 0..steps {
-        let began = Instant::now();
-        site.run(each).await?;
-        curves.entry("tasks a second").or_default().push(each as f64 / began.elapsed().as_secs_f64());
+        let start = Instant::now();
+        bench.run(each).await?;
+        curves.entry("tasks a second").or_default().push(each as f64 / start.elapsed().as_secs_f64());
         // The agent drops a task once its terminal update is acknowledged.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        site.rest().await?;
-        for (what, value) in look(agent, &work_dir)? {
+        bench.wait_for_idle().await?;
+        for (what, value) in sample_usage(agent, &work_dir)? {
             curves.entry(what).or_default().push(value);
         }
         // Write after each step, so that a bad path fails early and a failed run keeps its samples.
@@ -320,7 +324,7 @@ pub(super) async fn soak(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for (what, samples) in curves {
         let points: Vec<String> = samples.iter().map(|value| format!("{value:.1}")).collect();
-        eprintln!("{} {what}, every {each} tasks: [{}]", drawn(&samples), points.join(", "));
+        eprintln!("{} {what}, every {each} tasks: [{}]", sparkline(&samples), points.join(", "));
         figures.push(Figure::of("soak", what, "", "flat", samples));
     }
     Ok(figures)

@@ -11,10 +11,10 @@ use tepui::cluster::{LocalCluster, Options};
 use tepui_sdk::operator::Client;
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE};
+use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 /// Interval at which the term is polled.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// CPU-bound processes that run until dropped.
 struct BusyLoops(Vec<Child>);
@@ -47,20 +47,21 @@ impl Drop for BusyLoops {
 /// Counts the elections of a healthy cluster, idle and next to busy loops.
 pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
     options.agents = 1;
     options.log = "info".to_owned();
     options.master_args = settings.master_args();
     let cluster = LocalCluster::start(options)?;
-    cluster.wait_for_leader(PATIENCE).await?;
+    cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let operator = Client::new(cluster.masters())?;
     let mut figures = Vec::new();
-    for (beside, count) in [("idle", 0), ("beside two busy loops", 2)] {
+    for (load, count) in [("idle", 0), ("beside two busy loops", 2)] {
         let _loops = BusyLoops::start(count)?;
-        let elections = watch(&cluster, &operator, Duration::from_secs_f64(settings.minutes * 60.0)).await?;
+        let elections =
+            count_elections(&cluster, &operator, Duration::from_secs_f64(settings.minutes * 60.0)).await?;
         let what = format!(
-            "elections of three healthy masters in {} minutes, {beside}, profile {}",
+            "elections of three healthy masters in {} minutes, {load}, profile {}",
             settings.minutes,
             settings.profile_name()
         );
@@ -69,17 +70,21 @@ pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>>
     Ok(figures)
 }
 
-/// Returns the increase of the term over `length`.
-async fn watch(cluster: &LocalCluster, operator: &Client, length: Duration) -> anyhow::Result<u64> {
+/// Returns the increase of the term over `duration`.
+async fn count_elections(
+    cluster: &LocalCluster,
+    operator: &Client,
+    duration: Duration,
+) -> anyhow::Result<u64> {
     let first = term(cluster, operator).await.context("no master reported its term")?;
-    let began = Instant::now();
+    let start = Instant::now();
     let mut last = first;
-    while began.elapsed() < length {
-        tokio::time::sleep(LOOK).await;
+    while start.elapsed() < duration {
+        tokio::time::sleep(POLL_INTERVAL).await;
         // Skipping a failed poll loses nothing, because terms only increase.
         let Some(now) = term(cluster, operator).await else { continue };
         if now > last {
-            eprintln!("term {last} -> {now} after {:.1} s", began.elapsed().as_secs_f64());
+            eprintln!("term {last} -> {now} after {:.1} s", start.elapsed().as_secs_f64());
             last = now;
         }
     }

@@ -15,9 +15,9 @@ use tepui_proto::wire;
 use tepui_sdk::operator::Client;
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE, eventually, task};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
 
-const NAME: &str = "bench";
+const DRIVER_NAME: &str = "bench";
 
 /// A cluster with one driver, whose register the benchmark writes.
 struct Bench {
@@ -27,24 +27,24 @@ struct Bench {
     token: String,
     generation: u64,
     version: u64,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Bench {
     async fn start(settings: &Settings) -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-        let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+        let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+        let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
         options.agents = 1;
         options.master_args = settings.master_args();
         options.log = "warn".to_owned();
         let cluster = LocalCluster::start(options)?;
-        cluster.wait_for_leader(PATIENCE).await?;
+        cluster.wait_for_leader(WAIT_TIMEOUT).await?;
         let operator = Client::new(cluster.masters())?;
-        let file = folder.path().join("env");
+        let file = dir.path().join("env");
         let command = format!("env > {0}.part && mv {0}.part {0}; exec sleep 100000", file.display());
         operator
             .submit_driver(operator::DriverSpec {
-                name: Some(NAME.to_owned()),
+                name: Some(DRIVER_NAME.to_owned()),
                 command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
                 resources: task("bench", "").resources,
                 // The lease is never renewed: the driver only has to exist.
@@ -52,9 +52,9 @@ impl Bench {
                 ..operator::DriverSpec::default()
             })
             .await?;
-        let told = eventually("driver", || async { std::fs::read_to_string(&file).ok() }).await?;
+        let variables = eventually("driver", || async { std::fs::read_to_string(&file).ok() }).await?;
         let value = |name: &str| {
-            let line = told.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
+            let line = variables.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
             line.map(str::to_owned).with_context(|| format!("the driver's environment lacks {name}"))
         };
         let http = reqwest::Client::builder()
@@ -70,7 +70,7 @@ impl Bench {
             cluster,
             operator,
             http,
-            _folder: folder,
+            _dir: dir,
         })
     }
 
@@ -79,7 +79,7 @@ impl Bench {
         let call = operator::Call {
             r#type: Some(operator::call::Type::StateCas as i32),
             state_cas: Some(operator::call::StateCas {
-                scope: Some(NAME.to_owned()),
+                scope: Some(DRIVER_NAME.to_owned()),
                 key: Some("position".to_owned()),
                 expected_version: Some(self.version),
                 generation: Some(self.generation),
@@ -87,7 +87,7 @@ impl Bench {
             }),
             ..operator::Call::default()
         };
-        let answer = self
+        let response = self
             .http
             .post(format!("http://{master}/tepui/v1/operator"))
             .header("content-type", MediaType::Protobuf.as_str())
@@ -96,26 +96,28 @@ impl Bench {
             .body(wire::encode(MediaType::Protobuf, &call))
             .send()
             .await;
-        let Ok(answer) = answer else { return false };
-        if answer.status() != 200 {
+        let Ok(response) = response else { return false };
+        if response.status() != 200 {
             return false;
         }
-        let Ok(body) = answer.bytes().await else { return false };
-        let Ok(answer) = wire::decode::<operator::Response>(MediaType::Protobuf, &body) else { return false };
-        answer.state_cas.is_some_and(|cas| cas.result() == operator::response::state_cas::Result::Ok)
+        let Ok(body) = response.bytes().await else { return false };
+        let Ok(response) = wire::decode::<operator::Response>(MediaType::Protobuf, &body) else {
+            return false;
+        };
+        response.state_cas.is_some_and(|cas| cas.result() == operator::response::state_cas::Result::Ok)
     }
 
     /// Retries a write until one of `masters` returns OK. The write is idempotent, so retrying is safe.
     async fn write(&mut self, masters: &[String]) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let start = Instant::now();
         for master in masters.iter().cycle() {
             if self.write_at(master).await {
                 self.version += 1;
                 return Ok(());
             }
             anyhow::ensure!(
-                began.elapsed() < PATIENCE,
-                "no write succeeded within {PATIENCE:?}\n{}",
+                start.elapsed() < WAIT_TIMEOUT,
+                "no write succeeded within {WAIT_TIMEOUT:?}\n{}",
                 self.cluster.log_tails()
             );
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -125,16 +127,17 @@ impl Bench {
 
     /// Waits until every master has caught up, so that each round starts from a healthy cluster. Returns the leader's
     /// index.
-    async fn settle(&mut self) -> anyhow::Result<usize> {
+    async fn wait_until_healthy(&mut self) -> anyhow::Result<usize> {
         let masters = self.cluster.masters();
         self.write(&masters).await?;
         eventually("three caught-up masters", || async {
             let leader = self.cluster.leader().await?;
             let status = self.operator.get_raft(&masters[leader]).await.ok()?;
             let last = status.last_log_index?;
-            let close =
+            let is_caught_up =
                 |member: &operator::RaftMember| member.matched_index.is_some_and(|at| at + 50 >= last);
-            (status.members.iter().filter(|member| close(member)).count() == masters.len()).then_some(leader)
+            (status.members.iter().filter(|member| is_caught_up(member)).count() == masters.len())
+                .then_some(leader)
         })
         .await
     }
@@ -152,7 +155,7 @@ pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 100 } {
-        let leader = bench.settle().await?;
+        let leader = bench.wait_until_healthy().await?;
         let others = bench.others(leader);
         let at = bench.cluster.kill_master(leader);
         bench.write(&others).await?;
@@ -168,27 +171,27 @@ pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
 }
 
 /// P6: leadership transfer after the leader receives SIGTERM.
-pub(super) async fn hand_over(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(super) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 50 } {
-        let leader = bench.settle().await?;
+        let leader = bench.wait_until_healthy().await?;
         let pid = bench.cluster.master_pid(leader).context("the leader is not running")?;
         let masters = bench.cluster.masters();
         // Writes run back to back. The gap is the longest time between two acknowledged writes.
         let stop = Duration::from_millis(30);
-        let began = Instant::now();
-        let (mut told, mut last, mut gap) = (false, Instant::now(), Duration::ZERO);
+        let start = Instant::now();
+        let (mut signaled, mut last, mut gap) = (false, Instant::now(), Duration::ZERO);
         let mut at = leader;
-        while began.elapsed() < Duration::from_millis(1_500) {
-            if !told && began.elapsed() > stop {
+        while start.elapsed() < Duration::from_millis(1_500) {
+            if !signaled && start.elapsed() > stop {
                 nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)?;
-                told = true;
+                signaled = true;
             }
             if bench.write_at(&masters[at]).await {
                 bench.version += 1;
-                if told {
+                if signaled {
                     gap = gap.max(last.elapsed());
                 }
                 last = Instant::now();
@@ -197,7 +200,7 @@ pub(super) async fn hand_over(settings: &Settings) -> anyhow::Result<Vec<Figure>
             }
         }
         samples.push(gap.as_secs_f64() * 1_000.0);
-        bench.cluster.stop_master(leader, PATIENCE).await?;
+        bench.cluster.stop_master(leader, WAIT_TIMEOUT).await?;
         bench.cluster.start_master(leader)?;
     }
     let what = format!(

@@ -16,18 +16,18 @@ use tepui_testkit::KafkaServer;
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings, streams};
-use crate::harness::{MachineLock, PATIENCE, doors, eventually, within};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, eventually_within, receiver_addresses};
 
 const TOPIC: &str = "in";
 const PARTITIONS: i32 = 4;
 /// Maximum number of messages awaiting the broker's acknowledgement.
-const TOGETHER: usize = 10_000;
+const MAX_IN_FLIGHT: usize = 10_000;
 const SENDERS: u64 = 8;
 /// Records per request.
-const LINES: u64 = 1_000;
+const RECORDS_PER_REQUEST: u64 = 1_000;
 
 /// Job settings of both benchmarks: large back-to-back batches on two executors.
-const QUICK: &str = "[batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n\
+const BATCH_SETTINGS: &str = "[batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n\
                      [executors]\ncount = 2\ncpus = 1\n";
 
 async fn create_topic(kafka: &Kafka, name: &str) -> anyhow::Result<()> {
@@ -40,30 +40,30 @@ async fn create_topic(kafka: &Kafka, name: &str) -> anyhow::Result<()> {
 async fn produce(kafka: &Kafka, messages: u64) -> anyhow::Result<()> {
     create_topic(kafka, TOPIC).await?;
     let producer = kafka.producer().build().await?;
-    let mut under_way = Vec::new();
+    let mut in_flight = Vec::new();
     for seq in 0..messages {
         let (key, amount, time) = (seq * 7_919 % 1_000, seq % 1_000, 1_700_000_000_000 + seq);
         let value = format!(r#"{{"seq":{seq},"key":"key-{key}","amount":{amount},"time":{time}}}"#);
         let partition = i32::try_from(seq % 4)?;
-        under_way.push(producer.enqueue(Record::new(TOPIC, value).partition(partition)).await?);
-        if under_way.len() == TOGETHER {
-            for written in under_way.drain(..) {
+        in_flight.push(producer.enqueue(Record::new(TOPIC, value).partition(partition)).await?);
+        if in_flight.len() == MAX_IN_FLIGHT {
+            for written in in_flight.drain(..) {
                 let _ = written.await?;
             }
         }
     }
-    for written in under_way {
+    for written in in_flight {
         let _ = written.await?;
     }
     Ok(producer.close().await?)
 }
 
-fn from_kafka(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) -> anyhow::Result<Job> {
+fn kafka_job(name: &str, brokers: &str, steps: &str, sink: &str, root: &Path) -> anyhow::Result<Job> {
     let text = format!(
         "name = '{name}'\n{steps}\n[source]\nkind = 'kafka'\nbrokers = '{brokers}'\ntopic = '{TOPIC}'\nfinite = true\n\
          columns = [{{ name = 'seq', type = 'int' }}, {{ name = 'key' }}, {{ name = 'amount', type = 'int' }}, \
          {{ name = 'time', type = 'int' }}]\nevent_time = {{ column = 'time', format = 'unix_ms' }}\n\
-         [sink]\n{sink}\n[checkpoint]\npath = '{}/state-{name}'\n{QUICK}",
+         [sink]\n{sink}\n[checkpoint]\npath = '{}/state-{name}'\n{BATCH_SETTINGS}",
         root.display()
     );
     Ok(Job::from_toml_str(&text)?)
@@ -75,9 +75,9 @@ pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let Some(server) = tokio::task::spawn_blocking(KafkaServer::start).await? else { return Ok(Vec::new()) };
     let kafka = Kafka::builder(server.address()).connect().await?;
     Box::pin(produce(&kafka, if settings.short { 20_000 } else { 2_000_000 })).await?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let root = folder.path();
-    let cluster = streams::cluster(settings, root).await?;
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let root = dir.path();
+    let cluster = streams::start_cluster(settings, root).await?;
     let filter = "operators = [{ filter = 'amount >= 500' }]";
     let count = "window = { size = '10s' }\naggregate = { keys = ['key'], values = [{ function = 'count', as = 'n' }] }";
     let (mut passed, mut counted) = (Vec::new(), Vec::new());
@@ -86,42 +86,45 @@ pub(super) async fn kafka(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         create_topic(&kafka, &topic).await?;
         let servers = server.address();
         let sink = format!("kind = 'kafka'\nbrokers = '{servers}'\ntopic = '{topic}'");
-        let job = from_kafka(&format!("pass-{run}"), &servers, filter, &sink, root)?;
+        let job = kafka_job(&format!("pass-{run}"), &servers, filter, &sink, root)?;
         passed.push(streams::run(&cluster, &job).await?.0);
         let sink = format!("kind = 'files'\npath = '{}/counts-{run}'", root.display());
-        let job = from_kafka(&format!("count-{run}"), &servers, count, &sink, root)?;
+        let job = kafka_job(&format!("count-{run}"), &servers, count, &sink, root)?;
         counted.push(streams::run(&cluster, &job).await?.0);
     }
-    let one = "messages of one Apache Kafka on the same host, half of them back there by transactions";
-    let other = "such messages, counted by key in windows of 10 s, into CSV files";
-    Ok(vec![Figure::of("kafka", one, "/s", "", passed), Figure::of("kafka", other, "/s", "", counted)])
+    let pass_label = "messages of one Apache Kafka on the same host, half of them back there by transactions";
+    let count_label = "such messages, counted by key in windows of 10 s, into CSV files";
+    Ok(vec![
+        Figure::of("kafka", pass_label, "/s", "", passed),
+        Figure::of("kafka", count_label, "/s", "", counted),
+    ])
 }
 
-fn from_senders(name: &str, root: &Path) -> anyhow::Result<Job> {
+fn receiver_job(name: &str, root: &Path) -> anyhow::Result<Job> {
     let root = root.display();
     let text = format!(
         "name = '{name}'\n[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/{name}/{{agent}}'\nnumbered = true\n\
          columns = [{{ name = 'sender', type = 'int' }}, {{ name = 'n', type = 'int' }}]\n\
-         [sink]\nkind = 'files'\npath = '{root}/out-{name}'\n[checkpoint]\npath = '{root}/state-{name}'\n{QUICK}"
+         [sink]\nkind = 'files'\npath = '{root}/out-{name}'\n[checkpoint]\npath = '{root}/state-{name}'\n{BATCH_SETTINGS}"
     );
     Ok(Job::from_toml_str(&text)?)
 }
 
 /// Sends requests sequentially, retrying each until it is accepted.
-async fn send(door: String, sender: u64, requests: u64) -> anyhow::Result<()> {
-    let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
+async fn send(address: String, sender: u64, requests: u64) -> anyhow::Result<()> {
+    let http = reqwest::Client::builder().no_proxy().timeout(WAIT_TIMEOUT).build()?;
     for number in 1..=requests {
-        let lines =
-            (0..LINES).map(|line| format!("{{\"sender\":{sender},\"n\":{}}}\n", number * LINES + line));
+        let lines = (0..RECORDS_PER_REQUEST)
+            .map(|line| format!("{{\"sender\":{sender},\"n\":{}}}\n", number * RECORDS_PER_REQUEST + line));
         let body: String = lines.collect();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let request = http.post(format!("http://{door}/records")).body(body.clone());
+            let request = http.post(format!("http://{address}/records")).body(body.clone());
             let request = request.header("tepui-sender", sender.to_string()).header("tepui-number", number);
-            if request.send().await.is_ok_and(|answer| answer.status().is_success()) {
+            if request.send().await.is_ok_and(|response| response.status().is_success()) {
                 break;
             }
-            anyhow::ensure!(Instant::now() < deadline, "{door} did not accept request {number}");
+            anyhow::ensure!(Instant::now() < deadline, "{address} did not accept request {number}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -129,10 +132,10 @@ async fn send(door: String, sender: u64, requests: u64) -> anyhow::Result<()> {
 }
 
 /// Waits until the stream has committed `records` records.
-async fn committed(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
-    within(PATIENCE * 5, "the last record", || async {
-        let found = client.state_get(name, REGISTER_KEY).await.ok()?;
-        let register: Register = serde_json::from_slice(&found.value.unwrap_or_default()).ok()?;
+async fn wait_for_records(client: &Client, name: &str, records: u64) -> anyhow::Result<()> {
+    eventually_within(WAIT_TIMEOUT * 5, "the last record", || async {
+        let entry = client.state_get(name, REGISTER_KEY).await.ok()?;
+        let register: Register = serde_json::from_slice(&entry.value.unwrap_or_default()).ok()?;
         (register.totals.records >= records).then_some(())
     })
     .await
@@ -140,37 +143,37 @@ async fn committed(client: &Client, name: &str, records: u64) -> anyhow::Result<
 
 pub(super) async fn receivers(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let cluster = streams::cluster(settings, folder.path()).await?;
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let cluster = streams::start_cluster(settings, dir.path()).await?;
     let client = Client::new(cluster.masters())?;
     let requests = if settings.short { 5 } else { 250 };
-    let (mut acknowledged, mut through) = (Vec::new(), Vec::new());
+    let (mut acknowledged, mut end_to_end) = (Vec::new(), Vec::new());
     for run in 0..if settings.short { 1 } else { 3 } {
-        let job = from_senders(&format!("events-{run}"), folder.path())?;
+        let job = receiver_job(&format!("events-{run}"), dir.path())?;
         tepui::commands::submit::submit_job(&cluster.masters(), &job).await?;
-        let open = || async { Some(doors(&job)).filter(|doors| doors.len() == 2) };
-        let doors = eventually("two receivers", open).await?;
+        let open = || async { Some(receiver_addresses(&job)).filter(|addresses| addresses.len() == 2) };
+        let addresses = eventually("two receivers", open).await?;
         // Warm-up: once one request is committed, the whole pipeline is up.
-        let first = doors.first().context("no receiver found")?.1.clone();
+        let first = addresses.first().context("no receiver found")?.1.clone();
         send(first, SENDERS, 1).await?;
-        committed(&client, &job.name, LINES).await?;
-        let began = Instant::now();
+        wait_for_records(&client, &job.name, RECORDS_PER_REQUEST).await?;
+        let start = Instant::now();
         let mut senders = JoinSet::new();
-        for (sender, (_, door)) in (0..SENDERS).zip(doors.iter().cycle()) {
-            senders.spawn(send(door.clone(), sender, requests));
+        for (sender, (_, address)) in (0..SENDERS).zip(addresses.iter().cycle()) {
+            senders.spawn(send(address.clone(), sender, requests));
         }
         while let Some(sent) = senders.join_next().await {
             sent??;
         }
-        let records = SENDERS * requests * LINES;
-        acknowledged.push(records as f64 / began.elapsed().as_secs_f64());
-        committed(&client, &job.name, LINES + records).await?;
-        through.push(records as f64 / began.elapsed().as_secs_f64());
+        let records = SENDERS * requests * RECORDS_PER_REQUEST;
+        acknowledged.push(records as f64 / start.elapsed().as_secs_f64());
+        wait_for_records(&client, &job.name, RECORDS_PER_REQUEST + records).await?;
+        end_to_end.push(records as f64 / start.elapsed().as_secs_f64());
         client.kill_driver(&job.name, None).await?;
     }
-    let one = "records over HTTP, 1,000 a request, eight senders: on two disks and acknowledged";
+    let label = "records over HTTP, 1,000 a request, eight senders: on two disks and acknowledged";
     Ok(vec![
-        Figure::of("receivers", one, "/s", "", acknowledged),
-        Figure::of("receivers", "the same, until they are in CSV files", "/s", "", through),
+        Figure::of("receivers", label, "/s", "", acknowledged),
+        Figure::of("receivers", "the same, until they are in CSV files", "/s", "", end_to_end),
     ])
 }

@@ -19,8 +19,8 @@ use tepui_sdk::scheduler::Event;
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE, TestFramework, eventually, slow_timers, task};
-use tepui_fleet::TOGETHER;
+use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, slow_timers, task};
+use tepui_fleet::MAX_BATCH_CALLS;
 
 const AGENTS: usize = 20;
 const TASKS_PER_ACCEPT: usize = 200;
@@ -49,7 +49,7 @@ impl Agent {
     }
 
     /// Registers and responds to launches until the event stream ends.
-    async fn live(self) -> anyhow::Result<()> {
+    async fn run(self) -> anyhow::Result<()> {
         let info = agent_info(&format!("simulated-{}", self.number), "cpus:100000;mem:100000000");
         let register = Call {
             format: Some(1),
@@ -63,32 +63,32 @@ impl Agent {
             ..Call::default()
         };
         // The other masters may name a leader that is not serving yet.
-        let answer = eventually("registration", || async {
+        let response = eventually("registration", || async {
             self.post(&register, None).send().await.ok()?.error_for_status().ok()
         })
         .await?;
-        let stream = answer
+        let stream = response
             .headers()
             .get("tepui-agent-stream-id")
             .context("the response has no stream ID")?
             .to_str()?
             .to_owned();
-        let mut body = answer.bytes_stream();
+        let mut body = response.bytes_stream();
         let mut decoder = Decoder::new(16 << 20);
         let mut agent_id = None;
-        while let Some(piece) = body.next().await {
-            decoder.push(&piece?);
+        while let Some(chunk) = body.next().await {
+            decoder.push(&chunk?);
             let mut calls = Vec::new();
             while let Some(record) = decoder.next_record()? {
-                let told: agent_link::Event = wire::decode(MediaType::Protobuf, &record)?;
-                match told.r#type() {
-                    event::Type::Registered => agent_id = told.registered.and_then(|told| told.agent_id),
-                    event::Type::Ping => calls.push(call_of(&agent_id, call::Type::Pong, 0, None)),
+                let event: agent_link::Event = wire::decode(MediaType::Protobuf, &record)?;
+                match event.r#type() {
+                    event::Type::Registered => agent_id = event.registered.and_then(|event| event.agent_id),
+                    event::Type::Ping => calls.push(build_call(&agent_id, call::Type::Pong, 0, None)),
                     event::Type::RunTask => {
-                        let Some(run) = told.run_task else { continue };
+                        let Some(run) = event.run_task else { continue };
                         let seq = run.launch_seq.unwrap_or_default();
-                        let update = running(&run, agent_id.clone());
-                        calls.push(call_of(&agent_id, call::Type::Update, seq, Some(update)));
+                        let update = running_update(&run, agent_id.clone());
+                        calls.push(build_call(&agent_id, call::Type::Update, seq, Some(update)));
                     }
                     _nothing_to_do => {}
                 }
@@ -96,9 +96,9 @@ impl Agent {
             // Batch the pending calls, as a real agent does.
             let mut calls = calls.into_iter().peekable();
             while calls.peek().is_some() {
-                let mut together = calls.by_ref().take(TOGETHER);
-                let Some(mut call) = together.next() else { break };
-                call.more = together.collect();
+                let mut batch = calls.by_ref().take(MAX_BATCH_CALLS);
+                let Some(mut call) = batch.next() else { break };
+                call.more = batch.collect();
                 self.post(&call, Some(&stream)).send().await?.error_for_status()?;
             }
         }
@@ -106,7 +106,7 @@ impl Agent {
     }
 }
 
-fn call_of(
+fn build_call(
     agent_id: &Option<v1::AgentId>,
     kind: call::Type,
     launch_seq: u64,
@@ -122,7 +122,7 @@ fn call_of(
     }
 }
 
-fn running(run: &event::RunTask, agent_id: Option<v1::AgentId>) -> call::Update {
+fn running_update(run: &event::RunTask, agent_id: Option<v1::AgentId>) -> call::Update {
     let task = run.task.clone().unwrap_or_default();
     let status = v1::TaskStatus {
         task_id: task.task_id,
@@ -141,35 +141,35 @@ fn running(run: &event::RunTask, agent_id: Option<v1::AgentId>) -> call::Update 
 
 pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
     options.agents = 0;
     options.log = "warn".to_owned();
     options.master_args = slow_timers();
     let cluster = LocalCluster::start(options)?;
-    let leader = cluster.wait_for_leader(PATIENCE).await?;
+    let leader = cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let secret = std::fs::read_to_string(cluster.secret_file())?.trim().to_owned();
     let http = reqwest::Client::builder().no_proxy().build()?;
     let mut agents = JoinSet::new();
     for number in 0..AGENTS {
         let master = cluster.masters()[leader].clone();
-        agents.spawn(Agent { http: http.clone(), master, secret: secret.clone(), number }.live());
+        agents.spawn(Agent { http: http.clone(), master, secret: secret.clone(), number }.run());
     }
     let mut framework = TestFramework::subscribe(cluster.masters(), "launches").await?;
     let total = if settings.short { 1_000 } else { 40_000 };
     let mut rates = Vec::new();
     let (mut launched, mut running, mut slice) = (0, 0, (Instant::now(), 0));
-    let began = Instant::now();
+    let start = Instant::now();
     while running < total {
         anyhow::ensure!(
-            began.elapsed() < PATIENCE * 5,
+            start.elapsed() < WAIT_TIMEOUT * 5,
             "{running} of {total} tasks ran\n{}",
             cluster.log_tails()
         );
         let event = tokio::select! {
             event = framework.next() => event?,
-            ended = agents.join_next() => {
-                anyhow::bail!("a simulated agent exited: {ended:?}\n{}", cluster.log_tails());
+            exited = agents.join_next() => {
+                anyhow::bail!("a simulated agent exited: {exited:?}\n{}", cluster.log_tails());
             }
         };
         match event {
@@ -203,7 +203,7 @@ pub(super) async fn rate(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
             slice = (Instant::now(), running);
         }
     }
-    rates.push(total as f64 / began.elapsed().as_secs_f64());
+    rates.push(total as f64 / start.elapsed().as_secs_f64());
     let what = "launches end to end, 20 simulated agents, three masters, fsync, one framework";
     Ok(vec![Figure::of("P7", what, "/s", ">= 20000", rates)])
 }

@@ -6,15 +6,15 @@ use anyhow::Context;
 use tepui::cluster::{LocalCluster, Options};
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE, pss};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, pss};
 
 pub(super) async fn idle(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
     options.log = "warn".to_owned();
     let cluster = LocalCluster::start(options)?;
-    cluster.wait_for_leader(PATIENCE).await?;
+    cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let (mut masters, mut agents) = (Vec::new(), Vec::new());
     for _sample in 0..if settings.short { 2 } else { 5 } {
         tokio::time::sleep(Duration::from_secs(2)).await;

@@ -66,9 +66,9 @@ impl Figure {
         mut samples: Vec<f64>,
     ) -> Self {
         samples.sort_by(f64::total_cmp);
-        let at = |part: f64| {
-            let place = (samples.len() as f64 * part).ceil() as usize;
-            samples.get(place.clamp(1, samples.len().max(1)) - 1).copied().unwrap_or(f64::NAN)
+        let at = |quantile: f64| {
+            let rank = (samples.len() as f64 * quantile).ceil() as usize;
+            samples.get(rank.clamp(1, samples.len().max(1)) - 1).copied().unwrap_or(f64::NAN)
         };
         Figure {
             id,
@@ -122,12 +122,12 @@ pub fn resolve(name_or_id: &str) -> Option<&'static str> {
 /// When the measurement cannot be carried out.
 pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec<Figure>>> {
     Ok(Some(match id {
-        "P1" => alone(settings, allocator::full_cycles).await?,
-        "P2" => alone(settings, allocator::quotas).await?,
-        "P3" => alone(settings, allocator::one_end).await?,
+        "P1" => run_blocking(settings, allocator::full_cycles).await?,
+        "P2" => run_blocking(settings, allocator::quotas).await?,
+        "P3" => run_blocking(settings, allocator::reoffer_latency).await?,
         "P4" => failover::kill(settings).await?,
         "P5" => storm::storm(settings).await?,
-        "P6" => failover::hand_over(settings).await?,
+        "P6" => failover::leadership_transfer(settings).await?,
         "elections" => elections::spurious(settings).await?,
         "P7" => launches::rate(settings).await?,
         "P10" => commands::commands(settings).await?,
@@ -139,7 +139,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "kafka" => inputs::kafka(settings).await?,
         "receivers" => inputs::receivers(settings).await?,
         "nexmark" => nexmark::queries(settings).await?,
-        "registry" => alone(settings, registry::registry).await?,
+        "registry" => run_blocking(settings, registry::registry).await?,
         "snapshots" => snapshots::pauses(settings).await?,
         "soak" => commands::soak(settings).await?,
         _later => return Ok(None),
@@ -159,7 +159,10 @@ impl Settings {
 }
 
 /// Runs a synchronous, in-process benchmark on a blocking thread.
-async fn alone(settings: &Settings, measure: fn(&Settings) -> Vec<Figure>) -> anyhow::Result<Vec<Figure>> {
+async fn run_blocking(
+    settings: &Settings,
+    measure: fn(&Settings) -> Vec<Figure>,
+) -> anyhow::Result<Vec<Figure>> {
     let settings = settings.clone();
     Ok(tokio::task::spawn_blocking(move || measure(&settings)).await?)
 }
@@ -182,7 +185,7 @@ mod tests {
     fn percentiles_are_samples() {
         let figure = Figure::of("P0", "test", "ms", "", (1..=100).map(f64::from).collect());
         assert_eq!((figure.min, figure.p50, figure.p99, figure.max), (1.0, 50.0, 99.0, 100.0));
-        let one = Figure::of("P0", "test", "ms", "", vec![7.0]);
-        assert_eq!((one.min, one.value, one.max), (7.0, 7.0, 7.0));
+        let single = Figure::of("P0", "test", "ms", "", vec![7.0]);
+        assert_eq!((single.min, single.value, single.max), (7.0, 7.0, 7.0));
     }
 }

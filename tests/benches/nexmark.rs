@@ -20,13 +20,13 @@ use super::{Figure, Settings, streams};
 use crate::harness::MachineLock;
 
 /// A baseline: computes a query's rows from the files in a directory and returns the number of input records.
-type Alone = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;
+type Baseline = fn(&Path, &mut BufWriter<File>) -> anyhow::Result<u64>;
 
 const WORDS: &str = include_str!("../../examples/words.toml");
 const Q0: &str = include_str!("../../examples/nexmark/q0.toml");
 
 /// Description, job file, target and baseline of each query.
-const QUERIES: [(&str, &str, &str, Alone); 7] = [
+const QUERIES: [(&str, &str, &str, Baseline); 7] = [
     ("q0, events as they are", Q0, ">= 500000", q0),
     ("q1, prices in another currency", include_str!("../../examples/nexmark/q1.toml"), ">= 500000", q1),
     ("q2, bids for some auctions", include_str!("../../examples/nexmark/q2.toml"), ">= 500000", q2),
@@ -38,31 +38,31 @@ const QUERIES: [(&str, &str, &str, Alone); 7] = [
 
 pub(super) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let root = folder.path();
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let root = dir.path();
     let (events, lines) = if settings.short { (50_000, 10_000) } else { (2_000_000, 300_000) };
     write_events(root, events).await?;
     write_lines(&root.join("lines"), lines)?;
-    let cluster = streams::cluster(settings, root).await?;
+    let cluster = streams::start_cluster(settings, root).await?;
     let mut figures = Vec::new();
     for (number, (what, example, target, program)) in QUERIES.into_iter().enumerate() {
         let input = root.join(if example == WORDS { "lines" } else { "events" });
-        let (mut through, mut alone) = (Vec::new(), Vec::new());
+        let (mut rates, mut baselines) = (Vec::new(), Vec::new());
         for run in 0..if settings.short { 1 } else { 3 } {
             let job = job(example, &format!("query-{number}-{run}"), root, &input)?;
-            through.push(streams::run(&cluster, &job).await?.0);
+            rates.push(streams::run(&cluster, &job).await?.0);
             let (input, output) = (input.clone(), root.join("alone.csv"));
             let timed = tokio::task::spawn_blocking(move || -> anyhow::Result<f64> {
-                let began = Instant::now();
+                let start = Instant::now();
                 let mut output = BufWriter::new(File::create(output)?);
                 let records = program(&input, &mut output)?;
                 output.flush()?;
-                Ok(records as f64 / began.elapsed().as_secs_f64())
+                Ok(records as f64 / start.elapsed().as_secs_f64())
             });
-            alone.push(timed.await??);
+            baselines.push(timed.await??);
         }
-        figures.push(Figure::of("nexmark", what, "/s", target, through));
-        figures.push(Figure::of("nexmark", "the same by one thread without any of it", "/s", "", alone));
+        figures.push(Figure::of("nexmark", what, "/s", target, rates));
+        figures.push(Figure::of("nexmark", "the same by one thread without any of it", "/s", "", baselines));
     }
     Ok(figures)
 }
@@ -76,7 +76,7 @@ async fn write_events(root: &Path, count: i64) -> anyhow::Result<()> {
         ("sink.path", path("written")),
         ("checkpoint.path", path("state-written")),
     ];
-    let job = Job::from_toml_str(&edit(&edit(Q0, &changes)?, &quick())?)?;
+    let job = Job::from_toml_str(&edit(&edit(Q0, &changes)?, &batch_settings())?)?;
     let run = Box::pin(local::run(&job)).await;
     run.map_err(|error| anyhow::anyhow!("write the events: {error}"))?;
     fs::create_dir_all(root.join("events"))?;
@@ -87,9 +87,9 @@ async fn write_events(root: &Path, count: i64) -> anyhow::Result<()> {
 }
 
 /// Writes lines of ten words from a vocabulary of about a thousand, with timestamps spread over one day.
-fn write_lines(folder: &Path, lines: u64) -> anyhow::Result<()> {
-    fs::create_dir_all(folder)?;
-    let mut file = BufWriter::new(File::create(folder.join("lines.csv"))?);
+fn write_lines(dir: &Path, lines: u64) -> anyhow::Result<()> {
+    fs::create_dir_all(dir)?;
+    let mut file = BufWriter::new(File::create(dir.join("lines.csv"))?);
     writeln!(file, "time,line")?;
     for line in 0..lines {
         let second = line * 86_400 / lines;
@@ -104,7 +104,7 @@ fn write_lines(folder: &Path, lines: u64) -> anyhow::Result<()> {
 }
 
 /// Returns the job settings for large back-to-back batches.
-fn quick() -> [(&'static str, Value); 4] {
+fn batch_settings() -> [(&'static str, Value); 4] {
     [
         ("slots", Value::Integer(4)),
         ("batch.interval_ms", Value::Integer(10)),
@@ -123,7 +123,7 @@ fn job(example: &str, name: &str, root: &Path, input: &Path) -> anyhow::Result<J
         input.display(),
         columns.collect::<Vec<_>>().join(", ")
     ))?;
-    let path = |folder: &str| Value::String(root.join(folder).join(name).display().to_string());
+    let path = |dir: &str| Value::String(root.join(dir).join(name).display().to_string());
     let changes = [
         ("name", Value::String(name.to_owned())),
         ("source", Value::Table(source)),
@@ -132,13 +132,12 @@ fn job(example: &str, name: &str, root: &Path, input: &Path) -> anyhow::Result<J
         ("executors.count", Value::Integer(2)),
         ("executors.cpus", Value::Integer(1)),
     ];
-    Ok(Job::from_toml_str(&edit(&edit(example, &changes)?, &quick())?)?)
+    Ok(Job::from_toml_str(&edit(&edit(example, &changes)?, &batch_settings())?)?)
 }
 
-/// Calls `each` with every record of the files in `folder`.
-fn read(folder: &Path, mut each: impl FnMut(&ByteRecord) -> anyhow::Result<()>) -> anyhow::Result<u64> {
-    let mut files =
-        fs::read_dir(folder)?.map(|file| Ok(file?.path())).collect::<std::io::Result<Vec<_>>>()?;
+/// Calls `each` with every record of the files in `dir`.
+fn read(dir: &Path, mut each: impl FnMut(&ByteRecord) -> anyhow::Result<()>) -> anyhow::Result<u64> {
+    let mut files = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<std::io::Result<Vec<_>>>()?;
     files.sort();
     let (mut record, mut records) = (ByteRecord::new(), 0);
     for file in files {

@@ -11,7 +11,7 @@ const FRAME: (f64, f64) = (220.0, 70.0);
 /// Renders the series as SVG. Each has one sample per `step` tasks. Names must not contain markup.
 pub(super) fn svg(curves: &BTreeMap<&'static str, Vec<f64>>, step: usize) -> String {
     let (width, height) = (COLUMNS * PANEL.0, curves.len().div_ceil(COLUMNS) * PANEL.1);
-    let panels = curves.iter().enumerate().map(|(place, (what, samples))| panel(place, what, samples, step));
+    let panels = curves.iter().enumerate().map(|(index, (what, samples))| panel(index, what, samples, step));
     let panels: String = panels.collect();
     format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="11">
@@ -21,15 +21,15 @@ pub(super) fn svg(curves: &BTreeMap<&'static str, Vec<f64>>, step: usize) -> Str
     )
 }
 
-fn panel(place: usize, what: &str, samples: &[f64], step: usize) -> String {
-    let (left, top) = (place % COLUMNS * PANEL.0 + 55, place / COLUMNS * PANEL.1 + 28);
+fn panel(index: usize, what: &str, samples: &[f64], step: usize) -> String {
+    let (left, top) = (index % COLUMNS * PANEL.0 + 55, index / COLUMNS * PANEL.1 + 28);
     let (width, height) = FRAME;
-    let most = samples.iter().copied().fold(1.0, f64::max).ceil();
+    let max = samples.iter().copied().fold(1.0, f64::max).ceil();
     let point = |(index, value): (usize, &f64)| {
         format!(
             "{:.1},{:.1}",
             width * (index + 1) as f64 / samples.len() as f64,
-            height * (1.0 - value / most)
+            height * (1.0 - value / max)
         )
     };
     let points = samples.iter().enumerate().map(point).collect::<Vec<_>>().join(" ");
@@ -38,7 +38,7 @@ fn panel(place: usize, what: &str, samples: &[f64], step: usize) -> String {
         r#"<g transform="translate({left},{top})">
 <text y="-9">{what}</text>
 <path d="M0,0V{height}H{width}" fill="none" stroke="silver"/>
-<g text-anchor="end" fill="dimgray"><text x="-5" y="4">{most}</text><text x="-5" y="{height}">0</text><text x="{width}" y="{below}">{tasks} tasks</text></g>
+<g text-anchor="end" fill="dimgray"><text x="-5" y="4">{max}</text><text x="-5" y="{height}">0</text><text x="{width}" y="{below}">{tasks} tasks</text></g>
 <polyline points="{points}" fill="none" stroke="steelblue" stroke-width="2"/>
 </g>
 "#
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn the_y_axis_starts_at_zero_even_for_an_all_zero_series() {
-        let drawn = svg(&BTreeMap::from([("memory", vec![20.0, 40.0]), ("zombies", vec![0.0, 0.0])]), 500);
+        let chart = svg(&BTreeMap::from([("memory", vec![20.0, 40.0]), ("zombies", vec![0.0, 0.0])]), 500);
         for part in ["\"110.0,35.0 220.0,0.0\"", "\"110.0,70.0 220.0,70.0\"", ">40<", ">1000 tasks<"] {
-            assert!(drawn.contains(part), "{part}: {drawn}");
+            assert!(chart.contains(part), "{part}: {chart}");
         }
     }
 }

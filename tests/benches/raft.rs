@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE};
+use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 const COMMAND_BYTES: usize = 256;
 /// Number of concurrent proposals in the throughput measurement.
@@ -52,11 +52,11 @@ impl StateMachine for Counter {
 
 /// Results that the leader process reports.
 #[derive(Serialize, Deserialize)]
-struct Measured {
+struct Measurements {
     /// Latency of each command with one client, in milliseconds.
     single_ms: Vec<f64>,
     /// Commands per second with many clients, one sample per second of the run.
-    grouped: Vec<f64>,
+    rates: Vec<f64>,
 }
 
 /// Entry point of one Raft node process: `bench raft-node <id> <dir> <peer ports>`.
@@ -102,18 +102,18 @@ async fn serve(arguments: &[String]) -> anyhow::Result<()> {
     let line =
         tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.context("no duration")??;
     let seconds: u64 = line.trim().parse().context("read the duration")?;
-    let measured = Measured {
-        single_ms: single(&store, &lead, Duration::from_secs(seconds)).await?,
-        grouped: grouped(&store, &lead, seconds).await?,
+    let measured = Measurements {
+        single_ms: measure_latency(&store, &lead, Duration::from_secs(seconds)).await?,
+        rates: measure_throughput(&store, &lead, seconds).await?,
     };
     println!("{}", serde_json::to_string(&measured)?);
     Ok(())
 }
 
-async fn single(store: &RaftStore, lead: &Lead, length: Duration) -> anyhow::Result<Vec<f64>> {
-    let began = Instant::now();
+async fn measure_latency(store: &RaftStore, lead: &Lead, duration: Duration) -> anyhow::Result<Vec<f64>> {
+    let start = Instant::now();
     let mut samples = Vec::new();
-    while began.elapsed() < length {
+    while start.elapsed() < duration {
         let at = Instant::now();
         store.propose(lead, Bytes::from(vec![7; COMMAND_BYTES])).await?;
         samples.push(at.elapsed().as_secs_f64() * 1_000.0);
@@ -121,16 +121,16 @@ async fn single(store: &RaftStore, lead: &Lead, length: Duration) -> anyhow::Res
     Ok(samples)
 }
 
-async fn grouped(store: &RaftStore, lead: &Lead, seconds: u64) -> anyhow::Result<Vec<f64>> {
+async fn measure_throughput(store: &RaftStore, lead: &Lead, seconds: u64) -> anyhow::Result<Vec<f64>> {
     let mut rates = Vec::new();
     for _slice in 0..seconds.max(1) {
-        let began = Instant::now();
+        let start = Instant::now();
         let mut clients: JoinSet<anyhow::Result<u64>> = JoinSet::new();
         for _client in 0..IN_FLIGHT {
             let (store, lead) = (store.clone(), lead.clone());
             clients.spawn(async move {
                 let mut done = 0;
-                while began.elapsed() < Duration::from_secs(1) {
+                while start.elapsed() < Duration::from_secs(1) {
                     store.propose(&lead, Bytes::from(vec![7; COMMAND_BYTES])).await?;
                     done += 1;
                 }
@@ -141,14 +141,14 @@ async fn grouped(store: &RaftStore, lead: &Lead, seconds: u64) -> anyhow::Result
         while let Some(client) = clients.join_next().await {
             done += client??;
         }
-        rates.push(done as f64 / began.elapsed().as_secs_f64());
+        rates.push(done as f64 / start.elapsed().as_secs_f64());
     }
     Ok(rates)
 }
 
 pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let ports = [(); 3].map(|()| tepui_testkit::reserve_port().to_string()).join(",");
     let mut children = Vec::new();
     for id in 1..=3 {
@@ -156,7 +156,7 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
             .args([
                 "raft-node",
                 &id.to_string(),
-                &folder.path().join(id.to_string()).display().to_string(),
+                &dir.path().join(id.to_string()).display().to_string(),
                 &ports,
             ])
             .stdin(Stdio::piped())
@@ -173,21 +173,21 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
             Ok::<_, anyhow::Error>((child, lines, line))
         });
     }
-    let first = tokio::time::timeout(PATIENCE, waiting.join_next()).await.context("no leader")?;
+    let first = tokio::time::timeout(WAIT_TIMEOUT, waiting.join_next()).await.context("no leader")?;
     let (mut leader, mut lines, line) = first.context("no process")???;
     anyhow::ensure!(line.as_deref() == Some("leading"), "a node exited early: {line:?}");
     let seconds = if settings.short { 1 } else { 5 };
     let stdin = leader.stdin.as_mut().context("open the leader's stdin")?;
     stdin.write_all(format!("{seconds}\n").as_bytes()).await?;
-    let line = tokio::time::timeout(PATIENCE, lines.next_line()).await.context("no result")??;
-    let measured: Measured = serde_json::from_str(&line.context("the leader exited early")?)?;
+    let line = tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await.context("no result")??;
+    let measured: Measurements = serde_json::from_str(&line.context("the leader exited early")?)?;
     Ok(vec![
         Figure::of(
             "P13",
             "raft-store, 256 B, three processes, fsync, 512 proposals in flight",
             "/s",
             ">= 50000",
-            measured.grouped,
+            measured.rates,
         ),
         Figure::of(
             "P13",

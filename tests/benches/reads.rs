@@ -15,7 +15,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
 use tokio::task::JoinSet;
 
-use super::registry_cluster::{Cluster, Size, found};
+use super::registry_cluster::{ClusterSize, SyntheticCluster, bootstrap_master};
 use super::{Figure, Settings};
 use crate::harness::MachineLock;
 
@@ -53,28 +53,28 @@ const READS: [Read; 4] = [
 ];
 
 /// Time to the first and to the last byte of one read, in milliseconds, and its size in bytes.
-struct Took {
+struct ReadTiming {
     first: f64,
-    whole: f64,
+    total: f64,
     bytes: usize,
 }
 
 struct Bench {
     cluster: LocalCluster,
     http: reqwest::Client,
-    size: Size,
-    _folder: tempfile::TempDir,
+    size: ClusterSize,
+    _dir: tempfile::TempDir,
 }
 
 impl Bench {
     async fn start(settings: &Settings) -> anyhow::Result<Bench> {
         let (agents, frameworks) = if settings.short { (200, 10) } else { (20_000, 250) };
-        let size = Size { agents, tasks_each: 10, frameworks, returning: 0 };
+        let size = ClusterSize { agents, tasks_per_agent: 10, frameworks, reregistering: 0 };
         let registry = tokio::task::spawn_blocking(move || with_history(size)).await?;
-        let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-        let cluster = found(settings, folder.path(), registry).await?;
+        let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+        let cluster = bootstrap_master(settings, dir.path(), registry).await?;
         let http = reqwest::Client::builder().no_proxy().build()?;
-        Ok(Bench { cluster, http, size, _folder: folder })
+        Ok(Bench { cluster, http, size, _dir: dir })
     }
 
     fn url(&self, path: &str) -> anyhow::Result<String> {
@@ -82,7 +82,7 @@ impl Bench {
         Ok(format!("http://{master}{path}"))
     }
 
-    async fn read(&self, read: &Read) -> anyhow::Result<Took> {
+    async fn read(&self, read: &Read) -> anyhow::Result<ReadTiming> {
         let url = self.url(read.path)?;
         let mut request = match read.call {
             Some(call) => self.http.post(url).header("content-type", "application/json").body(call),
@@ -92,56 +92,56 @@ impl Bench {
         if read.gzip {
             request = request.header("accept-encoding", "gzip");
         }
-        let began = Instant::now();
-        let mut answer = request.send().await?;
-        anyhow::ensure!(answer.status() == 200, "{} returned {}", read.what, answer.status());
-        let mut took = Took { first: 0.0, whole: 0.0, bytes: 0 };
-        while let Some(piece) = answer.chunk().await? {
-            if took.bytes == 0 {
-                took.first = began.elapsed().as_secs_f64() * 1e3;
+        let start = Instant::now();
+        let mut response = request.send().await?;
+        anyhow::ensure!(response.status() == 200, "{} returned {}", read.what, response.status());
+        let mut timing = ReadTiming { first: 0.0, total: 0.0, bytes: 0 };
+        while let Some(chunk) = response.chunk().await? {
+            if timing.bytes == 0 {
+                timing.first = start.elapsed().as_secs_f64() * 1e3;
             }
-            took.bytes += piece.len();
+            timing.bytes += chunk.len();
         }
-        took.whole = began.elapsed().as_secs_f64() * 1e3;
-        Ok(took)
+        timing.total = start.elapsed().as_secs_f64() * 1e3;
+        Ok(timing)
     }
 
     /// Measures the latency of two cheap requests, in milliseconds: `/health`, and a weight update that passes through
     /// the event loop and the Raft log.
     async fn probe(&self, samples: usize) -> anyhow::Result<(Vec<f64>, Vec<f64>)> {
         let (health, weights) = (self.url("/health")?, self.url("/weights")?);
-        let (mut alive, mut changed) = (Vec::new(), Vec::new());
+        let (mut health_ms, mut write_ms) = (Vec::new(), Vec::new());
         for sample in 0..samples {
-            let began = Instant::now();
+            let start = Instant::now();
             self.http.get(&health).send().await?.error_for_status()?;
-            alive.push(began.elapsed().as_secs_f64() * 1e3);
+            health_ms.push(start.elapsed().as_secs_f64() * 1e3);
             let body = format!(r#"[{{"role":"role-1","weight":{}}}]"#, 1 + sample % 5);
-            let began = Instant::now();
+            let start = Instant::now();
             self.http.put(&weights).body(body).send().await?.error_for_status()?;
-            changed.push(began.elapsed().as_secs_f64() * 1e3);
+            write_ms.push(start.elapsed().as_secs_f64() * 1e3);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        Ok((alive, changed))
+        Ok((health_ms, write_ms))
     }
 }
 
 /// Builds a registry with as many completed tasks as running ones.
-fn with_history(size: Size) -> Registry {
-    let mut cluster = Cluster::new(size);
+fn with_history(size: ClusterSize) -> Registry {
+    let mut cluster = SyntheticCluster::new(size);
     cluster.build();
     let mut registry = cluster.into_registry();
     let tasks: Vec<Arc<TaskRow>> = registry.tasks.values().cloned().collect();
     for record in tasks {
         let framework = record.key().framework;
-        let mut ended = record.decode();
-        if let Some(task) = &mut ended.task {
+        let mut completed = record.decode();
+        if let Some(task) = &mut completed.task {
             task.state = Some(TaskState::TaskFinished as i32);
             task.task_id = task.task_id.as_ref().map(|id| tepui_proto::v1::TaskId {
                 value: id.value.as_ref().map(|id| format!("{id}.ended")),
             });
         }
         let mut history = registry.history.get(&framework).cloned().unwrap_or_default();
-        history.push_back(Arc::new(ended.into()));
+        history.push_back(Arc::new(completed.into()));
         registry.history.insert(framework, history);
     }
     registry
@@ -150,25 +150,25 @@ fn with_history(size: Size) -> Registry {
 pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let bench = Arc::new(Bench::start(settings).await?);
-    let tasks = bench.size.agents * bench.size.tasks_each;
+    let tasks = bench.size.agents * bench.size.tasks_per_agent;
     let name = format!("{} agents, {tasks} running and {tasks} ended tasks", bench.size.agents);
     let mut figures = Vec::new();
     for read in &READS {
         let (mut first, mut whole, mut bytes) = (Vec::new(), Vec::new(), 0);
         for _ in 0..if settings.short { 2 } else { 10 } {
-            let took = bench.read(read).await?;
-            first.push(took.first);
-            whole.push(took.whole);
-            bytes = took.bytes;
+            let timing = bench.read(read).await?;
+            first.push(timing.first);
+            whole.push(timing.total);
+            bytes = timing.bytes;
         }
         let what = format!("{}, {name}: all of {} MB", read.what, bytes / 1_000_000);
         figures.push(Figure::of("P11", &what, "ms", read.target, whole));
         figures.push(Figure::of("P11", &format!("{}: first byte", read.what), "ms", "<= 20", first));
     }
     let samples = if settings.short { 20 } else { 1000 };
-    let (alive, changed) = bench.probe(samples).await?;
-    figures.push(Figure::of("P11", "/health, no other clients (compare p99)", "ms", "", alive));
-    figures.push(Figure::of("P11", "a weight is changed, no other clients", "ms", "", changed));
+    let (health_ms, write_ms) = bench.probe(samples).await?;
+    figures.push(Figure::of("P11", "/health, no other clients (compare p99)", "ms", "", health_ms));
+    figures.push(Figure::of("P11", "a weight is changed, no other clients", "ms", "", write_ms));
 
     let (stop, whole) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let mut pollers = JoinSet::new();
@@ -182,16 +182,16 @@ pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
             anyhow::Ok(())
         });
     }
-    let began = Instant::now();
-    let (alive, changed) = bench.probe(samples).await?;
-    let seconds = began.elapsed().as_secs_f64();
+    let start = Instant::now();
+    let (health_ms, write_ms) = bench.probe(samples).await?;
+    let seconds = start.elapsed().as_secs_f64();
     stop.store(true, Ordering::Relaxed);
     let read = whole.load(Ordering::Relaxed) as f64 / seconds;
     while let Some(poller) = pollers.join_next().await {
         poller??;
     }
     let beside = format!("beside {POLLERS} readers of the whole state ({read:.1} states/s)");
-    figures.push(Figure::of("P11", &format!("/health {beside} (compare p99)"), "ms", "p99 <= 5", alive));
-    figures.push(Figure::of("P11", &format!("a weight is changed {beside}"), "ms", "", changed));
+    figures.push(Figure::of("P11", &format!("/health {beside} (compare p99)"), "ms", "p99 <= 5", health_ms));
+    figures.push(Figure::of("P11", &format!("a weight is changed {beside}"), "ms", "", write_ms));
     Ok(figures)
 }

@@ -9,15 +9,15 @@ use super::{Figure, Settings};
 use crate::harness::{MachineLock, SteadyStream, Victim};
 
 /// For a pause at least this long, the benchmark prints what the processes logged during it.
-const STRANGE: Duration = Duration::from_secs(3);
+const LONG_PAUSE: Duration = Duration::from_secs(3);
 
 pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
     options.agents = 2;
     options.master_args = settings.master_args();
-    let mut stream = Box::pin(SteadyStream::start(options, folder.path(), None)).await?;
+    let mut stream = Box::pin(SteadyStream::start(options, dir.path(), None)).await?;
     let mut relaunched = Vec::new();
     let mut figures = Vec::new();
     for (victim, what, target) in [
@@ -29,22 +29,22 @@ pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
             "<= 1000",
         ),
     ] {
-        let usual = if victim == Victim::Leader { SteadyStream::INTERVAL } else { Duration::ZERO };
+        let usual = if victim == Victim::Leader { SteadyStream::BATCH_INTERVAL } else { Duration::ZERO };
         let mut samples = Vec::new();
         for _round in 0..if settings.short { 1 } else { 20 } {
-            Box::pin(stream.settle()).await?;
-            let struck = Box::pin(stream.strike(victim)).await?.context("the stream has ended")?;
-            if struck.pause >= STRANGE {
-                eprintln!("{what}: {:?}\n{}", struck.pause, struck.said.join("\n"));
+            Box::pin(stream.wait_until_healthy()).await?;
+            let impact = Box::pin(stream.kill_and_recover(victim)).await?.context("the stream has ended")?;
+            if impact.pause >= LONG_PAUSE {
+                eprintln!("{what}: {:?}\n{}", impact.pause, impact.log_lines.join("\n"));
             }
-            samples.push(struck.pause.saturating_sub(usual).as_secs_f64() * 1_000.0);
+            samples.push(impact.pause.saturating_sub(usual).as_secs_f64() * 1_000.0);
             if victim == Victim::Driver {
-                relaunched.push(stream.relaunched_after().await?.as_secs_f64() * 1_000.0);
+                relaunched.push(stream.relaunch_delay().await?.as_secs_f64() * 1_000.0);
             }
         }
         figures.push(Figure::of("P15", what, "ms", target, samples));
     }
-    stream.ended().iter().for_each(|server| eprintln!("{server}"));
+    stream.unexpected_exits().iter().for_each(|server| eprintln!("{server}"));
     let what = "the driver killed: until the masters launched the next one, of which 200 ms are meant";
     figures.push(Figure::of("P15", what, "ms", "", relaunched));
     Ok(figures)

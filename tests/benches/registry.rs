@@ -7,18 +7,18 @@ use std::time::Instant;
 
 use tepui_scheduler_core::registry::Registry;
 
-use super::registry_cluster::{Cluster, Size};
-use super::registry_lead::Lead;
+use super::registry_cluster::{ClusterSize, SyntheticCluster};
+use super::registry_lead::TakeoverBench;
 use super::{Figure, Settings};
 
 const CLONES: usize = 100_000;
 
 /// Runs all measurements in sequence, because each needs the state that the previous one built.
 pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
-    let size = if settings.short { Size::short() } else { Size::full() };
+    let size = if settings.short { ClusterSize::short() } else { ClusterSize::full() };
     let mut figures = Vec::new();
     let before_mb = resident_mb();
-    let mut cluster = Cluster::new(size);
+    let mut cluster = SyntheticCluster::new(size);
     let mut add = |what: String, unit, target, samples| {
         figures.push(Figure::of("registry", &what, unit, target, samples));
     };
@@ -31,67 +31,67 @@ pub(super) fn registry(settings: &Settings) -> Vec<Figure> {
         add(format!("apply {what} at full size"), "µs", "", samples);
     }
     let registry = cluster.registry().clone();
-    add("clone".to_owned(), "ns", "", vec![clones(&registry)]);
-    add("read one task by its id".to_owned(), "µs", "", lookups(&registry));
-    add("read all tasks".to_owned(), "ms", "", (0..3).map(|_| scan(&registry)).collect());
-    for (what, unit, target, samples) in Lead::new(cluster, size).run() {
+    add("clone".to_owned(), "ns", "", vec![time_clones(&registry)]);
+    add("read one task by its id".to_owned(), "µs", "", time_lookups(&registry));
+    add("read all tasks".to_owned(), "ms", "", (0..3).map(|_| time_scan(&registry)).collect());
+    for (what, unit, target, samples) in TakeoverBench::new(cluster, size).run() {
         add(what, unit, target, samples);
     }
     // Runs last, because the memory that it frees keeps the allocator busy for a long time.
-    for (what, unit, value) in snapshots(&registry) {
+    for (what, unit, value) in time_snapshots(&registry) {
         add(what.to_owned(), unit, "", vec![value]);
     }
     figures
 }
 
-fn clones(registry: &Registry) -> f64 {
-    let began = Instant::now();
+fn time_clones(registry: &Registry) -> f64 {
+    let start = Instant::now();
     for _ in 0..CLONES {
         std::hint::black_box(registry.clone());
     }
-    began.elapsed().as_secs_f64() * 1e9 / CLONES as f64
+    start.elapsed().as_secs_f64() * 1e9 / CLONES as f64
 }
 
 /// Times lookups of tasks that are far apart, so that none is cached because of a neighbor.
-fn lookups(registry: &Registry) -> Vec<f64> {
+fn time_lookups(registry: &Registry) -> Vec<f64> {
     let keys: Vec<_> = registry.tasks.keys().step_by(499).collect();
     let timed = keys.into_iter().map(|key| {
-        let began = Instant::now();
+        let start = Instant::now();
         std::hint::black_box(registry.tasks.get(key).map(|row| row.decode()));
-        began.elapsed().as_secs_f64() * 1e6
+        start.elapsed().as_secs_f64() * 1e6
     });
     timed.collect()
 }
 
-fn scan(registry: &Registry) -> f64 {
-    let began = Instant::now();
+fn time_scan(registry: &Registry) -> f64 {
+    let start = Instant::now();
     for row in registry.tasks.values() {
         std::hint::black_box(row.decode());
     }
-    began.elapsed().as_secs_f64() * 1e3
+    start.elapsed().as_secs_f64() * 1e3
 }
 
-fn snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)> {
+fn time_snapshots(registry: &Registry) -> Vec<(&'static str, &'static str, f64)> {
     let mut bytes = Vec::new();
-    let began = Instant::now();
+    let start = Instant::now();
     // Writing into a vector cannot fail.
     let _ = registry.write_snapshot(&mut bytes);
-    let written = began.elapsed().as_secs_f64() * 1e3;
-    let began = Instant::now();
+    let write_ms = start.elapsed().as_secs_f64() * 1e3;
+    let start = Instant::now();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     let _ = std::io::Write::write_all(&mut gzip, &bytes);
-    let small = gzip.finish().map_or(0, |small| small.len());
-    let pressed = began.elapsed().as_secs_f64() * 1e3;
-    let began = Instant::now();
+    let compressed = gzip.finish().map_or(0, |compressed| compressed.len());
+    let gzip_ms = start.elapsed().as_secs_f64() * 1e3;
+    let start = Instant::now();
     let read = Registry::read_snapshot(&mut bytes.as_slice());
-    let took = began.elapsed().as_secs_f64() * 1e3;
+    let read_ms = start.elapsed().as_secs_f64() * 1e3;
     assert!(read.is_ok_and(|read| read == *registry), "the registry must survive a snapshot round trip");
     vec![
         ("snapshot", "MB", bytes.len() as f64 / 1e6),
-        ("write a snapshot to memory", "ms", written),
-        ("the same with gzip (not done)", "MB", small as f64 / 1e6),
-        ("gzip of a snapshot (not done)", "ms", pressed),
-        ("read a snapshot from memory", "ms", took),
+        ("write a snapshot to memory", "ms", write_ms),
+        ("the same with gzip (not done)", "MB", compressed as f64 / 1e6),
+        ("gzip of a snapshot (not done)", "ms", gzip_ms),
+        ("read a snapshot from memory", "ms", read_ms),
     ]
 }
 

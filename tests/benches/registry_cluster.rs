@@ -18,44 +18,44 @@ use tepui_scheduler_core::status::task_view;
 use tepui_scheduler_testing as testing;
 
 use super::Settings;
-use crate::harness::PATIENCE;
+use crate::harness::WAIT_TIMEOUT;
 
 /// Observations per batch.
-const BATCH: usize = 1_000;
+const BATCH_SIZE: usize = 1_000;
 
 /// Size of the synthetic cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Size {
+pub(super) struct ClusterSize {
     pub(super) agents: usize,
-    pub(super) tasks_each: usize,
+    pub(super) tasks_per_agent: usize,
     pub(super) frameworks: usize,
     /// Number of agents that re-register after a leader change.
-    pub(super) returning: usize,
+    pub(super) reregistering: usize,
 }
 
-impl Size {
-    pub(super) fn full() -> Size {
-        Size { agents: 50_000, tasks_each: 10, frameworks: 300, returning: 10_000 }
+impl ClusterSize {
+    pub(super) fn full() -> ClusterSize {
+        ClusterSize { agents: 50_000, tasks_per_agent: 10, frameworks: 300, reregistering: 10_000 }
     }
 
-    pub(super) fn short() -> Size {
-        Size { agents: 500, tasks_each: 10, frameworks: 30, returning: 100 }
+    pub(super) fn short() -> ClusterSize {
+        ClusterSize { agents: 500, tasks_per_agent: 10, frameworks: 30, reregistering: 100 }
     }
 
     pub(super) fn name(self) -> String {
-        let tasks = self.agents * self.tasks_each;
+        let tasks = self.agents * self.tasks_per_agent;
         format!("{} agents, {tasks} tasks, {} frameworks", self.agents, self.frameworks)
     }
 }
 
 /// Apply times in microseconds, by kind of operation.
-pub(super) type Times = Vec<(&'static str, Vec<f64>)>;
+pub(super) type ApplyTimes = Vec<(&'static str, Vec<f64>)>;
 
-pub(super) struct Cluster {
-    size: Size,
+pub(super) struct SyntheticCluster {
+    size: ClusterSize,
     registry: Registry,
     /// The clone that readers see. While it is alive, every change causes a copy-on-write.
-    shown: Registry,
+    published: Registry,
     now_ms: u64,
 }
 
@@ -76,10 +76,10 @@ pub(super) fn agent_info(number: usize) -> v1::AgentInfo {
     info
 }
 
-/// Returns an agent's task with index `place`, and the framework that owns it.
-pub(super) fn task(size: Size, agent: usize, place: usize) -> (FrameworkId, v1::TaskInfo) {
-    let framework = (agent * 7 + place * 13) % size.frameworks;
-    let mut info = testing::task(&format!("service-{framework}.instance-{agent}-{place}"), "cpus:1;mem:2048");
+/// Returns an agent's task with index `index`, and the framework that owns it.
+pub(super) fn task(size: ClusterSize, agent: usize, index: usize) -> (FrameworkId, v1::TaskInfo) {
+    let framework = (agent * 7 + index * 13) % size.frameworks;
+    let mut info = testing::task(&format!("service-{framework}.instance-{agent}-{index}"), "cpus:1;mem:2048");
     info.agent_id = Some(agent_id(agent).to_proto());
     for resource in &mut info.resources {
         let role = Some(format!("role-{}", framework % 20));
@@ -100,9 +100,9 @@ pub(super) fn status(info: &v1::TaskInfo, state: TaskState) -> v1::TaskStatus {
     }
 }
 
-impl Cluster {
-    pub(super) fn new(size: Size) -> Cluster {
-        Cluster { size, registry: Registry::default(), shown: Registry::default(), now_ms: 0 }
+impl SyntheticCluster {
+    pub(super) fn new(size: ClusterSize) -> SyntheticCluster {
+        SyntheticCluster { size, registry: Registry::default(), published: Registry::default(), now_ms: 0 }
     }
 
     pub(super) fn registry(&self) -> &Registry {
@@ -125,16 +125,16 @@ impl Cluster {
             operation: Some(operation),
         };
         let bytes = encode_envelope(&envelope);
-        let began = Instant::now();
+        let start = Instant::now();
         if let Ok(envelope) = decode_envelope(bytes) {
             std::hint::black_box(self.registry.apply(&envelope));
         }
-        self.shown = self.registry.clone();
-        began.elapsed().as_secs_f64() * 1e6
+        self.published = self.registry.clone();
+        start.elapsed().as_secs_f64() * 1e6
     }
 
-    fn launch(&mut self, agent: usize, place: usize) -> f64 {
-        let (framework, info) = task(self.size, agent, place);
+    fn launch(&mut self, agent: usize, index: usize) -> f64 {
+        let (framework, info) = task(self.size, agent, index);
         let item = LaunchItem {
             task: Some(task_view(&info, &framework.to_proto())),
             info: Some(info),
@@ -155,7 +155,7 @@ impl Cluster {
     }
 
     /// Populates the registry and returns the cost of each kind of operation.
-    pub(super) fn build(&mut self) -> Times {
+    pub(super) fn build(&mut self) -> ApplyTimes {
         let size = self.size;
         self.commit(Operation::TakeLead(TakeLead { node_id: 1, ..Default::default() }));
         let agents = (0..size.agents).map(|number| {
@@ -177,17 +177,17 @@ impl Cluster {
         });
         let frameworks: Vec<f64> = frameworks.collect();
         let mut launches = Vec::new();
-        for place in 0..size.tasks_each {
-            launches.extend((0..size.agents).map(|agent| self.launch(agent, place)));
+        for index in 0..size.tasks_per_agent {
+            launches.extend((0..size.agents).map(|agent| self.launch(agent, index)));
         }
-        assert_eq!(self.registry.tasks.len(), size.agents * size.tasks_each, "every task must fit");
+        assert_eq!(self.registry.tasks.len(), size.agents * size.tasks_per_agent, "every task must fit");
         let (mut events, mut statuses) = (Vec::new(), Vec::new());
         for state in [TaskState::TaskStarting, TaskState::TaskRunning] {
             for agent in 0..size.agents {
-                for place in 0..size.tasks_each {
-                    let (framework, info) = task(size, agent, place);
+                for index in 0..size.tasks_per_agent {
+                    let (framework, info) = task(size, agent, index);
                     events.push(observed(&framework, &info, state));
-                    if events.len() == BATCH {
+                    if events.len() == BATCH_SIZE {
                         statuses.extend(self.observe(&mut events));
                     }
                 }
@@ -198,7 +198,7 @@ impl Cluster {
             events.push(Observed {
                 observation: Some(Observation::Accepted(ObservedAccept {
                     agent_id: agent_id(agent).as_str().to_owned(),
-                    launch_seq: size.tasks_each as u64,
+                    launch_seq: size.tasks_per_agent as u64,
                 })),
             });
         }
@@ -212,10 +212,10 @@ impl Cluster {
     }
 
     /// Finishes some tasks and launches replacements.
-    pub(super) fn churn(&mut self) -> Times {
+    pub(super) fn churn(&mut self) -> ApplyTimes {
         let size = self.size;
         let (mut ends, mut launches) = (Vec::new(), Vec::new());
-        let agents: Vec<usize> = (0..size.returning).map(|number| number * 37 % size.agents).collect();
+        let agents: Vec<usize> = (0..size.reregistering).map(|number| number * 37 % size.agents).collect();
         let mut events = Vec::new();
         for agent in agents.iter().copied() {
             let (framework, info) = task(size, agent, 0);
@@ -227,7 +227,7 @@ impl Cluster {
                     uuid: testing::uuid(TaskState::TaskFinished as u8),
                 })),
             });
-            if events.len() >= BATCH {
+            if events.len() >= BATCH_SIZE {
                 ends.extend(self.observe(&mut events));
             }
         }
@@ -236,10 +236,10 @@ impl Cluster {
             launches.push(self.launch(agent, 0));
         }
         let mut running = Vec::new();
-        for agent in (0..size.returning).map(|number| number * 37 % size.agents) {
+        for agent in (0..size.reregistering).map(|number| number * 37 % size.agents) {
             let (framework, info) = task(size, agent, 0);
             events.push(observed(&framework, &info, TaskState::TaskRunning));
-            if events.len() >= BATCH {
+            if events.len() >= BATCH_SIZE {
                 running.extend(self.observe(&mut events));
             }
         }
@@ -264,12 +264,12 @@ fn observed(framework: &FrameworkId, info: &v1::TaskInfo, state: TaskState) -> O
 
 /// Bootstraps one real master from this registry and waits until it is the leader. Its agents and frameworks never
 /// connect; long failover grace periods keep them in the registry.
-pub(super) async fn found(
+pub(super) async fn bootstrap_master(
     settings: &Settings,
-    folder: &Path,
+    root: &Path,
     registry: Registry,
 ) -> anyhow::Result<LocalCluster> {
-    let mut options = Options::new(&settings.executable, folder.join("cluster"));
+    let mut options = Options::new(&settings.executable, root.join("cluster"));
     (options.masters, options.agents) = (1, 0);
     options.master_args = settings.master_args();
     options
@@ -280,7 +280,7 @@ pub(super) async fn found(
     let api_addr = cluster.masters().first().cloned().context("the cluster has no master")?;
     let peer_addr =
         format!("127.0.0.1:{}", cluster.peer_ports().first().context("the master has no peer port")?);
-    let founding = NewCluster {
+    let new_cluster = NewCluster {
         cluster_id: uuid::Uuid::new_v4().to_string(),
         node_id: 1,
         me: Peer { peer_addr, api_addr },
@@ -288,8 +288,9 @@ pub(super) async fn found(
         term: 1,
     };
     let dir = cluster.master_dir(0).join("raft");
-    tepui_raft_store::bootstrap_from_state(&dir, founding, move |out| registry.write_snapshot(out)).await?;
+    tepui_raft_store::bootstrap_from_state(&dir, new_cluster, move |out| registry.write_snapshot(out))
+        .await?;
     cluster.start_master(0)?;
-    cluster.wait_for_leader(PATIENCE).await?;
+    cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     Ok(cluster)
 }

@@ -11,15 +11,17 @@ use tepui_proto::tepui::agent_link::{AgentTask, Call, call};
 use tepui_proto::v1::{self, TaskState, scheduler};
 use tepui_scheduler_core::{Config, Effect, Input, Master, MasterIdentity, Now, Registry};
 
-use super::registry_cluster::{Cluster, Size, agent_id, agent_info, framework_id, status, task};
+use super::registry_cluster::{
+    ClusterSize, SyntheticCluster, agent_id, agent_info, framework_id, status, task,
+};
 
 /// Number of registrations that the event loop accepts in one turn, before their entries are applied.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 type Line = (String, &'static str, &'static str, Vec<f64>);
 
-pub(super) struct Lead {
-    size: Size,
+pub(super) struct TakeoverBench {
+    size: ClusterSize,
     master: Master,
     registry: Registry,
     now: Now,
@@ -29,10 +31,10 @@ pub(super) struct Lead {
     turns: Vec<(f64, f64)>,
 }
 
-impl Lead {
-    pub(super) fn new(cluster: Cluster, size: Size) -> Lead {
+impl TakeoverBench {
+    pub(super) fn new(cluster: SyntheticCluster, size: ClusterSize) -> TakeoverBench {
         let registry = cluster.into_registry();
-        Lead {
+        TakeoverBench {
             size,
             master: Master::new(Config::default()),
             now: Now { cluster_ms: registry.cluster_ms, wall_ms: registry.wall_ms },
@@ -47,40 +49,40 @@ impl Lead {
     pub(super) fn run(mut self) -> Vec<Line> {
         let mut lines = Vec::new();
         let size = self.size.name();
-        self.phase(&mut lines, &format!("elected, until it serves, {size}"), |lead| {
+        self.phase(&mut lines, &format!("elected, until it serves, {size}"), |bench| {
             let identity = MasterIdentity { master_id: "m2".to_owned(), node_id: 2, ..Default::default() };
-            lead.feed([Input::Elected { registry: lead.registry.clone(), identity, seed: [7; 32] }]);
-            assert!(lead.master.is_serving(), "the master must be serving, as proposals commit immediately");
+            bench.feed([Input::Elected { registry: bench.registry.clone(), identity, seed: [7; 32] }]);
+            assert!(bench.master.is_serving(), "the master must be serving, as proposals commit immediately");
         });
-        self.phase(&mut lines, "a framework subscribes", |lead| lead.subscribe(0));
-        self.phase(&mut lines, "what is left to do behind the election", Self::rest);
-        let returning = self.size.returning;
-        let what = format!("{returning} agents come back with {} tasks each", self.size.tasks_each);
-        self.phase(&mut lines, &what, |lead| {
-            for first in (0..returning).step_by(BATCH) {
-                let (size, last) = (lead.size, (first + BATCH).min(returning));
-                lead.feed((first..last).map(|agent| register(size, agent)));
+        self.phase(&mut lines, "a framework subscribes", |bench| bench.subscribe(0));
+        self.phase(&mut lines, "what is left to do behind the election", Self::tick_until_idle);
+        let reregistering = self.size.reregistering;
+        let what = format!("{reregistering} agents come back with {} tasks each", self.size.tasks_per_agent);
+        self.phase(&mut lines, &what, |bench| {
+            for first in (0..reregistering).step_by(BATCH_SIZE) {
+                let (size, last) = (bench.size, (first + BATCH_SIZE).min(reregistering));
+                bench.feed((first..last).map(|agent| register(size, agent)));
             }
         });
-        self.phase(&mut lines, "until the first offers", |lead| {
-            while lead.offers == 0 {
-                lead.tick();
+        self.phase(&mut lines, "until the first offers", |bench| {
+            while bench.offers == 0 {
+                bench.tick();
             }
         });
-        self.phase(&mut lines, "until all that is free is offered", Self::rest);
+        self.phase(&mut lines, "until all that is free is offered", Self::tick_until_idle);
         lines
     }
 
     fn phase(&mut self, lines: &mut Vec<Line>, what: &str, work: impl FnOnce(&mut Self)) {
         self.turns.clear();
-        let began = Instant::now();
+        let start = Instant::now();
         work(self);
-        let took = began.elapsed().as_secs_f64() * 1e3;
+        let elapsed_ms = start.elapsed().as_secs_f64() * 1e3;
         let (longest, busiest) = self
             .turns
             .iter()
-            .fold((0.0, 0.0), |most: (f64, f64), turn| (most.0.max(turn.0), most.1.max(turn.1)));
-        lines.push((format!("{what}: in all"), "ms", "", vec![took]));
+            .fold((0.0, 0.0), |max: (f64, f64), turn| (max.0.max(turn.0), max.1.max(turn.1)));
+        lines.push((format!("{what}: in all"), "ms", "", vec![elapsed_ms]));
         let turns = self.turns.len();
         lines.push((format!("{what}: longest of {turns} turns"), "ms", "<= 10", vec![longest]));
         lines.push((format!("{what}: highest CPU time of {turns} turns"), "ms", "", vec![busiest]));
@@ -93,9 +95,9 @@ impl Lead {
             let mut outcomes = Vec::new();
             for input in inputs.drain(..) {
                 let mut effects = Vec::new();
-                let (began, before) = (Instant::now(), processor_ms());
+                let (start, before) = (Instant::now(), thread_cpu_ms());
                 self.master.handle(self.now, input, &mut effects);
-                self.turns.push((began.elapsed().as_secs_f64() * 1e3, processor_ms() - before));
+                self.turns.push((start.elapsed().as_secs_f64() * 1e3, thread_cpu_ms() - before));
                 for effect in effects {
                     match effect {
                         Effect::Propose { proposal, envelope } => {
@@ -122,7 +124,7 @@ impl Lead {
     }
 
     /// Ticks until the next wake-up is more than half a second away.
-    fn rest(&mut self) {
+    fn tick_until_idle(&mut self) {
         while self.wake_ms.is_some_and(|at_ms| at_ms <= self.now.cluster_ms + 500) {
             self.tick();
         }
@@ -144,19 +146,19 @@ impl Lead {
 }
 
 /// Returns the CPU time of this thread in milliseconds. Other processes do not inflate it.
-fn processor_ms() -> f64 {
+fn thread_cpu_ms() -> f64 {
     let used = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(std::time::Duration::from);
     used.unwrap_or_default().as_secs_f64() * 1e3
 }
 
-fn register(size: Size, agent: usize) -> Input {
-    let tasks = (0..size.tasks_each).map(|place| {
-        let (framework, info) = task(size, agent, place);
+fn register(size: ClusterSize, agent: usize) -> Input {
+    let tasks = (0..size.tasks_per_agent).map(|index| {
+        let (framework, info) = task(size, agent, index);
         let latest_status = Some(status(&info, TaskState::TaskRunning));
         AgentTask {
             framework_id: Some(framework.to_proto()),
             task: Some(info),
-            launch_seq: Some(place as u64 + 1),
+            launch_seq: Some(index as u64 + 1),
             state: Some(TaskState::TaskRunning as i32),
             unacknowledged: None,
             latest_status,
@@ -174,7 +176,7 @@ fn register(size: Size, agent: usize) -> Input {
         format: Some(1),
         r#type: Some(call::Type::Register as i32),
         agent_id: Some(agent_id(agent).to_proto()),
-        accepted_launch_seq: Some(size.tasks_each as u64 + 1),
+        accepted_launch_seq: Some(size.tasks_per_agent as u64 + 1),
         register: Some(register),
         ..Default::default()
     };

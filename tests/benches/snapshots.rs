@@ -12,43 +12,43 @@ use tepui::cluster::LocalCluster;
 use tepui_proto::tepui::operator::response::GetRaft;
 use tepui_sdk::operator::Client;
 
-use super::registry_cluster::{Cluster, Size, found};
+use super::registry_cluster::{ClusterSize, SyntheticCluster, bootstrap_master};
 use super::{Figure, Settings};
 use crate::harness::MachineLock;
 
 /// Generous, because four masters with this state share two cores.
-const PATIENCE: Duration = Duration::from_secs(1_200);
-const CALM: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1_200);
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Adds a master and returns the first master's Raft status once all members are voters.
 async fn join(cluster: &mut LocalCluster, operator: &Client) -> anyhow::Result<GetRaft> {
     let index = cluster.add_master()?;
     cluster.start_master(index)?;
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
         let status = operator.get_raft(&cluster.masters()[0]).await?;
         if status.members.iter().filter(|member| member.voter()).count() > index && !status.changing() {
             return Ok(status);
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "a master failed to join\n{}", cluster.log_tails());
-        tokio::time::sleep(LOOK_AGAIN).await;
+        anyhow::ensure!(start.elapsed() < JOIN_TIMEOUT, "a master failed to join\n{}", cluster.log_tails());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs `work` while a client updates a weight back to back. A rejected update aborts the measurement.
-async fn beside_writes<T>(
+async fn measure_write_gaps<T>(
     master: &str,
     what: &str,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<(Figure, T)> {
-    let (http, began) = (reqwest::Client::builder().no_proxy().build()?, Instant::now());
-    let answered = RefCell::new(vec![began]);
+    let (http, start) = (reqwest::Client::builder().no_proxy().build()?, Instant::now());
+    let acknowledged = RefCell::new(vec![start]);
     let write = async {
         for weight in (1..=5).cycle() {
             let body = format!(r#"[{{"role":"role-1","weight":{weight}}}]"#);
             http.put(format!("http://{master}/weights")).body(body).send().await?.error_for_status()?;
-            answered.borrow_mut().push(Instant::now());
+            acknowledged.borrow_mut().push(Instant::now());
         }
         anyhow::Ok(())
     };
@@ -56,45 +56,46 @@ async fn beside_writes<T>(
         done = work => done?,
         ended = write => anyhow::bail!("a write was rejected while {what}: {ended:?}"),
     };
-    let mut answered = answered.into_inner();
-    answered.push(Instant::now());
-    let gaps = answered.windows(2).map(|two| (two[1] - two[0]).as_secs_f64() * 1e3).collect();
-    let what = format!("between acknowledged changes while {what} ({:.1} s)", began.elapsed().as_secs_f64());
+    let mut acknowledged = acknowledged.into_inner();
+    acknowledged.push(Instant::now());
+    let gaps = acknowledged.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64() * 1e3).collect();
+    let what = format!("between acknowledged changes while {what} ({:.1} s)", start.elapsed().as_secs_f64());
     let figure = Figure::of("snapshots", &what, "ms", "longest within an election timeout", gaps);
     Ok((Figure { value: figure.max, ..figure }, done))
 }
 
 pub(super) async fn pauses(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let size = if settings.short { Size::short() } else { Size::full() };
+    let size = if settings.short { ClusterSize::short() } else { ClusterSize::full() };
     let registry = tokio::task::spawn_blocking(move || {
-        let mut cluster = Cluster::new(size);
+        let mut cluster = SyntheticCluster::new(size);
         cluster.build();
         cluster.into_registry()
     });
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
-    let mut cluster = found(settings, folder.path(), registry.await?).await?;
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let mut cluster = bootstrap_master(settings, dir.path(), registry.await?).await?;
     let operator = Client::new(cluster.masters())?;
     let leader = cluster.masters().first().cloned().context("the cluster has no master")?;
     join(&mut cluster, &operator).await?;
     let before = join(&mut cluster, &operator).await?;
     // Let the new masters finish preparing for leadership.
-    tokio::time::sleep(CALM).await;
-    let calm = async {
-        tokio::time::sleep(CALM).await;
+    tokio::time::sleep(IDLE_PERIOD).await;
+    let idle = async {
+        tokio::time::sleep(IDLE_PERIOD).await;
         Ok(())
     };
-    let (calm, ()) = beside_writes(&leader, "nothing else happens", calm).await?;
+    let (idle, ()) = measure_write_gaps(&leader, "nothing else happens", idle).await?;
     let take = async { Ok(operator.raft_snapshot(&leader).await?) };
-    let (taken, snapshot) = beside_writes(&leader, "the leader takes a snapshot", take).await?;
+    let (taken, snapshot) = measure_write_gaps(&leader, "the leader takes a snapshot", take).await?;
     let fourth = join(&mut cluster, &operator);
-    let (sent, after) = beside_writes(&leader, "a new master is sent one and installs it", fourth).await?;
-    let one = |what: &str, unit, target, value| Figure::of("snapshots", what, unit, target, vec![value]);
+    let (sent, after) =
+        measure_write_gaps(&leader, "a new master is sent one and installs it", fourth).await?;
+    let figure = |what: &str, unit, target, value| Figure::of("snapshots", what, unit, target, vec![value]);
     Ok(vec![
-        one(&format!("size of a snapshot, {}", size.name()), "MB", "", snapshot.bytes() as f64 / 1e6),
-        calm,
+        figure(&format!("size of a snapshot, {}", size.name()), "MB", "", snapshot.bytes() as f64 / 1e6),
+        idle,
         taken,
         sent,
-        one("elections meanwhile", "", "0", (after.term() - before.term()) as f64),
+        figure("elections meanwhile", "", "0", (after.term() - before.term()) as f64),
     ])
 }

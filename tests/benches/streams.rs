@@ -12,20 +12,20 @@ use tepui_streaming::Job;
 use tepui_streaming::register::{REGISTER_KEY, Register};
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, PATIENCE};
+use crate::harness::{MachineLock, WAIT_TIMEOUT};
 
 const KEYS: u64 = 1_000;
 const FILES: u64 = 8;
 
 /// Writes numbered records of about 40 bytes into files of equal size.
-fn write_input(folder: &Path, records: u64) -> anyhow::Result<()> {
-    std::fs::create_dir_all(folder)?;
+fn write_input(dir: &Path, records: u64) -> anyhow::Result<()> {
+    std::fs::create_dir_all(dir)?;
     for file in 0..FILES {
         let mut text = "seq,key,amount,time\n".to_owned();
         for seq in (file * records / FILES)..((file + 1) * records / FILES) {
             writeln!(text, "{seq},key-{},{},{}", seq * 7_919 % KEYS, seq % 1_000, 1_700_000_000_000 + seq)?;
         }
-        std::fs::write(folder.join(format!("{file}.csv")), text)?;
+        std::fs::write(dir.join(format!("{file}.csv")), text)?;
     }
     Ok(())
 }
@@ -42,16 +42,16 @@ fn job(name: &str, root: &Path, rest: &str) -> anyhow::Result<Job> {
     Ok(Job::from_toml_str(&text)?)
 }
 
-/// Starts three masters and two agents under `folder`. A job spreads its two executors over the two agents.
-pub(super) async fn cluster(settings: &Settings, folder: &Path) -> anyhow::Result<LocalCluster> {
-    let mut options = Options::new(&settings.executable, folder.join("cluster"));
+/// Starts three masters and two agents under `dir`. A job spreads its two executors over the two agents.
+pub(super) async fn start_cluster(settings: &Settings, dir: &Path) -> anyhow::Result<LocalCluster> {
+    let mut options = Options::new(&settings.executable, dir.join("cluster"));
     options.agents = 2;
     // Enough for the driver and both executors, plus those of the previous job, which may still be exiting.
     options.resources = "cpus:8;mem:8192;disk:4096;ports:[31000-32000]".to_owned();
     options.log = "warn".to_owned();
     options.master_args = settings.master_args();
     let cluster = LocalCluster::start(options)?;
-    cluster.wait_for_leader(PATIENCE).await?;
+    cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     Ok(cluster)
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn cluster(settings: &Settings, folder: &Path) -> anyhow::Resul
 pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f64, Vec<f64>)> {
     tepui::commands::submit::submit_job(&cluster.masters(), job).await?;
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;
-    let deadline = Instant::now() + PATIENCE * 5;
+    let deadline = Instant::now() + WAIT_TIMEOUT * 5;
     let register: Register = loop {
         anyhow::ensure!(
             Instant::now() < deadline,
@@ -68,8 +68,8 @@ pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f6
             cluster.log_tails()
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let Ok(found) = client.state_get(&job.name, REGISTER_KEY).await else { continue };
-        let register = serde_json::from_slice::<Register>(&found.value.unwrap_or_default());
+        let Ok(entry) = client.state_get(&job.name, REGISTER_KEY).await else { continue };
+        let register = serde_json::from_slice::<Register>(&entry.value.unwrap_or_default());
         if let Ok(register) = register
             && register.finished
         {
@@ -78,34 +78,34 @@ pub(super) async fn run(cluster: &LocalCluster, job: &Job) -> anyhow::Result<(f6
     };
     let batches: Vec<_> = register.stats.iter().filter(|batch| batch.records > 0).collect();
     let (first, last) = (batches.first().context("no batch")?, batches.last().context("no batch")?);
-    let began = first.at - i64::try_from(first.ms + first.commit_ms)?;
+    let start = first.at - i64::try_from(first.ms + first.commit_ms)?;
     let records: u64 = batches.iter().map(|batch| batch.records).sum();
-    let rate = records as f64 * 1000.0 / (last.at - began).max(1) as f64;
+    let rate = records as f64 * 1000.0 / (last.at - start).max(1) as f64;
     Ok((rate, batches.iter().map(|batch| batch.commit_ms as f64).collect()))
 }
 
 /// Single-threaded baseline of the filter job.
-fn filter_alone(folder: &Path) -> anyhow::Result<f64> {
-    let began = Instant::now();
-    let mut writer = csv::Writer::from_path(folder.join("passed-alone.csv"))?;
-    let records = read_input(folder, |record| {
+fn filter_baseline(dir: &Path) -> anyhow::Result<f64> {
+    let start = Instant::now();
+    let mut writer = csv::Writer::from_path(dir.join("passed-alone.csv"))?;
+    let records = read_input(dir, |record| {
         if number(record, 2)? >= 500 {
             writer.write_byte_record(record)?;
         }
         Ok(())
     })?;
     writer.flush()?;
-    Ok(records as f64 / began.elapsed().as_secs_f64())
+    Ok(records as f64 / start.elapsed().as_secs_f64())
 }
 
 /// Calls `take` with each input record and returns the number of records.
 fn read_input(
-    folder: &Path,
+    dir: &Path,
     mut take: impl FnMut(&csv::ByteRecord) -> anyhow::Result<()>,
 ) -> anyhow::Result<u64> {
     let (mut record, mut records) = (csv::ByteRecord::new(), 0);
     for file in 0..FILES {
-        let mut reader = csv::Reader::from_path(folder.join(format!("in/{file}.csv")))?;
+        let mut reader = csv::Reader::from_path(dir.join(format!("in/{file}.csv")))?;
         while reader.read_byte_record(&mut record)? {
             take(&record)?;
             records += 1;
@@ -119,10 +119,10 @@ fn number(record: &csv::ByteRecord, index: usize) -> anyhow::Result<i64> {
 }
 
 /// Single-threaded baseline of the windowed aggregation.
-fn alone(folder: &Path) -> anyhow::Result<f64> {
-    let began = Instant::now();
+fn window_baseline(dir: &Path) -> anyhow::Result<f64> {
+    let start = Instant::now();
     let mut counts: HashMap<(i64, Vec<u8>), (u64, u64)> = HashMap::new();
-    let records = read_input(folder, |record| {
+    let records = read_input(dir, |record| {
         let count = counts.entry((number(record, 3)? / 10_000, record[1].to_vec())).or_default();
         *count = (count.0 + 1, count.1 + u64::try_from(number(record, 2)?)?);
         Ok(())
@@ -131,37 +131,37 @@ fn alone(folder: &Path) -> anyhow::Result<f64> {
     for ((window, key), (count, sum)) in counts {
         writeln!(text, "{window},{},{count},{sum}", String::from_utf8_lossy(&key))?;
     }
-    std::fs::write(folder.join("alone.csv"), text)?;
-    Ok(records as f64 / began.elapsed().as_secs_f64())
+    std::fs::write(dir.join("alone.csv"), text)?;
+    Ok(records as f64 / start.elapsed().as_secs_f64())
 }
 
 pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let folder = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
     let records = if settings.short { 100_000 } else { 4_000_000 };
-    write_input(&folder.path().join("in"), records)?;
-    let cluster = cluster(settings, folder.path()).await?;
+    write_input(&dir.path().join("in"), records)?;
+    let cluster = start_cluster(settings, dir.path()).await?;
     let (mut passed, mut counted, mut commits, mut baseline) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut passed_alone = Vec::new();
+    let mut filter_rates = Vec::new();
     let filter = "operators = [{ filter = 'amount >= 500' }]";
     let count = "window = { size = '10s' }\naggregate = { keys = ['key'], values = [{ function = 'count', as = 'n' }, \
                  { function = 'sum', column = 'amount', as = 'sum' }] }";
     for run_number in 0..if settings.short { 1 } else { 3 } {
-        let (rate, ms) = run(&cluster, &job(&format!("pass-{run_number}"), folder.path(), filter)?).await?;
+        let (rate, ms) = run(&cluster, &job(&format!("pass-{run_number}"), dir.path(), filter)?).await?;
         passed.push(rate);
         commits.extend(ms);
-        let (rate, ms) = run(&cluster, &job(&format!("count-{run_number}"), folder.path(), count)?).await?;
+        let (rate, ms) = run(&cluster, &job(&format!("count-{run_number}"), dir.path(), count)?).await?;
         counted.push(rate);
         commits.extend(ms);
-        let place = folder.path().to_owned();
-        baseline.push(tokio::task::spawn_blocking(move || alone(&place)).await??);
-        let place = folder.path().to_owned();
-        passed_alone.push(tokio::task::spawn_blocking(move || filter_alone(&place)).await??);
+        let root = dir.path().to_owned();
+        baseline.push(tokio::task::spawn_blocking(move || window_baseline(&root)).await??);
+        let root = dir.path().to_owned();
+        filter_rates.push(tokio::task::spawn_blocking(move || filter_baseline(&root)).await??);
     }
     Ok(vec![
         Figure::of("P14", "CSV files, filter, CSV files", "/s", ">= 500000", passed),
-        Figure::of("P14", "the same filter by one thread without any of it", "/s", "", passed_alone),
+        Figure::of("P14", "the same filter by one thread without any of it", "/s", "", filter_rates),
         Figure::of("P14", "CSV files, count and sum by key in windows of 10 s", "/s", ">= 200000", counted),
         Figure::of("P14", "the same windows by one thread without any of it", "/s", "", baseline),
         Figure::of("P14", "commit of a batch, three masters", "ms", "<= 20", commits),

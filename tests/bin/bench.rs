@@ -8,7 +8,7 @@ use clap::Parser;
 use tepui_tests::benches::{self, BENCHMARKS, Figure, Settings};
 
 /// With either variable set, every error captures a backtrace, which costs 15% of the simulated agents' time in P5.
-const BACKTRACES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
+const BACKTRACE_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "RUST_LIB_BACKTRACE"];
 
 #[derive(Parser)]
 #[command(
@@ -67,17 +67,17 @@ fn main() -> ExitCode {
 /// Re-executes this command with backtraces disabled if they are enabled, so that results do not depend on the caller's
 /// environment. Child processes inherit the change.
 fn run_without_backtraces() -> io::Result<()> {
-    let wanted = |name: &str| std::env::var_os(name).is_some_and(|value| value != "0");
-    if !BACKTRACES.into_iter().any(wanted) {
+    let is_enabled = |name: &str| std::env::var_os(name).is_some_and(|value| value != "0");
+    if !BACKTRACE_VARIABLES.into_iter().any(is_enabled) {
         return Ok(());
     }
-    let mut again = Command::new(std::env::current_exe()?);
-    again.args(std::env::args_os().skip(1));
-    for name in BACKTRACES {
-        again.env_remove(name);
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1));
+    for name in BACKTRACE_VARIABLES {
+        command.env_remove(name);
     }
     // `exec` returns only on failure.
-    Err(again.exec())
+    Err(command.exec())
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
@@ -108,23 +108,23 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         executable,
         plot: arguments.plot.clone(),
     };
-    let mut good = true;
+    let mut success = true;
     for id in ids {
         match benches::measure(id, &settings).await {
-            Ok(Some(figures)) => figures.iter().for_each(|figure| show(figure, arguments.json)),
+            Ok(Some(figures)) => figures.iter().for_each(|figure| print_figure(figure, arguments.json)),
             Ok(None) if arguments.json => {}
             Ok(None) => println!("{id}: not yet"),
             Err(error) => {
                 eprintln!("{id}: {error:#}");
-                good = false;
+                success = false;
             }
         }
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
-fn show(figure: &Figure, json: bool) {
+fn print_figure(figure: &Figure, json: bool) {
     if json {
         match serde_json::to_string(figure) {
             Ok(line) => println!("{line}"),

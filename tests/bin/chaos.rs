@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Parser, ValueEnum};
 use tepui_tests::benches::Figure;
 use tepui_tests::chaos::inside::{self, Stage};
-use tepui_tests::chaos::{self, Cycle, Report, Settings, Sum};
+use tepui_tests::chaos::{self, Cycle, Report, Settings, Totals};
 use tepui_tests::points;
 
 #[derive(Parser)]
@@ -92,11 +92,11 @@ fn main() -> ExitCode {
     }
     let arguments = Arguments::parse();
     let done = match inside::stage() {
-        _any if arguments.fail_points.is_some() => points(&arguments),
-        Stage::Outside => outside(&arguments),
-        Stage::First => inside::be_first(),
-        Stage::Campaign if arguments.stream.is_some() => endure(&arguments),
-        Stage::Campaign => campaign(&arguments, true),
+        _any if arguments.fail_points.is_some() => run_fail_points(&arguments),
+        Stage::Outside => run_outside(&arguments),
+        Stage::Init => inside::run_init(),
+        Stage::Campaign if arguments.stream.is_some() => run_endurance_test(&arguments),
+        Stage::Campaign => run_campaign(&arguments, true),
     };
     done.unwrap_or_else(|error| {
         // A cluster that does not recover counts as a total loss.
@@ -105,46 +105,46 @@ fn main() -> ExitCode {
     })
 }
 
-fn outside(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    inside::sweep();
+fn run_outside(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    inside::remove_stale_dirs();
     let possible = if arguments.form == Form::Reduced {
         Err("requested with --form".to_owned())
     } else {
-        inside::is_possible()
+        inside::check_support()
     };
     match possible {
-        Ok(()) => match inside::go()? {},
-        Err(why) => {
-            anyhow::ensure!(arguments.form != Form::Full, "the full form is not available: {why}");
+        Ok(()) => match inside::enter()? {},
+        Err(reason) => {
+            anyhow::ensure!(arguments.form != Form::Full, "the full form is not available: {reason}");
             if arguments.stream.is_some() {
-                say(arguments, &format!("running without namespaces ({why})"));
-                return endure(arguments);
+                print_text(arguments, &format!("running without namespaces ({reason})"));
+                return run_endurance_test(arguments);
             }
-            say(arguments, &format!("reduced form: loopback and proxies ({why})"));
-            campaign(arguments, false)
+            print_text(arguments, &format!("reduced form: loopback and proxies ({reason})"));
+            run_campaign(arguments, false)
         }
     }
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn say(arguments: &Arguments, text: &str) {
+fn print_text(arguments: &Arguments, text: &str) {
     if !arguments.json {
         println!("{text}");
     }
 }
 
-fn campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
+fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
     if full {
-        say(arguments, "full form: a network namespace for every master and agent");
+        print_text(arguments, "full form: a network namespace for every master and agent");
     }
-    let mut sum = Sum::open(arguments.sum.as_deref())?;
-    let wanted = arguments.cycles.unwrap_or(if arguments.minutes.is_some() { u64::MAX } else { 20 });
+    let mut totals = Totals::open(arguments.sum.as_deref())?;
+    let total_cycles = arguments.cycles.unwrap_or(if arguments.minutes.is_some() { u64::MAX } else { 20 });
     let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let settings = Settings {
-        cycles: wanted.saturating_sub(sum.cycles()),
-        within: arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
+        cycles: total_cycles.saturating_sub(totals.cycles()),
+        max_duration: arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
         // A resumed run must not repeat the faults of earlier runs.
-        seed: seed.wrapping_add(sum.cycles()),
+        seed: seed.wrapping_add(totals.cycles()),
         masters: usize::from(arguments.masters),
         agents: usize::from(arguments.agents),
         launches: arguments.launches,
@@ -156,58 +156,58 @@ fn campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
         master_args: if arguments.slow_timers { tepui_tests::harness::slow_timers() } else { Vec::new() },
         ..Settings::new(std::env::current_exe()?)
     };
-    let began = Instant::now();
+    let start = Instant::now();
     let runtime = tokio::runtime::Runtime::new()?;
     if let Some(rounds) = arguments.interruptions {
-        let run = Box::pin(chaos::interrupt(&settings, rounds));
-        let brief = runtime.block_on(tepui_tests::unless_interrupted(run))?;
-        return interrupted(arguments, &brief);
+        let run = Box::pin(chaos::run_flapping(&settings, rounds));
+        let flapping = runtime.block_on(tepui_tests::unless_interrupted(run))?;
+        return print_flapping_report(arguments, &flapping);
     }
     let run = Box::pin(chaos::run(&settings, |cycle, losses| {
-        show(arguments, cycle);
-        sum.add(&settings, cycle, !losses.is_empty())
+        print_cycle(arguments, cycle);
+        totals.add(&settings, cycle, !losses.is_empty())
     }));
     let report = runtime
         .block_on(tepui_tests::unless_interrupted(run))
         .map_err(|error| error.context(format!("seed {}", settings.seed)))?;
-    total(arguments, &report, &sum, began.elapsed())?;
+    print_totals(arguments, &report, &totals, start.elapsed())?;
     Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs the fail point campaign against one agent.
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run_fail_points(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let settings = points::Settings {
         executable: std::env::current_exe()?,
         cycles: arguments.fail_points.unwrap_or_default(),
         seed: arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>())),
     };
-    let (began, runtime) = (Instant::now(), tokio::runtime::Runtime::new()?);
+    let (start, runtime) = (Instant::now(), tokio::runtime::Runtime::new()?);
     let run = Box::pin(points::run(&settings));
     let report = runtime
         .block_on(tepui_tests::unless_interrupted(run))
         .map_err(|error| error.context(format!("seed {}", settings.seed)))?;
     for (point, times) in &report.killed {
-        say(arguments, &format!("{times:>5}  {point}"));
+        print_text(arguments, &format!("{times:>5}  {point}"));
     }
     println!(
         "seed {}: killed {} times in {:.0} s; {} tasks ran once, {} reported as not run, {} lost",
         settings.seed,
         settings.cycles,
-        began.elapsed().as_secs_f64(),
+        start.elapsed().as_secs_f64(),
         report.ran,
         report.dropped,
-        report.losses.len()
+        report.violations.len()
     );
-    for loss in &report.losses {
+    for loss in &report.violations {
         println!("  {loss}");
     }
-    Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs the stream endurance test.
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run_endurance_test(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     // Fail now rather than at the end of the run.
     let python = Command::new("python3").arg("--version").output();
     anyhow::ensure!(
@@ -223,74 +223,82 @@ fn endure(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         ..Settings::new(std::env::current_exe()?)
     };
     let (minutes, every) = (arguments.stream.unwrap_or_default(), Duration::from_secs(arguments.every));
-    say(arguments, &format!("seed {}: {minutes} minutes of input, a kill every {every:?}", settings.seed));
+    print_text(
+        arguments,
+        &format!("seed {}: {minutes} minutes of input, a kill every {every:?}", settings.seed),
+    );
     let length = Duration::from_secs_f64(minutes * 60.0);
-    let run = Box::pin(chaos::endure(&settings, length, every, |moment| say(arguments, &moment.to_string())));
-    let endured = tokio::runtime::Runtime::new()?
+    let run = Box::pin(chaos::run_endurance(&settings, length, every, |progress| {
+        print_text(arguments, &progress.to_string())
+    }));
+    let report = tokio::runtime::Runtime::new()?
         .block_on(tepui_tests::unless_interrupted(run))
         .map_err(|error| error.context(format!("seed {}", settings.seed)))?;
-    say(arguments, "\nvictim (ms without a commit)            kills      p50      p99      max");
-    for figure in endured.figures() {
+    print_text(arguments, "\nvictim (ms without a commit)            kills      p50      p99      max");
+    for figure in report.figures() {
         if arguments.json {
             println!("{}", serde_json::to_string(&figure)?);
         }
         let Figure { what, n, p50, p99, max, .. } = &figure;
-        say(arguments, &format!("{what:<40} {n:>4} {p50:>8.0} {p99:>8.0} {max:>8.0}"));
+        print_text(arguments, &format!("{what:<40} {n:>4} {p50:>8.0} {p99:>8.0} {max:>8.0}"));
     }
-    say(arguments, "\nmemory (MB, median of each third of run)      start   middle      end");
-    for (name, parts) in endured.memory() {
+    print_text(arguments, "\nmemory (MB, median of each third of run)      start   middle      end");
+    for (name, parts) in report.memory() {
         if arguments.json {
             let memory = serde_json::json!({ "id": "R5", "what": format!("memory of {name}"), "unit": "MB", "thirds": parts });
             println!("{memory}");
         }
         let parts = parts.map(|part| part.map_or_else(|| "-".to_owned(), |size| format!("{size:.1}")));
-        say(arguments, &format!("{name:<42} {:>8} {:>8} {:>8}", parts[0], parts[1], parts[2]));
+        print_text(arguments, &format!("{name:<42} {:>8} {:>8} {:>8}", parts[0], parts[1], parts[2]));
     }
-    endured.ended.iter().for_each(|server| println!("{server}"));
+    report.unexpected_exits.iter().for_each(|server| println!("{server}"));
     println!(
         "\n{:.1} min, seed {}: {} killed, {} servers exited unexpectedly, {} records read; recount: {}",
-        endured.lasted.as_secs_f64() / 60.0,
+        report.duration.as_secs_f64() / 60.0,
         settings.seed,
-        endured.deaths.len(),
-        endured.ended.len(),
-        endured.records,
-        match endured.recount.as_deref() {
+        report.kills.len(),
+        report.unexpected_exits.len(),
+        report.records,
+        match report.recount.as_deref() {
             Some("each once") => "0 lost, 0 duplicated",
             Some(wrong) => wrong,
             None => "not performed",
         }
     );
-    Ok(if endured.is_whole() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn interrupted(arguments: &Arguments, brief: &chaos::Brief) -> anyhow::Result<ExitCode> {
+fn print_flapping_report(
+    arguments: &Arguments,
+    flapping: &chaos::FlappingReport,
+) -> anyhow::Result<ExitCode> {
     let what = "end of a round of brief interruptions to a job that was launched then and ran";
-    let figure = Figure::of("R8", what, "ms", "always", brief.goes_on_after.clone());
+    let figure = Figure::of("R8", what, "ms", "always", flapping.recovery_ms.clone());
     if arguments.json {
         println!("{}", serde_json::to_string(&figure)?);
     }
-    say(
+    print_text(
         arguments,
         &format!(
             "{} interruptions in {} rounds: {} jobs ran once, {} reported as not run; \
              job completion after a round: p50 {:.0}, max {:.0} ms\n{} lost",
-            brief.interruptions,
-            brief.goes_on_after.len(),
-            brief.jobs,
-            brief.dropped,
+            flapping.interruptions,
+            flapping.recovery_ms.len(),
+            flapping.jobs,
+            flapping.dropped,
             figure.p50,
             figure.max,
-            brief.losses.len()
+            flapping.losses.len()
         ),
     );
-    for loss in &brief.losses {
+    for loss in &flapping.losses {
         println!("  {loss}");
     }
-    Ok(if brief.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if flapping.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn show(arguments: &Arguments, cycle: &Cycle) {
+fn print_cycle(arguments: &Arguments, cycle: &Cycle) {
     let line = format!(
         "{:>5}  {:<52} recovered after {:>6} ms  {} tasks, {} not run",
         cycle.number,
@@ -299,12 +307,17 @@ fn show(arguments: &Arguments, cycle: &Cycle) {
         cycle.tasks,
         cycle.dropped
     );
-    say(arguments, &line);
+    print_text(arguments, &line);
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn total(arguments: &Arguments, report: &Report, sum: &Sum, took: Duration) -> anyhow::Result<()> {
-    let figures = sum.figures();
+fn print_totals(
+    arguments: &Arguments,
+    report: &Report,
+    totals: &Totals,
+    elapsed: Duration,
+) -> anyhow::Result<()> {
+    let figures = totals.figures();
     if arguments.json {
         for figure in &figures {
             println!("{}", serde_json::to_string(figure)?);
@@ -318,21 +331,24 @@ fn total(arguments: &Arguments, report: &Report, sum: &Sum, took: Duration) -> a
         "\n{} cycles in {:.0} s: {} acknowledged writes by {} launches of the driver, {} zombies fenced, \
          {} tasks ran once, {} reported as not run",
         report.cycles.len(),
-        took.as_secs_f64(),
+        elapsed.as_secs_f64(),
         report.writes,
         report.generations,
         report.zombies_fenced,
         report.tasks,
         report.dropped
     );
-    println!("register operations: {}; resource usage checks: {}", report.operations, report.looks);
-    println!("consistency checks passed by all masters: {}", report.checkpoints);
+    println!(
+        "register operations: {}; resource usage checks: {}",
+        report.operations, report.invariant_checks
+    );
+    println!("consistency checks passed by all masters: {}", report.consistency_checks);
     println!("streams: {} recounted, {} advances observed", report.streams, report.batches);
-    for without in &report.without {
-        println!("note: {without}");
+    for note in &report.notes {
+        println!("note: {note}");
     }
-    let seeds: Vec<String> = sum.seeds().iter().map(|(seed, count)| format!("{seed} ({count})")).collect();
-    println!("{} cycles in total; seeds (cycles): {}", sum.cycles(), seeds.join(", "));
+    let seeds: Vec<String> = totals.seeds().iter().map(|(seed, count)| format!("{seed} ({count})")).collect();
+    println!("{} cycles in total; seeds (cycles): {}", totals.cycles(), seeds.join(", "));
     for figure in &figures[1..] {
         println!(
             "  {:<76} n {:>4}  p50 {:>7.0}  p99 {:>7.0}  max {:>7.0} ms",
@@ -340,7 +356,7 @@ fn total(arguments: &Arguments, report: &Report, sum: &Sum, took: Duration) -> a
         );
     }
     println!("recovery times:");
-    for (bound, count) in sum.histogram() {
+    for (bound, count) in totals.histogram() {
         println!("  up to {bound:>7} ms  {count:>5}  {}", "#".repeat(count.min(100)));
     }
     println!("{} lost", report.losses.len());

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use tepui_proto::MediaType;
-use tepui_tests::conformance::{self, Encodings, Outcome, Report, Settings, State, Summary};
+use tepui_tests::conformance::{self, Encodings, Outcome, Report, ScenarioState, Settings, Summary};
 
 /// The page that `--write-docs` writes.
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/conformance.md");
+const PAGE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/conformance.md");
 
 #[derive(Parser)]
 #[command(
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         list(arguments.json);
         return ExitCode::SUCCESS;
     }
-    match carry_out(&arguments) {
+    match run(&arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn carry_out(arguments: &Arguments) -> anyhow::Result<bool> {
+fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let settings = Settings {
         executable: std::env::current_exe()?,
         selectors: arguments.run.clone().unwrap_or_default(),
@@ -61,11 +61,11 @@ fn carry_out(arguments: &Arguments) -> anyhow::Result<bool> {
     };
     let runtime = tokio::runtime::Runtime::new()?;
     let json = arguments.json;
-    let campaign = Box::pin(conformance::run(&settings, |report| show(report, json)));
+    let campaign = Box::pin(conformance::run(&settings, |report| print_report(report, json)));
     let summary = runtime.block_on(tepui_tests::unless_interrupted(campaign))?;
-    total(&summary, json);
+    print_totals(&summary, json);
     if arguments.write_docs {
-        std::fs::write(Path::new(PAGE), conformance::page(&summary))?;
+        std::fs::write(Path::new(PAGE_PATH), conformance::render_page(&summary))?;
     }
     Ok(summary.failures().is_empty())
 }
@@ -74,7 +74,7 @@ fn carry_out(arguments: &Arguments) -> anyhow::Result<bool> {
 fn list(json: bool) {
     for scenario in conformance::table() {
         let (encodings, text) = match scenario.state {
-            State::Built(built) => {
+            ScenarioState::Implemented(built) => {
                 let encodings = match built.encodings {
                     Encodings::Both => "json,protobuf",
                     Encodings::Json => "json",
@@ -82,10 +82,14 @@ fn list(json: bool) {
                 };
                 (
                     encodings,
-                    if built.lacks.is_empty() { String::new() } else { format!("in part: {}", built.lacks) },
+                    if built.uncovered.is_empty() {
+                        String::new()
+                    } else {
+                        format!("in part: {}", built.uncovered)
+                    },
                 )
             }
-            State::Later(reason) => ("", format!("later: {reason}")),
+            ScenarioState::NotImplemented(reason) => ("", format!("later: {reason}")),
         };
         if json {
             let line = serde_json::json!({
@@ -99,33 +103,34 @@ fn list(json: bool) {
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn show(report: &Report, json: bool) {
-    let (word, reason) = match &report.outcome {
+fn print_report(report: &Report, json: bool) {
+    let (status, reason) = match &report.outcome {
         Outcome::Passed => ("passed", ""),
         Outcome::Failed(reason) => ("failed", reason.as_str()),
         Outcome::Skipped(reason) => ("skipped", reason.as_str()),
     };
     if json {
-        let timings = report.timings.iter().map(|(what, took)| serde_json::json!({"what": what, "milliseconds": u64::try_from(took.as_millis()).unwrap_or(u64::MAX)}));
+        let timings = report.timings.iter().map(|(what, elapsed)| serde_json::json!({"what": what, "milliseconds": u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)}));
         let timings: Vec<_> = timings.collect();
         let encoding = if report.encoding == MediaType::Json { "json" } else { "protobuf" };
         let line = serde_json::json!({
-            "number": report.number, "name": report.name, "encoding": encoding, "outcome": word, "reason": reason,
-            "milliseconds": u64::try_from(report.took.as_millis()).unwrap_or(u64::MAX), "timings": timings,
+            "number": report.number, "name": report.name, "encoding": encoding, "outcome": status, "reason": reason,
+            "milliseconds": u64::try_from(report.elapsed.as_millis()).unwrap_or(u64::MAX), "timings": timings,
         });
         println!("{line}");
     } else {
-        println!("{word:<8}{:<56}{:>7} ms  {reason}", report.name, report.took.as_millis());
-        for (what, took) in &report.timings {
-            println!("        {what}: {} ms", took.as_millis());
+        println!("{status:<8}{:<56}{:>7} ms  {reason}", report.name, report.elapsed.as_millis());
+        for (what, elapsed) in &report.timings {
+            println!("        {what}: {} ms", elapsed.as_millis());
         }
     }
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints results")]
-fn total(summary: &Summary, json: bool) {
-    let outcomes =
-        |wanted: fn(&Outcome) -> bool| summary.reports.iter().filter(|one| wanted(&one.outcome)).count();
+fn print_totals(summary: &Summary, json: bool) {
+    let outcomes = |filter: fn(&Outcome) -> bool| {
+        summary.reports.iter().filter(|report| filter(&report.outcome)).count()
+    };
     let passed = outcomes(|outcome| *outcome == Outcome::Passed);
     let failed = outcomes(|outcome| matches!(outcome, Outcome::Failed(_)));
     let skipped = outcomes(|outcome| matches!(outcome, Outcome::Skipped(_)));
@@ -137,6 +142,6 @@ fn total(summary: &Summary, json: bool) {
         println!("{line}");
     } else {
         println!("{passed} runs passed, {failed} failed, {skipped} skipped");
-        println!("{}", conformance::count(summary));
+        println!("{}", conformance::summary_line(summary));
     }
 }

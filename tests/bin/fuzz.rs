@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use tepui_tests::fuzz::{self, Target};
+use tepui_tests::fuzz::{self, FuzzTarget};
 
 /// Stack size of the fuzzing thread. It matches a server's worker threads, so that recursion too deep for them
 /// overflows here too.
@@ -33,14 +33,14 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let worker = std::thread::Builder::new().name("fuzz".to_owned()).stack_size(STACK_BYTES);
-    match worker.spawn(move || work(&arguments)).map(std::thread::JoinHandle::join) {
+    match worker.spawn(move || run_targets(&arguments)).map(std::thread::JoinHandle::join) {
         Ok(Ok(true)) => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
-fn work(arguments: &Arguments) -> bool {
+fn run_targets(arguments: &Arguments) -> bool {
     let mut targets = fuzz::targets();
     if arguments.target == "list" {
         targets.iter().for_each(|target| println!("{}", target.name()));
@@ -51,23 +51,23 @@ fn work(arguments: &Arguments) -> bool {
         println!("unknown target '{}'; use --target list to see the available targets", arguments.target);
         return false;
     }
-    let mut good = true;
+    let mut success = true;
     for target in &mut targets {
-        good &= one(target.as_mut(), arguments);
+        success &= run_target(target.as_mut(), arguments);
     }
-    good
+    success
 }
 
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
-fn one(target: &mut dyn Target, arguments: &Arguments) -> bool {
+fn run_target(target: &mut dyn FuzzTarget, arguments: &Arguments) -> bool {
     if let Some(digits) = &arguments.input {
         let Some(input) = unhex(digits) else {
             println!("--input is not hexadecimal");
             return false;
         };
-        let answer = fuzz::replay(target, &input);
-        println!("{}: {answer:?}", target.name());
-        return answer.is_ok();
+        let result = fuzz::replay(target, &input);
+        println!("{}: {result:?}", target.name());
+        return result.is_ok();
     }
     match fuzz::run(target, arguments.seed, arguments.inputs, arguments.trace.as_deref()) {
         Ok(report) => {

@@ -17,28 +17,28 @@ use tepui_proto::wire;
 use tokio::task::JoinSet;
 
 use super::drivers::Launch;
-use super::history::{Action, Answer, Histories, Outcome};
-use super::writer::NAME;
+use super::history::{Action, Histories, OpResult, Outcome};
+use super::writer::DRIVER_NAME;
 
 /// Number of registers, and of clients per register.
 const REGISTERS: usize = 3;
-const CLIENTS: usize = 3;
+const CLIENTS_PER_REGISTER: usize = 3;
 /// Pause between two operations of a client.
-const PAUSE: Duration = Duration::from_millis(15);
+const OPERATION_INTERVAL: Duration = Duration::from_millis(15);
 /// Request timeout.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by all clients.
-pub(super) struct Shared {
+pub(super) struct SharedState {
     histories: Mutex<Histories>,
     launch: Mutex<Option<Launch>>,
     file: Option<Mutex<std::io::BufWriter<std::fs::File>>>,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// One line of the operation log that `--record` writes.
 #[derive(Serialize)]
-struct Line<'a> {
+struct LogLine<'a> {
     client: usize,
     register: &'a str,
     wanted: String,
@@ -47,14 +47,14 @@ struct Line<'a> {
     returned_ms: u128,
 }
 
-impl Shared {
+impl SharedState {
     /// Locks and returns the histories recorded so far.
     pub(super) fn histories(&self) -> MutexGuard<'_, Histories> {
         self.histories.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the clients write with this launch's token and generation from now on.
-    pub(super) fn launched(&self, launch: &Launch) {
+    pub(super) fn set_launch(&self, launch: &Launch) {
         *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = Some(launch.clone());
     }
 
@@ -62,7 +62,7 @@ impl Shared {
         self.launch.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn write(&self, line: &Line<'_>) {
+    fn write(&self, line: &LogLine<'_>) {
         if let Some(file) = &self.file {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
             // Errors are ignored: the file is only for debugging, and the checker uses the in-memory history.
@@ -73,7 +73,7 @@ impl Shared {
 
 /// The client tasks, which run until this is dropped.
 pub(super) struct Clients {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedState>,
     _work: JoinSet<()>,
 }
 
@@ -84,25 +84,25 @@ impl Clients {
     /// When the operation log or an HTTP client cannot be created.
     pub(super) fn start(masters: &[String], record: Option<&Path>) -> anyhow::Result<Self> {
         let file = record.map(std::fs::File::create).transpose()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedState {
             histories: Mutex::default(),
             launch: Mutex::default(),
             file: file.map(|file| Mutex::new(std::io::BufWriter::new(file))),
-            began: Instant::now(),
+            started_at: Instant::now(),
         });
         let mut work = JoinSet::new();
-        for number in 0..REGISTERS * CLIENTS {
+        for number in 0..REGISTERS * CLIENTS_PER_REGISTER {
             let http = reqwest::Client::builder()
                 .no_proxy()
                 .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(Duration::from_millis(300))
-                .timeout(PATIENCE)
+                .timeout(REQUEST_TIMEOUT)
                 .build()?;
             let client = Client {
                 shared: shared.clone(),
                 http,
                 masters: masters.to_vec(),
-                at: number % masters.len(),
+                master: number % masters.len(),
                 number,
                 key: format!("register-{}", number % REGISTERS),
                 version: 0,
@@ -114,10 +114,10 @@ impl Clients {
 }
 
 struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     http: reqwest::Client,
     masters: Vec<String>,
-    at: usize,
+    master: usize,
     number: usize,
     key: String,
     /// The latest version that this client has seen.
@@ -128,7 +128,7 @@ impl Client {
     async fn run(mut self) {
         let mut values = 0;
         loop {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(OPERATION_INTERVAL).await;
             let Some(launch) = self.shared.launch() else { continue };
             values += 1;
             // Every write has a unique value.
@@ -136,33 +136,34 @@ impl Client {
             let reads = rand::rng().random_range(0..3) == 0;
             let action = if reads { Action::Read } else { Action::Cas { expected: self.version, value } };
             // A read may go to any master if it asks for `consistent=true`.
-            let anywhere = reads && rand::rng().random_range(0..2) == 0;
-            let master = if anywhere { rand::rng().random_range(0..self.masters.len()) } else { self.at };
-            let invoked = self.shared.began.elapsed();
+            let any_master = reads && rand::rng().random_range(0..2) == 0;
+            let master =
+                if any_master { rand::rng().random_range(0..self.masters.len()) } else { self.master };
+            let invoked = self.shared.started_at.elapsed();
             let id = self.shared.histories().invoke(&self.key, action);
-            let (outcome, index) = self.perform(action, &launch, master, anywhere).await;
+            let (outcome, index) = self.perform(action, &launch, master, any_master).await;
             let mut histories = self.shared.histories();
             histories.complete(&self.key, id, outcome);
-            if let (Some(index), Outcome::Ok(Answer::Found { version, .. })) = (index, outcome) {
-                histories.indexed(&self.key, index, version);
+            if let (Some(index), Outcome::Ok(OpResult::Found { version, .. })) = (index, outcome) {
+                histories.record_read_index(&self.key, index, version);
             }
             drop(histories);
-            self.shared.write(&Line {
+            self.shared.write(&LogLine {
                 client: self.number,
                 register: &self.key,
                 wanted: format!("{action:?}"),
                 outcome: format!("{outcome:?}"),
                 invoked_ms: invoked.as_millis(),
-                returned_ms: self.shared.began.elapsed().as_millis(),
+                returned_ms: self.shared.started_at.elapsed().as_millis(),
             });
             match outcome {
                 Outcome::Ok(
-                    Answer::Found { version, .. }
-                    | Answer::Written { version }
-                    | Answer::Conflict { version },
+                    OpResult::Found { version, .. }
+                    | OpResult::Written { version }
+                    | OpResult::Conflict { version },
                 ) => self.version = version,
-                Outcome::Failed | Outcome::Unknown if anywhere => {}
-                Outcome::Failed | Outcome::Unknown => self.at = (self.at + 1) % self.masters.len(),
+                Outcome::Failed | Outcome::Unknown if any_master => {}
+                Outcome::Failed | Outcome::Unknown => self.master = (self.master + 1) % self.masters.len(),
             }
         }
     }
@@ -173,9 +174,9 @@ impl Client {
         action: Action,
         launch: &Launch,
         master: usize,
-        anywhere: bool,
+        any_master: bool,
     ) -> (Outcome, Option<u64>) {
-        let scope = Some(NAME.to_owned());
+        let scope = Some(DRIVER_NAME.to_owned());
         let key = Some(self.key.clone());
         let call = match action {
             Action::Read => Call {
@@ -200,45 +201,45 @@ impl Client {
             .post(format!(
                 "http://{}/tepui/v1/operator{}",
                 self.masters[master],
-                if anywhere { "?consistent=true" } else { "" }
+                if any_master { "?consistent=true" } else { "" }
             ))
             .header("content-type", MediaType::Protobuf.as_str())
             .header("accept", MediaType::Protobuf.as_str())
             .header("tepui-driver-token", &launch.token)
             .body(wire::encode(MediaType::Protobuf, &call));
-        let answer = match request.send().await {
-            Ok(answer) => answer,
+        let response = match request.send().await {
+            Ok(response) => response,
             // The request was never sent.
             Err(error) if error.is_connect() => return (Outcome::Failed, None),
             Err(_unknown) => return (Outcome::Unknown, None),
         };
-        match answer.status().as_u16() {
+        match response.status().as_u16() {
             200 => {}
             // A master that redirects has not applied the request.
             307 => return (Outcome::Failed, None),
             _unclear => return (Outcome::Unknown, None),
         }
-        let index = answer.headers().get("tepui-applied-index");
+        let index = response.headers().get("tepui-applied-index");
         let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
-        let Ok(bytes) = answer.bytes().await else { return (Outcome::Unknown, None) };
+        let Ok(bytes) = response.bytes().await else { return (Outcome::Unknown, None) };
         match wire::decode::<Response>(MediaType::Protobuf, &bytes) {
             Ok(response) => (outcome(action, response), index),
-            Err(_damaged) => (Outcome::Unknown, None),
+            Err(_corrupt) => (Outcome::Unknown, None),
         }
     }
 }
 
 fn outcome(action: Action, response: Response) -> Outcome {
     match (action, response.state_get, response.state_cas) {
-        (Action::Read, Some(found), _) => {
-            let text = std::str::from_utf8(found.value()).unwrap_or_default();
+        (Action::Read, Some(entry), _) => {
+            let text = std::str::from_utf8(entry.value()).unwrap_or_default();
             // No client writes a non-numeric value or `u64::MAX`, so the checker will flag it.
-            let value = if found.version() == 0 { 0 } else { text.parse().unwrap_or(u64::MAX) };
-            Outcome::Ok(Answer::Found { version: found.version(), value })
+            let value = if entry.version() == 0 { 0 } else { text.parse().unwrap_or(u64::MAX) };
+            Outcome::Ok(OpResult::Found { version: entry.version(), value })
         }
-        (Action::Cas { .. }, _, Some(answer)) => match answer.result() {
-            state_cas::Result::Ok => Outcome::Ok(Answer::Written { version: answer.version() }),
-            state_cas::Result::Conflict => Outcome::Ok(Answer::Conflict { version: answer.version() }),
+        (Action::Cas { .. }, _, Some(cas)) => match cas.result() {
+            state_cas::Result::Ok => Outcome::Ok(OpResult::Written { version: cas.version() }),
+            state_cas::Result::Conflict => Outcome::Ok(OpResult::Conflict { version: cas.version() }),
             state_cas::Result::Fenced => Outcome::Failed,
             state_cas::Result::Unknown => Outcome::Unknown,
         },

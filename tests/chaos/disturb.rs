@@ -7,24 +7,24 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::mind::Mind;
-use super::network::{Site, Trouble, Weather, between, links};
+use super::mind::ConsistencyChecker;
+use super::network::{LinkFault, NetworkFaults, Site, between, links};
 use super::run::Campaign;
-use super::writer::open;
-use super::{Fault, Way, hosts};
-use crate::harness::{PATIENCE, eventually};
+use super::writer::lock_ledger;
+use super::{Direction, Fault, hosts};
+use crate::harness::{WAIT_TIMEOUT, eventually};
 
 /// Added latency of a slow link.
-const LATE: Duration = Duration::from_millis(80);
+const SLOW_LINK_DELAY: Duration = Duration::from_millis(80);
 /// Packet loss rate of a lossy link, per thousand.
-const LOST: u32 = 50;
+const LOSS_PER_THOUSAND: u32 = 50;
 /// Bandwidth of a throttled link, in bytes per second.
-const DRIP: u32 = 2_000;
+const THROTTLE_BYTES_PER_SECOND: u32 = 2_000;
 /// Downtime and period of a link flap: the link is down at the start of each period.
 const FLAP: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(600));
 
 /// A fault in progress.
-struct Begun {
+struct ActiveFault {
     at: Instant,
     leader: usize,
     /// Lowest driver generation whose writes count as recovery.
@@ -41,35 +41,39 @@ impl Campaign {
     ///
     /// # Errors
     /// When no write is acknowledged in time, or a step fails.
-    pub(super) async fn disturb(&mut self, fault: Fault, launches: &[String]) -> anyhow::Result<Duration> {
-        let leader = self.cluster.wait_for_leader(PATIENCE).await?;
-        let mut begun = self.begin(fault, leader)?;
+    pub(super) async fn inject_and_recover(
+        &mut self,
+        fault: Fault,
+        launches: &[String],
+    ) -> anyhow::Result<Duration> {
+        let leader = self.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
+        let mut active = self.begin_fault(fault, leader)?;
         for id in launches {
             self.tasks.launch(id);
         }
-        let steps = self.restarts(fault, &mut begun).await?;
-        let recovery = self.recovered(fault, &begun).await?;
-        if steps == Steps::Left {
-            self.bring_back(fault, leader).await?;
+        let steps = self.run_steps(fault, &mut active).await?;
+        let recovery = self.wait_for_recovery(fault, &active).await?;
+        if steps == Steps::Remaining {
+            self.restart_masters(fault, leader).await?;
         }
         Ok(recovery)
     }
 
-    fn begin(&mut self, fault: Fault, leader: usize) -> anyhow::Result<Begun> {
+    fn begin_fault(&mut self, fault: Fault, leader: usize) -> anyhow::Result<ActiveFault> {
         let generation = self.drivers.newest();
         let progress = self.progress();
-        let mut begun = Begun { at: Instant::now(), leader, generation, progress, limited: None };
+        let mut active = ActiveFault { at: Instant::now(), leader, generation, progress, limited: None };
         match fault {
-            Fault::KillLeader => begun.at = self.cluster.kill_master(leader),
-            Fault::KillFollower(place) | Fault::DamagedFollower(place) => {
-                let follower = self.follower(leader, place);
-                begun.at = self.cluster.kill_master(follower);
+            Fault::KillLeader => active.at = self.cluster.kill_master(leader),
+            Fault::KillFollower(index) | Fault::DamagedFollower(index) => {
+                let follower = self.follower(leader, index);
+                active.at = self.cluster.kill_master(follower);
             }
             Fault::PauseLeader(_) => self.cluster.pause_master(leader),
-            Fault::PauseFollower(place, _) => self.cluster.pause_master(self.follower(leader, place)),
+            Fault::PauseFollower(index, _) => self.cluster.pause_master(self.follower(leader, index)),
             Fault::KillDriver => {
-                begun.at = self.drivers.kill_newest();
-                begun.generation += 1;
+                active.at = self.drivers.kill_newest();
+                active.generation += 1;
             }
             Fault::KillStream => {
                 self.stream.as_ref().context("this fault needs a stream")?.kill("stream-driver", false)
@@ -78,12 +82,12 @@ impl Campaign {
                 self.stream.as_ref().context("this fault needs a stream")?.kill("stream-executor", true)
             }
             Fault::StopLeader => self.signal(self.cluster.master_pid(leader), Signal::SIGTERM)?,
-            Fault::KillAgent(agent, _) => begun.at = self.cluster.kill_agent(agent),
+            Fault::KillAgent(agent, _) => active.at = self.cluster.kill_agent(agent),
             Fault::PauseAgent(agent, _) => self.signal(self.cluster.agent_pid(agent), Signal::SIGSTOP)?,
             Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.fill()?,
             Fault::FewFiles(_) => {
                 let pid = self.cluster.master_pid(leader).context("the leader is not running")?;
-                begun.limited = Some((pid, hosts::few_files(pid)?));
+                active.limited = Some((pid, hosts::exhaust_file_limit(pid)?));
             }
             Fault::ClockJump(host, hours, _) => {
                 let by = Duration::from_secs(3_600 * u64::from(hours.unsigned_abs()));
@@ -94,7 +98,7 @@ impl Campaign {
                 )?;
             }
             Fault::FullRestart => {
-                for master in 0..self.reach.masters {
+                for master in 0..self.scope.masters {
                     self.cluster.kill_master(master);
                 }
             }
@@ -104,39 +108,45 @@ impl Campaign {
             | Fault::ReplaceLeader
             | Fault::ReplaceInTurmoil(..) => {}
             _network => {
-                let weather = self.weather(fault, leader, Duration::ZERO);
-                self.network.set(weather)?;
+                let faults = self.network_faults(fault, leader, Duration::ZERO);
+                self.network.set(faults)?;
             }
         }
-        Ok(begun)
+        Ok(active)
     }
 
     /// Returns the network conditions at `elapsed` after the start of a fault.
-    fn weather(&self, fault: Fault, leader: usize, elapsed: Duration) -> Weather {
-        let (masters, agents) = (self.reach.masters, self.reach.agents);
+    fn network_faults(&self, fault: Fault, leader: usize, elapsed: Duration) -> NetworkFaults {
+        let (masters, agents) = (self.scope.masters, self.scope.agents);
         let others: Vec<Site> = (0..masters).filter(|one| *one != leader).map(Site::Master).collect();
         let all: Vec<Site> = (0..masters).map(Site::Master).collect();
-        let lead = [Site::Master(leader)];
+        let leader_site = [Site::Master(leader)];
         match fault {
-            Fault::CutLeader(way, _) => only(way, lead[0], between(&lead, &others, Trouble::Cut)),
-            Fault::CutFollower(place, way, _) => {
-                let follower = Site::Master(self.follower(leader, place));
-                only(way, follower, between(&[follower], &lead, Trouble::Cut))
+            Fault::CutLeader(direction, _) => {
+                restrict_direction(direction, leader_site[0], between(&leader_site, &others, LinkFault::Cut))
             }
-            Fault::CutAgent(agent, way, _) => {
+            Fault::CutFollower(index, direction, _) => {
+                let follower = Site::Master(self.follower(leader, index));
+                restrict_direction(direction, follower, between(&[follower], &leader_site, LinkFault::Cut))
+            }
+            Fault::CutAgent(agent, direction, _) => {
                 let agent = Site::Agent(agent);
-                only(way, agent, between(&[agent], &all, Trouble::Cut))
+                restrict_direction(direction, agent, between(&[agent], &all, LinkFault::Cut))
             }
-            Fault::CutClients(_) => between(&[Site::Clients], &lead, Trouble::Broken),
+            Fault::CutClients(_) => between(&[Site::Clients], &leader_site, LinkFault::Broken),
             Fault::Lossy(_) => {
                 let mut servers = all.clone();
                 servers.extend((0..agents).map(Site::Agent));
-                between(&all, &servers, Trouble::Loss(LOST))
+                between(&all, &servers, LinkFault::Loss(LOSS_PER_THOUSAND))
             }
-            Fault::SlowLeader(_) => between(&lead, &others, Trouble::Slow(LATE)),
-            Fault::DripFollower(place, _) => {
-                let follower = Site::Master(self.follower(leader, place));
-                only(Way::In, follower, between(&[follower], &lead, Trouble::Drip(DRIP)))
+            Fault::SlowLeader(_) => between(&leader_site, &others, LinkFault::Slow(SLOW_LINK_DELAY)),
+            Fault::DripFollower(index, _) => {
+                let follower = Site::Master(self.follower(leader, index));
+                restrict_direction(
+                    Direction::In,
+                    follower,
+                    between(&[follower], &leader_site, LinkFault::Throttle(THROTTLE_BYTES_PER_SECOND)),
+                )
             }
             Fault::Flap(_) => {
                 let links = links(masters, agents);
@@ -144,54 +154,54 @@ impl Campaign {
                 let begins = FLAP.1 * u32::try_from(turn).unwrap_or(u32::MAX);
                 let (one, other) = links[usize::try_from(turn).unwrap_or(0) % links.len()];
                 let interrupted = elapsed.saturating_sub(begins) < FLAP.0;
-                if interrupted { between(&[one], &[other], Trouble::Cut) } else { Weather::new() }
+                if interrupted { between(&[one], &[other], LinkFault::Cut) } else { NetworkFaults::new() }
             }
-            _other => Weather::new(),
+            _other => NetworkFaults::new(),
         }
     }
 
     /// Waits for the acknowledgement of a write sent after the fault, and heals a timed fault when its duration is
     /// over.
-    async fn recovered(&mut self, fault: Fault, begun: &Begun) -> anyhow::Result<Duration> {
-        let mut lasts = fault.span();
+    async fn wait_for_recovery(&mut self, fault: Fault, active: &ActiveFault) -> anyhow::Result<Duration> {
+        let mut duration = fault.duration();
         let mut first = None;
         loop {
-            let elapsed = begun.at.elapsed();
-            if lasts.is_some_and(|span| elapsed >= span) {
-                lasts = None;
-                self.end_fault(fault, begun)?;
-            } else if matches!(fault, Fault::Flap(_)) && lasts.is_some() {
-                let weather = self.weather(fault, begun.leader, elapsed);
-                self.network.set(weather)?;
+            let elapsed = active.at.elapsed();
+            if duration.is_some_and(|span| elapsed >= span) {
+                duration = None;
+                self.end_fault(fault, active)?;
+            } else if matches!(fault, Fault::Flap(_)) && duration.is_some() {
+                let faults = self.network_faults(fault, active.leader, elapsed);
+                self.network.set(faults)?;
             }
-            self.look()?;
+            self.detect_launches()?;
             first = first.or_else(|| {
-                if fault.hits_the_stream() {
-                    return (self.progress() > begun.progress).then(Instant::now);
+                if fault.targets_stream() {
+                    return (self.progress() > active.progress).then(Instant::now);
                 }
-                open(&self.book).first_since(begun.at, begun.generation).map(|first| first.at)
+                lock_ledger(&self.ledger).first_since(active.at, active.generation).map(|first| first.at)
             });
-            if let (Some(first), None) = (first, lasts) {
-                return Ok(first.saturating_duration_since(begun.at));
+            if let (Some(first), None) = (first, duration) {
+                return Ok(first.saturating_duration_since(active.at));
             }
-            anyhow::ensure!(elapsed < PATIENCE, "no write was acknowledged after {PATIENCE:?}");
+            anyhow::ensure!(elapsed < WAIT_TIMEOUT, "no write was acknowledged after {WAIT_TIMEOUT:?}");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
     /// Heals a timed fault.
-    fn end_fault(&mut self, fault: Fault, begun: &Begun) -> anyhow::Result<()> {
+    fn end_fault(&mut self, fault: Fault, active: &ActiveFault) -> anyhow::Result<()> {
         match fault {
-            Fault::PauseLeader(_) => self.cluster.resume_master(begun.leader),
-            Fault::PauseFollower(place, _) => self.cluster.resume_master(self.follower(begun.leader, place)),
+            Fault::PauseLeader(_) => self.cluster.resume_master(active.leader),
+            Fault::PauseFollower(index, _) => self.cluster.resume_master(self.follower(active.leader, index)),
             Fault::KillAgent(agent, _) => self.cluster.start_agent(agent)?,
             Fault::PauseAgent(agent, _) => self.signal(self.cluster.agent_pid(agent), Signal::SIGCONT)?,
             Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.clear()?,
             Fault::FewFiles(_) => {
-                if let Some((pid, before)) = begun.limited
-                    && !self.cluster.master_has_exited(begun.leader)
+                if let Some((pid, before)) = active.limited
+                    && !self.cluster.master_has_exited(active.leader)
                 {
-                    hosts::allow_files(pid, before)?;
+                    hosts::set_file_limit(pid, before)?;
                 }
             }
             Fault::ClockJump(host, ..) => {
@@ -201,61 +211,62 @@ impl Campaign {
                     true,
                 )?;
             }
-            _network => self.network.set(Weather::new())?,
+            _network => self.network.set(NetworkFaults::new())?,
         }
         Ok(())
     }
 
     /// Performs the steps of a multi-step fault that must finish before the cluster can be expected to recover.
-    async fn restarts(&mut self, fault: Fault, begun: &mut Begun) -> anyhow::Result<Steps> {
-        let leader = begun.leader;
+    async fn run_steps(&mut self, fault: Fault, active: &mut ActiveFault) -> anyhow::Result<Steps> {
+        let leader = active.leader;
         match fault {
             Fault::FullRestart => {
-                for master in 0..self.reach.masters {
+                for master in 0..self.scope.masters {
                     self.cluster.start_master(master)?;
                 }
             }
             Fault::RollingRestart => {
-                for step in 0..self.reach.masters {
-                    let master = (leader + step) % self.reach.masters;
-                    self.cluster.stop_master(master, PATIENCE).await?;
+                for step in 0..self.scope.masters {
+                    let master = (leader + step) % self.scope.masters;
+                    self.cluster.stop_master(master, WAIT_TIMEOUT).await?;
                     self.cluster.start_master(master)?;
-                    self.healthy()
+                    self.wait_until_healthy()
                         .await
                         .with_context(|| format!("after the restart of master {}", master + 1))?;
                 }
             }
-            Fault::MoveLead(place) => self.move_lead(self.follower(leader, place)).await?,
-            Fault::ReplaceFollower(place) => self.replace(self.follower(leader, place), true).await?,
+            Fault::MoveLead(index) => self.transfer_leadership(self.follower(leader, index)).await?,
+            Fault::ReplaceFollower(index) => self.replace(self.follower(leader, index), true).await?,
             Fault::ReplaceLeader => self.replace(leader, false).await?,
-            Fault::ReplaceInTurmoil(place, after) => {
-                begun.at = self.replace_in_turmoil(self.follower(leader, place), after).await?;
+            Fault::ReplaceInTurmoil(index, after) => {
+                active.at = self.replace_and_kill_leader(self.follower(leader, index), after).await?;
             }
-            _other => return Ok(Steps::Left),
+            _other => return Ok(Steps::Remaining),
         }
         Ok(Steps::Done)
     }
 
     /// Restarts the masters that are down.
-    async fn bring_back(&mut self, fault: Fault, leader: usize) -> anyhow::Result<()> {
+    async fn restart_masters(&mut self, fault: Fault, leader: usize) -> anyhow::Result<()> {
         match fault {
             Fault::KillLeader => self.cluster.start_master(leader)?,
-            Fault::KillFollower(place) => self.cluster.start_master(self.follower(leader, place))?,
-            Fault::DamagedFollower(place) => self.damaged(self.follower(leader, place)).await?,
+            Fault::KillFollower(index) => self.cluster.start_master(self.follower(leader, index))?,
+            Fault::DamagedFollower(index) => self.corrupt_and_restore(self.follower(leader, index)).await?,
             Fault::StopLeader => {
-                self.cluster.stop_master(leader, PATIENCE).await?;
+                self.cluster.stop_master(leader, WAIT_TIMEOUT).await?;
                 self.cluster.start_master(leader)?;
             }
             _other => {}
         }
         if matches!(fault, Fault::FullDisk(_)) {
-            self.ends_or_goes_on(self.reach.masters - 1).await?;
+            self.wait_for_exit_or_progress(self.scope.masters - 1).await?;
         }
-        for master in 0..self.reach.masters {
+        for master in 0..self.scope.masters {
             if self.cluster.master_has_exited(master) {
-                let may = fault.may_end_a_master() && !Mind::is_odd(&self.cluster, master);
-                anyhow::ensure!(may, "master {} exited unexpectedly", master + 1);
-                self.ended.push(format!("{}: a master exited and was restarted", fault.kind()));
+                let is_allowed =
+                    fault.allows_master_exit() && !ConsistencyChecker::has_diverged(&self.cluster, master);
+                anyhow::ensure!(is_allowed, "master {} exited unexpectedly", master + 1);
+                self.tolerated_exits.push(format!("{}: a master exited and was restarted", fault.kind()));
                 self.cluster.start_master(master)?;
             }
         }
@@ -264,16 +275,17 @@ impl Campaign {
 
     /// Waits until a master has either exited or applied a new entry. A master whose log has failed takes a while to
     /// exit and lags only slightly until then, so it would pass for healthy and never be restarted.
-    async fn ends_or_goes_on(&mut self, master: usize) -> anyhow::Result<()> {
-        let (address, began, mut had) = (self.cluster.masters().swap_remove(master), Instant::now(), None);
+    async fn wait_for_exit_or_progress(&mut self, master: usize) -> anyhow::Result<()> {
+        let (address, start, mut last_index) =
+            (self.cluster.masters().swap_remove(master), Instant::now(), None);
         while !self.cluster.master_has_exited(master) {
             if let Ok(raft) = self.operator.get_raft(&address).await
-                && raft.applied_index() > *had.get_or_insert(raft.last_log_index())
+                && raft.applied_index() > *last_index.get_or_insert(raft.last_log_index())
             {
                 break;
             }
             anyhow::ensure!(
-                began.elapsed() < PATIENCE,
+                start.elapsed() < WAIT_TIMEOUT,
                 "master {} neither exited nor progressed",
                 master + 1
             );
@@ -284,17 +296,17 @@ impl Campaign {
 
     /// Corrupts the log of a stopped master and checks that it exits at startup. Then restores its files and restarts
     /// it.
-    async fn damaged(&mut self, master: usize) -> anyhow::Result<()> {
-        let folder = self.cluster.master_dir(master).to_path_buf();
-        let files = hosts::copy(&folder)?;
-        let name = hosts::damage(&files, "log")?;
+    async fn corrupt_and_restore(&mut self, master: usize) -> anyhow::Result<()> {
+        let dir = self.cluster.master_dir(master).to_path_buf();
+        let files = hosts::snapshot_dir(&dir)?;
+        let name = hosts::truncate_largest(&files, "log")?;
         self.cluster.start_master(master)?;
         let cluster = std::cell::RefCell::new(&mut self.cluster);
         eventually(&format!("exit of the master with the corrupt {name}"), || async {
             cluster.borrow_mut().master_has_exited(master).then_some(())
         })
         .await?;
-        hosts::restore(&folder, &files)?;
+        hosts::restore(&dir, &files)?;
         self.cluster.start_master(master)
     }
 
@@ -304,26 +316,26 @@ impl Campaign {
     }
 
     fn progress(&self) -> u64 {
-        self.stream.as_ref().map_or(0, |stream| stream.seen().progress)
+        self.stream.as_ref().map_or(0, |stream| stream.tracker().progress)
     }
 
-    fn follower(&self, leader: usize, place: usize) -> usize {
-        (leader + 1 + place) % self.reach.masters
+    fn follower(&self, leader: usize, index: usize) -> usize {
+        (leader + 1 + index) % self.scope.masters
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Steps {
     Done,
-    Left,
+    Remaining,
 }
 
-/// Restricts network faults to what `site` sends or receives, according to `way`.
-fn only(way: Way, site: Site, weather: Weather) -> Weather {
-    let fits = |from: Site| match way {
-        Way::Both => true,
-        Way::Out => from == site,
-        Way::In => from != site,
+/// Restricts network faults to what `site` sends or receives, according to `direction`.
+fn restrict_direction(direction: Direction, site: Site, faults: NetworkFaults) -> NetworkFaults {
+    let is_affected = |from: Site| match direction {
+        Direction::Both => true,
+        Direction::Out => from == site,
+        Direction::In => from != site,
     };
-    weather.into_iter().filter(|((from, _), _)| fits(*from)).collect()
+    faults.into_iter().filter(|((from, _), _)| is_affected(*from)).collect()
 }

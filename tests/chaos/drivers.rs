@@ -12,8 +12,8 @@ use tepui_sdk::operator::Client;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::writer::{Book, NAME, Registers, Writer};
-use crate::harness::{PATIENCE, task};
+use super::writer::{DRIVER_NAME, RegisterClient, SharedLedger, Writer};
+use crate::harness::{WAIT_TIMEOUT, task};
 
 /// Generation and token of one launch of the driver.
 #[derive(Clone, Debug)]
@@ -24,9 +24,9 @@ pub(super) struct Launch {
 
 /// All launches so far and their writers.
 pub(super) struct Drivers {
-    folder: PathBuf,
-    registers: Registers,
-    book: Book,
+    dir: PathBuf,
+    registers: RegisterClient,
+    ledger: SharedLedger,
     writers: JoinSet<()>,
     stop: CancellationToken,
     pub(super) launches: Vec<Launch>,
@@ -39,18 +39,18 @@ impl Drivers {
     /// When it is not launched in time.
     pub(super) async fn submit(
         operator: &Client,
-        folder: &Path,
-        registers: Registers,
-        book: Book,
+        dir: &Path,
+        registers: RegisterClient,
+        ledger: SharedLedger,
     ) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(folder)?;
+        std::fs::create_dir_all(dir)?;
         let command = format!(
             "env > {0}/part.$$ && mv {0}/part.$$ {0}/env.$TEPUI_DRIVER_GENERATION; exec sleep 100000",
-            folder.display()
+            dir.display()
         );
         operator
             .submit_driver(DriverSpec {
-                name: Some(NAME.to_owned()),
+                name: Some(DRIVER_NAME.to_owned()),
                 command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
                 resources: task("driver", "").resources,
                 // The lease is never renewed: only the driver's exit may trigger the next launch.
@@ -66,9 +66,9 @@ impl Drivers {
             })
             .await?;
         let mut drivers = Drivers {
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             registers,
-            book,
+            ledger,
             writers: JoinSet::new(),
             stop: CancellationToken::new(),
             launches: Vec::new(),
@@ -87,12 +87,12 @@ impl Drivers {
     /// # Errors
     /// When there is none in time.
     pub(super) async fn wait_for(&mut self, generation: u64) -> anyhow::Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.newest() < generation {
-            self.look()?;
+            self.detect_launches()?;
             anyhow::ensure!(
-                Instant::now() < until,
-                "driver generation {generation} was not launched within {PATIENCE:?}"
+                Instant::now() < deadline,
+                "driver generation {generation} was not launched within {WAIT_TIMEOUT:?}"
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -100,24 +100,24 @@ impl Drivers {
     }
 
     /// Detects new launches and starts their writers. The writers of older launches continue until they are fenced.
-    pub(super) fn look(&mut self) -> anyhow::Result<()> {
-        let mut found = Vec::new();
-        for entry in std::fs::read_dir(&self.folder)? {
+    pub(super) fn detect_launches(&mut self) -> anyhow::Result<()> {
+        let mut new_launches = Vec::new();
+        for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
             let generation =
                 path.file_name().and_then(|name| name.to_str()?.strip_prefix("env.")?.parse().ok());
             if let Some(generation) = generation.filter(|generation: &u64| *generation > self.newest()) {
-                found.push((generation, path));
+                new_launches.push((generation, path));
             }
         }
-        found.sort();
-        for (generation, path) in found {
+        new_launches.sort();
+        for (generation, path) in new_launches {
             let text = std::fs::read_to_string(path)?;
             let token = text.lines().find_map(|line| line.strip_prefix("TEPUI_DRIVER_TOKEN="));
             let launch = Launch { generation, token: token.unwrap_or_default().to_owned() };
             let writer = Writer {
                 registers: self.registers.clone(),
-                book: self.book.clone(),
+                ledger: self.ledger.clone(),
                 generation,
                 token: launch.token.clone(),
             };

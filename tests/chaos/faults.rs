@@ -1,4 +1,4 @@
-//! Fault catalog of the campaign, and the seeded random choice of each cycle's fault. `disturb.rs` injects them.
+//! Fault catalog of the campaign, and the seeded random choice of each cycle's fault. `inject.rs` injects them.
 
 use std::fmt;
 use std::time::Duration;
@@ -28,11 +28,11 @@ pub enum Fault {
     /// SIGSTOP to an agent. Its tasks keep running.
     PauseAgent(usize, Duration),
     /// The leader is partitioned from the other masters for this duration, but not from agents, frameworks and drivers.
-    CutLeader(Way, Duration),
+    CutLeader(Direction, Duration),
     /// The leader is partitioned from one follower.
-    CutFollower(usize, Way, Duration),
+    CutFollower(usize, Direction, Duration),
     /// An agent and its tasks are partitioned from all masters.
-    CutAgent(usize, Way, Duration),
+    CutAgent(usize, Direction, Duration),
     /// Clients are partitioned from the leader, which keeps its leadership.
     CutClients(Duration),
     /// Links go down briefly, one after another.
@@ -68,7 +68,7 @@ pub enum Fault {
 
 /// Direction of the traffic that a partition blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum Direction {
     Both,
     /// Outgoing traffic only.
     Out,
@@ -78,7 +78,7 @@ pub enum Way {
 
 /// The cluster's size and the optional facilities that are available, which together determine the possible faults.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reach {
+pub(super) struct FaultScope {
     pub(super) masters: usize,
     pub(super) agents: usize,
     pub(super) small_disk: bool,
@@ -88,50 +88,50 @@ pub(super) struct Reach {
 
 impl Fault {
     /// Picks a random fault, weighted toward faults of the leader and the driver.
-    pub(super) fn draw(random: &mut impl Rng, reach: Reach) -> Self {
-        let mut span = |least: u64, most: u64| Duration::from_millis(random.random_range(least..=most));
-        let (pause, absence, cut, long) =
+    pub(super) fn random(rng: &mut impl Rng, scope: FaultScope) -> Self {
+        let mut span = |min: u64, max: u64| Duration::from_millis(rng.random_range(min..=max));
+        let (pause, downtime, cut, long) =
             (span(500, 3_000), span(50, 1_000), span(500, 4_000), span(2_000, 6_000));
-        let follower = random.random_range(0..reach.masters.max(2) - 1);
-        let agent = random.random_range(0..reach.agents);
-        let way = [Way::Both, Way::Out, Way::In][random.random_range(0..3)];
-        let host = random.random_range(0..reach.masters + reach.agents);
-        let hours = [-24 * 30, -1, 1, 24 * 400][random.random_range(0..4)];
+        let follower = rng.random_range(0..scope.masters.max(2) - 1);
+        let agent = rng.random_range(0..scope.agents);
+        let direction = [Direction::Both, Direction::Out, Direction::In][rng.random_range(0..3)];
+        let host = rng.random_range(0..scope.masters + scope.agents);
+        let hours = [-24 * 30, -1, 1, 24 * 400][rng.random_range(0..4)];
         let choices = [
             (6, Fault::KillLeader),
             (2, Fault::KillFollower(follower)),
             (4, Fault::PauseLeader(pause)),
             (1, Fault::PauseFollower(follower, pause)),
             (4, Fault::KillDriver),
-            (if reach.stream { 2 } else { 0 }, Fault::KillStream),
-            (if reach.stream { 2 } else { 0 }, Fault::KillExecutor),
+            (if scope.stream { 2 } else { 0 }, Fault::KillStream),
+            (if scope.stream { 2 } else { 0 }, Fault::KillExecutor),
             (2, Fault::StopLeader),
-            (2, Fault::KillAgent(agent, absence)),
+            (2, Fault::KillAgent(agent, downtime)),
             (1, Fault::PauseAgent(agent, pause)),
-            (6, Fault::CutLeader(way, cut)),
-            (2, Fault::CutFollower(follower, way, cut)),
-            (2, Fault::CutAgent(agent, way, cut)),
+            (6, Fault::CutLeader(direction, cut)),
+            (2, Fault::CutFollower(follower, direction, cut)),
+            (2, Fault::CutAgent(agent, direction, cut)),
             (1, Fault::CutClients(cut)),
             (2, Fault::Flap(long)),
             (2, Fault::Lossy(long)),
             (2, Fault::SlowLeader(cut)),
             (1, Fault::DripFollower(follower, cut)),
-            (if reach.small_disk { 2 } else { 0 }, Fault::FullDisk(cut)),
+            (if scope.small_disk { 2 } else { 0 }, Fault::FullDisk(cut)),
             (1, Fault::FewFiles(cut)),
             (1, Fault::DamagedFollower(follower)),
-            (if reach.clocks { 2 } else { 0 }, Fault::ClockJump(host, hours, cut)),
+            (if scope.clocks { 2 } else { 0 }, Fault::ClockJump(host, hours, cut)),
             (1, Fault::RollingRestart),
             (1, Fault::FullRestart),
             (3, Fault::MoveLead(follower)),
             (2, Fault::ReplaceFollower(follower)),
             (1, Fault::ReplaceLeader),
-            (2, Fault::ReplaceInTurmoil(follower, absence)),
+            (2, Fault::ReplaceInTurmoil(follower, downtime)),
         ];
-        let all: u32 = choices.iter().map(|(weight, _)| weight).sum();
-        let mut lot = random.random_range(0..all);
+        let total: u32 = choices.iter().map(|(weight, _)| weight).sum();
+        let mut ticket = rng.random_range(0..total);
         for (weight, fault) in choices {
-            match lot.checked_sub(weight) {
-                Some(rest) => lot = rest,
+            match ticket.checked_sub(weight) {
+                Some(rest) => ticket = rest,
                 None => return fault,
             }
         }
@@ -151,15 +151,15 @@ impl Fault {
             Fault::StopLeader => "leader SIGTERM",
             Fault::KillAgent(..) => "agent kill -9",
             Fault::PauseAgent(..) => "agent SIGSTOP",
-            Fault::CutLeader(Way::Both, _) => "leader cut off",
-            Fault::CutLeader(Way::Out, _) => "leader mute",
-            Fault::CutLeader(Way::In, _) => "leader deaf",
-            Fault::CutFollower(_, Way::Both, _) => "leader cut off from one follower",
-            Fault::CutFollower(_, Way::Out, _) => "follower mute to the leader",
-            Fault::CutFollower(_, Way::In, _) => "follower deaf to the leader",
-            Fault::CutAgent(_, Way::Both, _) => "agent cut off",
-            Fault::CutAgent(_, Way::Out, _) => "agent mute",
-            Fault::CutAgent(_, Way::In, _) => "agent deaf",
+            Fault::CutLeader(Direction::Both, _) => "leader cut off",
+            Fault::CutLeader(Direction::Out, _) => "leader mute",
+            Fault::CutLeader(Direction::In, _) => "leader deaf",
+            Fault::CutFollower(_, Direction::Both, _) => "leader cut off from one follower",
+            Fault::CutFollower(_, Direction::Out, _) => "follower mute to the leader",
+            Fault::CutFollower(_, Direction::In, _) => "follower deaf to the leader",
+            Fault::CutAgent(_, Direction::Both, _) => "agent cut off",
+            Fault::CutAgent(_, Direction::Out, _) => "agent mute",
+            Fault::CutAgent(_, Direction::In, _) => "agent deaf",
             Fault::CutClients(_) => "clients cut off from the leader",
             Fault::Flap(_) => "links interrupted in turn",
             Fault::Lossy(_) => "packets lost",
@@ -179,7 +179,7 @@ impl Fault {
     }
 
     /// Returns the fault's duration, or `None` for a one-time fault.
-    pub(super) fn span(self) -> Option<Duration> {
+    pub(super) fn duration(self) -> Option<Duration> {
         match self {
             Fault::PauseLeader(span)
             | Fault::PauseFollower(_, span)
@@ -213,12 +213,12 @@ impl Fault {
     }
 
     /// Returns whether recovery is measured by the stream's progress rather than by a register write.
-    pub(super) fn hits_the_stream(self) -> bool {
+    pub(super) fn targets_stream(self) -> bool {
         matches!(self, Fault::KillStream | Fault::KillExecutor)
     }
 
     /// Returns whether a master is allowed to exit because of this fault.
-    pub(super) fn may_end_a_master(self) -> bool {
+    pub(super) fn allows_master_exit(self) -> bool {
         matches!(self, Fault::FullDisk(_) | Fault::FewFiles(_))
     }
 }
@@ -233,7 +233,7 @@ impl fmt::Display for Fault {
             }
             _alone => {}
         }
-        self.span().map_or(Ok(()), |span| write!(f, " for {} ms", span.as_millis()))
+        self.duration().map_or(Ok(()), |span| write!(f, " for {} ms", span.as_millis()))
     }
 }
 
@@ -246,17 +246,19 @@ mod tests {
 
     use super::*;
 
-    fn drawn(seed: u64, able: bool) -> Vec<Fault> {
-        let mut random = StdRng::seed_from_u64(seed);
-        let reach = Reach { masters: 3, agents: 2, small_disk: able, clocks: able, stream: able };
-        (0..1_000).map(|_| Fault::draw(&mut random, reach)).collect()
+    fn random_faults(seed: u64, available: bool) -> Vec<Fault> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let scope =
+            FaultScope { masters: 3, agents: 2, small_disk: available, clocks: available, stream: available };
+        (0..1_000).map(|_| Fault::random(&mut rng, scope)).collect()
     }
 
     #[test]
     fn the_same_seed_gives_the_same_faults_and_all_kinds_occur() {
-        assert_eq!(drawn(7, true), drawn(7, true));
-        assert_ne!(drawn(7, true), drawn(8, true));
-        let kinds = |able| drawn(7, able).into_iter().map(Fault::kind).collect::<BTreeSet<&str>>();
+        assert_eq!(random_faults(7, true), random_faults(7, true));
+        assert_ne!(random_faults(7, true), random_faults(8, true));
+        let kinds =
+            |available| random_faults(7, available).into_iter().map(Fault::kind).collect::<BTreeSet<&str>>();
         assert_eq!(kinds(true).len(), 34, "{:?}", kinds(true));
         assert_eq!(kinds(false).len(), 30, "disk, clock and stream faults must be left out");
     }

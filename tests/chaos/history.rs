@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 /// Number of a register's recent events that are printed with a violation.
-const TOLD: usize = 24;
+const MAX_RECENT_EVENTS: usize = 24;
 /// Number of recent log indexes for which the version that was read is kept.
-const FOLLOWED: usize = 1_000;
+const MAX_TRACKED_INDEXES: usize = 1_000;
 /// Maximum number of candidate states. Beyond it, the checker abandons the register and reports a violation.
-const MOST: usize = 20_000;
+const MAX_CANDIDATES: usize = 20_000;
 
 /// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +30,7 @@ pub(super) enum Action {
 
 /// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Answer {
+pub(super) enum OpResult {
     /// A read returned this version and value. Both are 0 if the register does not exist.
     Found { version: u64, value: u64 },
     /// A write succeeded and produced this version.
@@ -42,7 +42,7 @@ pub(super) enum Answer {
 /// Outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    Ok(Answer),
+    Ok(OpResult),
     /// The operation definitely had no effect.
     Failed,
     /// The operation may have taken effect, or may do so later.
@@ -54,27 +54,27 @@ pub(super) type Id = u64;
 
 /// A candidate state: the result of one possible linearization of the history so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct World {
+struct Candidate {
     version: u64,
     value: u64,
     /// Operations that are linearized but have not returned, with the response that each must return.
-    done: BTreeMap<Id, Answer>,
+    linearized: BTreeMap<Id, OpResult>,
 }
 
-impl World {
+impl Candidate {
     /// Returns the state after linearizing this operation.
-    fn after(&self, id: Id, action: Action) -> World {
+    fn after(&self, id: Id, action: Action) -> Candidate {
         let mut next = self.clone();
-        let answer = match action {
-            Action::Read => Answer::Found { version: self.version, value: self.value },
+        let result = match action {
+            Action::Read => OpResult::Found { version: self.version, value: self.value },
             Action::Cas { expected, value } if expected == self.version => {
                 next.version += 1;
                 next.value = value;
-                Answer::Written { version: next.version }
+                OpResult::Written { version: next.version }
             }
-            Action::Cas { .. } => Answer::Conflict { version: self.version },
+            Action::Cas { .. } => OpResult::Conflict { version: self.version },
         };
-        next.done.insert(id, answer);
+        next.linearized.insert(id, result);
         next
     }
 }
@@ -82,14 +82,14 @@ impl World {
 /// Checker state of one register.
 #[derive(Debug)]
 struct Register {
-    worlds: BTreeSet<World>,
+    candidates: BTreeSet<Candidate>,
     /// Operations that are pending or have an unknown outcome.
     open: BTreeMap<Id, Action>,
     unknown: BTreeSet<Id>,
-    told: VecDeque<String>,
-    given_up: bool,
+    recent_events: VecDeque<String>,
+    abandoned: bool,
     /// Versions that reads returned, by the log index of the read.
-    indexed: BTreeMap<u64, u64>,
+    versions_by_index: BTreeMap<u64, u64>,
 }
 
 /// Checker state of all registers.
@@ -122,7 +122,7 @@ impl Histories {
         let id = self.next;
         let register = self.registers.entry(key.to_owned()).or_default();
         register.open.insert(id, action);
-        register.tell(format!("{id} invoked {action:?}"));
+        register.log_event(format!("{id} invoked {action:?}"));
         id
     }
 
@@ -133,19 +133,19 @@ impl Histories {
             Outcome::Failed => self.counts.failed += 1,
             Outcome::Unknown => self.counts.unknown += 1,
         }
-        let Some(register) = self.registers.get_mut(key).filter(|register| !register.given_up) else {
+        let Some(register) = self.registers.get_mut(key).filter(|register| !register.abandoned) else {
             return;
         };
-        register.tell(format!("{id} returned {outcome:?}"));
+        register.log_event(format!("{id} returned {outcome:?}"));
         let possible = match outcome {
-            Outcome::Ok(answer) => register.returned(id, answer),
+            Outcome::Ok(result) => register.returned(id, result),
             Outcome::Failed => register.failed(id),
             Outcome::Unknown => register.unknown(id),
         };
-        if let Err(why) = possible {
-            register.given_up = true;
-            let told = register.told.make_contiguous().join("\n    ");
-            self.violations.push(format!("register {key} is not linearizable: {why}\n    {told}"));
+        if let Err(reason) = possible {
+            register.abandoned = true;
+            let events = register.recent_events.make_contiguous().join("\n    ");
+            self.violations.push(format!("register {key} is not linearizable: {reason}\n    {events}"));
         }
     }
 }
@@ -153,10 +153,11 @@ impl Histories {
 impl Histories {
     /// Records that a read at log index `index` returned `version`. Versions must be monotonic in the log index,
     /// whichever masters serve the reads.
-    pub(super) fn indexed(&mut self, key: &str, index: u64, version: u64) {
+    pub(super) fn record_read_index(&mut self, key: &str, index: u64, version: u64) {
         let Some(register) = self.registers.get_mut(key) else { return };
-        let before = register.indexed.range(..=index).next_back().map(|(at, version)| (*at, *version));
-        let after = register.indexed.range(index..).next().map(|(at, version)| (*at, *version));
+        let before =
+            register.versions_by_index.range(..=index).next_back().map(|(at, version)| (*at, *version));
+        let after = register.versions_by_index.range(index..).next().map(|(at, version)| (*at, *version));
         for (at, other) in [before, after].into_iter().flatten() {
             if (at.cmp(&index) != other.cmp(&version)) && (other != version) {
                 self.violations.push(format!(
@@ -164,9 +165,9 @@ impl Histories {
                 ));
             }
         }
-        register.indexed.insert(index, version);
-        if register.indexed.len() > FOLLOWED {
-            register.indexed.pop_first();
+        register.versions_by_index.insert(index, version);
+        if register.versions_by_index.len() > MAX_TRACKED_INDEXES {
+            register.versions_by_index.pop_first();
         }
     }
 }
@@ -174,45 +175,45 @@ impl Histories {
 impl Default for Register {
     fn default() -> Self {
         Register {
-            worlds: BTreeSet::from([World::default()]),
+            candidates: BTreeSet::from([Candidate::default()]),
             open: BTreeMap::new(),
             unknown: BTreeSet::new(),
-            told: VecDeque::new(),
-            given_up: false,
-            indexed: BTreeMap::new(),
+            recent_events: VecDeque::new(),
+            abandoned: false,
+            versions_by_index: BTreeMap::new(),
         }
     }
 }
 
 impl Register {
-    fn tell(&mut self, what: String) {
-        if self.told.len() == TOLD {
-            self.told.pop_front();
+    fn log_event(&mut self, what: String) {
+        if self.recent_events.len() == MAX_RECENT_EVENTS {
+            self.recent_events.pop_front();
         }
-        self.told.push_back(what);
+        self.recent_events.push_back(what);
     }
 
-    fn returned(&mut self, id: Id, answer: Answer) -> Result<(), String> {
-        self.spread()?;
-        let fits = |world: &World| world.done.get(&id) == Some(&answer);
+    fn returned(&mut self, id: Id, result: OpResult) -> Result<(), String> {
+        self.expand()?;
+        let is_match = |candidate: &Candidate| candidate.linearized.get(&id) == Some(&result);
         let mut kept = BTreeSet::new();
-        for mut world in std::mem::take(&mut self.worlds).into_iter().filter(fits) {
-            world.done.remove(&id);
-            kept.insert(world);
+        for mut candidate in std::mem::take(&mut self.candidates).into_iter().filter(is_match) {
+            candidate.linearized.remove(&id);
+            kept.insert(candidate);
         }
-        self.worlds = kept;
+        self.candidates = kept;
         self.close(id)
     }
 
     fn failed(&mut self, id: Id) -> Result<(), String> {
         let mut kept = BTreeSet::new();
-        for mut world in std::mem::take(&mut self.worlds) {
+        for mut candidate in std::mem::take(&mut self.candidates) {
             // An operation linearized as a conflict had no effect either, so that state remains valid.
-            if !matches!(world.done.remove(&id), Some(Answer::Written { .. })) {
-                kept.insert(world);
+            if !matches!(candidate.linearized.remove(&id), Some(OpResult::Written { .. })) {
+                kept.insert(candidate);
             }
         }
-        self.worlds = kept;
+        self.candidates = kept;
         self.close(id)
     }
 
@@ -228,7 +229,7 @@ impl Register {
     fn close(&mut self, id: Id) -> Result<(), String> {
         self.open.remove(&id);
         self.prune();
-        if self.worlds.is_empty() {
+        if self.candidates.is_empty() {
             Err("no ordering of the operations explains the history".to_owned())
         } else {
             Ok(())
@@ -237,40 +238,40 @@ impl Register {
 
     /// Drops writes with an unknown outcome that can no longer take effect.
     fn prune(&mut self) {
-        let least = self.worlds.iter().map(|world| world.version).min().unwrap_or_default();
-        let over: Vec<Id> = self
+        let min_version = self.candidates.iter().map(|candidate| candidate.version).min().unwrap_or_default();
+        let obsolete: Vec<Id> = self
             .unknown
             .iter()
-            .filter(|id| matches!(self.open.get(id), Some(Action::Cas { expected, .. }) if *expected < least))
+            .filter(|id| matches!(self.open.get(id), Some(Action::Cas { expected, .. }) if *expected < min_version))
             .copied()
             .collect();
-        if over.is_empty() {
+        if obsolete.is_empty() {
             return;
         }
-        for id in &over {
+        for id in &obsolete {
             self.unknown.remove(id);
             self.open.remove(id);
         }
-        let forget = |mut world: World| {
-            world.done.retain(|id, _| !over.contains(id));
-            world
+        let forget = |mut candidate: Candidate| {
+            candidate.linearized.retain(|id, _| !obsolete.contains(id));
+            candidate
         };
-        self.worlds = std::mem::take(&mut self.worlds).into_iter().map(forget).collect();
+        self.candidates = std::mem::take(&mut self.candidates).into_iter().map(forget).collect();
     }
 
     /// Expands the candidate states by linearizing the open operations in every order.
-    fn spread(&mut self) -> Result<(), String> {
-        let mut new: Vec<World> = self.worlds.iter().cloned().collect();
-        while let Some(world) = new.pop() {
-            for (id, action) in self.open.iter().filter(|(id, _)| !world.done.contains_key(*id)) {
-                let next = world.after(*id, *action);
+    fn expand(&mut self) -> Result<(), String> {
+        let mut new: Vec<Candidate> = self.candidates.iter().cloned().collect();
+        while let Some(candidate) = new.pop() {
+            for (id, action) in self.open.iter().filter(|(id, _)| !candidate.linearized.contains_key(*id)) {
+                let next = candidate.after(*id, *action);
                 // A conflict whose response is lost changes nothing.
-                let vain = self.unknown.contains(id) && next.version == world.version;
-                if !vain && self.worlds.insert(next.clone()) {
+                let is_no_op = self.unknown.contains(id) && next.version == candidate.version;
+                if !is_no_op && self.candidates.insert(next.clone()) {
                     new.push(next);
                 }
             }
-            if self.worlds.len() > MOST {
+            if self.candidates.len() > MAX_CANDIDATES {
                 return Err("too many candidate states".to_owned());
             }
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::namespaces::command;
+use super::namespaces::run_command;
 
 /// Size of the small disk.
 const SMALL_MIB: u64 = 512;
@@ -24,7 +24,7 @@ const FILLER: &str = "filler";
 /// A fixed-size tmpfs mounted on a directory. It is unmounted on drop.
 #[derive(Debug)]
 pub(super) struct SmallDisk {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl SmallDisk {
@@ -32,11 +32,11 @@ impl SmallDisk {
     ///
     /// # Errors
     /// When the mount fails. It requires root.
-    pub(super) fn over(folder: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(folder)?;
+    pub(super) fn mount(dir: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(dir)?;
         let size = format!("size={SMALL_MIB}m");
-        command("mount", &["-t", "tmpfs", "-o", &size, "none", &folder.display().to_string()])?;
-        Ok(SmallDisk { folder: folder.to_path_buf() })
+        run_command("mount", &["-t", "tmpfs", "-o", &size, "none", &dir.display().to_string()])?;
+        Ok(SmallDisk { dir: dir.to_path_buf() })
     }
 
     /// Returns master flags with disk thresholds that suit this size, so that only the filler file triggers them.
@@ -51,11 +51,11 @@ impl SmallDisk {
     /// # Errors
     /// On any error other than a full disk.
     pub(super) fn fill(&self) -> anyhow::Result<()> {
-        let mut file = fs::OpenOptions::new().create(true).append(true).open(self.folder.join(FILLER))?;
+        let mut file = fs::OpenOptions::new().create(true).append(true).open(self.dir.join(FILLER))?;
         for size in [1 << 20, 4096, 1] {
-            let piece = vec![0; size];
+            let chunk = vec![0; size];
             loop {
-                match file.write_all(&piece) {
+                match file.write_all(&chunk) {
                     Ok(()) => {}
                     Err(error) if error.kind() == std::io::ErrorKind::StorageFull => break,
                     Err(error) => return Err(error).context("fill the small disk"),
@@ -70,14 +70,14 @@ impl SmallDisk {
     /// # Errors
     /// When it cannot be removed.
     pub(super) fn clear(&self) -> anyhow::Result<()> {
-        Ok(fs::remove_file(self.folder.join(FILLER))?)
+        Ok(fs::remove_file(self.dir.join(FILLER))?)
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Processes with open files on it are still being killed. A lazy unmount completes when the last one exits.
-        if let Err(error) = command("umount", &["--lazy", &self.folder.display().to_string()]) {
+        if let Err(error) = run_command("umount", &["--lazy", &self.dir.display().to_string()]) {
             tracing::error!(%error, "failed to unmount the small disk");
         }
     }
@@ -87,7 +87,7 @@ impl Drop for SmallDisk {
 #[derive(Debug)]
 pub(super) struct Clocks {
     library: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Clocks {
@@ -95,9 +95,9 @@ impl Clocks {
     ///
     /// # Errors
     /// When there is no C compiler.
-    pub(super) fn build(folder: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(folder)?;
-        let (source, library) = (folder.join("clock.c"), folder.join("clock.so"));
+    pub(super) fn build(dir: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(dir)?;
+        let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
         fs::write(&source, include_str!("clock.c"))?;
         let built = Command::new("cc")
             .args(["-shared", "-fPIC", "-O1", "-o"])
@@ -105,9 +105,9 @@ impl Clocks {
             .arg("-ldl")
             .output()
             .context("start cc")?;
-        let said = String::from_utf8_lossy(&built.stderr);
-        anyhow::ensure!(built.status.success(), "cc: {said}");
-        Ok(Clocks { library, folder: folder.to_path_buf() })
+        let stderr = String::from_utf8_lossy(&built.stderr);
+        anyhow::ensure!(built.status.success(), "cc: {stderr}");
+        Ok(Clocks { library, dir: dir.to_path_buf() })
     }
 
     /// Returns the environment variables for a host's processes.
@@ -136,25 +136,25 @@ impl Clocks {
     }
 
     fn file(&self, host: usize) -> PathBuf {
-        self.folder.join(format!("offset-{host}"))
+        self.dir.join(format!("offset-{host}"))
     }
 }
 
 /// In-memory copy of all files under a directory, by path.
-pub(super) type Copy = BTreeMap<PathBuf, Vec<u8>>;
+pub(super) type DirSnapshot = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Copies all files under a directory.
 ///
 /// # Errors
 /// When a file cannot be read.
-pub(super) fn copy(folder: &Path) -> anyhow::Result<Copy> {
-    let (mut files, mut folders) = (Copy::new(), vec![folder.to_path_buf()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder)? {
+pub(super) fn snapshot_dir(dir: &Path) -> anyhow::Result<DirSnapshot> {
+    let (mut files, mut pending) = (DirSnapshot::new(), vec![dir.to_path_buf()]);
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             let kind = fs::symlink_metadata(&path)?.file_type();
             if kind.is_dir() {
-                folders.push(path);
+                pending.push(path);
             } else if kind.is_file() {
                 let bytes = fs::read(&path)?;
                 files.insert(path, bytes);
@@ -168,8 +168,8 @@ pub(super) fn copy(folder: &Path) -> anyhow::Result<Copy> {
 ///
 /// # Errors
 /// When a file cannot be written.
-pub(super) fn restore(folder: &Path, files: &Copy) -> anyhow::Result<()> {
-    for path in copy(folder)?.keys().filter(|path| !files.contains_key(*path)) {
+pub(super) fn restore(dir: &Path, files: &DirSnapshot) -> anyhow::Result<()> {
+    for path in snapshot_dir(dir)?.keys().filter(|path| !files.contains_key(*path)) {
         fs::remove_file(path)?;
     }
     for (path, bytes) in files {
@@ -178,13 +178,13 @@ pub(super) fn restore(folder: &Path, files: &Copy) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Truncates the largest file whose path contains `word` to half its size. Returns the file's name.
+/// Truncates the largest file whose path contains `pattern` to half its size. Returns the file's name.
 ///
 /// # Errors
 /// When there is no such file.
-pub(super) fn damage(files: &Copy, word: &str) -> anyhow::Result<String> {
-    let fits = files.iter().filter(|(path, _)| path.to_string_lossy().contains(word));
-    let (path, bytes) = fits.max_by_key(|(_, bytes)| bytes.len()).context("no file to corrupt")?;
+pub(super) fn truncate_largest(files: &DirSnapshot, pattern: &str) -> anyhow::Result<String> {
+    let matching = files.iter().filter(|(path, _)| path.to_string_lossy().contains(pattern));
+    let (path, bytes) = matching.max_by_key(|(_, bytes)| bytes.len()).context("no file to corrupt")?;
     fs::write(path, &bytes[..bytes.len() / 2])?;
     Ok(path.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
@@ -193,14 +193,14 @@ pub(super) fn damage(files: &Copy, word: &str) -> anyhow::Result<String> {
 ///
 /// # Errors
 /// When the limit cannot be read or changed.
-pub(super) fn few_files(pid: i32) -> anyhow::Result<u64> {
+pub(super) fn exhaust_file_limit(pid: i32) -> anyhow::Result<u64> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits"))?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
     let before = line
         .and_then(|line| line.split_whitespace().next()?.parse().ok())
         .context("parse the open file limit")?;
     let open = fs::read_dir(format!("/proc/{pid}/fd"))?.count();
-    allow_files(pid, u64::try_from(open)?)?;
+    set_file_limit(pid, u64::try_from(open)?)?;
     Ok(before)
 }
 
@@ -208,9 +208,9 @@ pub(super) fn few_files(pid: i32) -> anyhow::Result<u64> {
 ///
 /// # Errors
 /// When the limit cannot be changed.
-pub(super) fn allow_files(pid: i32, count: u64) -> anyhow::Result<()> {
+pub(super) fn set_file_limit(pid: i32, count: u64) -> anyhow::Result<()> {
     // Change only the soft limit, so that it can be raised again.
-    command("prlimit", &["--pid", &pid.to_string(), &format!("--nofile={count}:")])
+    run_command("prlimit", &["--pid", &pid.to_string(), &format!("--nofile={count}:")])
 }
 
 #[cfg(test)]
@@ -219,24 +219,24 @@ mod tests {
 
     #[test]
     fn restore_repairs_corrupt_files_and_deletes_new_ones() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("log")).unwrap();
-        let (small, large) = (folder.path().join("log/a"), folder.path().join("log/b"));
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("log")).unwrap();
+        let (small, large) = (dir.path().join("log/a"), dir.path().join("log/b"));
         fs::write(&small, "12").unwrap();
         fs::write(&large, "1234").unwrap();
-        let files = copy(folder.path()).unwrap();
-        assert_eq!(damage(&files, "log").unwrap(), "b");
+        let files = snapshot_dir(dir.path()).unwrap();
+        assert_eq!(truncate_largest(&files, "log").unwrap(), "b");
         assert_eq!(fs::read_to_string(&large).unwrap(), "12");
-        fs::write(folder.path().join("new"), "x").unwrap();
-        restore(folder.path(), &files).unwrap();
-        assert_eq!(copy(folder.path()).unwrap(), files);
-        assert!(damage(&files, "nothing of this name").is_err());
+        fs::write(dir.path().join("new"), "x").unwrap();
+        restore(dir.path(), &files).unwrap();
+        assert_eq!(snapshot_dir(dir.path()).unwrap(), files);
+        assert!(truncate_largest(&files, "nothing of this name").is_err());
     }
 
     #[test]
     fn a_clock_offset_affects_only_its_host() {
-        let folder = tempfile::tempdir().unwrap();
-        let Ok(clocks) = Clocks::build(folder.path()) else {
+        let dir = tempfile::tempdir().unwrap();
+        let Ok(clocks) = Clocks::build(dir.path()) else {
             println!("skipped: no C compiler");
             return;
         };

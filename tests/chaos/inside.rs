@@ -15,15 +15,15 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
 
 /// Environment variable that marks a process as inside the namespaces and gives its role there.
-const STAGE: &str = "TEPUI_CHAOS_STAGE";
+const STAGE_VARIABLE: &str = "TEPUI_CHAOS_STAGE";
 /// Environment variable with the PID of the original process outside the namespaces. Directory and namespace names
 /// include it.
-pub const NUMBER: &str = "TEPUI_CHAOS_NUMBER";
+pub const PID_VARIABLE: &str = "TEPUI_CHAOS_NUMBER";
 /// Name prefix of campaign directories.
-const PREFIX: &str = "tepui-chaos-";
+const DIR_PREFIX: &str = "tepui-chaos-";
 
 /// Flags for `unshare`, which then exits with its child and kills the child if it is killed itself.
-const APART: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
+const UNSHARE_FLAGS: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 /// Role of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,35 +31,35 @@ pub enum Stage {
     /// An ordinary process outside the namespaces.
     Outside,
     /// PID 1 inside the namespaces, which reaps orphans.
-    First,
+    Init,
     /// The campaign, inside the namespaces.
     Campaign,
 }
 
 /// Returns the role of this process.
 pub fn stage() -> Stage {
-    match std::env::var(STAGE).as_deref() {
-        Ok("first") => Stage::First,
+    match std::env::var(STAGE_VARIABLE).as_deref() {
+        Ok("first") => Stage::Init,
         Ok("campaign") => Stage::Campaign,
         _outside => Stage::Outside,
     }
 }
 
 /// Returns the PID that names this campaign's directories and namespaces.
-pub(super) fn number() -> u32 {
-    std::env::var(NUMBER).ok().and_then(|number| number.parse().ok()).unwrap_or_else(std::process::id)
+pub(super) fn campaign_pid() -> u32 {
+    std::env::var(PID_VARIABLE).ok().and_then(|pid| pid.parse().ok()).unwrap_or_else(std::process::id)
 }
 
 /// Returns the name prefix of this campaign's directory.
-pub(super) fn folder_prefix() -> String {
-    format!("{PREFIX}{}-", number())
+pub(super) fn dir_prefix() -> String {
+    format!("{DIR_PREFIX}{}-", campaign_pid())
 }
 
 /// Checks whether this system supports the namespaces and the network setup.
 ///
 /// # Errors
 /// A human-readable reason if it does not.
-pub fn is_possible() -> Result<(), String> {
+pub fn check_support() -> Result<(), String> {
     if !geteuid().is_root() {
         return Err("not root".to_owned());
     }
@@ -67,26 +67,26 @@ pub fn is_possible() -> Result<(), String> {
                   tc qdisc add dev one clsact && tc filter add dev one ingress pref 1 bpf da bytecode '1,6 0 0 0' && \
                   ip link add three type bridge && nsenter --version";
     let output = Command::new("unshare")
-        .args(APART)
+        .args(UNSHARE_FLAGS)
         .args(["sh", "-c", script])
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("unshare: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    if output.status.success() { Ok(()) } else { Err(said) }
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    if output.status.success() { Ok(()) } else { Err(stderr) }
 }
 
 /// Re-executes this program with the same arguments inside new namespaces.
 ///
 /// # Errors
 /// When `unshare` cannot be executed. On success this does not return.
-pub fn go() -> anyhow::Result<Infallible> {
+pub fn enter() -> anyhow::Result<Infallible> {
     let error = Command::new("unshare")
-        .args(APART)
+        .args(UNSHARE_FLAGS)
         .arg(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
-        .env(STAGE, "first")
-        .env(NUMBER, std::process::id().to_string())
+        .env(STAGE_VARIABLE, "first")
+        .env(PID_VARIABLE, std::process::id().to_string())
         .exec();
     Err(error).context("start unshare")
 }
@@ -95,14 +95,14 @@ pub fn go() -> anyhow::Result<Infallible> {
 ///
 /// # Errors
 /// When the campaign cannot be started.
-pub fn be_first() -> anyhow::Result<ExitCode> {
-    super::namespaces::command("ip", &["link", "set", "lo", "up"])?;
+pub fn run_init() -> anyhow::Result<ExitCode> {
+    super::namespaces::run_command("ip", &["link", "set", "lo", "up"])?;
     std::fs::create_dir_all("/run/netns")?;
     // This mount is invisible outside and disappears with this process.
-    super::namespaces::command("mount", &["-t", "tmpfs", "none", "/run/netns"])?;
+    super::namespaces::run_command("mount", &["-t", "tmpfs", "none", "/run/netns"])?;
     let child = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
-        .env(STAGE, "campaign")
+        .env(STAGE_VARIABLE, "campaign")
         .spawn()
         .context("start the campaign")?;
     let campaign = Pid::from_raw(child.id().cast_signed());
@@ -119,16 +119,17 @@ pub fn be_first() -> anyhow::Result<ExitCode> {
 }
 
 /// Removes the directories of campaigns whose process no longer exists.
-pub fn sweep() {
-    let folders = std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().filter_map(Result::ok);
-    for folder in folders {
-        let name = folder.file_name();
-        let owner = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.split('-').next()?.parse().ok());
+pub fn remove_stale_dirs() {
+    let entries = std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().filter_map(Result::ok);
+    for entry in entries {
+        let name = entry.file_name();
+        let owner =
+            name.to_str().and_then(|name| name.strip_prefix(DIR_PREFIX)?.split('-').next()?.parse().ok());
         if let Some(owner) = owner
             && kill(Pid::from_raw(owner), None) == Err(Errno::ESRCH)
         {
             // Another process may be removing it concurrently.
-            let _gone = std::fs::remove_dir_all(folder.path());
+            let _gone = std::fs::remove_dir_all(entry.path());
         }
     }
 }
@@ -140,11 +141,12 @@ mod tests {
     #[test]
     fn sweep_removes_only_the_directories_of_dead_campaigns() {
         let mut dead = Command::new("true").spawn().unwrap();
-        let left = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-", dead.id())).tempdir().unwrap();
-        let own = tempfile::Builder::new().prefix(&folder_prefix()).tempdir().unwrap();
+        let stale =
+            tempfile::Builder::new().prefix(&format!("{DIR_PREFIX}{}-", dead.id())).tempdir().unwrap();
+        let own = tempfile::Builder::new().prefix(&dir_prefix()).tempdir().unwrap();
         assert!(dead.wait().unwrap().success());
-        sweep();
-        assert!(!left.path().exists());
+        remove_stale_dirs();
+        assert!(!stale.path().exists());
         assert!(own.path().exists());
     }
 }

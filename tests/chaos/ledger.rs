@@ -61,9 +61,9 @@ pub(super) struct Acknowledged {
 /// All writes of one register.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    tried: BTreeMap<u64, Vec<Write>>,
+    attempted: BTreeMap<u64, Vec<Write>>,
     acknowledged: BTreeMap<u64, Write>,
-    /// Acknowledgements since the last call of [`Ledger::forget_times`].
+    /// Acknowledgements since the last call of [`Ledger::clear_times`].
     times: Vec<Acknowledged>,
     /// Generations that received a FENCED response.
     pub(super) fenced: Vec<u64>,
@@ -72,10 +72,10 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Records a write before it is sent.
-    pub(super) fn try_write(&mut self, write: &Write) {
-        let tried = self.tried.entry(write.version).or_default();
-        if !tried.contains(write) {
-            tried.push(write.clone());
+    pub(super) fn record_attempt(&mut self, write: &Write) {
+        let attempted = self.attempted.entry(write.version).or_default();
+        if !attempted.contains(write) {
+            attempted.push(write.clone());
         }
     }
 
@@ -112,19 +112,19 @@ impl Ledger {
         if version == 0 {
             return None;
         }
-        let Some(found) = Write::parse(value).filter(|found| found.version == version) else {
+        let Some(actual) = Write::parse(value).filter(|actual| actual.version == version) else {
             let text = String::from_utf8_lossy(value);
             self.violations.push(format!("invalid register value at version {version}: {text:?}"));
             return None;
         };
-        if !self.tried.get(&version).is_some_and(|tried| tried.contains(&found)) {
-            self.violations.push(format!("no writer ever sent {found:?}"));
+        if !self.attempted.get(&version).is_some_and(|attempted| attempted.contains(&actual)) {
+            self.violations.push(format!("no writer ever sent {actual:?}"));
         }
-        if let Some(other) = self.acknowledged.get(&version).filter(|other| **other != found) {
-            self.violations.push(format!("{other:?} was acknowledged, but the register holds {found:?}"));
+        if let Some(other) = self.acknowledged.get(&version).filter(|other| **other != actual) {
+            self.violations.push(format!("{other:?} was acknowledged, but the register holds {actual:?}"));
         }
-        self.check_predecessor(&found);
-        Some(found)
+        self.check_predecessor(&actual);
+        Some(actual)
     }
 
     /// Checks that a write's predecessor is the write acknowledged at that position or, if there is none, an attempted
@@ -134,8 +134,8 @@ impl Ledger {
         let known = match self.acknowledged.get(&before) {
             Some(acknowledged) => acknowledged.chain == write.before,
             None => {
-                let tried = self.tried.get(&before).into_iter().flatten();
-                tried.into_iter().any(|tried| tried.chain == write.before)
+                let attempted = self.attempted.get(&before).into_iter().flatten();
+                attempted.into_iter().any(|attempted| attempted.chain == write.before)
             }
         };
         if !known {
@@ -159,12 +159,12 @@ impl Ledger {
 
     /// Returns the first acknowledgement of a write that was sent at or after `instant` by `generation` or a later one.
     pub(super) fn first_since(&self, instant: Instant, generation: u64) -> Option<Acknowledged> {
-        let fits = |one: &&Acknowledged| one.sent >= instant && one.generation >= generation;
-        self.times.iter().filter(fits).min_by_key(|one| one.at).copied()
+        let is_match = |ack: &&Acknowledged| ack.sent >= instant && ack.generation >= generation;
+        self.times.iter().filter(is_match).min_by_key(|ack| ack.at).copied()
     }
 
     /// Clears the timings of the acknowledgements, but keeps the acknowledged writes.
-    pub(super) fn forget_times(&mut self) {
+    pub(super) fn clear_times(&mut self) {
         self.times.clear();
     }
 }
@@ -178,7 +178,7 @@ mod tests {
         let mut last = last;
         for _ in 0..count {
             let write = Write::after(last.as_ref(), generation);
-            ledger.try_write(&write);
+            ledger.record_attempt(&write);
             ledger.acknowledge(&write, Instant::now());
             last = Some(write);
         }
@@ -198,7 +198,7 @@ mod tests {
         let last = written(&mut ledger, None, 5, 1).unwrap();
         // A write with an unknown outcome may have been applied, and the next generation builds on it.
         let unknown = Write::after(Some(&last), 1);
-        ledger.try_write(&unknown);
+        ledger.record_attempt(&unknown);
         assert!(read(&mut ledger, &unknown));
         written(&mut ledger, Some(unknown), 3, 2);
         assert_eq!(ledger.violations, Vec::<String>::new());
@@ -220,9 +220,9 @@ mod tests {
         let kept = written(&mut ledger, None, 4, 1).unwrap();
         written(&mut ledger, Some(kept.clone()), 1, 1);
         let other = Write::after(Some(&kept), 2);
-        ledger.try_write(&other);
+        ledger.record_attempt(&other);
         let later = Write::after(Some(&other), 2);
-        ledger.try_write(&later);
+        ledger.record_attempt(&later);
         assert!(!read(&mut ledger, &later), "the write follows a different write at position 5");
     }
 
@@ -253,7 +253,7 @@ mod tests {
         std::thread::sleep(std::time::Duration::from_millis(2));
         let instant = Instant::now();
         let late = Write::after(last.as_ref(), 1);
-        ledger.try_write(&late);
+        ledger.record_attempt(&late);
         ledger.acknowledge(&late, before);
         assert!(ledger.first_since(instant, 1).is_none(), "the write was sent before the instant");
         written(&mut ledger, Some(late), 1, 2);

@@ -7,9 +7,9 @@
 //!                      │  ├─► clients ─► history: linearizability of the registers
 //!                      │  ├─► tasks: a framework whose tasks each append a line to a file
 //!                      │  ├─► stream: a job whose output is recounted
-//!                      │  ├─► watch: resource usage and epochs, as agents and masters report them
-//!                      │  └─► disturb ─► network: proxies on loopback, or namespaces
-//!                      │            └──► hosts: disks, clocks, files
+//!                      │  ├─► monitor: resource usage and epochs, as agents and masters report them
+//!                      │  └─► inject ──► network: proxies on loopback, or namespaces
+//!                      │            └──► host_faults: disks, clocks, files
 //!                      └──► after each cycle: ledger, histories, file, agents and masters must agree
 //! ```
 //!
@@ -42,11 +42,11 @@ mod writer;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use brief::{Brief, interrupt};
-pub use endurance::{Death, Endured, Moment, endure};
-pub use faults::{Fault, Way};
+pub use brief::{FlappingReport, run_flapping};
+pub use endurance::{EnduranceReport, KillRecord, ProgressReport, run_endurance};
+pub use faults::{Direction, Fault};
 pub use history::Counts;
-pub use report::{Cycle, Report, Sum};
+pub use report::{Cycle, Report, Totals};
 pub use run::run;
 
 /// Campaign settings.
@@ -54,16 +54,16 @@ pub use run::run;
 pub struct Settings {
     /// The executable that acts as `tepui`.
     pub executable: PathBuf,
-    /// The campaign stops after `cycles` cycles or after `within`, whichever comes first.
+    /// The campaign stops after `cycles` cycles or after `max_duration`, whichever comes first.
     pub cycles: u64,
-    pub within: Option<Duration>,
+    pub max_duration: Option<Duration>,
     pub seed: u64,
     pub masters: usize,
     pub agents: usize,
     /// Extra command-line arguments for the masters.
     pub master_args: Vec<String>,
     /// Fixed faults for the first cycles, instead of random ones.
-    pub first: Vec<Fault>,
+    pub initial_faults: Vec<Fault>,
     /// Restricts the random faults to kinds whose name contains this text.
     pub only: Option<String>,
     /// Keeps the directory with all logs and data. The next campaign removes it.
@@ -85,12 +85,12 @@ impl Settings {
         Settings {
             executable: executable.into(),
             cycles: 20,
-            within: None,
+            max_duration: None,
             seed: 1,
             masters: 3,
             agents: 2,
             master_args: Vec::new(),
-            first: Vec::new(),
+            initial_faults: Vec::new(),
             only: None,
             keep: false,
             full: false,

@@ -13,14 +13,14 @@ use std::time::Duration;
 use anyhow::Context;
 use tepui::cluster::Placement;
 
-use super::network::{Site, Trouble, Weather};
+use super::network::{LinkFault, NetworkFaults, Site};
 
 /// Prefix of the /24 subnet.
-const NET: [u8; 3] = [10, 213, 0];
+const SUBNET: [u8; 3] = [10, 213, 0];
 /// Bandwidth of a slow link, in kbit/s.
 const SLOW_KBIT: u32 = 512;
 /// Burst size of a slow link's token bucket, in bytes. Packets that overflow its queue are dropped.
-const BUFFER: u32 = 16 << 10;
+const BURST_BYTES: u32 = 16 << 10;
 
 /// All namespaces of one cluster.
 #[derive(Debug)]
@@ -30,8 +30,8 @@ pub(super) struct Namespaces {
     sites: Vec<Site>,
     switch: String,
     /// Whether the kernel supports `netem`, which delays packets by a given time.
-    delays: bool,
-    weather: Weather,
+    has_netem: bool,
+    faults: NetworkFaults,
     slowed: BTreeSet<usize>,
 }
 
@@ -41,7 +41,7 @@ impl Namespaces {
     /// # Errors
     /// When a command fails. The error includes its stderr.
     pub(super) fn build(masters: usize, agents: usize) -> anyhow::Result<Self> {
-        let prefix = format!("tepui-{}", super::inside::number());
+        let prefix = format!("tepui-{}", super::inside::campaign_pid());
         let switch = format!("{prefix}-switch");
         let mut sites = super::network::sites(masters, agents);
         // The clients run in this process, which gets the first address.
@@ -77,54 +77,53 @@ impl Namespaces {
             });
         }
         let probe = port(0);
-        let delays =
+        let has_netem =
             tc(&["-n", &switch, "qdisc", "add", "dev", &probe, "root", "netem", "delay", "1ms"]).is_ok();
-        if delays {
+        if has_netem {
             tc(&["-n", &switch, "qdisc", "del", "dev", &probe, "root"])?;
         }
-        let (weather, slowed) = (Weather::new(), BTreeSet::new());
-        Ok(Namespaces { places, sites, switch, delays, weather, slowed })
+        let (faults, slowed) = (NetworkFaults::new(), BTreeSet::new());
+        Ok(Namespaces { places, sites, switch, has_netem, faults, slowed })
     }
 
-    /// Replaces all network faults with `weather`.
+    /// Replaces all network faults with `faults`.
     ///
     /// # Errors
     /// When `tc` fails.
-    pub(super) fn set(&mut self, weather: &Weather) -> anyhow::Result<()> {
-        let mut orders = String::new();
-        let slow = self.slow(weather);
+    pub(super) fn set(&mut self, faults: &NetworkFaults) -> anyhow::Result<()> {
+        let mut commands = String::new();
+        let slow = self.delayed_sites(faults);
         for number in self.slowed.symmetric_difference(&slow.iter().map(|(number, _)| *number).collect()) {
             let port = port(*number);
             match slow.iter().find(|(slow, _)| slow == number) {
-                None => orders.push_str(&format!("qdisc del dev {port} root\n")),
-                Some((_, delay)) if self.delays => {
+                None => commands.push_str(&format!("qdisc del dev {port} root\n")),
+                Some((_, delay)) if self.has_netem => {
                     let delay = delay.as_millis();
-                    orders.push_str(&format!("qdisc add dev {port} root netem delay {delay}ms\n"));
+                    commands.push_str(&format!("qdisc add dev {port} root netem delay {delay}ms\n"));
                 }
-                Some((_, delay)) => orders.push_str(&format!(
-                    "qdisc add dev {port} root tbf rate {SLOW_KBIT}kbit burst {BUFFER} latency {}ms\n",
+                Some((_, delay)) => commands.push_str(&format!(
+                    "qdisc add dev {port} root tbf rate {SLOW_KBIT}kbit burst {BURST_BYTES} latency {}ms\n",
                     delay.as_millis().max(50)
                 )),
             }
         }
-        for (way, trouble) in weather.iter().filter(|(way, trouble)| self.weather.get(way) != Some(*trouble))
-        {
+        for (link, fault) in faults.iter().filter(|(link, fault)| self.faults.get(link) != Some(*fault)) {
             if let (Some((port, preference)), Some(program)) =
-                (self.filter(*way), program(self.address(way.1), *trouble))
+                (self.filter(*link), bpf_program(self.address(link.1), *fault))
             {
-                orders.push_str(&format!(
+                commands.push_str(&format!(
                     "filter replace dev {port} ingress pref {preference} handle 1 bpf da bytecode \"{program}\"\n"
                 ));
             }
         }
-        for (way, trouble) in self.weather.iter().filter(|(way, _)| !weather.contains_key(way)) {
-            if let (Some((port, preference)), true) = (self.filter(*way), filters(*trouble)) {
-                orders.push_str(&format!("filter del dev {port} ingress pref {preference}\n"));
+        for (link, fault) in self.faults.iter().filter(|(link, _)| !faults.contains_key(link)) {
+            if let (Some((port, preference)), true) = (self.filter(*link), uses_filter(*fault)) {
+                commands.push_str(&format!("filter del dev {port} ingress pref {preference}\n"));
             }
         }
         self.slowed = slow.into_iter().map(|(number, _)| number).collect();
-        self.weather.clone_from(weather);
-        if orders.is_empty() {
+        self.faults.clone_from(faults);
+        if commands.is_empty() {
             return Ok(());
         }
         let mut child = Command::new("tc")
@@ -133,39 +132,39 @@ impl Namespaces {
             .stderr(Stdio::piped())
             .spawn()
             .context("start tc")?;
-        child.stdin.take().context("open tc's stdin")?.write_all(orders.as_bytes())?;
+        child.stdin.take().context("open tc's stdin")?.write_all(commands.as_bytes())?;
         let output = child.wait_with_output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "tc: {said}while running:\n{orders}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "tc: {stderr}while running:\n{commands}");
         Ok(())
     }
 
     /// Returns the index and delay of each site whose incoming packets are delayed.
-    fn slow(&self, weather: &Weather) -> Vec<(usize, Duration)> {
+    fn delayed_sites(&self, faults: &NetworkFaults) -> Vec<(usize, Duration)> {
         let numbered = self.sites.iter().enumerate();
-        let late = numbered.filter_map(|(number, site)| {
-            weather.iter().find_map(|((_, to), trouble)| match trouble {
-                Trouble::Slow(delay) if to == site => Some((number, *delay)),
-                Trouble::Drip(_) if to == site => Some((number, Duration::from_millis(400))),
+        let delayed = numbered.filter_map(|(number, site)| {
+            faults.iter().find_map(|((_, to), fault)| match fault {
+                LinkFault::Slow(delay) if to == site => Some((number, *delay)),
+                LinkFault::Throttle(_) if to == site => Some((number, Duration::from_millis(400))),
                 _other => None,
             })
         });
-        late.collect()
+        delayed.collect()
     }
 
     /// Returns the bridge port on which this link's packets arrive, and the priority of the link's filter on that port.
-    fn filter(&self, way: (Site, Site)) -> Option<(String, usize)> {
-        let number = |site| self.sites.iter().position(|found| *found == site);
-        Some((port(number(way.0)?), number(way.1)? + 1))
+    fn filter(&self, link: (Site, Site)) -> Option<(String, usize)> {
+        let number = |site| self.sites.iter().position(|other| *other == site);
+        Some((port(number(link.0)?), number(link.1)? + 1))
     }
 
     fn address(&self, site: Site) -> Ipv4Addr {
-        address(self.sites.iter().position(|found| *found == site).unwrap_or_default())
+        address(self.sites.iter().position(|other| *other == site).unwrap_or_default())
     }
 }
 
 fn address(number: usize) -> Ipv4Addr {
-    let [a, b, c] = NET;
+    let [a, b, c] = SUBNET;
     Ipv4Addr::new(a, b, c, u8::try_from(number + 1).unwrap_or(u8::MAX))
 }
 
@@ -175,47 +174,47 @@ fn port(number: usize) -> String {
 }
 
 /// Returns whether the fault is implemented by a packet filter.
-fn filters(trouble: Trouble) -> bool {
-    matches!(trouble, Trouble::Cut | Trouble::Broken | Trouble::Loss(_))
+fn uses_filter(fault: LinkFault) -> bool {
+    matches!(fault, LinkFault::Cut | LinkFault::Broken | LinkFault::Loss(_))
 }
 
 /// Returns a classic BPF program that drops packets to this address: all of them, or a random fraction. Non-IPv4
 /// packets pass.
-fn program(to: Ipv4Addr, trouble: Trouble) -> Option<String> {
+fn bpf_program(to: Ipv4Addr, fault: LinkFault) -> Option<String> {
     let to = u32::from(to);
-    match trouble {
-        Trouble::Cut | Trouble::Broken => {
+    match fault {
+        LinkFault::Cut | LinkFault::Broken => {
             Some(format!("6,40 0 0 12,21 0 2 2048,32 0 0 30,21 1 0 {to},6 0 0 4294967295,6 0 0 2"))
         }
-        Trouble::Loss(of_thousand) => {
-            let limit = u64::from(of_thousand.min(1_000)) * u64::from(u32::MAX) / 1_000;
+        LinkFault::Loss(per_thousand) => {
+            let limit = u64::from(per_thousand.min(1_000)) * u64::from(u32::MAX) / 1_000;
             Some(format!(
                 "8,40 0 0 12,21 0 4 2048,32 0 0 30,21 0 2 {to},32 0 0 4294963256,53 0 1 {limit},6 0 0 4294967295,6 0 0 2"
             ))
         }
-        Trouble::Slow(_) | Trouble::Drip(_) => None,
+        LinkFault::Slow(_) | LinkFault::Throttle(_) => None,
     }
 }
 
 fn ip(arguments: &[&str]) -> anyhow::Result<()> {
-    command("ip", arguments)
+    run_command("ip", arguments)
 }
 
 fn tc(arguments: &[&str]) -> anyhow::Result<()> {
-    command("tc", arguments)
+    run_command("tc", arguments)
 }
 
 /// Runs a command.
 ///
 /// # Errors
 /// When it cannot be started or fails. The error includes its stderr.
-pub(super) fn command(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
+pub(super) fn run_command(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(name)
         .args(arguments)
         .stdin(Stdio::null())
         .output()
         .with_context(|| format!("start {name}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{name} {}: {said}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{name} {}: {stderr}", arguments.join(" "));
     Ok(())
 }

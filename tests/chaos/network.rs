@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tepui::cluster::{LocalCluster, Placement};
 
-use super::gateways::{Gateways, Spot};
+use super::gateways::{Proxies, ProxyRoute};
 use super::namespaces::Namespaces;
 
 /// A network endpoint.
@@ -32,29 +32,29 @@ impl fmt::Display for Site {
 
 /// A fault on one directed link.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Trouble {
+pub(crate) enum LinkFault {
     /// All traffic is dropped. Data arrives after the link heals if the sender keeps retransmitting.
     Cut,
-    /// Connections are closed at once and new ones fail. The namespace backend treats this as [`Trouble::Cut`].
+    /// Connections are closed at once and new ones fail. The namespace backend treats this as [`LinkFault::Cut`].
     Broken,
     /// Traffic is delayed by this much, and bandwidth is limited.
     Slow(Duration),
     /// Traffic is throttled to this many bytes per second, a few bytes at a time.
-    Drip(u32),
+    Throttle(u32),
     /// This many packets per thousand are lost. A proxy emulates it by delaying chunks and occasionally closing a
     /// connection.
     Loss(u32),
 }
 
 /// Network faults by directed link `(from, to)`. Links without an entry are healthy.
-pub(crate) type Weather = BTreeMap<(Site, Site), Trouble>;
+pub(crate) type NetworkFaults = BTreeMap<(Site, Site), LinkFault>;
 
 /// Applies one fault to all links between the two sets of sites, in both directions.
-pub(crate) fn between(ones: &[Site], others: &[Site], trouble: Trouble) -> Weather {
+pub(crate) fn between(ones: &[Site], others: &[Site], fault: LinkFault) -> NetworkFaults {
     let pairs = ones.iter().flat_map(|one| others.iter().map(move |other| (*one, *other)));
     pairs
         .filter(|(one, other)| one != other)
-        .flat_map(|(one, other)| [((one, other), trouble), ((other, one), trouble)])
+        .flat_map(|(one, other)| [((one, other), fault), ((other, one), fault)])
         .collect()
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn between(ones: &[Site], others: &[Site], trouble: Trouble) -> Weath
 #[derive(Debug)]
 pub(super) enum Network {
     /// Loopback, with a proxy in front of every port that a master listens on.
-    Gateways { gateways: Gateways, places: Vec<Placement> },
+    Proxies { proxies: Proxies, places: Vec<Placement> },
     /// A network namespace for each server, joined by a bridge.
     Namespaces(Namespaces),
 }
@@ -77,16 +77,16 @@ impl Network {
             return Ok(Network::Namespaces(Namespaces::build(masters, agents)?));
         }
         let places = (1..=masters).map(|number| {
-            let reached = std::net::Ipv4Addr::new(127, 77, 0, u8::try_from(number).unwrap_or(u8::MAX));
-            Placement { advertised: reached, ..Placement::default() }
+            let advertised = std::net::Ipv4Addr::new(127, 77, 0, u8::try_from(number).unwrap_or(u8::MAX));
+            Placement { advertised, ..Placement::default() }
         });
-        Ok(Network::Gateways { gateways: Gateways::default(), places: places.collect() })
+        Ok(Network::Proxies { proxies: Proxies::default(), places: places.collect() })
     }
 
     /// Returns the masters' network settings, followed by the agents'.
     pub(super) fn places(&self) -> &[Placement] {
         match self {
-            Network::Gateways { places, .. } => places,
+            Network::Proxies { places, .. } => places,
             Network::Namespaces(namespaces) => &namespaces.places,
         }
     }
@@ -96,34 +96,36 @@ impl Network {
     /// # Errors
     /// When a port is in use.
     pub(super) async fn open(&mut self, cluster: &LocalCluster) -> anyhow::Result<()> {
-        let Network::Gateways { gateways, places } = self else { return Ok(()) };
+        let Network::Proxies { proxies, places } = self else { return Ok(()) };
         let masters =
             (0..cluster.masters().len()).map(|index| (Site::Master(index), cluster.master_dir(index)));
         let agents = (0..cluster.agents().len()).map(|index| (Site::Agent(index), cluster.agent_dir(index)));
-        gateways.known(
-            masters.chain(agents).map(|(site, folder)| (site, folder.display().to_string())).collect(),
+        proxies.set_work_dirs(
+            masters.chain(agents).map(|(site, dir)| (site, dir.display().to_string())).collect(),
         );
         for (index, (place, peer)) in places.iter().zip(cluster.peer_ports()).enumerate() {
             for port in [peer, port_of(&cluster.masters()[index])] {
-                let spot =
-                    Spot { front: (place.advertised, port).into(), target: (place.listen, port).into() };
-                gateways.stand(spot, Site::Master(index)).await?;
+                let route = ProxyRoute {
+                    listen: (place.advertised, port).into(),
+                    target: (place.listen, port).into(),
+                };
+                proxies.add_proxy(route, Site::Master(index)).await?;
             }
         }
         Ok(())
     }
 
-    /// Replaces all network faults with `weather`.
+    /// Replaces all network faults with `faults`.
     ///
     /// # Errors
     /// When the kernel rejects the change.
-    pub(super) fn set(&mut self, weather: Weather) -> anyhow::Result<()> {
+    pub(super) fn set(&mut self, faults: NetworkFaults) -> anyhow::Result<()> {
         match self {
-            Network::Gateways { gateways, .. } => {
-                gateways.set(weather);
+            Network::Proxies { proxies, .. } => {
+                proxies.set(faults);
                 Ok(())
             }
-            Network::Namespaces(namespaces) => namespaces.set(&weather),
+            Network::Namespaces(namespaces) => namespaces.set(&faults),
         }
     }
 }
@@ -155,10 +157,10 @@ mod tests {
 
     #[test]
     fn every_link_has_a_master_and_is_listed_once() {
-        let found = links(3, 2);
-        assert_eq!(found.len(), 3 + 3 * 2 + 3);
-        assert!(found.iter().all(|(one, other)| matches!(one, Site::Master(_)) && one < other));
-        let weather = between(&[Site::Master(0)], &sites(2, 1), Trouble::Cut);
-        assert_eq!(weather.len(), 6, "both directions, and no link from a site to itself");
+        let all = links(3, 2);
+        assert_eq!(all.len(), 3 + 3 * 2 + 3);
+        assert!(all.iter().all(|(one, other)| matches!(one, Site::Master(_)) && one < other));
+        let faults = between(&[Site::Master(0)], &sites(2, 1), LinkFault::Cut);
+        assert_eq!(faults.len(), 6, "both directions, and no link from a site to itself");
     }
 }

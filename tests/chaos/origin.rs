@@ -90,11 +90,11 @@ fn find_in_table(table: &str, local: u16, remote: u16) -> Option<u32> {
 }
 
 fn server_with(inode: u32, work_dirs: &[(Site, String)]) -> Option<Site> {
-    let wanted = format!("socket:[{inode}]");
+    let socket = format!("socket:[{inode}]");
     let has = |process: &str| {
         let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten();
         let mut targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-        targets.any(|target| target.as_os_str() == wanted.as_str())
+        targets.any(|target| target.as_os_str() == socket.as_str())
     };
     if has("self") {
         return None;
@@ -121,8 +121,8 @@ mod tests {
         let expected = rustix::fs::fstat(&client).unwrap().st_ino;
         assert_eq!(inode(local, remote).map(u64::from), Some(expected));
 
-        let strangers = [(Site::Agent(0), "/no/such/directory".to_owned())];
-        assert_eq!(find(addresses.0, addresses.1, &strangers), Site::Clients);
+        let work_dirs = [(Site::Agent(0), "/no/such/directory".to_owned())];
+        assert_eq!(find(addresses.0, addresses.1, &work_dirs), Site::Clients);
         assert_eq!(inode(local, SocketAddrV4::new(*remote.ip(), 0)), None);
     }
 

@@ -37,14 +37,14 @@ pub struct Report {
     /// Client operations that were checked for linearizability.
     pub operations: Counts,
     /// Number of resource usage and epoch checks on agents and masters.
-    pub looks: u64,
+    pub invariant_checks: u64,
     /// Number of consistency checks at which all masters had the same state.
-    pub checkpoints: u64,
+    pub consistency_checks: u64,
     /// Number of streams that finished and were recounted, and of the times that a stream's position advanced.
     pub streams: u64,
     pub batches: u64,
     /// Notes on the faults that were unavailable, with the reason, and on tolerated master exits.
-    pub without: Vec<String>,
+    pub notes: Vec<String>,
     /// Violated guarantees. Empty if the campaign passed.
     pub losses: Vec<String>,
 }
@@ -63,25 +63,25 @@ struct Entry {
 
 /// The cycles of several runs.
 #[derive(Clone, Debug, Default)]
-pub struct Sum {
+pub struct Totals {
     entries: Vec<Entry>,
     file: Option<PathBuf>,
 }
 
-impl Sum {
+impl Totals {
     /// Loads the totals from a file, which need not exist yet. Without a file, the totals cover only this run.
     ///
     /// # Errors
     /// When the file cannot be read.
     pub fn open(file: Option<&Path>) -> anyhow::Result<Self> {
-        let mut sum = Sum { entries: Vec::new(), file: file.map(Path::to_path_buf) };
+        let mut totals = Totals { entries: Vec::new(), file: file.map(Path::to_path_buf) };
         if let Some(file) = file.filter(|file| file.exists()) {
             for line in std::fs::read_to_string(file)?.lines() {
                 let entry = serde_json::from_str(line).with_context(|| format!("read {}", file.display()))?;
-                sum.entries.push(entry);
+                totals.entries.push(entry);
             }
         }
-        Ok(sum)
+        Ok(totals)
     }
 
     /// Adds a cycle and appends it to the file at once, so that it survives an aborted run.
@@ -167,21 +167,21 @@ mod tests {
 
     #[test]
     fn totals_accumulate_across_runs() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("sum");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("sum");
         let mut settings = Settings::new("x");
-        let mut first = Sum::open(Some(&file)).unwrap();
+        let mut first = Totals::open(Some(&file)).unwrap();
         first.add(&settings, &cycle(Fault::KillLeader, 300), false).unwrap();
         first.add(&settings, &cycle(Fault::KillDriver, 9), false).unwrap();
-        let mut second = Sum::open(Some(&file)).unwrap();
+        let mut second = Totals::open(Some(&file)).unwrap();
         settings.seed = 2;
         second.add(&settings, &cycle(Fault::KillLeader, 500), true).unwrap();
-        let sum = Sum::open(Some(&file)).unwrap();
-        assert_eq!((sum.cycles(), sum.seeds()), (3, vec![(1, 2), (2, 1)]));
-        let figures = sum.figures();
+        let totals = Totals::open(Some(&file)).unwrap();
+        assert_eq!((totals.cycles(), totals.seeds()), (3, vec![(1, 2), (2, 1)]));
+        let figures = totals.figures();
         assert_eq!((figures[0].value, figures[0].n), (2.0, 3));
         assert_eq!((figures[1].n, figures[1].max), (3, 500.0));
         assert!(figures[3].what.starts_with("leader kill -9"), "{}", figures[3].what);
-        assert_eq!(sum.histogram(), vec![(16, 1), (512, 2)]);
+        assert_eq!(totals.histogram(), vec![(16, 1), (512, 2)]);
     }
 }

@@ -13,25 +13,25 @@ use tepui_sdk::operator::Client;
 
 use super::clients::Clients;
 use super::drivers::Drivers;
-use super::faults::Reach;
+use super::faults::FaultScope;
 use super::hosts::{Clocks, SmallDisk};
 use super::inside;
 use super::ledger::Ledger;
-use super::mind::Mind;
+use super::mind::ConsistencyChecker;
 use super::network::Network;
-use super::stream::Stream;
-use super::tasks::Tasks;
-use super::watch::Watch;
-use super::writer::{Book, Registers, open, zombie_is_fenced};
+use super::stream::StreamWorkload;
+use super::tasks::TaskWorkload;
+use super::watch::InvariantMonitor;
+use super::writer::{RegisterClient, SharedLedger, lock_ledger, zombie_is_fenced};
 use super::{Cycle, Fault, Report, Settings};
-use crate::harness::{MachineLock, PATIENCE, eventually};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually};
 
 /// Everything that runs during a campaign. The field order is the drop order.
 pub(super) struct Campaign {
-    pub(super) tasks: Tasks,
+    pub(super) tasks: TaskWorkload,
     pub(super) clients: Clients,
-    watch: Watch,
-    pub(super) stream: Option<Stream>,
+    monitor: InvariantMonitor,
+    pub(super) stream: Option<StreamWorkload>,
     pub(super) drivers: Drivers,
     pub(super) cluster: LocalCluster,
     pub(super) network: Network,
@@ -39,69 +39,69 @@ pub(super) struct Campaign {
     pub(super) clocks: Option<Clocks>,
     pub(super) operator: Client,
     pub(super) http: reqwest::Client,
-    registers: Registers,
-    pub(super) book: Book,
-    mind: Mind,
-    pub(super) random: StdRng,
-    pub(super) reach: Reach,
+    registers: RegisterClient,
+    pub(super) ledger: SharedLedger,
+    consistency: ConsistencyChecker,
+    pub(super) rng: StdRng,
+    pub(super) scope: FaultScope,
     /// Notes on masters that exited during a fault that permits it.
-    pub(super) ended: Vec<String>,
-    without: Vec<String>,
+    pub(super) tolerated_exits: Vec<String>,
+    notes: Vec<String>,
 }
 
-/// Runs the campaign and calls `tell` with each completed cycle and its losses. Stops at the first violation.
+/// Runs the campaign and calls `on_cycle` with each completed cycle and its losses. Stops at the first violation.
 ///
 /// # Errors
 /// When the cluster does not start or does not recover. That also counts as a loss, and the error names the step.
 pub async fn run(
     settings: &Settings,
-    mut tell: impl FnMut(&Cycle, &[String]) -> anyhow::Result<()>,
+    mut on_cycle: impl FnMut(&Cycle, &[String]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Report> {
     let _lock = tokio::task::block_in_place(MachineLock::shared)?;
-    let mut folder = tempfile::Builder::new().prefix(&inside::folder_prefix()).tempdir()?;
-    folder.disable_cleanup(settings.keep);
-    let mut campaign = Box::pin(Campaign::start(settings, folder.path())).await?;
+    let mut dir = tempfile::Builder::new().prefix(&inside::dir_prefix()).tempdir()?;
+    dir.disable_cleanup(settings.keep);
+    let mut campaign = Box::pin(Campaign::start(settings, dir.path())).await?;
     let mut report = Report::default();
-    let began = Instant::now();
+    let start = Instant::now();
     for number in 1..=settings.cycles {
-        if settings.within.is_some_and(|within| began.elapsed() >= within) {
+        if settings.max_duration.is_some_and(|max_duration| start.elapsed() >= max_duration) {
             break;
         }
-        let drawn = campaign.draw(settings.only.as_deref())?;
-        let first = usize::try_from(number - 1).ok().and_then(|index| settings.first.get(index));
-        let fault = first.copied().unwrap_or(drawn);
+        let picked = campaign.pick_fault(settings.only.as_deref())?;
+        let first = usize::try_from(number - 1).ok().and_then(|index| settings.initial_faults.get(index));
+        let fault = first.copied().unwrap_or(picked);
         let cycle = Box::pin(campaign.cycle(number, fault, &mut report))
             .await
             .with_context(|| format!("cycle {number} ({fault})\n{}", campaign.cluster.log_tails()))?;
-        tell(&cycle, &report.losses)?;
+        on_cycle(&cycle, &report.losses)?;
         report.cycles.push(cycle);
         if !report.losses.is_empty() {
             break;
         }
     }
     if report.losses.is_empty() {
-        let differing = campaign.mind.settle(&campaign.operator, &campaign.cluster).await;
+        let differing = campaign.consistency.wait_for_next_check(&campaign.operator, &campaign.cluster).await;
         report.losses.extend(differing);
     }
-    report.checkpoints = campaign.mind.shared_by(settings.masters);
-    report.writes = open(&campaign.book).count();
+    report.consistency_checks = campaign.consistency.shared_by(settings.masters);
+    report.writes = lock_ledger(&campaign.ledger).count();
     report.generations = campaign.drivers.launches.len();
     report.operations = campaign.clients.shared.histories().counts;
-    report.looks = campaign.watch.take().1;
+    report.invariant_checks = campaign.monitor.take().1;
     if let Some(stream) = &campaign.stream {
-        let seen = stream.seen();
-        (report.streams, report.batches) = (seen.counted, seen.progress);
+        let progress = stream.tracker();
+        (report.streams, report.batches) = (progress.counted, progress.progress);
     }
-    report.without.append(&mut campaign.without);
-    report.without.append(&mut campaign.ended);
-    campaign.end().await;
+    report.notes.append(&mut campaign.notes);
+    report.notes.append(&mut campaign.tolerated_exits);
+    campaign.stop().await;
     Ok(report)
 }
 
 impl Campaign {
-    pub(super) async fn start(settings: &Settings, folder: &Path) -> anyhow::Result<Self> {
-        let mut without = Vec::new();
-        let mut options = Options::new(&settings.executable, folder.join("cluster"));
+    pub(super) async fn start(settings: &Settings, dir: &Path) -> anyhow::Result<Self> {
+        let mut notes = Vec::new();
+        let mut options = Options::new(&settings.executable, dir.join("cluster"));
         options.masters = settings.masters;
         options.agents = settings.agents;
         options.master_args.clone_from(&settings.master_args);
@@ -111,10 +111,10 @@ impl Campaign {
         let mut network = Network::prepare(settings.full, settings.masters, settings.agents)?;
         options.placements = network.places().to_vec();
         options.placements.resize_with(settings.masters + settings.agents, Placement::default);
-        let clocks = match Clocks::build(&folder.join("clocks")) {
+        let clocks = match Clocks::build(&dir.join("clocks")) {
             Ok(clocks) => Some(clocks),
             Err(error) => {
-                without.push(format!("no clock faults: {error:#}"));
+                notes.push(format!("no clock faults: {error:#}"));
                 None
             }
         };
@@ -125,9 +125,9 @@ impl Campaign {
         }
         let mut cluster = LocalCluster::prepare(options)?;
         let disk = if settings.full {
-            Some(SmallDisk::over(cluster.master_dir(settings.masters - 1))?)
+            Some(SmallDisk::mount(cluster.master_dir(settings.masters - 1))?)
         } else {
-            without.push("no full-disk faults: they require root".to_owned());
+            notes.push("no full-disk faults: they require root".to_owned());
             None
         };
         network.open(&cluster).await?;
@@ -137,22 +137,22 @@ impl Campaign {
         for index in 0..settings.agents {
             cluster.start_agent(index)?;
         }
-        cluster.wait_for_leader(PATIENCE).await?;
+        cluster.wait_for_leader(WAIT_TIMEOUT).await?;
         let operator = Client::new(cluster.masters())?;
-        let registers = Registers::new(cluster.masters())?;
-        let book: Book = Arc::new(Mutex::new(Ledger::default()));
-        let drivers = Drivers::submit(&operator, &folder.join("drivers"), registers.clone(), book.clone())
+        let registers = RegisterClient::new(cluster.masters())?;
+        let ledger: SharedLedger = Arc::new(Mutex::new(Ledger::default()));
+        let drivers = Drivers::submit(&operator, &dir.join("drivers"), registers.clone(), ledger.clone())
             .await
             .with_context(|| cluster.log_tails())?;
-        let mut tasks = Tasks::start(cluster.masters(), &folder.join("marks"))?;
+        let mut tasks = TaskWorkload::start(cluster.masters(), &dir.join("marks"))?;
         if let Some(pause) = Duration::from_secs(1).checked_div(settings.launches) {
             tasks.launch_steadily(pause);
         }
         let stream = settings
             .stream
-            .then(|| Stream::start(cluster.masters(), cluster.dir(), folder.join("streams")))
+            .then(|| StreamWorkload::start(cluster.masters(), cluster.dir(), dir.join("streams")))
             .transpose()?;
-        let reach = Reach {
+        let scope = FaultScope {
             masters: settings.masters,
             agents: settings.agents,
             small_disk: disk.is_some(),
@@ -162,7 +162,7 @@ impl Campaign {
         let mut campaign = Campaign {
             tasks,
             clients: Clients::start(&cluster.masters(), settings.record.as_deref())?,
-            watch: Watch::start(cluster.masters(), cluster.agents())?,
+            monitor: InvariantMonitor::start(cluster.masters(), cluster.agents())?,
             stream,
             drivers,
             cluster,
@@ -172,52 +172,52 @@ impl Campaign {
             operator,
             http: reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(5)).build()?,
             registers,
-            book,
-            mind: Mind::default(),
-            random: StdRng::seed_from_u64(settings.seed),
-            reach,
-            ended: Vec::new(),
-            without,
+            ledger,
+            consistency: ConsistencyChecker::default(),
+            rng: StdRng::seed_from_u64(settings.seed),
+            scope,
+            tolerated_exits: Vec::new(),
+            notes,
         };
-        campaign.healthy().await.with_context(|| campaign.cluster.log_tails())?;
+        campaign.wait_until_healthy().await.with_context(|| campaign.cluster.log_tails())?;
         Ok(campaign)
     }
 
-    fn draw(&mut self, only: Option<&str>) -> anyhow::Result<Fault> {
-        let mut drawn = (0..10_000).map(|_| Fault::draw(&mut self.random, self.reach));
-        drawn
+    fn pick_fault(&mut self, only: Option<&str>) -> anyhow::Result<Fault> {
+        let mut picked = (0..10_000).map(|_| Fault::random(&mut self.rng, self.scope));
+        picked
             .find(|fault| only.is_none_or(|only| fault.kind().contains(only)))
             .with_context(|| format!("no available fault kind contains {:?}", only.unwrap_or_default()))
     }
 
     async fn cycle(&mut self, number: u64, fault: Fault, report: &mut Report) -> anyhow::Result<Cycle> {
-        open(&self.book).forget_times();
-        self.tasks.go_on(true);
-        let before = self.random.random_range(1..=3);
-        let after = self.random.random_range(1..=3);
+        lock_ledger(&self.ledger).clear_times();
+        self.tasks.set_steady(true);
+        let before = self.rng.random_range(1..=3);
+        let after = self.rng.random_range(1..=3);
         for index in 0..before {
             self.tasks.launch(&format!("c{number}a{index}"));
         }
         // The fault sometimes hits during the launches and sometimes after them.
-        tokio::time::sleep(Duration::from_millis(self.random.random_range(0..150))).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..150))).await;
         let generation = self.drivers.newest();
         let launches: Vec<String> = (0..after).map(|index| format!("c{number}b{index}")).collect();
-        let recovery = Box::pin(self.disturb(fault, &launches)).await?;
-        self.healthy().await?;
-        self.tasks.go_on(false);
-        self.tasks.settle().await?;
-        self.registers.read(&self.book).await;
-        report.losses.extend(self.differing().await);
-        report.losses.extend(self.mind.ask(&self.operator, &self.cluster).await);
+        let recovery = Box::pin(self.inject_and_recover(fault, &launches)).await?;
+        self.wait_until_healthy().await?;
+        self.tasks.set_steady(false);
+        self.tasks.wait_for_outcomes().await?;
+        self.registers.read(&self.ledger).await;
+        report.losses.extend(self.wait_for_convergence().await);
+        report.losses.extend(self.consistency.poll(&self.operator, &self.cluster).await);
         let agent_died = matches!(fault, Fault::KillAgent(..));
-        let (tally, wrong) = self.tasks.check(agent_died)?;
-        report.losses.extend(wrong);
+        let (tally, violations) = self.tasks.check(agent_died)?;
+        report.losses.extend(violations);
         if self.drivers.newest() > generation {
-            self.zombie(generation, report).await?;
+            self.check_zombie_fenced(generation, report).await?;
         } else if fault == Fault::KillDriver {
             report.losses.push("a killed driver was not relaunched".to_owned());
         }
-        report.losses.append(&mut self.broken_promises());
+        report.losses.append(&mut self.take_violations());
         report.tasks += tally.finished;
         report.dropped += tally.dropped;
         Ok(Cycle { number, fault, recovery, tasks: tally.finished, dropped: tally.dropped })
@@ -225,34 +225,34 @@ impl Campaign {
 
     /// Returns the violations that the ledger, the histories, the monitor and the stream have found since the last
     /// call.
-    pub(super) fn broken_promises(&self) -> Vec<String> {
-        let mut found = std::mem::take(&mut open(&self.book).violations);
-        found.append(&mut self.clients.shared.histories().violations);
-        found.append(&mut self.watch.take().0);
+    pub(super) fn take_violations(&self) -> Vec<String> {
+        let mut violations = std::mem::take(&mut lock_ledger(&self.ledger).violations);
+        violations.append(&mut self.clients.shared.histories().violations);
+        violations.append(&mut self.monitor.take().0);
         if let Some(stream) = &self.stream {
-            found.append(&mut stream.seen().violations);
+            violations.append(&mut stream.tracker().violations);
         }
-        found
+        violations
     }
 
     /// Checks that a write by the superseded launch `generation` is fenced.
-    async fn zombie(&mut self, generation: u64, report: &mut Report) -> anyhow::Result<()> {
+    async fn check_zombie_fenced(&mut self, generation: u64, report: &mut Report) -> anyhow::Result<()> {
         let old = self.drivers.launches.iter().find(|launch| launch.generation == generation);
         let token = old.context("the previous launch is unknown")?.token.clone();
         let registers = self.registers.clone();
-        if zombie_is_fenced(registers, &self.book, generation, &token).await {
+        if zombie_is_fenced(registers, &self.ledger, generation, &token).await {
             report.zombies_fenced += 1;
         } else {
             report.losses.push(format!("a write of generation {generation} was not fenced"));
         }
         // That launch's own writer must get fenced too.
         eventually("fencing of the previous writer", || async {
-            open(&self.book).fenced.contains(&generation).then_some(())
+            lock_ledger(&self.ledger).fenced.contains(&generation).then_some(())
         })
         .await
     }
 
-    pub(super) async fn end(self) {
+    pub(super) async fn stop(self) {
         self.drivers.stop().await;
         self.tasks.stop().await;
     }

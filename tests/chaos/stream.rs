@@ -20,11 +20,11 @@ use tokio::task::JoinSet;
 use crate::harness::stream_processes;
 
 /// Interval at which the position is polled.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Observations of all streams so far.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct StreamTracker {
     /// Name of the running stream.
     name: String,
     batch: u64,
@@ -36,7 +36,7 @@ pub(super) struct Seen {
     pub(super) violations: Vec<String>,
 }
 
-impl Seen {
+impl StreamTracker {
     /// Starts tracking the next stream.
     fn begin(&mut self, name: &str) {
         name.clone_into(&mut self.name);
@@ -44,7 +44,7 @@ impl Seen {
     }
 
     /// Checks a position read from the stream's register.
-    fn position(&mut self, batch: u64, records: u64) {
+    fn check_position(&mut self, batch: u64, records: u64) {
         if batch < self.batch || records < self.records {
             self.violations.push(format!(
                 "{} was at batch {} with {} records and is at batch {batch} with {records}",
@@ -61,7 +61,7 @@ impl Seen {
     }
 
     /// Checks the recount of a finished stream.
-    fn ended(&mut self, count: &demo::Recount) {
+    fn check_recount(&mut self, count: &demo::Recount) {
         self.counted += 1;
         if !count.is_correct() || count.records_in != demo::RECORDS {
             self.violations.push(format!(
@@ -73,82 +73,82 @@ impl Seen {
 }
 
 /// The stream workload, which runs until it is dropped.
-pub(super) struct Stream {
-    seen: Arc<Mutex<Seen>>,
+pub(super) struct StreamWorkload {
+    tracker: Arc<Mutex<StreamTracker>>,
     cluster: PathBuf,
     _work: JoinSet<()>,
 }
 
-impl Stream {
+impl StreamWorkload {
     /// Starts the first job.
     ///
     /// # Errors
     /// When the client cannot be created.
-    pub(super) fn start(masters: Vec<String>, cluster: &Path, folder: PathBuf) -> anyhow::Result<Self> {
-        let seen = Arc::<Mutex<Seen>>::default();
+    pub(super) fn start(masters: Vec<String>, cluster: &Path, dir: PathBuf) -> anyhow::Result<Self> {
+        let tracker = Arc::<Mutex<StreamTracker>>::default();
         let operator = Client::new(masters.clone())?;
         let mut work = JoinSet::new();
-        let book = seen.clone();
+        let shared = tracker.clone();
         work.spawn(async move {
             for number in 1_u64.. {
-                let month = month(number, &masters, &operator, &folder, &book).await;
-                if let Err(error) = month {
-                    lock(&book).violations.push(format!("stream {number}: {error:#}"));
+                let result = run_job(number, &masters, &operator, &dir, &shared).await;
+                if let Err(error) = result {
+                    lock(&shared).violations.push(format!("stream {number}: {error:#}"));
                     return;
                 }
             }
         });
-        Ok(Stream { seen, cluster: cluster.to_path_buf(), _work: work })
+        Ok(StreamWorkload { tracker, cluster: cluster.to_path_buf(), _work: work })
     }
 
     /// Locks and returns the observations so far.
-    pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
-        lock(&self.seen)
+    pub(super) fn tracker(&self) -> MutexGuard<'_, StreamTracker> {
+        lock(&self.tracker)
     }
 
-    /// Sends SIGKILL to the processes of this kind (`stream-driver` or `stream-executor`): to one if `one` is set,
+    /// Sends SIGKILL to the processes of this kind (`stream-driver` or `stream-executor`): to one if `only_one` is set,
     /// otherwise to all.
-    pub(super) fn kill(&self, kind: &str, one: bool) {
+    pub(super) fn kill(&self, kind: &str, only_one: bool) {
         let pids = stream_processes(&self.cluster, kind);
-        for pid in pids.into_iter().take(if one { 1 } else { usize::MAX }) {
+        for pid in pids.into_iter().take(if only_one { 1 } else { usize::MAX }) {
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(tracker: &Mutex<StreamTracker>) -> MutexGuard<'_, StreamTracker> {
+    tracker.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs one job, from submission to recount.
-async fn month(
+async fn run_job(
     number: u64,
     masters: &[String],
     operator: &Client,
-    folder: &Path,
-    book: &Mutex<Seen>,
+    dir: &Path,
+    tracker: &Mutex<StreamTracker>,
 ) -> anyhow::Result<()> {
-    let folder = folder.join(number.to_string());
+    let dir = dir.join(number.to_string());
     let name = format!("stream-{number}");
-    let files = demo::write_files(&folder)?;
+    let files = demo::write_files(&dir)?;
     let text =
         std::fs::read_to_string(&files.job)?.replacen("name = \"flights\"", &format!("name = \"{name}\""), 1);
     let job = tepui_streaming::Job::from_toml_str(&text)?;
-    lock(book).begin(&name);
+    lock(tracker).begin(&name);
     // The response to a submission may be lost, so query whether the driver exists.
     while !matches!(operator.get_drivers(Some(&name)).await, Ok(drivers) if !drivers.is_empty()) {
         if submit_job(masters, &job).await.is_err() {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     loop {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(register) = operator.state_get(&name, "stream").await
             && register.version() > 0
         {
             let value: Value = serde_json::from_slice(register.value()).context("parse the register")?;
             let number = |path| value.pointer(path).and_then(Value::as_u64).unwrap_or_default();
-            lock(book).position(number("/committed/batch"), number("/totals/records"));
+            lock(tracker).check_position(number("/committed/batch"), number("/totals/records"));
         }
         let Ok(drivers) = operator.get_drivers(Some(&name)).await else { continue };
         let state = drivers.first().map(|driver| driver.state());
@@ -162,11 +162,11 @@ async fn month(
     }
     let count = tokio::task::spawn_blocking(move || {
         let count = demo::recount(&files.input, &files.output)?;
-        std::fs::remove_dir_all(&folder)?;
+        std::fs::remove_dir_all(&dir)?;
         anyhow::Ok(count)
     });
     let count = count.await??;
-    lock(book).ended(&count);
+    lock(tracker).check_recount(&count);
     Ok(())
 }
 
@@ -178,20 +178,20 @@ mod tests {
     fn a_position_that_goes_back_and_a_wrong_count_are_found() {
         let good =
             demo::Recount { records_in: demo::RECORDS, counted: demo::RECORDS, ..demo::Recount::default() };
-        let mut seen = Seen::default();
-        seen.begin("one");
+        let mut tracker = StreamTracker::default();
+        tracker.begin("one");
         for (batch, records) in [(1, 10), (1, 10), (3, 30)] {
-            seen.position(batch, records);
+            tracker.check_position(batch, records);
         }
-        seen.ended(&good);
-        seen.begin("two");
-        seen.position(1, 5);
-        assert_eq!((seen.violations.len(), seen.progress, seen.counted), (0, 3, 1));
-        seen.position(2, 4);
-        seen.position(1, 5);
-        seen.position(5, demo::RECORDS + 1);
-        seen.ended(&demo::Recount { lost: 1, ..good.clone() });
-        seen.ended(&demo::Recount { records_in: 5, counted: 5, ..demo::Recount::default() });
-        assert_eq!(seen.violations.len(), 5, "{:?}", seen.violations);
+        tracker.check_recount(&good);
+        tracker.begin("two");
+        tracker.check_position(1, 5);
+        assert_eq!((tracker.violations.len(), tracker.progress, tracker.counted), (0, 3, 1));
+        tracker.check_position(2, 4);
+        tracker.check_position(1, 5);
+        tracker.check_position(5, demo::RECORDS + 1);
+        tracker.check_recount(&demo::Recount { lost: 1, ..good.clone() });
+        tracker.check_recount(&demo::Recount { records_in: 5, counted: 5, ..demo::Recount::default() });
+        assert_eq!(tracker.violations.len(), 5, "{:?}", tracker.violations);
     }
 }

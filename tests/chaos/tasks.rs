@@ -12,24 +12,24 @@ use tepui_sdk::v1::{self, TaskState};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::harness::{PATIENCE, task};
+use crate::harness::{WAIT_TIMEOUT, task};
 
 /// What the framework learned about one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct TaskOutcome {
     pub(super) ran: bool,
-    pub(super) end: Option<TaskState>,
+    pub(super) terminal_state: Option<TaskState>,
     /// The launch definitely had no effect.
-    pub(super) never: bool,
+    pub(super) not_launched: bool,
 }
 
 /// All tasks by ID.
-pub(super) type Book = BTreeMap<String, Told>;
+pub(super) type TaskOutcomes = BTreeMap<String, TaskOutcome>;
 
 /// Handle to the workload's framework.
-pub(super) struct Tasks {
-    book: Arc<Mutex<Book>>,
-    orders: mpsc::UnboundedSender<String>,
+pub(super) struct TaskWorkload {
+    outcomes: Arc<Mutex<TaskOutcomes>>,
+    requests: mpsc::UnboundedSender<String>,
     work: JoinSet<()>,
     marks: PathBuf,
     /// Whether steady launches are enabled.
@@ -40,7 +40,7 @@ pub(super) struct Tasks {
 /// The IDs under which the framework has subscribed. There is only one unless the framework was removed.
 type Ids = Arc<Mutex<BTreeSet<String>>>;
 
-impl Tasks {
+impl TaskWorkload {
     /// Starts and subscribes the framework.
     ///
     /// # Errors
@@ -54,12 +54,12 @@ impl Tasks {
             ..v1::FrameworkInfo::default()
         };
         let (driver, handle, events) = Driver::builder(info).masters(masters).build()?;
-        let book = Arc::<Mutex<Book>>::default();
-        let (orders, queue) = mpsc::unbounded_channel();
+        let outcomes = Arc::<Mutex<TaskOutcomes>>::default();
+        let (requests, queue) = mpsc::unbounded_channel();
         let ids = Ids::default();
-        let actor = Actor {
+        let scheduler = WorkloadScheduler {
             ids: ids.clone(),
-            book: book.clone(),
+            outcomes: outcomes.clone(),
             handle,
             events,
             queue,
@@ -73,36 +73,37 @@ impl Tasks {
                 tracing::error!(%error, "the scheduler driver failed");
             }
         });
-        work.spawn(actor.run());
+        work.spawn(scheduler.run());
         let steady = Arc::<AtomicBool>::default();
-        Ok(Tasks { book, orders, work, marks: marks.to_path_buf(), steady, ids })
+        Ok(TaskWorkload { outcomes, requests, work, marks: marks.to_path_buf(), steady, ids })
     }
 
-    /// Requests a new task after every `pause`, while enabled by [`Tasks::go_on`].
+    /// Requests a new task after every `pause`, while enabled by [`TaskWorkload::set_steady`].
     pub(super) fn launch_steadily(&mut self, pause: Duration) {
-        let (book, orders, steady) = (self.book.clone(), self.orders.clone(), self.steady.clone());
+        let (outcomes, requests, steady) =
+            (self.outcomes.clone(), self.requests.clone(), self.steady.clone());
         self.work.spawn(async move {
             for number in 0_u64.. {
                 tokio::time::sleep(pause).await;
                 if steady.load(Ordering::Relaxed) {
                     let id = format!("s{number}");
-                    lock(&book).insert(id.clone(), Told::default());
-                    let _ended = orders.send(id);
+                    lock(&outcomes).insert(id.clone(), TaskOutcome::default());
+                    let _ended = requests.send(id);
                 }
             }
         });
     }
 
     /// Enables or disables steady launches.
-    pub(super) fn go_on(&self, steady: bool) {
+    pub(super) fn set_steady(&self, steady: bool) {
         self.steady.store(steady, Ordering::Relaxed);
     }
 
     /// Requests the launch of a task.
     pub(super) fn launch(&self, id: &str) {
-        lock(&self.book).insert(id.to_owned(), Told::default());
-        // Fails only if the framework has stopped, which the next `settle` detects.
-        let _ended = self.orders.send(id.to_owned());
+        lock(&self.outcomes).insert(id.to_owned(), TaskOutcome::default());
+        // Fails only if the framework has stopped, which the next `wait_for_outcomes` detects.
+        let _ended = self.requests.send(id.to_owned());
     }
 
     /// Returns the IDs under which the framework has subscribed so far.
@@ -114,18 +115,21 @@ impl Tasks {
     ///
     /// # Errors
     /// On timeout. The error lists the tasks without an outcome.
-    pub(super) async fn settle(&self) -> anyhow::Result<()> {
-        let until = Instant::now() + PATIENCE;
+    pub(super) async fn wait_for_outcomes(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let open: Vec<String> = lock(&self.book)
+            let pending: Vec<String> = lock(&self.outcomes)
                 .iter()
-                .filter(|(_, told)| told.end.is_none() && !told.never)
+                .filter(|(_, outcome)| outcome.terminal_state.is_none() && !outcome.not_launched)
                 .map(|(id, _)| id.clone())
                 .collect();
-            if open.is_empty() {
+            if pending.is_empty() {
                 return Ok(());
             }
-            anyhow::ensure!(Instant::now() < until, "no outcome for tasks {open:?} after {PATIENCE:?}");
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "no outcome for tasks {pending:?} after {WAIT_TIMEOUT:?}"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -136,9 +140,9 @@ impl Tasks {
     /// When the file cannot be read or cleared.
     pub(super) fn check(&self, agent_died: bool) -> anyhow::Result<(Tally, Vec<String>)> {
         let text = std::fs::read_to_string(&self.marks).unwrap_or_default();
-        let book = std::mem::take(&mut *lock(&self.book));
+        let outcomes = std::mem::take(&mut *lock(&self.outcomes));
         std::fs::write(&self.marks, "")?;
-        Ok(judge(&book, &text, agent_died))
+        Ok(verify(&outcomes, &text, agent_died))
     }
 
     /// Stops the framework's scheduler in this process.
@@ -156,43 +160,45 @@ pub(super) struct Tally {
 }
 
 /// Compares the reported states with the tasks that actually ran.
-fn judge(book: &Book, marks: &str, agent_died: bool) -> (Tally, Vec<String>) {
+fn verify(outcomes: &TaskOutcomes, marks: &str, agent_died: bool) -> (Tally, Vec<String>) {
     let mut runs: BTreeMap<&str, usize> = BTreeMap::new();
     for line in marks.lines() {
         *runs.entry(line).or_default() += 1;
     }
-    let (mut tally, mut wrong) = (Tally::default(), Vec::new());
-    for (id, told) in book {
+    let (mut tally, mut violations) = (Tally::default(), Vec::new());
+    for (id, outcome) in outcomes {
         let times = runs.remove(id.as_str()).unwrap_or(0);
         if times > 1 {
-            wrong.push(format!("task {id} ran {times} times"));
+            violations.push(format!("task {id} ran {times} times"));
         }
-        match told.end {
+        match outcome.terminal_state {
             Some(TaskState::TaskFinished) if times == 0 => {
-                wrong.push(format!("task {id} finished without having run"))
+                violations.push(format!("task {id} finished without having run"))
             }
             Some(TaskState::TaskFinished) => tally.finished += 1,
             // A command whose shim did not outlive it is reported as failed, although it may have run.
             Some(TaskState::TaskFailed) if agent_died => tally.dropped += 1,
-            Some(state) if times > 0 => wrong.push(format!("task {id} ran, but is {}", state.as_str_name())),
-            Some(state) if told.ran => {
-                wrong.push(format!("task {id} was running, but is {}", state.as_str_name()))
+            Some(state) if times > 0 => {
+                violations.push(format!("task {id} ran, but is {}", state.as_str_name()))
             }
-            None if times > 0 => wrong.push(format!("task {id} ran, but was never launched")),
+            Some(state) if outcome.ran => {
+                violations.push(format!("task {id} was running, but is {}", state.as_str_name()))
+            }
+            None if times > 0 => violations.push(format!("task {id} ran, but was never launched")),
             Some(_) | None => tally.dropped += 1,
         }
     }
-    wrong.extend(runs.keys().map(|id| format!("task {id} ran, but was never requested")));
-    (tally, wrong)
+    violations.extend(runs.keys().map(|id| format!("task {id} ran, but was never requested")));
+    (tally, violations)
 }
 
-fn lock(book: &Mutex<Book>) -> std::sync::MutexGuard<'_, Book> {
-    book.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(outcomes: &Mutex<TaskOutcomes>) -> std::sync::MutexGuard<'_, TaskOutcomes> {
+    outcomes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct Actor {
+struct WorkloadScheduler {
     ids: Ids,
-    book: Arc<Mutex<Book>>,
+    outcomes: Arc<Mutex<TaskOutcomes>>,
     handle: Handle,
     events: Events,
     queue: mpsc::UnboundedReceiver<String>,
@@ -201,7 +207,7 @@ struct Actor {
     marks: PathBuf,
 }
 
-impl Actor {
+impl WorkloadScheduler {
     async fn run(mut self) {
         loop {
             let gone = tokio::select! {
@@ -211,17 +217,17 @@ impl Actor {
                     self.handle.revive(Vec::new()).await.is_err()
                 }
                 event = self.events.next() => match event {
-                    Some(event) => self.hear(event).await.is_err(),
+                    Some(event) => self.on_event(event).await.is_err(),
                     None => true,
                 },
             };
-            if gone || self.spend().await.is_err() {
+            if gone || self.use_offers().await.is_err() {
                 return;
             }
         }
     }
 
-    async fn hear(&mut self, event: Event) -> Result<(), tepui_sdk::scheduler::DriverGone> {
+    async fn on_event(&mut self, event: Event) -> Result<(), tepui_sdk::scheduler::DriverGone> {
         match event {
             Event::Subscribed { framework_id, .. } => {
                 let id = framework_id.value().to_owned();
@@ -232,17 +238,18 @@ impl Actor {
             Event::Disconnected { .. } => self.offers.clear(),
             Event::Update(status) => {
                 let id = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
-                if let Some(told) = lock(&self.book).get_mut(&id) {
-                    told.ran |= status.state() == TaskState::TaskRunning;
-                    if status.state().is_terminal() && told.end != Some(TaskState::TaskFinished) {
-                        told.end = Some(status.state());
+                if let Some(outcome) = lock(&self.outcomes).get_mut(&id) {
+                    outcome.ran |= status.state() == TaskState::TaskRunning;
+                    if status.state().is_terminal() && outcome.terminal_state != Some(TaskState::TaskFinished)
+                    {
+                        outcome.terminal_state = Some(status.state());
                     }
                 }
             }
             Event::CallFailed(failed) if !matches!(failed.outcome, Outcome::Unknown { .. }) => {
                 for id in failed.task_ids {
-                    if let Some(told) = lock(&self.book).get_mut(id.value()) {
-                        told.never = true;
+                    if let Some(outcome) = lock(&self.outcomes).get_mut(id.value()) {
+                        outcome.not_launched = true;
                     }
                 }
             }
@@ -253,7 +260,7 @@ impl Actor {
 
     /// Launches waiting tasks on the held offers and declines the rest, so that the supervised driver can get resources
     /// too.
-    async fn spend(&mut self) -> Result<(), tepui_sdk::scheduler::DriverGone> {
+    async fn use_offers(&mut self) -> Result<(), tepui_sdk::scheduler::DriverGone> {
         while let Some(offer) = self.offers.pop_front() {
             let offers = offer.id.clone().into_iter().collect();
             let Some(id) = self.waiting.pop_front() else {
@@ -261,14 +268,14 @@ impl Actor {
                 continue;
             };
             let command = format!("echo {id} >> {}", self.marks.display());
-            let wanted = v1::TaskInfo { agent_id: offer.agent_id, ..task(&id, &command) };
+            let info = v1::TaskInfo { agent_id: offer.agent_id, ..task(&id, &command) };
             let launch = v1::offer::Operation {
                 r#type: Some(v1::offer::operation::Type::Launch as i32),
-                launch: Some(v1::offer::operation::Launch { task_infos: vec![wanted] }),
+                launch: Some(v1::offer::operation::Launch { task_infos: vec![info] }),
                 ..v1::offer::Operation::default()
             };
-            let rest = v1::Filters { refuse_seconds: Some(0.0) };
-            self.handle.accept(offers, vec![launch], Some(rest)).await?;
+            let filters = v1::Filters { refuse_seconds: Some(0.0) };
+            self.handle.accept(offers, vec![launch], Some(filters)).await?;
         }
         Ok(())
     }
@@ -278,8 +285,8 @@ impl Actor {
 mod tests {
     use super::*;
 
-    fn told(ran: bool, end: Option<TaskState>) -> Told {
-        Told { ran, end, never: end.is_none() }
+    fn task_outcome(ran: bool, terminal_state: Option<TaskState>) -> TaskOutcome {
+        TaskOutcome { ran, terminal_state, not_launched: terminal_state.is_none() }
     }
 
     #[test]
@@ -287,25 +294,25 @@ mod tests {
         let finished = Some(TaskState::TaskFinished);
         let lost = Some(TaskState::TaskLost);
         let failed = Some(TaskState::TaskFailed);
-        for (what, told, marks, agent_died, good) in [
-            ("finished", told(true, finished), "t\n", false, true),
-            ("finished twice", told(true, finished), "t\nt\n", false, false),
-            ("finished without running", told(true, finished), "", false, false),
-            ("dropped", told(false, lost), "", false, true),
-            ("dropped, but ran", told(false, lost), "t\n", false, false),
-            ("lost while running", told(true, lost), "", false, false),
-            ("never sent", told(false, None), "", false, true),
-            ("never sent, but ran", told(false, None), "t\n", false, false),
-            ("failed", told(true, failed), "t\n", false, false),
-            ("failed with its agent", told(true, failed), "t\n", true, true),
+        for (what, outcome, marks, agent_died, is_valid) in [
+            ("finished", task_outcome(true, finished), "t\n", false, true),
+            ("finished twice", task_outcome(true, finished), "t\nt\n", false, false),
+            ("finished without running", task_outcome(true, finished), "", false, false),
+            ("dropped", task_outcome(false, lost), "", false, true),
+            ("dropped, but ran", task_outcome(false, lost), "t\n", false, false),
+            ("lost while running", task_outcome(true, lost), "", false, false),
+            ("never sent", task_outcome(false, None), "", false, true),
+            ("never sent, but ran", task_outcome(false, None), "t\n", false, false),
+            ("failed", task_outcome(true, failed), "t\n", false, false),
+            ("failed with its agent", task_outcome(true, failed), "t\n", true, true),
         ] {
-            let book = Book::from([("t".to_owned(), told)]);
-            let (tally, wrong) = judge(&book, marks, agent_died);
-            assert_eq!(wrong.is_empty(), good, "{what}: {wrong:?}");
-            if good {
+            let outcomes = TaskOutcomes::from([("t".to_owned(), outcome)]);
+            let (tally, violations) = verify(&outcomes, marks, agent_died);
+            assert_eq!(violations.is_empty(), is_valid, "{what}: {violations:?}");
+            if is_valid {
                 assert_eq!(tally.finished + tally.dropped, 1, "{what}");
             }
         }
-        assert!(!judge(&Book::new(), "stray\n", false).1.is_empty());
+        assert!(!verify(&TaskOutcomes::new(), "stray\n", false).1.is_empty());
     }
 }

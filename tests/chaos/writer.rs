@@ -15,37 +15,37 @@ use tokio_util::sync::CancellationToken;
 use super::ledger::{Ledger, Write};
 
 /// The driver's name, which is also the scope of its register.
-pub(super) const NAME: &str = "chaos";
+pub(super) const DRIVER_NAME: &str = "chaos";
 /// Key of the register.
 const KEY: &str = "position";
 /// Pause between two writes.
-const PAUSE: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// Initial request timeout. It is short because the master may be paused while another one can serve.
-const PATIENCE: Duration = Duration::from_millis(300);
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 /// Limit to which the timeout grows while no master responds. On a busy machine all of them may exceed the initial
 /// timeout.
-const PATIENCE_MAX: Duration = Duration::from_secs(5);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before trying the next master.
-const NEXT: Duration = Duration::from_millis(2);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The ledger, shared by all writers.
-pub(super) type Book = Arc<Mutex<Ledger>>;
+pub(super) type SharedLedger = Arc<Mutex<Ledger>>;
 
 /// Locks the ledger. Ignores poisoning, which is safe because the ledger is append-only.
-pub(super) fn open(book: &Book) -> MutexGuard<'_, Ledger> {
-    book.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+pub(super) fn lock_ledger(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
+    ledger.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 /// Register client that tries the masters in turn.
 #[derive(Clone, Debug)]
-pub(super) struct Registers {
+pub(super) struct RegisterClient {
     http: reqwest::Client,
     masters: Vec<String>,
     /// Index of the master that responded last.
-    at: usize,
+    master: usize,
 }
 
-impl Registers {
+impl RegisterClient {
     pub(super) fn new(masters: Vec<String>) -> anyhow::Result<Self> {
         tepui_sdk::transport::install_crypto();
         let http = reqwest::Client::builder()
@@ -53,53 +53,53 @@ impl Registers {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(Duration::from_millis(200))
             .build()?;
-        Ok(Registers { http, masters, at: 0 })
+        Ok(RegisterClient { http, masters, master: 0 })
     }
 
     /// Retries a call until a master responds, with no deadline. Returns the response and the time at which its request
     /// was sent.
-    async fn ask(&mut self, call: &Call, token: &str) -> (Instant, Response) {
+    async fn send(&mut self, call: &Call, token: &str) -> (Instant, Response) {
         let body = wire::encode(MediaType::Protobuf, call);
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             let sent = Instant::now();
-            let patience = (began.elapsed() / 8).clamp(PATIENCE, PATIENCE_MAX);
-            if let Some(response) = self.ask_one(body.clone(), token, patience).await {
+            let timeout = (start.elapsed() / 8).clamp(MIN_REQUEST_TIMEOUT, MAX_REQUEST_TIMEOUT);
+            if let Some(response) = self.send_once(body.clone(), token, timeout).await {
                 return (sent, response);
             }
-            self.at = (self.at + 1) % self.masters.len();
-            tokio::time::sleep(NEXT).await;
+            self.master = (self.master + 1) % self.masters.len();
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn ask_one(&self, body: Bytes, token: &str, patience: Duration) -> Option<Response> {
+    async fn send_once(&self, body: Bytes, token: &str, timeout: Duration) -> Option<Response> {
         let request = self
             .http
-            .post(format!("http://{}/tepui/v1/operator", self.masters[self.at]))
+            .post(format!("http://{}/tepui/v1/operator", self.masters[self.master]))
             .header("content-type", MediaType::Protobuf.as_str())
             .header("accept", MediaType::Protobuf.as_str())
             .header("tepui-driver-token", token)
-            .timeout(patience)
+            .timeout(timeout)
             .body(body);
-        let answer = request.send().await.ok().filter(|answer| answer.status() == 200)?;
-        wire::decode(MediaType::Protobuf, &answer.bytes().await.ok()?).ok()
+        let response = request.send().await.ok().filter(|response| response.status() == 200)?;
+        wire::decode(MediaType::Protobuf, &response.bytes().await.ok()?).ok()
     }
 
     /// Reads the register and checks the value against the ledger.
-    pub(super) async fn read(&mut self, book: &Book) -> Option<Write> {
-        let floor = open(book).position();
-        let state_get = call::StateGet { scope: Some(NAME.to_owned()), key: Some(KEY.to_owned()) };
+    pub(super) async fn read(&mut self, ledger: &SharedLedger) -> Option<Write> {
+        let floor = lock_ledger(ledger).position();
+        let state_get = call::StateGet { scope: Some(DRIVER_NAME.to_owned()), key: Some(KEY.to_owned()) };
         let call =
             Call { r#type: Some(call::Type::StateGet as i32), state_get: Some(state_get), ..Call::default() };
-        let (_, response) = self.ask(&call, "").await;
-        let found = response.state_get.unwrap_or_default();
-        open(book).read(floor, found.version(), found.value())
+        let (_, response) = self.send(&call, "").await;
+        let entry = response.state_get.unwrap_or_default();
+        lock_ledger(ledger).read(floor, entry.version(), entry.value())
     }
 
     /// Performs one write, retrying it unchanged until its outcome is known.
     async fn write(&mut self, write: &Write, token: &str) -> (Instant, Outcome) {
         let state_cas = call::StateCas {
-            scope: Some(NAME.to_owned()),
+            scope: Some(DRIVER_NAME.to_owned()),
             key: Some(KEY.to_owned()),
             expected_version: Some(write.version - 1),
             generation: Some(write.generation),
@@ -108,12 +108,12 @@ impl Registers {
         let call =
             Call { r#type: Some(call::Type::StateCas as i32), state_cas: Some(state_cas), ..Call::default() };
         loop {
-            let (sent, response) = self.ask(&call, token).await;
-            let Some(answer) = response.state_cas else { continue };
-            let outcome = match answer.result() {
+            let (sent, response) = self.send(&call, token).await;
+            let Some(cas) = response.state_cas else { continue };
+            let outcome = match cas.result() {
                 state_cas::Result::Ok => Outcome::Ok,
-                state_cas::Result::Fenced => Outcome::Fenced(answer.generation()),
-                state_cas::Result::Conflict => Outcome::Conflict(answer.version()),
+                state_cas::Result::Fenced => Outcome::Fenced(cas.generation()),
+                state_cas::Result::Conflict => Outcome::Conflict(cas.version()),
                 state_cas::Result::Unknown => continue,
             };
             return (sent, outcome);
@@ -129,8 +129,8 @@ enum Outcome {
 
 /// The register writer of one launch of the driver.
 pub(super) struct Writer {
-    pub(super) registers: Registers,
-    pub(super) book: Book,
+    pub(super) registers: RegisterClient,
+    pub(super) ledger: SharedLedger,
     pub(super) generation: u64,
     pub(super) token: String,
 }
@@ -139,20 +139,22 @@ impl Writer {
     /// Writes consecutive positions until it is fenced or stopped.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let work = async {
-            let mut last = self.registers.read(&self.book).await;
+            let mut last = self.registers.read(&self.ledger).await;
             loop {
                 let write = Write::after(last.as_ref(), self.generation);
-                open(&self.book).try_write(&write);
+                lock_ledger(&self.ledger).record_attempt(&write);
                 match self.registers.write(&write, &self.token).await {
                     (sent, Outcome::Ok) => {
-                        open(&self.book).acknowledge(&write, sent);
+                        lock_ledger(&self.ledger).acknowledge(&write, sent);
                         last = Some(write);
                     }
-                    (_, Outcome::Fenced(generation)) => return self.is_fenced(generation),
+                    (_, Outcome::Fenced(generation)) => return self.on_fenced(generation),
                     // A superseded writer must get FENCED whatever version it expects, so CONFLICT is a violation.
-                    (_, Outcome::Conflict(version)) => return open(&self.book).conflict(&write, version),
+                    (_, Outcome::Conflict(version)) => {
+                        return lock_ledger(&self.ledger).conflict(&write, version);
+                    }
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -161,23 +163,23 @@ impl Writer {
         }
     }
 
-    fn is_fenced(&self, by: u64) {
-        let mut book = open(&self.book);
+    fn on_fenced(&self, by: u64) {
+        let mut ledger = lock_ledger(&self.ledger);
         if by <= self.generation {
-            book.violations.push(format!("generation {} was fenced by generation {by}", self.generation));
+            ledger.violations.push(format!("generation {} was fenced by generation {by}", self.generation));
         }
-        book.fenced.push(self.generation);
+        ledger.fenced.push(self.generation);
     }
 }
 
 /// Writes once with the token of a superseded launch. Returns true if the write is fenced, as it must be.
 pub(super) async fn zombie_is_fenced(
-    mut registers: Registers,
-    book: &Book,
+    mut registers: RegisterClient,
+    ledger: &SharedLedger,
     generation: u64,
     token: &str,
 ) -> bool {
-    let last = registers.read(book).await;
+    let last = registers.read(ledger).await;
     // This write would be valid if the launch were still the latest.
     let write = Write::after(last.as_ref(), generation);
     matches!(registers.write(&write, token).await, (_, Outcome::Fenced(by)) if by > generation)
@@ -192,9 +194,9 @@ mod tests {
     #[tokio::test]
     async fn the_timeout_grows_until_a_slow_master_responds() -> anyhow::Result<()> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let mut registers = Registers::new(vec![listener.local_addr()?.to_string()])?;
+        let mut registers = RegisterClient::new(vec![listener.local_addr()?.to_string()])?;
         let slow = axum::Router::new().fallback(async || {
-            tokio::time::sleep(PATIENCE * 5 / 4).await;
+            tokio::time::sleep(MIN_REQUEST_TIMEOUT * 5 / 4).await;
             wire::encode(
                 MediaType::Protobuf,
                 &Response { r#type: Some(Type::StateGet.into()), ..Response::default() },
@@ -203,7 +205,7 @@ mod tests {
         let call = Call::default();
         tokio::select! {
             _ended = axum::serve(listener, slow).into_future() => anyhow::bail!("the mock master exited"),
-            asked = tokio::time::timeout(crate::harness::PATIENCE, registers.ask(&call, "")) => Ok(asked.map(drop)?),
+            result = tokio::time::timeout(crate::harness::WAIT_TIMEOUT, registers.send(&call, "")) => Ok(result.map(drop)?),
         }
     }
 }

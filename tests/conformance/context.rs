@@ -16,44 +16,44 @@ use tepui_proto::v1::master::call::Type;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
 use super::scenarios;
-use super::wire::messages::{Named, reactivate, subscribe};
-use super::wire::operations::undo;
-use super::wire::{Answer, Framework, Http, SCHEDULER, Stream, next_in_time};
-use super::{Needs, PATIENCE, Settings};
-use crate::chaos::gateways::Gateways;
+use super::wire::messages::{OptionalId, reactivate, subscribe};
+use super::wire::operations::cleanup_call;
+use super::wire::{EventStream, Framework, HttpClient, HttpResponse, SCHEDULER_PATH, next_with_timeout};
+use super::{ClusterKind, Settings, WAIT_TIMEOUT};
+use crate::chaos::gateways::Proxies;
 
 /// Heartbeat interval of the masters under test.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Allocation interval of the masters under test, which is also the minimum duration of a decline filter.
 pub(crate) const ALLOCATION_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a ping response after which the quick cluster marks an agent unreachable.
-pub(crate) const GIVEN_UP: Duration = Duration::from_millis(1_200);
+pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Minimum interval between two agent removals in the limited cluster.
-pub(crate) const REMOVAL_PAUSE: Duration = Duration::from_secs(3);
+pub(crate) const REMOVAL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which the limited cluster prunes an unreachable agent from the registry.
-pub(crate) const FORGOTTEN: Duration = Duration::from_secs(8);
+pub(crate) const MAX_AGENT_AGE: Duration = Duration::from_secs(8);
 /// Time after which the quick cluster rescinds an unused offer.
 pub(crate) const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wait before concluding that something does not happen. It spans several allocations and batches.
-pub(crate) const QUIET: Duration = Duration::from_millis(1_200);
+pub(crate) const QUIET_PERIOD: Duration = Duration::from_millis(1_200);
 
 /// Maximum number of operator event subscribers in the quick cluster.
-pub(crate) const SUBSCRIBERS: usize = 4;
+pub(crate) const MAX_SUBSCRIBERS: usize = 4;
 /// Maximum number of bytes buffered for one stream subscriber in the quick cluster.
-pub(crate) const STREAM_BYTES: usize = 1 << 20;
+pub(crate) const MAX_STREAM_BYTES: usize = 1 << 20;
 
 /// Fetcher cache size of each agent in the calm cluster.
 pub(crate) const CACHE_BYTES: usize = 100_000;
 
 /// CPUs and megabytes of memory of each agent.
-pub(crate) const AGENT: (f64, f64) = (2.0, 1024.0);
+pub(crate) const AGENT_SIZE: (f64, f64) = (2.0, 1024.0);
 
 /// Hostnames of the mixed cluster's agents: a plain agent, one with GPUs, and one in another region.
 pub(crate) const MIXED_HOSTS: [&str; 3] = ["plain.example", "gpus.example", "south.example"];
 /// CPUs and megabytes of memory of the agent with GPUs: enough for one small task.
-pub(crate) const TINY: (f64, f64) = (0.1, 32.0);
+pub(crate) const GPU_AGENT_SIZE: (f64, f64) = (0.1, 32.0);
 /// File name of the mixed cluster's agent whitelist.
-const WHITELIST: &str = "whitelist";
+const WHITELIST_FILE: &str = "whitelist";
 
 /// Returns the value of `--domain` for a region.
 fn domain(region: &str) -> String {
@@ -63,8 +63,9 @@ fn domain(region: &str) -> String {
 }
 
 fn mixed_agents(resources: &str) -> Vec<(String, Vec<String>)> {
-    let gpus = format!("cpus:{};mem:{};disk:64;ports:[31010-31011];gpus:2", TINY.0, TINY.1);
-    let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<String>>();
+    let gpus =
+        format!("cpus:{};mem:{};disk:64;ports:[31010-31011];gpus:2", GPU_AGENT_SIZE.0, GPU_AGENT_SIZE.1);
+    let owned = |args: &[&str]| args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<String>>();
     let south = domain("south");
     vec![
         (
@@ -90,16 +91,16 @@ fn mixed_agents(resources: &str) -> Vec<(String, Vec<String>)> {
 #[derive(Debug)]
 pub struct Context {
     pub(crate) cluster: LocalCluster,
-    /// Gateways that carry the traffic between the three masters of [`Needs::Trio`].
-    pub(crate) gateways: Gateways,
-    pub(crate) http: Http,
+    /// Gateways that carry the traffic between the three masters of [`ClusterKind::Replicated`].
+    pub(crate) gateways: Proxies,
+    pub(crate) http: HttpClient,
     /// The scenario's encoding.
     pub(crate) media: MediaType,
     /// Directory for files that tasks write. It is empty at the start of each scenario.
     scratch: PathBuf,
     /// Timings that the scenario measured. They are printed, not checked.
     pub(crate) timings: Vec<(&'static str, Duration)>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Context {
@@ -107,35 +108,37 @@ impl Context {
     ///
     /// # Errors
     /// If the cluster fails to start.
-    pub async fn start(needs: Needs, settings: &Settings) -> anyhow::Result<Self> {
-        let http = Http::new(MediaType::Json)?;
-        let folder = tempfile::Builder::new().prefix("tepui-conformance-").tempdir()?;
-        let mut options = Options::new(&settings.executable, folder.path().join("cluster"));
-        let trio = matches!(needs, Needs::Trio | Needs::Swift);
-        options.masters = if trio { 3 } else { 1 };
-        options.agents = if matches!(needs, Needs::Limited | Needs::Swift) { 3 } else { 2 };
+    pub async fn start(kind: ClusterKind, settings: &Settings) -> anyhow::Result<Self> {
+        let http = HttpClient::new(MediaType::Json)?;
+        let dir = tempfile::Builder::new().prefix("tepui-conformance-").tempdir()?;
+        let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
+        let replicated = matches!(kind, ClusterKind::Replicated | ClusterKind::TimedFailover);
+        options.masters = if replicated { 3 } else { 1 };
+        options.agents =
+            if matches!(kind, ClusterKind::RateLimited | ClusterKind::TimedFailover) { 3 } else { 2 };
         options.distinct_hosts = true;
-        options.resources = format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT.0, AGENT.1);
-        let reports_timings = needs == Needs::Swift && !cfg!(debug_assertions);
+        options.resources =
+            format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT_SIZE.0, AGENT_SIZE.1);
+        let reports_timings = kind == ClusterKind::TimedFailover && !cfg!(debug_assertions);
         if !reports_timings && !settings.default_timers {
             options.master_args = crate::harness::slow_timers();
         }
         let mut flag = |name: &str, value: String| options.master_args.extend([name.to_owned(), value]);
-        flag("--heartbeat-interval", format!("{}ms", HEARTBEAT.as_millis()));
+        flag("--heartbeat-interval", format!("{}ms", HEARTBEAT_INTERVAL.as_millis()));
         flag("--allocation-interval", format!("{}ms", ALLOCATION_INTERVAL.as_millis()));
-        match needs {
-            Needs::Calm => {
+        match kind {
+            ClusterKind::Standard => {
                 options.agent_args =
                     ["--enforce-container-disk-quota", "--container-disk-watch-interval", "200ms"]
                         .map(str::to_owned)
                         .to_vec();
                 options.agent_args.push(format!("--fetcher-cache-size={CACHE_BYTES}B"));
                 // The master's output already goes to this file; the flag makes it readable over HTTP.
-                let log = folder.path().join("cluster/logs/master-1.log");
+                let log = dir.path().join("cluster/logs/master-1.log");
                 flag("--log-file", log.display().to_string());
             }
-            Needs::Mixed => {
-                let whitelist = folder.path().join(WHITELIST);
+            ClusterKind::Mixed => {
+                let whitelist = dir.path().join(WHITELIST_FILE);
                 std::fs::write(&whitelist, MIXED_HOSTS.join("\n"))?;
                 flag("--agent-whitelist", whitelist.display().to_string());
                 flag("--fair-sharing-excluded-resource-names", "gpus".to_owned());
@@ -144,24 +147,24 @@ impl Context {
                 options.agents = MIXED_HOSTS.len();
                 options.agent_variants = mixed_agents(&options.resources);
             }
-            Needs::Quick | Needs::Limited => {
-                flag("--agent-ping-timeout", format!("{}ms", GIVEN_UP.as_millis() / 4));
+            ClusterKind::FastTimeouts | ClusterKind::RateLimited => {
+                flag("--agent-ping-timeout", format!("{}ms", UNREACHABLE_TIMEOUT.as_millis() / 4));
                 flag("--max-agent-ping-timeouts", "4".to_owned());
                 flag("--offer-timeout", format!("{}ms", OFFER_TIMEOUT.as_millis()));
-                flag("--max-operator-event-stream-subscribers", SUBSCRIBERS.to_string());
-                flag("--max-stream-bytes", STREAM_BYTES.to_string());
-                if needs == Needs::Limited {
-                    flag("--agent-removal-rate-limit", format!("1/{}ms", REMOVAL_PAUSE.as_millis()));
+                flag("--max-operator-event-stream-subscribers", MAX_SUBSCRIBERS.to_string());
+                flag("--max-stream-bytes", MAX_STREAM_BYTES.to_string());
+                if kind == ClusterKind::RateLimited {
+                    flag("--agent-removal-rate-limit", format!("1/{}ms", REMOVAL_INTERVAL.as_millis()));
                     flag("--registry-gc-interval", "300ms".to_owned());
                     flag("--registry-max-agent-count", "1".to_owned());
-                    flag("--registry-max-agent-age", format!("{}ms", FORGOTTEN.as_millis()));
+                    flag("--registry-max-agent-age", format!("{}ms", MAX_AGENT_AGE.as_millis()));
                 }
                 options.agent_args =
                     ["--update-retry-min", "500ms", "--executor-registration-timeout", "3secs"]
                         .map(str::to_owned)
                         .to_vec();
             }
-            Needs::Trio | Needs::Swift => {
+            ClusterKind::Replicated | ClusterKind::TimedFailover => {
                 flag("--framework-failover-grace", "3secs".to_owned());
                 flag("--framework-disconnected-grace", "1secs".to_owned());
                 flag("--agent-failover-grace", "20secs".to_owned());
@@ -171,21 +174,21 @@ impl Context {
                 options.agent_args = ["--update-retry-min", "1secs"].map(str::to_owned).to_vec();
             }
         }
-        let mut gateways = Gateways::listen(options.masters).await?;
-        if trio {
+        let mut gateways = Proxies::listen(options.masters).await?;
+        if replicated {
             options.peer_gateways = gateways.ports()?;
         }
         let (masters, agents) = (options.masters, options.agents);
         let mut cluster = LocalCluster::prepare(options)?;
-        let folders: Vec<&Path> = (0..masters).map(|index| cluster.master_dir(index)).collect();
-        gateways.open(&cluster.peer_ports(), &folders);
+        let dirs: Vec<&Path> = (0..masters).map(|index| cluster.master_dir(index)).collect();
+        gateways.open(&cluster.peer_ports(), &dirs);
         for index in 0..masters {
             cluster.start_master(index)?;
         }
         for index in 0..agents {
             cluster.start_agent(index)?;
         }
-        let scratch = folder.path().join("scratch");
+        let scratch = dir.path().join("scratch");
         let context = Context {
             cluster,
             gateways,
@@ -193,18 +196,18 @@ impl Context {
             media: MediaType::Json,
             scratch,
             timings: Vec::new(),
-            _folder: folder,
+            _dir: dir,
         };
-        context.settled().await.with_context(|| context.cluster.log_tails())?;
+        context.wait_until_clean().await.with_context(|| context.cluster.log_tails())?;
         crate::harness::wait_for_followers(&context.cluster).await?;
         Ok(context)
     }
 
     /// Prepares the context for one scenario.
-    pub(super) fn begin(&mut self, media: MediaType) -> anyhow::Result<()> {
+    pub(super) fn prepare(&mut self, media: MediaType) -> anyhow::Result<()> {
         self.media = media;
         self.timings.clear();
-        self.http = self.http.speaking(media);
+        self.http = self.http.with_media(media);
         if self.scratch.exists() {
             std::fs::remove_dir_all(&self.scratch)?;
         }
@@ -213,9 +216,9 @@ impl Context {
     }
 
     /// Resets the cluster: all processes run, and no framework or task remains.
-    pub(super) async fn mend(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn reset(&mut self) -> anyhow::Result<()> {
         if self.whitelist_path().exists() {
-            self.whitelist(&MIXED_HOSTS)?;
+            self.set_whitelist(&MIXED_HOSTS)?;
         }
         self.gateways.heal();
         for index in 0..self.cluster.masters().len() {
@@ -225,24 +228,24 @@ impl Context {
             }
         }
         for index in 0..self.cluster.agents().len() {
-            self.thaw_agent(index);
+            self.resume_agent(index);
             if self.cluster.agent_pid(index).is_none() {
                 self.cluster.start_agent(index)?;
             }
         }
         // A newly elected master briefly rejects all calls.
-        let until = Instant::now() + PATIENCE;
-        while let Err(error) = self.undo_operators().await {
-            anyhow::ensure!(Instant::now() < until, "failed to revert operator settings: {error:#}");
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while let Err(error) = self.revert_settings().await {
+            anyhow::ensure!(Instant::now() < deadline, "failed to revert operator settings: {error:#}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        self.settled().await?;
+        self.wait_until_clean().await?;
         crate::harness::wait_for_followers(&self.cluster).await
     }
 
     /// Reverts operator settings: weights, quotas, maintenance and agent deactivation.
-    async fn undo_operators(&self) -> anyhow::Result<()> {
-        let weights = self.ask(Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
+    async fn revert_settings(&self) -> anyhow::Result<()> {
+        let weights = self.query(Type::GetWeights).await?.get_weights.unwrap_or_default().weight_infos;
         let changed: Vec<_> = weights.into_iter().filter(|info| info.weight() != 1.0).collect();
         if !changed.is_empty() {
             let roles: Vec<_> = changed.iter().map(|info| (info.role(), 1.0)).collect();
@@ -250,26 +253,26 @@ impl Context {
         }
         let quotas = scenarios::h_quota::quotas(self).await?;
         if !quotas.is_empty() {
-            let none = quotas.iter().map(|one| scenarios::h_quota::config(one.role(), &[], &[]));
+            let none = quotas.iter().map(|quota| scenarios::h_quota::quota_config(quota.role(), &[], &[]));
             scenarios::h_quota::set_quota(self, none.collect()).await?;
         }
-        let status = self.ask(Type::GetMaintenanceStatus).await?.get_maintenance_status.unwrap_or_default();
+        let status = self.query(Type::GetMaintenanceStatus).await?.get_maintenance_status.unwrap_or_default();
         let status = status.status.unwrap_or_default();
         if !status.down_machines.is_empty() {
-            self.operate(&scenarios::h_maintenance::stop(status.down_machines)).await?;
+            self.operator_call(&scenarios::h_maintenance::stop_call(status.down_machines)).await?;
         }
         if !status.draining_machines.is_empty() {
-            self.operate(&scenarios::h_maintenance::update(Vec::new())).await?;
+            self.operator_call(&scenarios::h_maintenance::schedule_call(Vec::new())).await?;
         }
         for agent in self.agents().await?.iter().filter(|agent| agent.deactivated()) {
-            let id = agent.agent_info.as_ref().map_or("", |info| info.id.named());
-            self.operate(&reactivate(id)).await?;
+            let id = agent.agent_info.as_ref().map_or("", |info| info.id.as_str());
+            self.operator_call(&reactivate(id)).await?;
         }
         Ok(())
     }
 
     /// Sends an operator call to the leading master and returns the response without checking its status.
-    pub(crate) async fn operate(&self, call: &master::Call) -> anyhow::Result<Answer> {
+    pub(crate) async fn operator_call(&self, call: &master::Call) -> anyhow::Result<HttpResponse> {
         self.http.post(&self.leader().await?, "/api/v1", &[], call).await
     }
 
@@ -283,15 +286,18 @@ impl Context {
 
     /// Waits until there is a leader, all agents are active, and earlier frameworks are gone. Tears down any that
     /// remain.
-    async fn settled(&self) -> anyhow::Result<()> {
-        let until = Instant::now() + PATIENCE;
+    async fn wait_until_clean(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let left = match self.leftovers().await {
-                Ok(left) if left.is_empty() => return Ok(()),
-                Ok(left) => left,
+            let leftovers = match self.leftovers().await {
+                Ok(leftovers) if leftovers.is_empty() => return Ok(()),
+                Ok(leftovers) => leftovers,
                 Err(error) => format!("{error:#}"),
             };
-            anyhow::ensure!(Instant::now() < until, "the cluster did not return to a clean state: {left}");
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "the cluster did not return to a clean state: {leftovers}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -300,13 +306,13 @@ impl Context {
     async fn leftovers(&self) -> anyhow::Result<String> {
         let leader = self.cluster.leader().await.context("no leading master")?;
         let address = &self.cluster.masters()[leader];
-        let http = self.http.speaking(MediaType::Protobuf);
-        let state = http.ask(address, Type::GetState).await?.get_state.unwrap_or_default();
-        let mut left = Vec::new();
+        let http = self.http.with_media(MediaType::Protobuf);
+        let state = http.query(address, Type::GetState).await?.get_state.unwrap_or_default();
+        let mut leftovers = Vec::new();
         for framework in state.get_frameworks.unwrap_or_default().frameworks {
             let info = framework.framework_info.unwrap_or_default();
             if info.name() != "tepui-drivers" {
-                left.push(format!("framework {}", info.id.named()));
+                leftovers.push(format!("framework {}", info.id.as_str()));
                 let teardown = master::call::Teardown { framework_id: info.id.clone() };
                 let call = master::Call {
                     r#type: Some(Type::Teardown as i32),
@@ -320,21 +326,21 @@ impl Context {
         let agents = state.get_agents.unwrap_or_default().agents;
         for agent in &agents {
             let id = agent.agent_info.as_ref().and_then(|info| info.id.clone()).unwrap_or_default();
-            if let Some(call) = undo(&id, &agent.total_resources) {
-                left.push(format!("reservations on agent {}", id.value()));
+            if let Some(call) = cleanup_call(&id, &agent.total_resources) {
+                leftovers.push(format!("reservations on agent {}", id.value()));
                 http.post(address, "/api/v1", &[], &call).await?;
             }
         }
         let active = agents.iter().filter(|agent| agent.active()).count();
         if active != self.cluster.agents().len() {
-            left.push(format!("{active} active agents"));
+            leftovers.push(format!("{active} active agents"));
         }
-        left.extend(agents.iter().filter(|agent| !agent.allocated_resources.is_empty()).map(|agent| {
+        leftovers.extend(agents.iter().filter(|agent| !agent.allocated_resources.is_empty()).map(|agent| {
             format!("resources in use on {}", agent.agent_info.as_ref().map_or("", |info| info.hostname()))
         }));
         let tasks = state.get_tasks.unwrap_or_default();
-        left.extend(tasks.tasks.iter().map(|task| format!("task {}", task.task_id.named())));
-        Ok(left.join(", "))
+        leftovers.extend(tasks.tasks.iter().map(|task| format!("task {}", task.task_id.as_str())));
+        Ok(leftovers.join(", "))
     }
 
     /// Returns `host:port` of the leading master.
@@ -345,16 +351,16 @@ impl Context {
         let masters = self.cluster.masters();
         match masters.as_slice() {
             [only] => Ok(only.clone()),
-            _several => Ok(masters[self.cluster.wait_for_leader(PATIENCE).await?].clone()),
+            _several => Ok(masters[self.cluster.wait_for_leader(WAIT_TIMEOUT).await?].clone()),
         }
     }
 
     /// Waits until a master other than `former` serves as leader, and returns its address.
-    pub(crate) async fn new_leader(&self, former: &str) -> anyhow::Result<String> {
+    pub(crate) async fn wait_for_new_leader(&self, former: &str) -> anyhow::Result<String> {
         self.eventually("a new leading master", async || {
             // Skip the former leader: if it is paused, it does not respond.
             for address in self.cluster.masters().into_iter().filter(|address| address != former) {
-                if self.http.get(&address, "/state").await.is_ok_and(|answer| answer.status == 200) {
+                if self.http.get(&address, "/state").await.is_ok_and(|response| response.status == 200) {
                     return Some(address);
                 }
             }
@@ -365,7 +371,7 @@ impl Context {
 
     /// Returns the index of the master with this address.
     pub(crate) fn master_index(&self, address: &str) -> anyhow::Result<usize> {
-        self.cluster.masters().iter().position(|known| known == address).context("no such master")
+        self.cluster.masters().iter().position(|candidate| candidate == address).context("no such master")
     }
 
     /// Subscribes a framework to the leading master.
@@ -379,60 +385,60 @@ impl Context {
     }
 
     /// Sends a SUBSCRIBE that must be rejected with an ERROR event, and returns the error message.
-    pub(crate) async fn refused(&self, call: &Call) -> anyhow::Result<String> {
-        let mut stream = self.http.open(&self.leader().await?, SCHEDULER, &[], call).await?;
+    pub(crate) async fn subscribe_error(&self, call: &Call) -> anyhow::Result<String> {
+        let mut stream = self.http.open(&self.leader().await?, SCHEDULER_PATH, &[], call).await?;
         anyhow::ensure!(
             stream.header("mesos-stream-id").is_some(),
             "a rejected subscription has no stream ID"
         );
-        let message = match next_in_time::<Event>(&mut stream).await? {
+        let message = match next_with_timeout::<Event>(&mut stream).await? {
             Some(event) if event.r#type() == event::Type::Error => event.error.unwrap_or_default(),
             other => anyhow::bail!("{other:?} instead of ERROR"),
         };
-        let after = next_in_time::<Event>(&mut stream).await?;
+        let after = next_with_timeout::<Event>(&mut stream).await?;
         anyhow::ensure!(after.is_none(), "{after:?} after ERROR instead of the end of the stream");
         anyhow::ensure!(!message.message().is_empty(), "ERROR without a reason");
         Ok(message.message().to_owned())
     }
 
     /// Opens the leading master's operator event stream, whose first event is SUBSCRIBED.
-    pub(crate) async fn operator_stream(&self) -> anyhow::Result<Stream> {
+    pub(crate) async fn operator_stream(&self) -> anyhow::Result<EventStream> {
         let call = master::Call { r#type: Some(Type::Subscribe as i32), ..Default::default() };
         self.http.open(&self.leader().await?, "/api/v1", &[], &call).await
     }
 
     /// Sends a read call without parameters to the leading master.
-    pub(crate) async fn ask(&self, kind: Type) -> anyhow::Result<master::Response> {
-        self.http.ask(&self.leader().await?, kind).await
+    pub(crate) async fn query(&self, kind: Type) -> anyhow::Result<master::Response> {
+        self.http.query(&self.leader().await?, kind).await
     }
 
     /// Sends an operator call and returns the status and body of the response.
-    pub(crate) async fn outcome(&self, call: &master::Call) -> anyhow::Result<(u16, String)> {
-        let answer = self.operate(call).await?;
-        Ok((answer.status, String::from_utf8_lossy(&answer.body).into_owned()))
+    pub(crate) async fn status_and_body(&self, call: &master::Call) -> anyhow::Result<(u16, String)> {
+        let response = self.operator_call(call).await?;
+        Ok((response.status, String::from_utf8_lossy(&response.body).into_owned()))
     }
 
     /// Returns an agent's total resources according to the leading master.
-    pub(crate) async fn total(&self, id: &str) -> anyhow::Result<Vec<v1::Resource>> {
-        let is_it = |agent: &master::response::get_agents::Agent| {
-            agent.agent_info.as_ref().is_some_and(|info| info.id.named() == id)
+    pub(crate) async fn agent_resources(&self, id: &str) -> anyhow::Result<Vec<v1::Resource>> {
+        let is_match = |agent: &master::response::get_agents::Agent| {
+            agent.agent_info.as_ref().is_some_and(|info| info.id.as_str() == id)
         };
-        let agent = self.agents().await?.into_iter().find(is_it);
+        let agent = self.agents().await?.into_iter().find(is_match);
         Ok(agent.with_context(|| format!("no agent {id}"))?.total_resources)
     }
 
     /// Returns the agents according to the leading master.
     pub(crate) async fn agents(&self) -> anyhow::Result<Vec<master::response::get_agents::Agent>> {
-        Ok(self.ask(Type::GetAgents).await?.get_agents.context("no get_agents")?.agents)
+        Ok(self.query(Type::GetAgents).await?.get_agents.context("no get_agents")?.agents)
     }
 
     /// Returns the frameworks that are not completed, except the built-in one for drivers.
     pub(crate) async fn frameworks(
         &self,
     ) -> anyhow::Result<Vec<master::response::get_frameworks::Framework>> {
-        let all = self.ask(Type::GetFrameworks).await?.get_frameworks.context("no get_frameworks")?;
-        let user = |one: &master::response::get_frameworks::Framework| {
-            one.framework_info.as_ref().is_some_and(|info| info.name() != "tepui-drivers")
+        let all = self.query(Type::GetFrameworks).await?.get_frameworks.context("no get_frameworks")?;
+        let user = |framework: &master::response::get_frameworks::Framework| {
+            framework.framework_info.as_ref().is_some_and(|info| info.name() != "tepui-drivers")
         };
         Ok(all.frameworks.into_iter().filter(user).collect())
     }
@@ -442,36 +448,36 @@ impl Context {
         &self,
         id: &str,
     ) -> anyhow::Result<Option<master::response::get_frameworks::Framework>> {
-        let is_it = |one: &master::response::get_frameworks::Framework| {
-            one.framework_info.as_ref().is_some_and(|info| info.id.named() == id)
+        let is_match = |framework: &master::response::get_frameworks::Framework| {
+            framework.framework_info.as_ref().is_some_and(|info| info.id.as_str() == id)
         };
-        Ok(self.frameworks().await?.into_iter().find(is_it))
+        Ok(self.frameworks().await?.into_iter().find(is_match))
     }
 
     /// Returns the IDs of the completed frameworks.
-    pub(crate) async fn completed(&self) -> anyhow::Result<Vec<String>> {
-        let all = self.ask(Type::GetFrameworks).await?.get_frameworks.context("no get_frameworks")?;
-        let infos = all.completed_frameworks.into_iter().filter_map(|one| one.framework_info);
-        Ok(infos.map(|info| info.id.named().to_owned()).collect())
+    pub(crate) async fn completed_frameworks(&self) -> anyhow::Result<Vec<String>> {
+        let all = self.query(Type::GetFrameworks).await?.get_frameworks.context("no get_frameworks")?;
+        let infos = all.completed_frameworks.into_iter().filter_map(|framework| framework.framework_info);
+        Ok(infos.map(|info| info.id.as_str().to_owned()).collect())
     }
 
     /// Returns the tasks according to the leading master.
     pub(crate) async fn tasks(&self) -> anyhow::Result<master::response::GetTasks> {
-        self.ask(Type::GetTasks).await?.get_tasks.context("no get_tasks")
+        self.query(Type::GetTasks).await?.get_tasks.context("no get_tasks")
     }
 
     /// Returns one framework's tasks according to the leading master.
     pub(crate) async fn tasks_of(&self, framework: &str) -> anyhow::Result<master::response::GetTasks> {
         let mut all = self.tasks().await?;
         for list in [&mut all.tasks, &mut all.completed_tasks, &mut all.unreachable_tasks] {
-            list.retain(|task| task.framework_id.named() == framework);
+            list.retain(|task| task.framework_id.as_str() == framework);
         }
         Ok(all)
     }
 
     /// Waits until the leading master has committed the running state of `count` tasks of a framework. Status updates
     /// are forwarded before they are committed.
-    pub(crate) async fn committed(&self, framework: &str, count: usize) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_commit(&self, framework: &str, count: usize) -> anyhow::Result<()> {
         self.eventually("committed task states", async || {
             let tasks = self.tasks_of(framework).await.ok()?.tasks;
             let running = tasks.iter().filter(|task| task.state() == v1::TaskState::TaskRunning).count();
@@ -486,12 +492,12 @@ impl Context {
     }
 
     /// Replaces the mixed cluster's agent whitelist.
-    pub(crate) fn whitelist(&self, hosts: &[&str]) -> anyhow::Result<()> {
+    pub(crate) fn set_whitelist(&self, hosts: &[&str]) -> anyhow::Result<()> {
         Ok(std::fs::write(self.whitelist_path(), hosts.join("\n"))?)
     }
 
     fn whitelist_path(&self) -> PathBuf {
-        self.cluster.dir().with_file_name(WHITELIST)
+        self.cluster.dir().with_file_name(WHITELIST_FILE)
     }
 
     /// Returns a path in the scenario's scratch directory.
@@ -500,28 +506,29 @@ impl Context {
     }
 
     /// Pauses an agent with SIGSTOP: it stays connected but does not respond.
-    pub(crate) fn freeze_agent(&self, index: usize) {
+    pub(crate) fn pause_agent(&self, index: usize) {
         self.cluster.pause_agent(index);
     }
 
     /// Resumes an agent with SIGCONT.
-    pub(crate) fn thaw_agent(&self, index: usize) {
+    pub(crate) fn resume_agent(&self, index: usize) {
         self.signal_agent(index, Signal::SIGCONT);
     }
 
     fn signal_agent(&self, index: usize, signal: Signal) {
         if let Some(pid) = self.cluster.agent_pid(index) {
-            let _gone = kill(Pid::from_raw(pid), signal);
+            let _exited = kill(Pid::from_raw(pid), signal);
         }
     }
 
     /// Returns the index of the agent with this ID.
     pub(crate) async fn agent_index(&self, id: &str) -> anyhow::Result<usize> {
         let agents = self.agents().await?;
-        let info = agents.into_iter().filter_map(|agent| agent.agent_info).find(|info| info.id.named() == id);
+        let info =
+            agents.into_iter().filter_map(|agent| agent.agent_info).find(|info| info.id.as_str() == id);
         let port = info.with_context(|| format!("no agent {id}"))?.port();
-        let ends = format!(":{port}");
-        self.cluster.agents().iter().position(|address| address.ends_with(&ends)).context("no such agent")
+        let suffix = format!(":{port}");
+        self.cluster.agents().iter().position(|address| address.ends_with(&suffix)).context("no such agent")
     }
 
     /// Polls `condition` until it returns `Some`. `what` names the condition in the timeout error.
@@ -530,18 +537,18 @@ impl Context {
         what: &str,
         mut condition: impl AsyncFnMut() -> Option<T>,
     ) -> anyhow::Result<T> {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(found) = condition().await {
                 return Ok(found);
             }
-            anyhow::ensure!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for {what}");
+            anyhow::ensure!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Waits until a scratch file is not empty, and returns its content.
-    pub(crate) async fn written(&self, name: &str) -> anyhow::Result<String> {
+    pub(crate) async fn wait_for_file(&self, name: &str) -> anyhow::Result<String> {
         let path = self.scratch(name);
         self.eventually(&format!("file {name}"), async || {
             std::fs::read_to_string(&path).ok().filter(|text| !text.is_empty())

@@ -17,29 +17,29 @@ mod wire;
 use std::time::Duration;
 
 pub use context::Context;
-pub use page::{count, page};
+pub use page::{render_page, summary_line};
 pub use runner::{Outcome, Report, Settings, Summary, run};
 pub use table::table;
 use tepui_proto::MediaType;
 pub use wire::chunks;
 
 /// Timeout for anything that a scenario expects to happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Kind of cluster that a scenario needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Needs {
+pub enum ClusterKind {
     /// One master and two agents, with long timeouts.
-    Calm,
-    /// Like `Calm`, with short timeouts: agents are marked unreachable and offers are rescinded within seconds.
-    Quick,
-    /// Like `Quick`, with three agents, a rate limit on agent removal, and early pruning of unreachable agents.
-    Limited,
+    Standard,
+    /// Like `Standard`, with short timeouts: agents are marked unreachable and offers are rescinded within seconds.
+    FastTimeouts,
+    /// Like `FastTimeouts`, with three agents, a rate limit on agent removal, and early pruning of unreachable agents.
+    RateLimited,
     /// Three masters and two agents.
-    Trio,
-    /// Like `Trio`, with three agents and, in a release build, the default election timers, so that the scenario can
+    Replicated,
+    /// Like `Replicated`, with three agents and, in a release build, the default election timers, so that the scenario can
     /// report the failover time.
-    Swift,
+    TimedFailover,
     /// One master with a fault domain, an agent whitelist and GPUs excluded from fair sharing, and three different
     /// agents: a plain one, a tiny one with GPUs, and one in another region.
     Mixed,
@@ -68,24 +68,24 @@ impl Encodings {
 }
 
 /// Function that runs a scenario.
-pub type Run = for<'a> fn(&'a mut Context) -> futures::future::LocalBoxFuture<'a, anyhow::Result<()>>;
+pub type ScenarioFn = for<'a> fn(&'a mut Context) -> futures::future::LocalBoxFuture<'a, anyhow::Result<()>>;
 
 /// An implemented scenario.
 #[derive(Clone, Copy, Debug)]
-pub struct Built {
-    pub needs: Needs,
+pub struct Implementation {
+    pub cluster_kind: ClusterKind,
     pub encodings: Encodings,
-    pub run: Run,
+    pub run: ScenarioFn,
     /// Part of the scenario that is not covered yet; empty if it is fully covered.
-    pub lacks: &'static str,
+    pub uncovered: &'static str,
 }
 
 /// Whether a scenario is implemented.
 #[derive(Clone, Copy, Debug)]
-pub enum State {
-    Built(Built),
+pub enum ScenarioState {
+    Implemented(Implementation),
     /// The scenario depends on a feature that is not implemented yet.
-    Later(&'static str),
+    NotImplemented(&'static str),
 }
 
 /// An entry of the scenario table.
@@ -94,7 +94,7 @@ pub struct Scenario {
     /// `1` to `110`, and `110b`.
     pub number: &'static str,
     pub name: &'static str,
-    pub state: State,
+    pub state: ScenarioState,
 }
 
 impl Scenario {

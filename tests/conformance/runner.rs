@@ -8,11 +8,11 @@ use futures::FutureExt;
 use tepui_proto::MediaType;
 
 use super::context::Context;
-use super::{Built, Needs, Scenario, Skipped, State, table};
+use super::{ClusterKind, Implementation, Scenario, ScenarioState, Skipped, table};
 use crate::harness;
 
 /// Timeout for one scenario in one encoding.
-const LONGEST: Duration = Duration::from_secs(120);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Settings of a conformance run.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub struct Report {
     pub name: String,
     pub encoding: MediaType,
     pub outcome: Outcome,
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Timings that the scenario measured.
     pub timings: Vec<(&'static str, Duration)>,
 }
@@ -57,8 +57,8 @@ impl Summary {
     /// Returns the numbers of the scenarios that ran and passed in every encoding.
     pub fn passing(&self) -> Vec<&'static str> {
         let passed = |number: &str| {
-            let mut of_it = self.reports.iter().filter(|report| report.number == number).peekable();
-            of_it.peek().is_some() && of_it.all(|report| report.outcome == Outcome::Passed)
+            let mut reports = self.reports.iter().filter(|report| report.number == number).peekable();
+            reports.peek().is_some() && reports.all(|report| report.outcome == Outcome::Passed)
         };
         table().iter().map(|scenario| scenario.number).filter(|number| passed(number)).collect()
     }
@@ -66,8 +66,8 @@ impl Summary {
     /// Returns the numbers of the scenarios that ran without being skipped in at least one encoding.
     pub fn applicable(&self) -> Vec<&'static str> {
         let applies = |number: &str| {
-            let mut of_it = self.reports.iter().filter(|report| report.number == number);
-            of_it.any(|report| !matches!(report.outcome, Outcome::Skipped(_)))
+            let mut reports = self.reports.iter().filter(|report| report.number == number);
+            reports.any(|report| !matches!(report.outcome, Outcome::Skipped(_)))
         };
         table().iter().map(|scenario| scenario.number).filter(|number| applies(number)).collect()
     }
@@ -84,28 +84,36 @@ impl Summary {
     }
 }
 
-/// Runs the selected scenarios and passes each report to `tell` as soon as it is ready.
+/// Runs the selected scenarios and passes each report to `on_report` as soon as it is ready.
 ///
 /// # Errors
 /// If a selector matches no scenario, or a cluster fails to start.
-pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::Result<Summary> {
-    let chosen = choose(&settings.selectors)?;
+pub async fn run(settings: &Settings, mut on_report: impl FnMut(&Report)) -> anyhow::Result<Summary> {
+    let selected = select_scenarios(&settings.selectors)?;
     let mut summary = Summary::default();
     let _lock = tokio::task::block_in_place(harness::MachineLock::shared)?;
-    for needs in [Needs::Calm, Needs::Quick, Needs::Limited, Needs::Trio, Needs::Swift, Needs::Mixed] {
-        let here: Vec<_> = chosen.iter().filter(|(_, built)| built.needs == needs).collect();
+    for kind in [
+        ClusterKind::Standard,
+        ClusterKind::FastTimeouts,
+        ClusterKind::RateLimited,
+        ClusterKind::Replicated,
+        ClusterKind::TimedFailover,
+        ClusterKind::Mixed,
+    ] {
+        let of_kind: Vec<_> =
+            selected.iter().filter(|(_, implementation)| implementation.cluster_kind == kind).collect();
         let mut context: Option<Context> = None;
-        for (scenario, built) in here {
-            for media in built.encodings.list() {
+        for (scenario, implementation) in of_kind {
+            for media in implementation.encodings.list() {
                 let mut cluster = match context.take() {
                     Some(context) => context,
-                    None => Box::pin(Context::start(needs, settings)).await?,
+                    None => Box::pin(Context::start(kind, settings)).await?,
                 };
-                let began = Instant::now();
-                let mut outcome = Box::pin(attempt(built, &mut cluster, *media)).await;
+                let start = Instant::now();
+                let mut outcome = Box::pin(run_scenario(implementation, &mut cluster, *media)).await;
                 let timings = std::mem::take(&mut cluster.timings);
                 // A cluster that cannot be reset is replaced, and the scenario fails.
-                match cluster.mend().await {
+                match cluster.reset().await {
                     Ok(()) => context = Some(cluster),
                     Err(error) if outcome == Outcome::Passed => {
                         outcome = Outcome::Failed(format!(
@@ -113,7 +121,7 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
                             cluster.cluster.log_tails()
                         ));
                     }
-                    Err(_again) => {}
+                    Err(_error) => {}
                 }
                 let encoding = if *media == MediaType::Json { "json" } else { "protobuf" };
                 let report = Report {
@@ -121,10 +129,10 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
                     name: format!("{}_{} [{encoding}]", scenario.tag(), scenario.name),
                     encoding: *media,
                     outcome,
-                    took: began.elapsed(),
+                    elapsed: start.elapsed(),
                     timings,
                 };
-                tell(&report);
+                on_report(&report);
                 summary.reports.push(report);
             }
         }
@@ -132,30 +140,32 @@ pub async fn run(settings: &Settings, mut tell: impl FnMut(&Report)) -> anyhow::
     Ok(summary)
 }
 
-fn choose(selectors: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Built)>> {
-    if let Some(unknown) = selectors.iter().find(|selector| !table().iter().any(|one| one.matches(selector)))
+fn select_scenarios(selectors: &[String]) -> anyhow::Result<Vec<(&'static Scenario, Implementation)>> {
+    if let Some(unknown) =
+        selectors.iter().find(|selector| !table().iter().any(|candidate| candidate.matches(selector)))
     {
         anyhow::bail!("unknown scenario {unknown}; list the scenarios with `conformance --list`");
     }
-    let wanted =
-        |scenario: &Scenario| selectors.is_empty() || selectors.iter().any(|one| scenario.matches(one));
-    let built = |scenario: &'static Scenario| match scenario.state {
-        State::Built(built) => Some((scenario, built)),
-        State::Later(_) => None,
+    let is_selected = |scenario: &Scenario| {
+        selectors.is_empty() || selectors.iter().any(|candidate| scenario.matches(candidate))
     };
-    Ok(table().iter().filter(|scenario| wanted(scenario)).filter_map(built).collect())
+    let implementation = |scenario: &'static Scenario| match scenario.state {
+        ScenarioState::Implemented(implementation) => Some((scenario, implementation)),
+        ScenarioState::NotImplemented(_) => None,
+    };
+    Ok(table().iter().filter(|scenario| is_selected(scenario)).filter_map(implementation).collect())
 }
 
-async fn attempt(built: &Built, context: &mut Context, media: MediaType) -> Outcome {
-    if let Err(error) = context.begin(media) {
+async fn run_scenario(implementation: &Implementation, context: &mut Context, media: MediaType) -> Outcome {
+    if let Err(error) = context.prepare(media) {
         return Outcome::Failed(format!("{error:#}"));
     }
-    let guarded = AssertUnwindSafe((built.run)(context)).catch_unwind();
-    let error = match tokio::time::timeout(LONGEST, guarded).await {
+    let future = AssertUnwindSafe((implementation.run)(context)).catch_unwind();
+    let error = match tokio::time::timeout(SCENARIO_TIMEOUT, future).await {
         Ok(Ok(Ok(()))) => return Outcome::Passed,
         Ok(Ok(Err(error))) => error,
         Ok(Err(_panic)) => anyhow::anyhow!("panicked"),
-        Err(_late) => anyhow::anyhow!("timed out after {LONGEST:?}"),
+        Err(_elapsed) => anyhow::anyhow!("timed out after {SCENARIO_TIMEOUT:?}"),
     };
     match error.downcast::<Skipped>() {
         Ok(skipped) => Outcome::Skipped(skipped.0),

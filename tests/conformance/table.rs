@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
+use ClusterKind::{FastTimeouts, Mixed, RateLimited, Replicated, Standard, TimedFailover};
 use Encodings::{Both, Json};
-use Needs::{Calm, Limited, Mixed, Quick, Swift, Trio};
 
 use super::scenarios::{
     a_authentication, a_masters, a_protocol, a_subscribe, b_accept, b_allocation, b_filters, b_offers,
@@ -11,7 +11,7 @@ use super::scenarios::{
     f_agents, f_fates, f_partitions, f_reservations, f_restarts, g_failover, g_leaders, h_agent_endpoints,
     h_drain, h_endpoints, h_maintenance, h_nested, h_quota, h_reservations, h_subscribers, h_summary,
 };
-use super::{Built, Encodings, Needs, Scenario, State};
+use super::{ClusterKind, Encodings, Implementation, Scenario, ScenarioState};
 
 /// Calls the macro `$callback` with one row for each scenario: `sNUMBER_NAME: built(…);` or `sNUMBER_NAME: later(…);`.
 ///
@@ -21,142 +21,142 @@ macro_rules! conformance_scenarios {
     ($callback:ident) => {
         $callback! {
             // A: HTTP protocol.
-            s001_no_content_type: built(Calm, Both, a_protocol::no_content_type);
-            s002_unsupported_content_type: built(Calm, Both, a_protocol::unsupported_content_type);
-            s003_malformed_content: built(Calm, Both, a_protocol::malformed_content);
-            s004_accept_header: built(Calm, Both, a_protocol::accept_header);
-            s005_wrong_method: built(Calm, Json, a_protocol::method);
-            s006_first_events_of_a_stream: built(Calm, Both, a_subscribe::first_events);
-            s007_subscribe_with_stream_id: built(Calm, Both, a_protocol::subscribe_with_stream_id);
-            s008_wrong_stream_id: built(Calm, Both, a_protocol::wrong_stream_id);
-            s009_malformed_uuid: built(Calm, Both, a_protocol::malformed_uuid);
-            s010_unknown_and_disconnected_framework: built(Calm, Both, a_protocol::unknown_and_disconnected);
-            s011_invalid_roles: built(Calm, Both, a_subscribe::invalid_roles);
-            s012_contradicting_roles: built(Calm, Both, a_subscribe::contradicting_roles);
-            s013_invalid_failover_timeout: built(Calm, Both, a_subscribe::invalid_failover_timeout);
-            s014_empty_framework_id: built(Calm, Both, a_subscribe::empty_id);
-            s015_tolerant_json: built(Calm, Json, a_protocol::tolerant_json);
-            s016_authentication: built(Calm, Both, a_authentication::realms);
-            s017_redirects_of_followers: built(Trio, Json, a_masters::followers);
-            s018_redirect_endpoint: built(Trio, Json, a_masters::redirect_endpoint);
-            s019_one_record_per_chunk: built(Calm, Both, a_protocol::record_per_chunk);
-            s020_executor_endpoint: built(Calm, Both, c_executors::endpoint);
-            s021_agent_api_streams: built(Calm, Both, h_agent_endpoints::operator_api);
-            s022_operator_calls: built(Calm, Both, a_masters::operator_calls);
+            s001_no_content_type: built(Standard, Both, a_protocol::no_content_type);
+            s002_unsupported_content_type: built(Standard, Both, a_protocol::unsupported_content_type);
+            s003_malformed_content: built(Standard, Both, a_protocol::malformed_content);
+            s004_accept_header: built(Standard, Both, a_protocol::accept_header);
+            s005_wrong_method: built(Standard, Json, a_protocol::method);
+            s006_first_events_of_a_stream: built(Standard, Both, a_subscribe::first_events);
+            s007_subscribe_with_stream_id: built(Standard, Both, a_protocol::subscribe_with_stream_id);
+            s008_wrong_stream_id: built(Standard, Both, a_protocol::wrong_stream_id);
+            s009_malformed_uuid: built(Standard, Both, a_protocol::malformed_uuid);
+            s010_unknown_and_disconnected_framework: built(Standard, Both, a_protocol::unknown_and_disconnected);
+            s011_invalid_roles: built(Standard, Both, a_subscribe::invalid_roles);
+            s012_contradicting_roles: built(Standard, Both, a_subscribe::contradicting_roles);
+            s013_invalid_failover_timeout: built(Standard, Both, a_subscribe::invalid_failover_timeout);
+            s014_empty_framework_id: built(Standard, Both, a_subscribe::empty_id);
+            s015_tolerant_json: built(Standard, Json, a_protocol::tolerant_json);
+            s016_authentication: built(Standard, Both, a_authentication::realms);
+            s017_redirects_of_followers: built(Replicated, Json, a_masters::followers);
+            s018_redirect_endpoint: built(Replicated, Json, a_masters::redirect_endpoint);
+            s019_one_record_per_chunk: built(Standard, Both, a_protocol::record_per_chunk);
+            s020_executor_endpoint: built(Standard, Both, c_executors::endpoint);
+            s021_agent_api_streams: built(Standard, Both, h_agent_endpoints::operator_api);
+            s022_operator_calls: built(Standard, Both, a_masters::operator_calls);
             // B: offers and allocation.
-            s023_first_offer: built(Calm, Both, b_offers::whole_agents);
-            s024_decline_and_revive: built(Calm, Both, b_filters::decline_and_revive);
-            s025_offer_filter_hides_only_less: built(Calm, Json, b_filters::filter_of_less);
-            s026_shortest_filter: built(Calm, Json, b_filters::shortest_filter);
-            s027_odd_refuse_seconds: built(Calm, Both, b_filters::odd_filters);
-            s028_unused_resources_return: built(Calm, Both, b_filters::unused_part_returns);
-            s029_teardown_frees_resources: built(Calm, Json, b_offers::teardown_frees);
-            s030_task_error_returns_the_offer: built(Calm, Both, b_accept::error_returns_offer);
-            s031_offer_timeout: built(Quick, Json, b_filters::offer_timeout);
-            s032_suppress_and_revive: built(Calm, Both, b_filters::suppression);
-            s033_equal_shares: built(Calm, Json, b_offers::equal_shares);
-            s034_weights: built(Calm, Both, b_allocation::weights);
-            s035_nested_roles: built(Calm, Json, b_offers::nested_roles);
-            s036_smallest_offer: built(Calm, Json, b_offers::smallest_offer);
+            s023_first_offer: built(Standard, Both, b_offers::whole_agents);
+            s024_decline_and_revive: built(Standard, Both, b_filters::decline_and_revive);
+            s025_offer_filter_hides_only_less: built(Standard, Json, b_filters::filter_of_less);
+            s026_shortest_filter: built(Standard, Json, b_filters::shortest_filter);
+            s027_odd_refuse_seconds: built(Standard, Both, b_filters::odd_filters);
+            s028_unused_resources_return: built(Standard, Both, b_filters::unused_part_returns);
+            s029_teardown_frees_resources: built(Standard, Json, b_offers::teardown_frees);
+            s030_task_error_returns_the_offer: built(Standard, Both, b_accept::error_returns_offer);
+            s031_offer_timeout: built(FastTimeouts, Json, b_filters::offer_timeout);
+            s032_suppress_and_revive: built(Standard, Both, b_filters::suppression);
+            s033_equal_shares: built(Standard, Json, b_offers::equal_shares);
+            s034_weights: built(Standard, Both, b_allocation::weights);
+            s035_nested_roles: built(Standard, Json, b_offers::nested_roles);
+            s036_smallest_offer: built(Standard, Json, b_offers::smallest_offer);
             s037_excluded_from_fairness: built(Mixed, Json, b_allocation::excluded_from_fairness);
             s038_gpu_capability: built(Mixed, Both, b_allocation::gpu_capability);
             s039_whitelist_and_regions: built(Mixed, Json, b_allocation::whitelist_and_regions);
-            s040_several_roles: built(Calm, Both, b_offers::several_roles);
+            s040_several_roles: built(Standard, Both, b_offers::several_roles);
             s041_offer_constraints: built(Mixed, Both, b_allocation::offer_constraints);
-            s042_combined_offers: built(Calm, Json, b_accept::combined_offers);
-            s043_invalid_combinations: built(Calm, Both, b_accept::invalid_combinations);
-            s044_stale_offers: built(Calm, Both, b_accept::stale_offers);
-            s045_scalar_rounding: built(Calm, Both, b_accept::rounding);
+            s042_combined_offers: built(Standard, Json, b_accept::combined_offers);
+            s043_invalid_combinations: built(Standard, Both, b_accept::invalid_combinations);
+            s044_stale_offers: built(Standard, Both, b_accept::stale_offers);
+            s045_scalar_rounding: built(Standard, Both, b_accept::rounding);
             // C: task lifecycle.
-            s046_task_running: built(Calm, Both, c_tasks::running);
-            s047_exit_codes: built(Calm, Both, c_tasks::exit_codes);
-            s048_kill_task: built(Calm, Both, c_kills::killing);
-            s049_kill_unknown_task: built(Calm, Both, c_kills::unknown_tasks);
-            s050_kill_during_launch: built(Calm, Json, c_executors::killed_during_launch);
-            s051_repeated_updates: built(Quick, Both, c_tasks::repeated_updates);
-            s052_unacknowledged_end: built(Quick, Both, c_tasks::unacknowledged_end);
-            s053_invalid_tasks: built(Calm, Both, c_executors::invalid);
-            s054_executor_reuse: built(Calm, Both, c_executors::reuse);
-            s055_framework_message: built(Calm, Both, c_executors::messages);
-            s056_shutdown_of_an_executor: built(Calm, Json, c_executors::shutdowns);
-            s057_lost_executor: built(Calm, Json, c_executors::lost);
-            s058_executor_timeouts: built(Quick, Json, c_executors::timeouts);
-            s059_task_groups: built(Calm, Both, c_containers::groups);
-            s060_task_group_validation: built(Calm, Both, c_executors::group_validation);
-            s061_max_completion_time: built(Calm, Json, c_tasks::longest_run);
-            s062_health_checks: built(Calm, Both, c_containers::health_checks);
-            s063_checks: built(Calm, Both, c_containers::checks);
-            s064_resource_limits: built(Calm, Json, c_containers::limits);
-            s065_fetcher: built(Calm, Json, c_containers::fetcher);
-            s066_labels_and_discovery: built(Calm, Both, c_executors::labels);
-            s067_commands_and_their_environment: built(Calm, Both, c_tasks::commands);
-            s068_environment_of_executors: built(Calm, Json, c_executors::environment);
+            s046_task_running: built(Standard, Both, c_tasks::running);
+            s047_exit_codes: built(Standard, Both, c_tasks::exit_codes);
+            s048_kill_task: built(Standard, Both, c_kills::killing);
+            s049_kill_unknown_task: built(Standard, Both, c_kills::unknown_tasks);
+            s050_kill_during_launch: built(Standard, Json, c_executors::killed_during_launch);
+            s051_repeated_updates: built(FastTimeouts, Both, c_tasks::repeated_updates);
+            s052_unacknowledged_end: built(FastTimeouts, Both, c_tasks::unacknowledged_end);
+            s053_invalid_tasks: built(Standard, Both, c_executors::invalid);
+            s054_executor_reuse: built(Standard, Both, c_executors::reuse);
+            s055_framework_message: built(Standard, Both, c_executors::messages);
+            s056_shutdown_of_an_executor: built(Standard, Json, c_executors::shutdowns);
+            s057_lost_executor: built(Standard, Json, c_executors::lost);
+            s058_executor_timeouts: built(FastTimeouts, Json, c_executors::timeouts);
+            s059_task_groups: built(Standard, Both, c_containers::groups);
+            s060_task_group_validation: built(Standard, Both, c_executors::group_validation);
+            s061_max_completion_time: built(Standard, Json, c_tasks::longest_run);
+            s062_health_checks: built(Standard, Both, c_containers::health_checks);
+            s063_checks: built(Standard, Both, c_containers::checks);
+            s064_resource_limits: built(Standard, Json, c_containers::limits);
+            s065_fetcher: built(Standard, Json, c_containers::fetcher);
+            s066_labels_and_discovery: built(Standard, Both, c_executors::labels);
+            s067_commands_and_their_environment: built(Standard, Both, c_tasks::commands);
+            s068_environment_of_executors: built(Standard, Json, c_executors::environment);
             // D: framework failover.
-            s069_replaced_framework: built(Calm, Both, d_reconnect::replaced);
-            s070_failover_timeout: built(Calm, Json, d_reconnect::failover_timeout);
-            s071_back_in_time: built(Calm, Json, d_reconnect::back_in_time);
-            s072_missed_update: built(Quick, Both, d_reconnect::missed_update);
-            s073_changed_on_return: built(Calm, Both, d_frameworks::changed_on_return);
-            s074_update_framework: built(Calm, Both, d_frameworks::update_call);
-            s075_framework_with_its_own_id: built(Calm, Both, d_reconnect::own_id);
-            s076_operator_teardown: built(Calm, Both, d_frameworks::operator_teardown, "Tepui has no authorization (ACLs) yet");
+            s069_replaced_framework: built(Standard, Both, d_reconnect::replaced);
+            s070_failover_timeout: built(Standard, Json, d_reconnect::failover_timeout);
+            s071_back_in_time: built(Standard, Json, d_reconnect::back_in_time);
+            s072_missed_update: built(FastTimeouts, Both, d_reconnect::missed_update);
+            s073_changed_on_return: built(Standard, Both, d_frameworks::changed_on_return);
+            s074_update_framework: built(Standard, Both, d_frameworks::update_call);
+            s075_framework_with_its_own_id: built(Standard, Both, d_reconnect::own_id);
+            s076_operator_teardown: built(Standard, Both, d_frameworks::operator_teardown, "Tepui has no authorization (ACLs) yet");
             // E: reconciliation.
-            s077_reconcile_known_tasks: built(Calm, Both, e_reconciliation::match_and_mismatch);
-            s078_reconcile_unknown_tasks: built(Quick, Both, e_reconciliation::all_unknown);
-            s079_reconcile_before_agents_are_back: built(Trio, Json, e_reconciliation::agent_not_back);
-            s080_reconcile_operations: built(Trio, Json, e_operations::reconcile);
+            s077_reconcile_known_tasks: built(Standard, Both, e_reconciliation::match_and_mismatch);
+            s078_reconcile_unknown_tasks: built(FastTimeouts, Both, e_reconciliation::all_unknown);
+            s079_reconcile_before_agents_are_back: built(Replicated, Json, e_reconciliation::agent_not_back);
+            s080_reconcile_operations: built(Replicated, Json, e_operations::reconcile);
             // F: agent partitions, restarts and removal.
-            s081_partitioned_agent: built(Quick, Both, f_partitions::partitioned);
-            s082_partitioned_agent_returns: built(Quick, Both, f_partitions::comes_back);
-            s083_task_ends_during_partition: built(Quick, Json, f_partitions::ended_meanwhile);
-            s084_rate_limited_removal: built(Limited, Both, f_fates::limited_removals);
-            s085_agent_never_back: built(Quick, Json, f_agents::never_back);
-            s086_brief_absence_of_an_agent: built(Calm, Json, f_agents::brief_absence);
-            s087_agent_recovery: built(Calm, Both, f_restarts::recovery);
-            s088_lost_launch: built(Calm, Json, f_agents::lost_launch);
-            s089_agent_gone: built(Quick, Both, f_fates::agent_gone);
-            s090_reconfigured_agent: built(Calm, Json, f_restarts::reconfigured);
-            s091_reservations_survive_restarts: built(Trio, Json, f_reservations::survive);
-            s092_forgotten_agents: built(Limited, Json, f_fates::forgotten_agents);
-            s093_agent_unavailable_during_recovery: built(Calm, Both, h_agent_endpoints::recovery);
+            s081_partitioned_agent: built(FastTimeouts, Both, f_partitions::partitioned);
+            s082_partitioned_agent_returns: built(FastTimeouts, Both, f_partitions::comes_back);
+            s083_task_ends_during_partition: built(FastTimeouts, Json, f_partitions::ended_meanwhile);
+            s084_rate_limited_removal: built(RateLimited, Both, f_fates::limited_removals);
+            s085_agent_never_back: built(FastTimeouts, Json, f_agents::never_back);
+            s086_brief_absence_of_an_agent: built(Standard, Json, f_agents::brief_absence);
+            s087_agent_recovery: built(Standard, Both, f_restarts::recovery);
+            s088_lost_launch: built(Standard, Json, f_agents::lost_launch);
+            s089_agent_gone: built(FastTimeouts, Both, f_fates::agent_gone);
+            s090_reconfigured_agent: built(Standard, Json, f_restarts::reconfigured);
+            s091_reservations_survive_restarts: built(Replicated, Json, f_reservations::survive);
+            s092_forgotten_agents: built(RateLimited, Json, f_fates::forgotten_agents);
+            s093_agent_unavailable_during_recovery: built(Standard, Both, h_agent_endpoints::recovery);
             // G: master failover.
-            s094_tasks_survive_the_leader: built(Swift, Both, g_failover::tasks_survive);
-            s095_killed_after_accept: built(Trio, Json, g_failover::killed_after_accept);
-            s096_killed_during_acknowledgement: built(Trio, Json, g_failover::killed_during_acknowledgement);
-            s097_exact_agents_after_failover: built(Trio, Json, g_leaders::exact_agents);
-            s098_former_leader: built(Trio, Json, g_leaders::former_leader);
-            s099_absent_framework_is_torn_down: built(Trio, Json, g_leaders::absent_framework);
-            s100_failover_deadline_survives: built(Trio, Json, g_failover::deadline_survives);
+            s094_tasks_survive_the_leader: built(TimedFailover, Both, g_failover::tasks_survive);
+            s095_killed_after_accept: built(Replicated, Json, g_failover::killed_after_accept);
+            s096_killed_during_acknowledgement: built(Replicated, Json, g_failover::killed_during_acknowledgement);
+            s097_exact_agents_after_failover: built(Replicated, Json, g_leaders::exact_agents);
+            s098_former_leader: built(Replicated, Json, g_leaders::former_leader);
+            s099_absent_framework_is_torn_down: built(Replicated, Json, g_leaders::absent_framework);
+            s100_failover_deadline_survives: built(Replicated, Json, g_failover::deadline_survives);
             // H: operator API and endpoints.
-            s101_quota: built(Calm, Both, h_quota::quota, "Tepui has no authorization (ACLs) yet");
-            s102_weights_by_operators: built(Trio, Both, h_quota::weights);
-            s103_reservations: built(Calm, Both, h_reservations::all, "Tepui has no authorization (ACLs) yet");
-            s104_maintenance: built(Calm, Both, h_maintenance::maintenance);
-            s105_draining: built(Quick, Both, h_drain::draining);
-            s106_operator_events: built(Quick, Both, h_subscribers::whole_stream);
-            s107_endpoints: built(Calm, Json, h_summary::all_endpoints);
-            s108_authorization: later(PERMISSIONS);
-            s109_nested_containers: built(Calm, Both, h_nested::nested);
+            s101_quota: built(Standard, Both, h_quota::quota, "Tepui has no authorization (ACLs) yet");
+            s102_weights_by_operators: built(Replicated, Both, h_quota::weights);
+            s103_reservations: built(Standard, Both, h_reservations::all, "Tepui has no authorization (ACLs) yet");
+            s104_maintenance: built(Standard, Both, h_maintenance::maintenance);
+            s105_draining: built(FastTimeouts, Both, h_drain::draining);
+            s106_operator_events: built(FastTimeouts, Both, h_subscribers::whole_stream);
+            s107_endpoints: built(Standard, Json, h_summary::all_endpoints);
+            s108_authorization: later(NO_AUTHORIZATION);
+            s109_nested_containers: built(Standard, Both, h_nested::nested);
             s110_oversubscription: built(Mixed, Both, b_allocation::oversubscription, "agents offer a fixed number of revocable CPUs and never evict tasks");
-            s110b_prefixes_of_paths: built(Calm, Both, h_endpoints::prefixes);
+            s110b_prefixes_of_paths: built(Standard, Both, h_endpoints::prefixes);
         }
     };
 }
 
 macro_rules! state {
-    (built($needs:expr, $encodings:expr, $run:path)) => {
-        state!(built($needs, $encodings, $run, ""))
+    (built($cluster_kind:expr, $encodings:expr, $run:path)) => {
+        state!(built($cluster_kind, $encodings, $run, ""))
     };
-    (built($needs:expr, $encodings:expr, $run:path, $lacks:literal)) => {
-        State::Built(Built {
-            needs: $needs,
+    (built($cluster_kind:expr, $encodings:expr, $run:path, $uncovered:literal)) => {
+        ScenarioState::Implemented(Implementation {
+            cluster_kind: $cluster_kind,
             encodings: $encodings,
             run: |context| Box::pin($run(context)),
-            lacks: $lacks,
+            uncovered: $uncovered,
         })
     };
     (later($reason:expr)) => {
-        State::Later($reason)
+        ScenarioState::NotImplemented($reason)
     };
 }
 
@@ -166,7 +166,7 @@ macro_rules! rows {
     };
 }
 
-const PERMISSIONS: &str = "Tepui has no authorization (ACLs) yet";
+const NO_AUTHORIZATION: &str = "Tepui has no authorization (ACLs) yet";
 
 /// Returns all scenarios in order.
 pub fn table() -> &'static [Scenario] {
@@ -174,7 +174,7 @@ pub fn table() -> &'static [Scenario] {
     &TABLE
 }
 
-fn scenario(full_name: &'static str, state: State) -> Scenario {
+fn scenario(full_name: &'static str, state: ScenarioState) -> Scenario {
     let (tag, name) = full_name.split_once('_').expect("a scenario is named sNUMBER_NAME");
     Scenario { number: tag.trim_start_matches(['s', '0']), name, state }
 }
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(names.len(), table().len());
         let tags: Vec<String> = ["7", "46", "110b"]
             .iter()
-            .filter_map(|number| Some(table().iter().find(|one| one.number == *number)?.tag()))
+            .filter_map(|number| Some(table().iter().find(|scenario| scenario.number == *number)?.tag()))
             .collect();
         assert_eq!(tags, ["s007", "s046", "s110b"]);
     }

@@ -21,90 +21,96 @@ use tepui_proto::MediaType;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::agent::Simulated;
-use crate::talk::Records;
-use crate::{Address, Fleet};
+use crate::agent::SimulatedAgent;
+use crate::talk::RecordStream;
+use crate::{Fleet, MasterAddress};
 
 /// Retry delay for connecting to a master that is down.
-const KNOCK: Duration = Duration::from_millis(50);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// HTTP/2 window size, the same as a real agent's.
 const WINDOW_BYTES: u32 = 4 << 20;
 
 /// Maintains the connection to one master and processes its data.
-pub(crate) async fn keep(fleet: Rc<Fleet>, agent: Rc<RefCell<Simulated>>, master: usize) {
+pub(crate) async fn maintain(fleet: Rc<Fleet>, agent: Rc<RefCell<SimulatedAgent>>, master: usize) {
     let address = &fleet.masters[master];
-    let mut left = None;
-    let mut stream = reach(address).await;
+    let mut stale = None;
+    let mut stream = connect(address).await;
     loop {
-        drop(left.take());
+        drop(stale.take());
         if let Ok((mut link, sender)) = Link::open(address, stream).await {
-            agent.borrow_mut().connected(master, sender);
+            agent.borrow_mut().on_connected(master, sender);
             poll_fn(|context| link.poll(context, &agent, master)).await;
-            left = Some((link, agent.borrow_mut().lost(master)));
+            stale = Some((link, agent.borrow_mut().on_disconnected(master)));
         }
-        stream = reach(address).await;
+        stream = connect(address).await;
         // The master may accept connections but reject the subscription.
-        tokio::time::sleep(KNOCK.mul_f64(rand::rng().random())).await;
+        tokio::time::sleep(CONNECT_RETRY_DELAY.mul_f64(rand::rng().random())).await;
     }
 }
 
 /// Connects as soon as the master is up. Until then, only one agent per process retries: real agents have their own
 /// hosts, and thousands retrying here would take CPU time from the system under test.
-async fn reach(address: &Address) -> TcpStream {
-    let _turn = address.door.lock().await;
+async fn connect(address: &MasterAddress) -> TcpStream {
+    let _guard = address.connect_lock.lock().await;
     loop {
         match TcpStream::connect(&address.host).await {
             Ok(stream) => return stream,
-            Err(_) => tokio::time::sleep(KNOCK).await,
+            Err(_) => tokio::time::sleep(CONNECT_RETRY_DELAY).await,
         }
     }
 }
 
 /// A connection and the master's stream of leader updates on it.
 struct Link {
-    connection: Connection<Wire>,
-    news: Records,
+    connection: Connection<DeferredEofStream>,
+    leader_updates: RecordStream,
     lost: Rc<Cell<bool>>,
 }
 
 impl Link {
-    async fn open(address: &Address, stream: TcpStream) -> anyhow::Result<(Self, SendRequest<Bytes>)> {
+    async fn open(address: &MasterAddress, stream: TcpStream) -> anyhow::Result<(Self, SendRequest<Bytes>)> {
         stream.set_nodelay(true)?;
         let lost = Rc::new(Cell::new(false));
         let mut builder = Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
-        let (mut sender, connection) = builder.handshake(Wire { stream, lost: lost.clone() }).await?;
+        let (mut sender, connection) =
+            builder.handshake(DeferredEofStream { stream, lost: lost.clone() }).await?;
         let request = Request::get(format!("http://{}/tepui/v1/masters", address.host));
         let request = request.header("accept", MediaType::Protobuf.as_str()).body(())?;
-        let news = Records::new(sender.send_request(request, true)?.0);
-        Ok((Self { connection, news, lost }, sender))
+        let updates = RecordStream::new(sender.send_request(request, true)?.0);
+        Ok((Self { connection, leader_updates: updates, lost }, sender))
     }
 
     /// Passes received data to the agent. Returns `Ready` when the connection is lost.
-    fn poll(&mut self, context: &mut Context<'_>, agent: &RefCell<Simulated>, master: usize) -> Poll<()> {
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+        agent: &RefCell<SimulatedAgent>,
+        master: usize,
+    ) -> Poll<()> {
         if Pin::new(&mut self.connection).poll(context).is_ready() || self.lost.get() {
             return Poll::Ready(());
         }
         let mut agent = agent.borrow_mut();
         loop {
-            match self.news.next() {
-                Ok(Some(news)) => agent.hear_news(master, &news),
+            match self.leader_updates.next() {
+                Ok(Some(update)) => agent.on_leader_update(master, &update),
                 Ok(None) => break,
                 Err(_) => return Poll::Ready(()),
             }
         }
-        agent.hear(master);
+        agent.on_data(master);
         Poll::Pending
     }
 }
 
 /// A socket that hides EOF and read errors from the HTTP/2 layer and sets `lost` instead.
-struct Wire {
+struct DeferredEofStream {
     stream: TcpStream,
     lost: Rc<Cell<bool>>,
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for DeferredEofStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -120,7 +126,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for DeferredEofStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

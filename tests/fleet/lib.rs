@@ -7,7 +7,7 @@
 //! so there are no queues and few turns: the task that receives an input also handles it.
 //!
 //! ```text
-//! one task per connection (connection.rs) ─┬─► Simulated (agent.rs) ─► Talk (talk.rs) ─► requests on that connection
+//! one task per connection (connection.rs) ─┬─► SimulatedAgent (agent.rs) ─► Session (session.rs) ─► requests
 //! one shared timer queue ──────────────────┘
 //! ```
 
@@ -29,78 +29,78 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-use self::agent::Simulated;
+use self::agent::SimulatedAgent;
 
 /// Maximum number of calls that this build's masters accept in one request.
-pub const TOGETHER: usize = 64;
+pub const MAX_BATCH_CALLS: usize = 64;
 /// Timer resolution: a timer fires up to this much late.
-const TICK: Duration = Duration::from_millis(2);
+const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 /// Number of timers to fire before yielding to the connections.
-const ALARMS_AT_ONCE: usize = 16;
+const TIMERS_PER_YIELD: usize = 16;
 
 /// State shared by all agents of a process.
 struct Fleet {
-    masters: Vec<Address>,
+    masters: Vec<MasterAddress>,
     secret: HeaderValue,
     total: usize,
     /// Number of registered agents, by epoch.
     registered: RefCell<BTreeMap<u64, usize>>,
     /// Timer queue. Each entry has its agent's index in this process.
-    alarms: RefCell<BinaryHeap<Reverse<(Instant, usize)>>>,
+    timers: RefCell<BinaryHeap<Reverse<(Instant, usize)>>>,
 }
 
 /// Address of one master.
-struct Address {
+struct MasterAddress {
     host: String,
     link: Uri,
     /// Held by the one agent that is trying to connect to this master.
-    door: Mutex<()>,
+    connect_lock: Mutex<()>,
 }
 
 impl Fleet {
     #[expect(clippy::print_stdout, reason = "the parent process reads the progress from stdout")]
-    fn one_registered(&self, epoch: u64) {
+    fn on_registered(&self, epoch: u64) {
         let mut registered = self.registered.borrow_mut();
         let count = registered.entry(epoch).or_default();
         *count += 1;
-        for part in [10, 50, 99, 100] {
-            if *count == (self.total * part).div_ceil(100) {
-                println!("{part} {epoch}");
+        for percent in [10, 50, 99, 100] {
+            if *count == (self.total * percent).div_ceil(100) {
+                println!("{percent} {epoch}");
             }
         }
     }
 
     /// Pops an expired timer.
-    fn due(&self) -> Option<(Instant, usize)> {
-        let mut alarms = self.alarms.borrow_mut();
-        alarms.peek().filter(|first| first.0.0 <= Instant::now())?;
-        alarms.pop().map(|first| first.0)
+    fn pop_expired(&self) -> Option<(Instant, usize)> {
+        let mut timers = self.timers.borrow_mut();
+        timers.peek().filter(|first| first.0.0 <= Instant::now())?;
+        timers.pop().map(|first| first.0)
     }
 
     /// Starts all agents and fires their timers forever.
-    async fn live(self: Rc<Self>, first: usize) {
+    async fn run(self: Rc<Self>, first: usize) {
         let (mut agents, mut connections) = (Vec::new(), JoinSet::new());
         loop {
             // Start the agents gradually: a storm of initial registrations is not what this benchmark measures.
-            for place in (agents.len()..self.total).take(4) {
-                let agent = Rc::new(RefCell::new(Simulated::new(self.clone(), first + place, place)));
+            for index in (agents.len()..self.total).take(4) {
+                let agent = Rc::new(RefCell::new(SimulatedAgent::new(self.clone(), first + index, index)));
                 for master in 0..self.masters.len() {
-                    connections.spawn_local(connection::keep(self.clone(), agent.clone(), master));
+                    connections.spawn_local(connection::maintain(self.clone(), agent.clone(), master));
                 }
                 agents.push(agent);
             }
             if agents.is_empty() {
                 return;
             }
-            let mut rung = 0;
-            while let Some((at, place)) = self.due() {
-                agents[place].borrow_mut().ring(at);
-                rung += 1;
-                if rung % ALARMS_AT_ONCE == 0 {
+            let mut fired = 0;
+            while let Some((at, index)) = self.pop_expired() {
+                agents[index].borrow_mut().on_timer(at);
+                fired += 1;
+                if fired % TIMERS_PER_YIELD == 0 {
                     tokio::task::yield_now().await;
                 }
             }
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TIMER_RESOLUTION).await;
         }
     }
 }
@@ -113,13 +113,13 @@ pub fn simulated_agents(mut arguments: impl Iterator<Item = String>) -> ExitCode
         let secret = std::fs::read_to_string(next("secret file")?)?.trim().parse()?;
         let address = |host: &str| {
             let link = format!("http://{host}/tepui/v1/agent").parse()?;
-            Ok(Address { host: host.to_owned(), link, door: Mutex::default() })
+            Ok(MasterAddress { host: host.to_owned(), link, connect_lock: Mutex::default() })
         };
         let masters = next("masters")?.split(',').map(address).collect::<anyhow::Result<_>>()?;
         let fleet =
-            Fleet { masters, secret, total, registered: RefCell::default(), alarms: RefCell::default() };
+            Fleet { masters, secret, total, registered: RefCell::default(), timers: RefCell::default() };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        LocalSet::new().block_on(&runtime, Rc::new(fleet).live(first));
+        LocalSet::new().block_on(&runtime, Rc::new(fleet).run(first));
         Ok(())
     };
     match run() {

@@ -18,42 +18,45 @@ use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{Call, call::Type};
 use tepui_proto::{MediaType, wire};
 
-use crate::{Fleet, TOGETHER};
+use crate::{Fleet, MAX_BATCH_CALLS};
 
 const STREAM_ID: HeaderName = HeaderName::from_static("tepui-agent-stream-id");
 const SECRET: HeaderName = HeaderName::from_static("tepui-cluster-secret");
-const RECORD_BYTES_MAX: usize = 16 << 20;
+const MAX_RECORD_BYTES: usize = 16 << 20;
 
 /// Returns the response if it has arrived.
-fn answer(awaited: &mut ResponseFuture) -> anyhow::Result<Option<Response<RecvStream>>> {
-    let Poll::Ready(answer) = Pin::new(awaited).poll(&mut Context::from_waker(Waker::noop())) else {
+fn poll_response(pending: &mut ResponseFuture) -> anyhow::Result<Option<Response<RecvStream>>> {
+    let Poll::Ready(response) = Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) else {
         return Ok(None);
     };
-    let answer = answer?;
-    anyhow::ensure!(answer.status().is_success(), "{}", answer.status());
-    Ok(Some(answer))
+    let response = response?;
+    anyhow::ensure!(response.status().is_success(), "{}", response.status());
+    Ok(Some(response))
 }
 
 /// A streaming RecordIO response.
-pub(crate) enum Records {
-    Awaited(ResponseFuture),
+pub(crate) enum RecordStream {
+    Pending(ResponseFuture),
     Open { id: Option<HeaderValue>, body: RecvStream, decoder: Decoder },
 }
 
-impl Records {
-    pub(crate) fn new(awaited: ResponseFuture) -> Self {
-        Self::Awaited(awaited)
+impl RecordStream {
+    pub(crate) fn new(pending: ResponseFuture) -> Self {
+        Self::Pending(pending)
     }
 
     /// Returns the next record if it has arrived. The end of the stream is an error.
     pub(crate) fn next<M: wire::WireMessage>(&mut self) -> anyhow::Result<Option<M>> {
         loop {
             match self {
-                Self::Awaited(awaited) => {
-                    let Some(answer) = answer(awaited)? else { return Ok(None) };
-                    let id = answer.headers().get(STREAM_ID).cloned();
-                    *self =
-                        Self::Open { id, body: answer.into_body(), decoder: Decoder::new(RECORD_BYTES_MAX) };
+                Self::Pending(pending) => {
+                    let Some(response) = poll_response(pending)? else { return Ok(None) };
+                    let id = response.headers().get(STREAM_ID).cloned();
+                    *self = Self::Open {
+                        id,
+                        body: response.into_body(),
+                        decoder: Decoder::new(MAX_RECORD_BYTES),
+                    };
                 }
                 Self::Open { body, decoder, .. } => {
                     if let Some(record) = decoder.next_record()? {
@@ -72,12 +75,12 @@ impl Records {
 }
 
 /// One session: the event stream, the queued calls and the request in flight.
-pub(crate) struct Talk {
+pub(crate) struct Session {
     master: usize,
     sender: SendRequest<Bytes>,
-    events: Records,
-    waiting: VecDeque<Box<Call>>,
-    posted: Option<(Box<Call>, ResponseFuture)>,
+    events: RecordStream,
+    queued: VecDeque<Box<Call>>,
+    in_flight: Option<(Box<Call>, ResponseFuture)>,
 }
 
 fn post(
@@ -95,12 +98,12 @@ fn post(
     if let Some(id) = id {
         request = request.header(STREAM_ID, id);
     }
-    let (answer, mut stream) = sender.send_request(request.body(())?, false)?;
+    let (response, mut stream) = sender.send_request(request.body(())?, false)?;
     stream.send_data(body, true)?;
-    Ok(answer)
+    Ok(response)
 }
 
-impl Talk {
+impl Session {
     /// Opens the session with a REGISTER or ATTACH call.
     pub(crate) fn open(
         fleet: &Fleet,
@@ -108,38 +111,38 @@ impl Talk {
         mut sender: SendRequest<Bytes>,
         first: &Call,
     ) -> anyhow::Result<Self> {
-        let events = Records::new(post(fleet, master, &mut sender, first, None)?);
-        Ok(Self { master, sender, events, waiting: VecDeque::new(), posted: None })
+        let events = RecordStream::new(post(fleet, master, &mut sender, first, None)?);
+        Ok(Self { master, sender, events, queued: VecDeque::new(), in_flight: None })
     }
 
-    /// Queues a call for [`Self::go_on`].
-    pub(crate) fn add(&mut self, call: Box<Call>) {
-        self.waiting.push_back(call);
+    /// Queues a call for [`Self::flush`].
+    pub(crate) fn enqueue(&mut self, call: Box<Call>) {
+        self.queued.push_back(call);
     }
 
     /// Returns the next input for the agent core, if one has arrived.
-    pub(crate) fn heard(&mut self) -> anyhow::Result<Option<Input>> {
-        if let Some((_, awaited)) = &mut self.posted
-            && answer(awaited)?.is_some()
+    pub(crate) fn next_input(&mut self) -> anyhow::Result<Option<Input>> {
+        if let Some((_, pending)) = &mut self.in_flight
+            && poll_response(pending)?.is_some()
         {
-            return Ok(self.posted.take().map(|(call, _)| Input::CallAccepted(call)));
+            return Ok(self.in_flight.take().map(|(call, _)| Input::CallAccepted(call)));
         }
         Ok(self.events.next()?.map(|event| Input::MasterEvent(Box::new(event))))
     }
 
     /// Sends the queued calls, unless a request is in flight.
-    pub(crate) fn go_on(&mut self, fleet: &Fleet) -> anyhow::Result<()> {
-        let (None, Records::Open { id, .. }) = (&self.posted, &self.events) else { return Ok(()) };
-        let Some(mut call) = self.waiting.pop_front() else { return Ok(()) };
+    pub(crate) fn flush(&mut self, fleet: &Fleet) -> anyhow::Result<()> {
+        let (None, RecordStream::Open { id, .. }) = (&self.in_flight, &self.events) else { return Ok(()) };
+        let Some(mut call) = self.queued.pop_front() else { return Ok(()) };
         // Batch the pending calls, as a real agent does.
-        while call.more.len() + 1 < TOGETHER
+        while call.more.len() + 1 < MAX_BATCH_CALLS
             && call.r#type() != Type::Tell
-            && let Some(next) = self.waiting.pop_front()
+            && let Some(next) = self.queued.pop_front()
         {
             call.more.push(*next);
         }
-        let awaited = post(fleet, self.master, &mut self.sender, &call, id.as_ref())?;
-        self.posted = Some((call, awaited));
+        let pending = post(fleet, self.master, &mut self.sender, &call, id.as_ref())?;
+        self.in_flight = Some((call, pending));
         Ok(())
     }
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::random::Chance;
+use super::random::FuzzRng;
 
 /// Limits on the number of inputs and on their total size.
 const MAX_INPUTS: usize = 4096;
 const MAX_BYTES: usize = 64 << 20;
 /// Number of characters of a result that are compared.
-const MAX_ANSWER: usize = 60;
+const MAX_RESULT_CHARS: usize = 60;
 
 #[derive(Debug, Default)]
 pub(super) struct Corpus {
@@ -22,18 +22,19 @@ impl Corpus {
         self.inputs.len()
     }
 
-    pub(super) fn any<'a>(&'a self, chance: &mut Chance) -> Option<&'a [u8]> {
-        (!self.inputs.is_empty()).then(|| chance.pick(&self.inputs).as_slice())
+    pub(super) fn pick<'a>(&'a self, rng: &mut FuzzRng) -> Option<&'a [u8]> {
+        (!self.inputs.is_empty()).then(|| rng.pick(&self.inputs).as_slice())
     }
 
     /// Adds an input with a new result. Occasionally replaces the stored input that has the same result.
-    pub(super) fn offer(&mut self, input: &[u8], answer: &str, chance: &mut Chance) {
+    pub(super) fn add(&mut self, input: &[u8], result: &str, rng: &mut FuzzRng) {
         // Ignore digits: numbers and positions vary between inputs without indicating new behavior.
-        let words = answer.chars().filter(|one| !one.is_ascii_digit());
-        let shape = (input.len().next_power_of_two().trailing_zeros(), words.take(MAX_ANSWER).collect());
-        if let Some(place) = self.by_shape.get(&shape) {
-            if chance.percent(2) {
-                let kept = &mut self.inputs[*place];
+        let chars = result.chars().filter(|ch| !ch.is_ascii_digit());
+        let shape =
+            (input.len().next_power_of_two().trailing_zeros(), chars.take(MAX_RESULT_CHARS).collect());
+        if let Some(index) = self.by_shape.get(&shape) {
+            if rng.percent(2) {
+                let kept = &mut self.inputs[*index];
                 self.bytes = self.bytes + input.len() - kept.len();
                 *kept = input.to_vec();
             }

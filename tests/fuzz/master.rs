@@ -12,15 +12,15 @@ use tepui_proto::wire;
 use tepui_scheduler_core::master::{Input, Reply};
 use tepui_scheduler_testing::{AgentPeer, FrameworkPeer, Harness, framework_info};
 
-use super::random::Chance;
+use super::random::FuzzRng;
 use super::schema::Schema;
-use super::tree::grow;
-use super::{Target, render};
+use super::tree::generate_tree;
+use super::{FuzzTarget, render};
 
 /// Number of inputs after which the master is replaced by a fresh one.
-const LIFE: u32 = 300;
+const MAX_INPUTS_PER_MASTER: u32 = 300;
 
-pub(super) struct Calls {
+pub(super) struct MasterTarget {
     schema: Arc<Schema>,
     world: Option<World>,
 }
@@ -31,45 +31,46 @@ struct World {
     peer: FrameworkPeer,
     offers: Vec<v1::Offer>,
     tasks: Vec<String>,
-    age: u32,
+    inputs: u32,
 }
 
-impl Calls {
-    pub(super) fn new(schema: Arc<Schema>) -> Calls {
-        Calls { schema, world: None }
+impl MasterTarget {
+    pub(super) fn new(schema: Arc<Schema>) -> MasterTarget {
+        MasterTarget { schema, world: None }
     }
 }
 
-impl Target for Calls {
+impl FuzzTarget for MasterTarget {
     fn name(&self) -> &str {
         "master"
     }
 
-    fn fresh(&mut self, seed: u64) -> Vec<u8> {
+    fn generate(&mut self, seed: u64) -> Vec<u8> {
         seed.to_be_bytes().to_vec()
     }
 
-    fn takes_damage(&self) -> bool {
+    fn is_mutable(&self) -> bool {
         false
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
-        let mut chance = Chance::from_bytes(input);
+        let mut rng = FuzzRng::from_bytes(input);
         // Take the world out, so that it is discarded after a panic.
-        let mut world = self.world.take().filter(|world| world.age < LIFE).unwrap_or_else(World::new);
-        world.age += 1;
-        let answer = match chance.below(10) {
-            0 => world.subscription(&self.schema, &mut chance),
-            1..=3 => world.report(&self.schema, &mut chance),
+        let mut world =
+            self.world.take().filter(|world| world.inputs < MAX_INPUTS_PER_MASTER).unwrap_or_else(World::new);
+        world.inputs += 1;
+        let result = match rng.below(10) {
+            0 => world.random_subscribe(&self.schema, &mut rng),
+            1..=3 => world.random_agent_call(&self.schema, &mut rng),
             4 => {
-                world.harness.advance(*chance.pick(&[1, 20, 100, 1_000, 5_000]));
+                world.harness.advance(*rng.pick(&[1, 20, 100, 1_000, 5_000]));
                 "time".to_owned()
             }
-            _ => world.call(&self.schema, &mut chance),
+            _ => world.random_call(&self.schema, &mut rng),
         };
-        world.look();
+        world.collect_events();
         self.world = Some(world);
-        Ok(answer)
+        Ok(result)
     }
 }
 
@@ -79,18 +80,18 @@ impl World {
         let agents =
             vec![harness.agent("cpus:4;mem:1024;ports:[1-100]"), harness.agent("cpus:8;mem:2048;disk:10")];
         let peer = harness.framework_with(framework_info("f"));
-        World { harness, agents, peer, offers: Vec::new(), tasks: Vec::new(), age: 0 }
+        World { harness, agents, peer, offers: Vec::new(), tasks: Vec::new(), inputs: 0 }
     }
 
     /// Collects the framework's offers and the agents' launches, and reconnects any peer that the master disconnected.
-    fn look(&mut self) {
+    fn collect_events(&mut self) {
         for event in self.harness.events(&self.peer) {
             self.offers.extend(event.offers.into_iter().flat_map(|offers| offers.offers));
         }
         self.offers.truncate(8);
         for agent in &mut self.agents {
-            for order in self.harness.agent_events(agent) {
-                let task = order.run_task.and_then(|run| run.task).and_then(|task| task.task_id);
+            for event in self.harness.agent_events(agent) {
+                let task = event.run_task.and_then(|run| run.task).and_then(|task| task.task_id);
                 self.tasks.extend(task.and_then(|id| id.value));
             }
             if self.harness.is_closed(agent.connection) {
@@ -104,36 +105,36 @@ impl World {
         }
     }
 
-    fn subscription(&mut self, schema: &Schema, chance: &mut Chance) -> String {
-        let tree = grow(schema, "mesos.v1.FrameworkInfo", chance);
-        let bytes = render::protobuf(schema, &tree, chance);
+    fn random_subscribe(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
+        let tree = generate_tree(schema, "mesos.v1.FrameworkInfo", rng);
+        let bytes = render::protobuf(schema, &tree, rng);
         let Ok(mut info) = wire::decode::<v1::FrameworkInfo>(Protobuf, &bytes) else {
             return "no framework".to_owned();
         };
-        if chance.percent(50) {
+        if rng.percent(50) {
             info.id = self.peer.info.id.clone();
         }
         let other = self.harness.subscribe(info, None);
-        if chance.percent(70) {
+        if rng.percent(70) {
             self.harness.break_stream(other.connection);
         }
         format!("subscribed {}", self.harness.is_closed(other.connection))
     }
 
-    fn call(&mut self, schema: &Schema, chance: &mut Chance) -> String {
-        let tree = grow(schema, "mesos.v1.scheduler.Call", chance);
-        let bytes = render::protobuf(schema, &tree, chance);
+    fn random_call(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
+        let tree = generate_tree(schema, "mesos.v1.scheduler.Call", rng);
+        let bytes = render::protobuf(schema, &tree, rng);
         let Ok(mut call) = wire::decode::<scheduler::Call>(Protobuf, &bytes) else {
             return "no call".to_owned();
         };
-        self.make_sense(&mut call, chance);
+        self.substitute_ids(&mut call, rng);
         call.framework_id = Some(self.peer.id.to_proto());
         let kind = call.r#type();
         if kind == scheduler::call::Type::Subscribe {
             return "subscribe".to_owned();
         }
         let request = self.harness.next_id();
-        let stream_id = Some(self.peer.stream_id.clone()).filter(|_| !chance.percent(2));
+        let stream_id = Some(self.peer.stream_id.clone()).filter(|_| !rng.percent(2));
         self.harness.input(Input::Call { request, stream_id, call, principal: None });
         match self.harness.reply(request) {
             Some(Reply::Rejected { status, reason }) => format!("{} {status} {reason}", kind.as_str_name()),
@@ -144,16 +145,15 @@ impl World {
     }
 
     /// Substitutes existing IDs, so that the call gets past the first validation.
-    fn make_sense(&mut self, call: &mut scheduler::Call, chance: &mut Chance) {
-        if chance.percent(20) {
+    fn substitute_ids(&mut self, call: &mut scheduler::Call, rng: &mut FuzzRng) {
+        if rng.percent(20) {
             return;
         }
-        let offers: Vec<v1::Offer> =
-            self.offers.drain(..self.offers.len().min(1 + chance.below(2))).collect();
+        let offers: Vec<v1::Offer> = self.offers.drain(..self.offers.len().min(1 + rng.below(2))).collect();
         let agent = offers.first().and_then(|offer| offer.agent_id.clone());
-        let agent = agent.or_else(|| Some(chance.pick(&self.agents).id.to_proto()));
+        let agent = agent.or_else(|| Some(rng.pick(&self.agents).id.to_proto()));
         let ids: Vec<v1::OfferId> = offers.iter().filter_map(|offer| offer.id.clone()).collect();
-        let task = self.tasks.get(chance.below(self.tasks.len() + 1)).cloned();
+        let task = self.tasks.get(rng.below(self.tasks.len() + 1)).cloned();
         let task = task.map(|value| v1::TaskId { value: Some(value) });
         if let Some(accept) = &mut call.accept {
             accept.offer_ids = ids;
@@ -161,10 +161,10 @@ impl World {
                 let launched = operation.launch.iter_mut().flat_map(|launch| &mut launch.task_infos);
                 for info in launched {
                     info.agent_id.clone_from(&agent);
-                    if chance.percent(80) {
+                    if rng.percent(80) {
                         info.resources = tepui_scheduler_testing::resources("cpus:0.5;mem:32");
                     }
-                    if chance.percent(60) {
+                    if rng.percent(60) {
                         info.executor = None;
                         info.container = None;
                         (info.health_check, info.check, info.kill_policy) = (None, None, None);
@@ -178,7 +178,7 @@ impl World {
         }
         if let (Some(kill), true) = (&mut call.kill, task.is_some()) {
             kill.task_id.clone_from(&task);
-            if chance.percent(50) {
+            if rng.percent(50) {
                 kill.agent_id = None;
             }
         }
@@ -189,14 +189,14 @@ impl World {
         }
     }
 
-    fn report(&mut self, schema: &Schema, chance: &mut Chance) -> String {
-        let tree = grow(schema, "tepui.agent_link.Call", chance);
-        let bytes = render::protobuf(schema, &tree, chance);
+    fn random_agent_call(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
+        let tree = generate_tree(schema, "tepui.agent_link.Call", rng);
+        let bytes = render::protobuf(schema, &tree, rng);
         let Ok(mut call) = wire::decode::<agent_link::Call>(Protobuf, &bytes) else {
             return "no report".to_owned();
         };
-        let task = self.tasks.get(chance.below(self.tasks.len() + 1)).cloned();
-        if let (Some(update), Some(task), true) = (&mut call.update, task, chance.percent(80)) {
+        let task = self.tasks.get(rng.below(self.tasks.len() + 1)).cloned();
+        if let (Some(update), Some(task), true) = (&mut call.update, task, rng.percent(80)) {
             update.framework_id = Some(self.peer.id.to_proto());
             if let Some(status) = &mut update.status {
                 status.task_id = Some(v1::TaskId { value: Some(task) });
@@ -204,7 +204,7 @@ impl World {
             }
         }
         let kind = call.r#type();
-        let which = chance.below(self.agents.len());
-        format!("{} {}", kind.as_str_name(), self.harness.agent_call(&self.agents[which], call))
+        let index = rng.below(self.agents.len());
+        format!("{} {}", kind.as_str_name(), self.harness.agent_call(&self.agents[index], call))
     }
 }

@@ -27,19 +27,19 @@ use std::sync::Arc;
 pub use run::{Failure, Report, replay, run};
 
 /// A fuzz target: code that decodes untrusted bytes.
-pub trait Target {
+pub trait FuzzTarget {
     fn name(&self) -> &str;
 
     /// Generates a valid or nearly valid input.
-    fn fresh(&mut self, seed: u64) -> Vec<u8>;
+    fn generate(&mut self, seed: u64) -> Vec<u8>;
 
     /// Returns the dictionary of tokens that are meaningful to this decoder.
-    fn words(&self) -> &[&'static str] {
+    fn dictionary(&self) -> &[&'static str] {
         &[]
     }
 
     /// Returns true if the inputs are bytes to mutate, and false if they are seeds for a generator.
-    fn takes_damage(&self) -> bool {
+    fn is_mutable(&self) -> bool {
         true
     }
 
@@ -51,17 +51,17 @@ pub trait Target {
 }
 
 /// Returns all targets, sorted by name.
-pub fn targets() -> Vec<Box<dyn Target>> {
+pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     let schema = schema::Schema::new();
     let mut all = wire::targets(&schema);
     all.extend(texts::targets(&schema));
     all.extend(registry::targets());
-    all.push(Box::new(master::Calls::new(Arc::clone(&schema))));
-    all.sort_by(|one, other| one.name().cmp(other.name()));
+    all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
+    all.sort_by(|left, right| left.name().cmp(right.name()));
     all
 }
 
-/// Returns `what` as an error unless the property holds.
-fn ensure(holds: bool, what: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(what.to_owned()) }
+/// Returns `message` as an error unless the property holds.
+fn ensure(holds: bool, message: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(message.to_owned()) }
 }

@@ -1,6 +1,6 @@
 //! Byte-level mutations that model input from buggy, hostile or merely different peers.
 
-use super::random::Chance;
+use super::random::FuzzRng;
 
 /// Maximum size of a mutated input, in bytes. Deep nesting can reach it.
 const MAX_BYTES: usize = 256 << 10;
@@ -22,7 +22,7 @@ const NUMBERS: &[&str] = &[
 ];
 
 /// Opening fragments that produce deep nesting when repeated.
-const NESTS: &[&[u8]] = &[
+const NESTING_PREFIXES: &[&[u8]] = &[
     b"[",
     b"{\"a\":",
     b"{\"subscribe\":",
@@ -39,50 +39,50 @@ const NESTS: &[&[u8]] = &[
 ];
 
 /// Applies one to eight mutations to `input`.
-pub(super) fn damage(input: &mut Vec<u8>, other: &[u8], words: &[&str], chance: &mut Chance) {
-    for _ in 0..=chance.below(8) {
-        once(input, other, words, chance);
+pub(super) fn mutate(input: &mut Vec<u8>, other: &[u8], dictionary: &[&str], rng: &mut FuzzRng) {
+    for _ in 0..=rng.below(8) {
+        mutate_once(input, other, dictionary, rng);
         input.truncate(MAX_BYTES);
     }
 }
 
-fn once(input: &mut Vec<u8>, other: &[u8], words: &[&str], chance: &mut Chance) {
-    let at = chance.below(input.len() + 1);
-    match chance.below(14) {
+fn mutate_once(input: &mut Vec<u8>, other: &[u8], dictionary: &[&str], rng: &mut FuzzRng) {
+    let at = rng.below(input.len() + 1);
+    match rng.below(14) {
         0 => {
             if let Some(byte) = input.get_mut(at) {
-                *byte ^= 1 << chance.below(8);
+                *byte ^= 1 << rng.below(8);
             }
         }
         1 => {
             if let Some(byte) = input.get_mut(at) {
-                *byte = *chance.pick(b"{}[]\",:0123456789-+.eE\\/utfn \n\x00\x7f\x80\xc0\xff");
+                *byte = *rng.pick(b"{}[]\",:0123456789-+.eE\\/utfn \n\x00\x7f\x80\xc0\xff");
             }
         }
-        2 => insert(input, at, &[chance.byte()]),
+        2 => insert(input, at, &[rng.byte()]),
         3 => {
-            let end = (at + 1 + chance.below(16)).min(input.len());
+            let end = (at + 1 + rng.below(16)).min(input.len());
             input.drain(at.min(end)..end);
         }
         4 => input.truncate(at),
         5 => {
-            let end = (at + chance.below(64)).min(input.len());
-            let piece = input[at.min(end)..end].to_vec();
-            let to = chance.below(input.len() + 1);
-            insert(input, to, &piece);
+            let end = (at + rng.below(64)).min(input.len());
+            let fragment = input[at.min(end)..end].to_vec();
+            let to = rng.below(input.len() + 1);
+            insert(input, to, &fragment);
         }
         6 => {
-            let from = chance.below(other.len() + 1);
+            let from = rng.below(other.len() + 1);
             input.truncate(at);
             input.extend_from_slice(&other[from..]);
         }
         7 => {
-            let from = chance.below(other.len() + 1);
-            let piece = &other[from..(from + chance.below(64)).min(other.len())];
-            insert(input, at, piece);
+            let from = rng.below(other.len() + 1);
+            let fragment = &other[from..(from + rng.below(64)).min(other.len())];
+            insert(input, at, fragment);
         }
-        8 | 9 if !words.is_empty() => insert(input, at, chance.word(words).as_bytes()),
-        10 => number(input, at, chance),
+        8 | 9 if !dictionary.is_empty() => insert(input, at, rng.pick_str(dictionary).as_bytes()),
+        10 => replace_number(input, at, rng),
         11 => {
             let bad: &[&[u8]] = &[
                 b"\xff",
@@ -93,18 +93,18 @@ fn once(input: &mut Vec<u8>, other: &[u8], words: &[&str], chance: &mut Chance) 
                 b"\\u0000",
                 b"\xef\xbb\xbf",
             ];
-            insert(input, at, bad[chance.below(bad.len())]);
+            insert(input, at, bad[rng.below(bad.len())]);
         }
-        12 if chance.percent(4) => {
-            let times = *chance.pick(&[10, 99, 100, 101, 127, 128, 129, 1000, 20_000]);
-            let piece = NESTS[chance.below(NESTS.len())].repeat(times);
-            insert(input, at, &piece);
+        12 if rng.percent(4) => {
+            let times = *rng.pick(&[10, 99, 100, 101, 127, 128, 129, 1000, 20_000]);
+            let fragment = NESTING_PREFIXES[rng.below(NESTING_PREFIXES.len())].repeat(times);
+            insert(input, at, &fragment);
         }
         12 => {
-            let piece = chance.bytes(8);
-            insert(input, at, &piece);
+            let fragment = rng.bytes(8);
+            insert(input, at, &fragment);
         }
-        13 if chance.percent(4) => wrap(input, chance),
+        13 if rng.percent(4) => wrap(input, rng),
         _ => {
             if let Some(byte) = input.get_mut(at) {
                 *byte = byte.wrapping_add(1);
@@ -113,25 +113,25 @@ fn once(input: &mut Vec<u8>, other: &[u8], words: &[&str], chance: &mut Chance) 
     }
 }
 
-fn insert(input: &mut Vec<u8>, at: usize, piece: &[u8]) {
+fn insert(input: &mut Vec<u8>, at: usize, fragment: &[u8]) {
     let at = at.min(input.len());
-    input.splice(at..at, piece.iter().copied());
+    input.splice(at..at, fragment.iter().copied());
 }
 
 /// Replaces the next number in the text with an edge case.
-fn number(input: &mut Vec<u8>, at: usize, chance: &mut Chance) {
+fn replace_number(input: &mut Vec<u8>, at: usize, rng: &mut FuzzRng) {
     let Some(start) = input.iter().skip(at).position(u8::is_ascii_digit).map(|offset| at + offset) else {
         return;
     };
     let length = input[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let new = chance.pick(NUMBERS).bytes();
+    let new = rng.pick(NUMBERS).bytes();
     input.splice(start..start + length, new);
 }
 
 /// Wraps the whole input in nested protobuf messages.
-fn wrap(input: &mut Vec<u8>, chance: &mut Chance) {
-    let tag = *chance.pick(&[0x0a_u8, 0x12, 0x1a, 0x22, 0x2a]);
-    for _ in 0..*chance.pick(&[1, 10, 99, 100, 101, 500]) {
+fn wrap(input: &mut Vec<u8>, rng: &mut FuzzRng) {
+    let tag = *rng.pick(&[0x0a_u8, 0x12, 0x1a, 0x22, 0x2a]);
+    for _ in 0..*rng.pick(&[1, 10, 99, 100, 101, 500]) {
         let mut length = input.len();
         let mut head = vec![tag];
         while length >= 0x80 {

@@ -5,7 +5,7 @@ use rand::{Rng, SeedableRng};
 
 /// Random number generator. The same seed gives the same sequence.
 #[derive(Clone, Debug)]
-pub(super) struct Chance(SmallRng);
+pub(super) struct FuzzRng(SmallRng);
 
 /// Strings with a special meaning (IDs, roles, resource names), and near misses.
 const TEXTS: &[&str] = &[
@@ -123,18 +123,18 @@ const DOUBLES: &[f64] = &[
     f64::NAN,
 ];
 
-impl Chance {
-    pub(super) fn new(seed: u64) -> Chance {
-        Chance(SmallRng::seed_from_u64(seed))
+impl FuzzRng {
+    pub(super) fn new(seed: u64) -> FuzzRng {
+        FuzzRng(SmallRng::seed_from_u64(seed))
     }
 
     /// Derives the seed from a byte string of any length.
-    pub(super) fn from_bytes(bytes: &[u8]) -> Chance {
+    pub(super) fn from_bytes(bytes: &[u8]) -> FuzzRng {
         // FNV-1a.
         let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
         });
-        Chance::new(hash)
+        FuzzRng::new(hash)
     }
 
     pub(super) fn seed(&mut self) -> u64 {
@@ -153,7 +153,7 @@ impl Chance {
         &list[self.below(list.len())]
     }
 
-    pub(super) fn word<'a>(&mut self, list: &[&'a str]) -> &'a str {
+    pub(super) fn pick_str<'a>(&mut self, list: &[&'a str]) -> &'a str {
         list[self.below(list.len())]
     }
 
@@ -180,8 +180,8 @@ impl Chance {
         if value.is_nan() { f64::NAN } else { value }
     }
 
-    pub(super) fn bytes(&mut self, most: usize) -> Vec<u8> {
-        let length = self.below(most + 1);
+    pub(super) fn bytes(&mut self, max_len: usize) -> Vec<u8> {
+        let length = self.below(max_len + 1);
         (0..length).map(|_| self.byte()).collect()
     }
 
@@ -190,7 +190,7 @@ impl Chance {
             0 => (0..self.below(20)).map(|_| self.character()).collect(),
             1 => "x".repeat(self.below(600)),
             2 => format!("{}{}", self.pick(TEXTS), self.pick(TEXTS)),
-            _ => self.word(TEXTS).to_owned(),
+            _ => self.pick_str(TEXTS).to_owned(),
         }
     }
 

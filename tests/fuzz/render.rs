@@ -5,118 +5,118 @@
 
 use std::fmt::Write as _;
 
-use super::random::Chance;
-use super::schema::{Kind, Schema};
-use super::tree::{Content, Tree, Value};
+use super::random::FuzzRng;
+use super::schema::{FieldKind, Schema};
+use super::tree::{FieldContent, MessageTree, Value};
 
 /// Encodes a tree as Mesos JSON.
-pub(super) fn json(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec<u8> {
+pub(super) fn json(schema: &Schema, tree: &MessageTree, rng: &mut FuzzRng) -> Vec<u8> {
     let mut out = String::new();
-    object(schema, tree, chance, &mut out);
+    write_object(schema, tree, rng, &mut out);
     out.into_bytes()
 }
 
-fn object(schema: &Schema, tree: &Tree, chance: &mut Chance, out: &mut String) {
+fn write_object(schema: &Schema, tree: &MessageTree, rng: &mut FuzzRng, out: &mut String) {
     out.push('{');
     let mut first = true;
     let mut name = |name: &str, out: &mut String| {
         if !std::mem::take(&mut first) {
             out.push(',');
         }
-        string(name, out);
+        write_string(name, out);
         out.push(':');
     };
     for field in &schema.message(&tree.message).fields {
-        if tree.fields.iter().all(|(present, _)| present.name != field.name) && chance.percent(3) {
+        if tree.fields.iter().all(|(present, _)| present.name != field.name) && rng.percent(3) {
             name(&field.name, out);
             out.push_str("null");
         }
     }
-    if chance.percent(3) {
+    if rng.percent(3) {
         name("frameworkId", out);
-        out.push_str(chance.word(&["{\"type\":[1,{}]}", "null", "-1.5e7", "\"\\ud83d\\ude00\"", "[[[]]]"]));
+        out.push_str(rng.pick_str(&["{\"type\":[1,{}]}", "null", "-1.5e7", "\"\\ud83d\\ude00\"", "[[[]]]"]));
     }
     for (field, content) in &tree.fields {
-        let alias = field.name == "agent_id" && tree.message.starts_with("mesos.") && chance.percent(10);
+        let alias = field.name == "agent_id" && tree.message.starts_with("mesos.") && rng.percent(10);
         name(if alias { "slave_id" } else { &field.name }, out);
         match content {
-            Content::One(one) => value(schema, one, chance, out),
-            Content::Many(values) => match &values[..] {
-                [] if chance.percent(50) => out.push_str("null"),
-                [one] if chance.percent(20) => value(schema, one, chance, out),
+            FieldContent::One(item) => write_value(schema, item, rng, out),
+            FieldContent::Many(values) => match &values[..] {
+                [] if rng.percent(50) => out.push_str("null"),
+                [item] if rng.percent(20) => write_value(schema, item, rng, out),
                 values => {
-                    let nested = chance.percent(5);
+                    let nested = rng.percent(5);
                     out.push_str(if nested { "[[" } else { "[" });
-                    for (index, one) in values.iter().enumerate() {
+                    for (index, item) in values.iter().enumerate() {
                         if index > 0 {
                             out.push(',');
                         }
-                        if chance.percent(2) {
+                        if rng.percent(2) {
                             out.push_str("null,");
                         }
-                        value(schema, one, chance, out);
+                        write_value(schema, item, rng, out);
                     }
                     out.push_str(if nested { "],[]]" } else { "]" });
                 }
             },
-            Content::Map(entries) => {
+            FieldContent::Map(entries) => {
                 out.push('{');
-                for (index, (key, one)) in entries.iter().enumerate() {
+                for (index, (key, item)) in entries.iter().enumerate() {
                     if index > 0 {
                         out.push(',');
                     }
-                    string(key, out);
+                    write_string(key, out);
                     out.push(':');
-                    value(schema, one, chance, out);
+                    write_value(schema, item, rng, out);
                 }
                 out.push('}');
             }
         }
-        if chance.percent(2) {
-            out.push_str(chance.word(&[" ", "\n", "\t \r\n"]));
+        if rng.percent(2) {
+            out.push_str(rng.pick_str(&[" ", "\n", "\t \r\n"]));
         }
     }
     out.push('}');
 }
 
-fn value(schema: &Schema, value: &Value, chance: &mut Chance, out: &mut String) {
-    let quoted = chance.percent(8);
+fn write_value(schema: &Schema, value: &Value, rng: &mut FuzzRng, out: &mut String) {
+    let quoted = rng.percent(8);
     match value {
-        Value::Bool(value) => bare(&value.to_string(), quoted, out),
-        Value::Signed(value) if value.unsigned_abs() < 1 << 50 && chance.percent(5) => {
+        Value::Bool(value) => write_literal(&value.to_string(), quoted, out),
+        Value::Signed(value) if value.unsigned_abs() < 1 << 50 && rng.percent(5) => {
             let _ = write!(out, "{value}.0");
         }
-        Value::Signed(value) => bare(&value.to_string(), quoted, out),
-        Value::Unsigned(value) => bare(&value.to_string(), quoted, out),
+        Value::Signed(value) => write_literal(&value.to_string(), quoted, out),
+        Value::Unsigned(value) => write_literal(&value.to_string(), quoted, out),
         Value::Double(value) if value.is_nan() => out.push_str("\"NaN\""),
         Value::Double(value) if value.is_infinite() => {
             out.push_str(if *value > 0.0 { "\"Infinity\"" } else { "\"-Infinity\"" });
         }
-        Value::Double(value) => bare(&format!("{value:?}"), quoted, out),
-        Value::Text(text) => string(text, out),
+        Value::Double(value) => write_literal(&format!("{value:?}"), quoted, out),
+        Value::Text(text) => write_string(text, out),
         Value::Bytes(bytes) => {
             let _ = write!(out, "\"{}\"", base64(bytes));
         }
-        Value::Enum(Some((name, _))) => string(name, out),
+        Value::Enum(Some((name, _))) => write_string(name, out),
         Value::Enum(None) => out.push_str("\"NOBODY_KNOWS_THIS\""),
-        Value::Message(tree) => object(schema, tree, chance, out),
+        Value::Message(tree) => write_object(schema, tree, rng, out),
     }
 }
 
-fn bare(text: &str, quoted: bool, out: &mut String) {
+fn write_literal(text: &str, quoted: bool, out: &mut String) {
     let quote = if quoted { "\"" } else { "" };
     let _ = write!(out, "{quote}{text}{quote}");
 }
 
-fn string(text: &str, out: &mut String) {
+fn write_string(text: &str, out: &mut String) {
     out.push('"');
-    for one in text.chars() {
-        match one {
-            '"' | '\\' => out.extend(['\\', one]),
-            one if one < ' ' => {
-                let _ = write!(out, "\\u{:04x}", u32::from(one));
+    for ch in text.chars() {
+        match ch {
+            '"' | '\\' => out.extend(['\\', ch]),
+            ch if ch < ' ' => {
+                let _ = write!(out, "\\u{:04x}", u32::from(ch));
             }
-            one => out.push(one),
+            ch => out.push(ch),
         }
     }
     out.push('"');
@@ -128,50 +128,51 @@ fn base64(bytes: &[u8]) -> String {
     for group in bytes.chunks(3) {
         let bits =
             group.iter().fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-        for place in 0..4_usize {
-            let digit = DIGITS[(bits >> (18 - 6 * place) & 63) as usize];
-            text.push(if place <= group.len() { char::from(digit) } else { '=' });
+        for index in 0..4_usize {
+            let digit = DIGITS[(bits >> (18 - 6 * index) & 63) as usize];
+            text.push(if index <= group.len() { char::from(digit) } else { '=' });
         }
     }
     text
 }
 
 /// Encodes a tree as protobuf.
-pub(super) fn protobuf(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec<u8> {
+pub(super) fn protobuf(schema: &Schema, tree: &MessageTree, rng: &mut FuzzRng) -> Vec<u8> {
     let mut out = Vec::new();
     let mut fields: Vec<_> = tree.fields.iter().collect();
-    if chance.percent(10) {
+    if rng.percent(10) {
         fields.reverse();
     }
-    if chance.percent(3) {
+    if rng.percent(3) {
         // Unknown fields, as a later version would send.
-        key(15_000, 0, &mut out);
-        varint(u64::MAX, &mut out);
-        key(15_001, 2, &mut out);
-        piece(b"later", &mut out);
+        write_key(15_000, 0, &mut out);
+        write_varint(u64::MAX, &mut out);
+        write_key(15_001, 2, &mut out);
+        write_delimited(b"later", &mut out);
     }
     for (field, content) in fields {
         match content {
-            Content::One(one) => scalar(schema, field.number, one, chance, &mut out),
-            Content::Many(values) => {
-                let numbers = !matches!(field.kind, Kind::Text | Kind::Bytes | Kind::Message(_));
-                if numbers && chance.percent(20) {
+            FieldContent::One(item) => write_field(schema, field.number, item, rng, &mut out),
+            FieldContent::Many(values) => {
+                let packable =
+                    !matches!(field.kind, FieldKind::Text | FieldKind::Bytes | FieldKind::Message(_));
+                if packable && rng.percent(20) {
                     let mut packed = Vec::new();
-                    values.iter().for_each(|one| number(one, &mut packed));
-                    key(field.number, 2, &mut out);
-                    piece(&packed, &mut out);
+                    values.iter().for_each(|item| write_number(item, &mut packed));
+                    write_key(field.number, 2, &mut out);
+                    write_delimited(&packed, &mut out);
                 } else {
-                    values.iter().for_each(|one| scalar(schema, field.number, one, chance, &mut out));
+                    values.iter().for_each(|item| write_field(schema, field.number, item, rng, &mut out));
                 }
             }
-            Content::Map(entries) => {
-                for (name, one) in entries {
+            FieldContent::Map(entries) => {
+                for (name, item) in entries {
                     let mut entry = Vec::new();
-                    key(1, 2, &mut entry);
-                    piece(name.as_bytes(), &mut entry);
-                    scalar(schema, 2, one, chance, &mut entry);
-                    key(field.number, 2, &mut out);
-                    piece(&entry, &mut out);
+                    write_key(1, 2, &mut entry);
+                    write_delimited(name.as_bytes(), &mut entry);
+                    write_field(schema, 2, item, rng, &mut entry);
+                    write_key(field.number, 2, &mut out);
+                    write_delimited(&entry, &mut out);
                 }
             }
         }
@@ -179,55 +180,55 @@ pub(super) fn protobuf(schema: &Schema, tree: &Tree, chance: &mut Chance) -> Vec
     out
 }
 
-fn scalar(schema: &Schema, field: u32, value: &Value, chance: &mut Chance, out: &mut Vec<u8>) {
+fn write_field(schema: &Schema, field: u32, value: &Value, rng: &mut FuzzRng, out: &mut Vec<u8>) {
     match value {
         Value::Double(_) => {
-            key(field, 1, out);
-            number(value, out);
+            write_key(field, 1, out);
+            write_number(value, out);
         }
         Value::Text(text) => {
-            key(field, 2, out);
-            piece(text.as_bytes(), out);
+            write_key(field, 2, out);
+            write_delimited(text.as_bytes(), out);
         }
         Value::Bytes(bytes) => {
-            key(field, 2, out);
-            piece(bytes, out);
+            write_key(field, 2, out);
+            write_delimited(bytes, out);
         }
         Value::Message(tree) => {
-            let inner = protobuf(schema, tree, chance);
-            key(field, 2, out);
-            piece(&inner, out);
+            let inner = protobuf(schema, tree, rng);
+            write_key(field, 2, out);
+            write_delimited(&inner, out);
         }
         _ => {
-            key(field, 0, out);
-            number(value, out);
+            write_key(field, 0, out);
+            write_number(value, out);
         }
     }
 }
 
 #[expect(clippy::cast_sign_loss, reason = "negative numbers are written as their two's complement")]
-fn number(value: &Value, out: &mut Vec<u8>) {
+fn write_number(value: &Value, out: &mut Vec<u8>) {
     match value {
-        Value::Bool(value) => varint(u64::from(*value), out),
-        Value::Signed(value) => varint(*value as u64, out),
-        Value::Unsigned(value) => varint(*value, out),
-        Value::Enum(Some((_, number))) => varint(i64::from(*number) as u64, out),
-        Value::Enum(None) => varint(777_777, out),
+        Value::Bool(value) => write_varint(u64::from(*value), out),
+        Value::Signed(value) => write_varint(*value as u64, out),
+        Value::Unsigned(value) => write_varint(*value, out),
+        Value::Enum(Some((_, number))) => write_varint(i64::from(*number) as u64, out),
+        Value::Enum(None) => write_varint(777_777, out),
         Value::Double(value) => out.extend(value.to_le_bytes()),
         Value::Text(_) | Value::Bytes(_) | Value::Message(_) => {}
     }
 }
 
-fn key(field: u32, wire: u32, out: &mut Vec<u8>) {
-    varint(u64::from(field << 3 | wire), out);
+fn write_key(field: u32, wire: u32, out: &mut Vec<u8>) {
+    write_varint(u64::from(field << 3 | wire), out);
 }
 
-fn piece(bytes: &[u8], out: &mut Vec<u8>) {
-    varint(bytes.len() as u64, out);
+fn write_delimited(bytes: &[u8], out: &mut Vec<u8>) {
+    write_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
-fn varint(mut value: u64, out: &mut Vec<u8>) {
+fn write_varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push((value & 0x7f | 0x80) as u8);
         value >>= 7;

@@ -7,15 +7,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::corpus::Corpus;
-use super::random::Chance;
-use super::{Target, mutate};
+use super::random::FuzzRng;
+use super::{FuzzTarget, mutate};
 
 /// Time limit per input. No input comes close even on a slow machine, so exceeding it indicates unbounded work.
-const LONGEST: Duration = Duration::from_secs(20);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum growth of the process's peak RSS during a run.
 const MAX_GROWTH_KB: u64 = 1 << 20;
 /// Number of inputs between two memory checks.
-const LOOK_EVERY: u64 = 4096;
+const INPUTS_PER_MEMORY_CHECK: u64 = 4096;
 
 /// Statistics of a successful run.
 #[derive(Clone, Debug)]
@@ -33,16 +33,16 @@ pub struct Failure {
     pub target: String,
     pub seed: u64,
     /// Index of the input in its run.
-    pub number: u64,
+    pub index: u64,
     pub input: Vec<u8>,
-    pub what: String,
+    pub message: String,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let command = "cargo run --release -p tepui-tests --bin fuzz --";
-        let (target, count) = (&self.target, self.number + 1);
-        writeln!(f, "{target}: {}", self.what)?;
+        let (target, count) = (&self.target, self.index + 1);
+        writeln!(f, "{target}: {}", self.message)?;
         writeln!(f, "replay the run: {command} --target {target} --seed {} --inputs {count}", self.seed)?;
         write!(f, "replay the input: {command} --target {target} --input ")?;
         self.input.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
@@ -53,37 +53,42 @@ impl fmt::Display for Failure {
 ///
 /// # Errors
 /// The first violated property.
-pub fn run(target: &mut dyn Target, seed: u64, inputs: u64, trace: Option<&Path>) -> Result<Report, Failure> {
+pub fn run(
+    target: &mut dyn FuzzTarget,
+    seed: u64,
+    inputs: u64,
+    trace: Option<&Path>,
+) -> Result<Report, Failure> {
     let name = target.name().to_owned();
-    let mut chance = Chance::new(seed);
+    let mut rng = FuzzRng::new(seed);
     let mut corpus = Corpus::default();
-    let began = Instant::now();
+    let start = Instant::now();
     let mut slowest = Duration::ZERO;
     let mut size_kb = None;
-    for number in 0..inputs {
-        let input = next(target, &corpus, &mut chance);
-        let fail = |what: String, input: &[u8]| Failure {
+    for index in 0..inputs {
+        let input = next_input(target, &corpus, &mut rng);
+        let fail = |message: String, input: &[u8]| Failure {
             target: name.clone(),
             seed,
-            number,
+            index,
             input: input.to_vec(),
-            what,
+            message,
         };
         if let Some(path) = trace {
             std::fs::write(path, &input)
                 .map_err(|error| fail(format!("write the trace: {error}"), &input))?;
         }
-        let fed = Instant::now();
-        let answer = match feed(target, &input) {
-            Ok(answer) => answer,
-            Err(what) => return Err(fail(what, &input)),
+        let input_start = Instant::now();
+        let result = match feed(target, &input) {
+            Ok(result) => result,
+            Err(message) => return Err(fail(message, &input)),
         };
-        let took = fed.elapsed();
-        slowest = slowest.max(took);
-        if took > LONGEST {
-            return Err(fail(format!("took {took:?}"), &input));
+        let elapsed = input_start.elapsed();
+        slowest = slowest.max(elapsed);
+        if elapsed > INPUT_TIMEOUT {
+            return Err(fail(format!("took {elapsed:?}"), &input));
         }
-        if number % LOOK_EVERY == 0
+        if index % INPUTS_PER_MEMORY_CHECK == 0
             && let Some(now_kb) = peak_kb()
         {
             let first_kb = *size_kb.get_or_insert(now_kb);
@@ -91,34 +96,34 @@ pub fn run(target: &mut dyn Target, seed: u64, inputs: u64, trace: Option<&Path>
                 return Err(fail(format!("the process grew from {first_kb} to {now_kb} kB"), &input));
             }
         }
-        corpus.offer(&input, &answer, &mut chance);
+        corpus.add(&input, &result, &mut rng);
     }
-    Ok(Report { inputs, shapes: corpus.len(), elapsed: began.elapsed(), slowest })
+    Ok(Report { inputs, shapes: corpus.len(), elapsed: start.elapsed(), slowest })
 }
 
 /// Runs a target on one input.
 ///
 /// # Errors
 /// The violated property.
-pub fn replay(target: &mut dyn Target, input: &[u8]) -> Result<String, String> {
+pub fn replay(target: &mut dyn FuzzTarget, input: &[u8]) -> Result<String, String> {
     feed(target, input)
 }
 
-fn next(target: &mut dyn Target, corpus: &Corpus, chance: &mut Chance) -> Vec<u8> {
-    let seed = chance.seed();
-    if !target.takes_damage() || chance.percent(25) {
-        return target.fresh(seed);
+fn next_input(target: &mut dyn FuzzTarget, corpus: &Corpus, rng: &mut FuzzRng) -> Vec<u8> {
+    let seed = rng.seed();
+    if !target.is_mutable() || rng.percent(25) {
+        return target.generate(seed);
     }
-    let Some(base) = corpus.any(chance) else { return target.fresh(seed) };
+    let Some(base) = corpus.pick(rng) else { return target.generate(seed) };
     let mut input = base.to_vec();
-    let other = corpus.any(chance).unwrap_or_default();
-    mutate::damage(&mut input, other, target.words(), chance);
+    let other = corpus.pick(rng).unwrap_or_default();
+    mutate::mutate(&mut input, other, target.dictionary(), rng);
     input
 }
 
-fn feed(target: &mut dyn Target, input: &[u8]) -> Result<String, String> {
+fn feed(target: &mut dyn FuzzTarget, input: &[u8]) -> Result<String, String> {
     match catch_unwind(AssertUnwindSafe(|| target.feed(input))) {
-        Ok(answer) => answer,
+        Ok(result) => result,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string payload");

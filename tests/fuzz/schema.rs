@@ -26,14 +26,14 @@ pub(super) struct Message {
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) number: u32,
-    pub(super) kind: Kind,
-    pub(super) shape: Shape,
+    pub(super) kind: FieldKind,
+    pub(super) cardinality: Cardinality,
     /// Index of the field's `oneof`. Fields of a message with the same index are mutually exclusive.
     pub(super) oneof: Option<i32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum Cardinality {
     Optional,
     Required,
     Repeated,
@@ -42,7 +42,7 @@ pub(super) enum Shape {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FieldKind {
     Bool,
     Int32,
     Int64,
@@ -64,7 +64,7 @@ impl Schema {
             file.enum_type.iter().for_each(|item| schema.add_enum(file.package(), item));
             file.message_type.iter().for_each(|message| schema.add_message(file.package(), message));
         }
-        let entries: BTreeMap<String, Kind> = schema
+        let entries: BTreeMap<String, FieldKind> = schema
             .messages
             .values()
             .filter(|message| message.is_map_entry)
@@ -72,11 +72,11 @@ impl Schema {
             .collect();
         for message in schema.messages.values_mut() {
             for field in &mut message.fields {
-                if let Kind::Message(name) = &field.kind
+                if let FieldKind::Message(name) = &field.kind
                     && let Some(value) = entries.get(name)
                     && let Some(field) = Arc::get_mut(field)
                 {
-                    (field.kind, field.shape) = (value.clone(), Shape::Map);
+                    (field.kind, field.cardinality) = (value.clone(), Cardinality::Map);
                 }
             }
         }
@@ -108,26 +108,26 @@ impl Schema {
 
 impl Field {
     fn new(field: &FieldDescriptorProto) -> Field {
-        let named = field.type_name().trim_start_matches('.').to_owned();
+        let type_name = field.type_name().trim_start_matches('.').to_owned();
         let kind = match field.r#type() {
-            Type::Bool => Kind::Bool,
-            Type::Int32 => Kind::Int32,
-            Type::Int64 => Kind::Int64,
-            Type::Uint32 => Kind::Uint32,
-            Type::Uint64 => Kind::Uint64,
-            Type::Double => Kind::Double,
-            Type::String => Kind::Text,
-            Type::Bytes => Kind::Bytes,
-            Type::Enum => Kind::Enum(named),
-            Type::Message => Kind::Message(named),
+            Type::Bool => FieldKind::Bool,
+            Type::Int32 => FieldKind::Int32,
+            Type::Int64 => FieldKind::Int64,
+            Type::Uint32 => FieldKind::Uint32,
+            Type::Uint64 => FieldKind::Uint64,
+            Type::Double => FieldKind::Double,
+            Type::String => FieldKind::Text,
+            Type::Bytes => FieldKind::Bytes,
+            Type::Enum => FieldKind::Enum(type_name),
+            Type::Message => FieldKind::Message(type_name),
             other => panic!("{}: there is no generator for {other:?}", field.name()),
         };
-        let shape = match field.label() {
-            Label::Optional => Shape::Optional,
-            Label::Required => Shape::Required,
-            Label::Repeated => Shape::Repeated,
+        let cardinality = match field.label() {
+            Label::Optional => Cardinality::Optional,
+            Label::Required => Cardinality::Required,
+            Label::Repeated => Cardinality::Repeated,
         };
         let number = u32::try_from(field.number()).expect("field numbers are positive");
-        Field { name: field.name().to_owned(), number, kind, shape, oneof: field.oneof_index }
+        Field { name: field.name().to_owned(), number, kind, cardinality, oneof: field.oneof_index }
     }
 }

@@ -6,10 +6,10 @@ use tepui_tests::fuzz;
 /// Number of inputs per target.
 const INPUTS: u64 = 20_000;
 
-fn check(part: usize, of: usize) {
+fn run_shard(shard: usize, shards: usize) {
     let worker = std::thread::Builder::new().stack_size(2 << 20).spawn(move || {
         for (index, target) in fuzz::targets().iter_mut().enumerate() {
-            if index % of == part
+            if index % shards == shard
                 && let Err(failure) = fuzz::run(target.as_mut(), 1, INPUTS, None)
             {
                 panic!("{failure}");
@@ -22,10 +22,10 @@ fn check(part: usize, of: usize) {
 // Split into two tests to use both CPUs of a small machine.
 #[test]
 fn even_numbered_fuzz_targets_pass() {
-    check(0, 2);
+    run_shard(0, 2);
 }
 
 #[test]
 fn odd_numbered_fuzz_targets_pass() {
-    check(1, 2);
+    run_shard(1, 2);
 }

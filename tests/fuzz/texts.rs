@@ -14,38 +14,38 @@ use tepui_proto::{basic, duration, ids, plain, role};
 use tepui_scheduler::MasterAddress;
 use tepui_scheduler_core::validation;
 
-use super::random::Chance;
+use super::random::FuzzRng;
 use super::schema::Schema;
-use super::{Target, ensure, wire};
+use super::{FuzzTarget, ensure, wire};
 
 /// Fuzz target for a text parser.
-struct Text {
+struct TextTarget {
     name: &'static str,
     samples: &'static [&'static str],
-    words: &'static [&'static str],
+    dictionary: &'static [&'static str],
     feed: fn(&str) -> Result<String, String>,
 }
 
-impl Target for Text {
+impl FuzzTarget for TextTarget {
     fn name(&self) -> &str {
         self.name
     }
 
-    fn fresh(&mut self, seed: u64) -> Vec<u8> {
-        let mut chance = Chance::new(seed);
-        let mut text = chance.word(self.samples).to_owned();
-        for _ in 0..chance.below(4) {
-            if chance.percent(50) {
-                text.push_str(chance.word(self.words));
+    fn generate(&mut self, seed: u64) -> Vec<u8> {
+        let mut rng = FuzzRng::new(seed);
+        let mut text = rng.pick_str(self.samples).to_owned();
+        for _ in 0..rng.below(4) {
+            if rng.percent(50) {
+                text.push_str(rng.pick_str(self.dictionary));
             } else {
-                text.push_str(&chance.text());
+                text.push_str(&rng.text());
             }
         }
         text.into_bytes()
     }
 
-    fn words(&self) -> &[&'static str] {
-        self.words
+    fn dictionary(&self) -> &[&'static str] {
+        self.dictionary
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
@@ -57,9 +57,9 @@ impl Target for Text {
     }
 }
 
-pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
-    let mut all: Vec<Box<dyn Target>> = vec![
-        Box::new(Text {
+pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn FuzzTarget>> {
+    let mut all: Vec<Box<dyn FuzzTarget>> = vec![
+        Box::new(TextTarget {
             name: "resources-text",
             samples: &[
                 "cpus:4;mem:1024",
@@ -70,7 +70,7 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
                 "cpus(a/b):1;cpus(*):2",
                 "",
             ],
-            words: &[
+            dictionary: &[
                 ";",
                 ":",
                 "(",
@@ -92,7 +92,7 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
             ],
             feed: resources_text,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "attributes-text",
             samples: &[
                 "rack:r1;level:2.5;ports:[1-2]",
@@ -102,7 +102,7 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
                 "x:{a,b}",
                 "",
             ],
-            words: &[
+            dictionary: &[
                 ";",
                 ":",
                 "[",
@@ -120,22 +120,22 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
             ],
             feed: attributes_text,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "role",
             samples: &["*", "a", "a/b/c", "eng/x"],
-            words: &["/", "*", ".", "..", "-", " ", "\t"],
+            dictionary: &["/", "*", ".", "..", "-", " ", "\t"],
             feed: role_name,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "id",
             samples: &["f", "a.b:c", "j:t:n", ".."],
-            words: &["/", "\\", ".", ":", "\u{1}", "\u{85}"],
+            dictionary: &["/", "\\", ".", ":", "\u{1}", "\u{85}"],
             feed: id,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "duration",
             samples: &["5secs", "1.5hrs", "2weeks", "100ns", "-3mins", "0ms"],
-            words: &[
+            dictionary: &[
                 "secs",
                 "ns",
                 "weeks",
@@ -151,7 +151,7 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
             ],
             feed: duration_text,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "accept",
             samples: &[
                 "application/json",
@@ -159,7 +159,7 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
                 "application/x-protobuf;q=0.5, application/json",
                 "application/*;q=0",
             ],
-            words: &[
+            dictionary: &[
                 ",",
                 ";",
                 "q=",
@@ -180,39 +180,41 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
                 Ok(format!("{:?} {chosen:?}", MediaType::from_content_type(text)))
             },
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "form",
             samples: &["frameworkId=f", "slaveId=a&resources=%5B%5D", "jsonp=cb&limit=10", "a=b+c&d"],
-            words: &["&", "=", "%", "%2", "%zz", "%ff", "%C3%A9", "+", "jsonp", "\r\n", "frameworkId"],
+            dictionary: &["&", "=", "%", "%2", "%zz", "%ff", "%C3%A9", "+", "jsonp", "\r\n", "frameworkId"],
             feed: form,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "basic-auth",
             samples: &[
                 "alice secret\nbob other",
                 "{\"credentials\":[{\"principal\":\"a\",\"secret\":\"b\"}]}",
                 "Basic YWxpY2U6c2VjcmV0",
             ],
-            words: &["Basic ", "basic", "YWxpY2U6c2VjcmV0", ":", "=", "\n", " ", "\"principal\":", "#"],
+            dictionary: &["Basic ", "basic", "YWxpY2U6c2VjcmV0", ":", "=", "\n", " ", "\"principal\":", "#"],
             feed: basic_auth,
         }),
-        Box::new(Text {
+        Box::new(TextTarget {
             name: "master-address",
             samples: &["1=127.0.0.1:5060/5050", "3=host.example:1/2"],
-            words: &["=", ":", "/", "[::1]", "65536", "-1", " ", "18446744073709551616"],
+            dictionary: &["=", ":", "/", "[::1]", "65536", "-1", " ", "18446744073709551616"],
             feed: |text| {
-                Ok(text.parse::<MasterAddress>().map_or_else(|error| error.to_string(), |it| it.host))
+                Ok(text
+                    .parse::<MasterAddress>()
+                    .map_or_else(|error| error.to_string(), |address| address.host))
             },
         }),
-        Box::new(Frames),
+        Box::new(RecordIoTarget),
     ];
-    all.extend(wire::of::<OfferConstraints>(
+    all.extend(wire::targets_for::<OfferConstraints>(
         "offer-constraints",
         "mesos.v1.scheduler.OfferConstraints",
         schema,
         constraints,
     ));
-    all.extend(wire::of::<tepui_proto::v1::TaskInfo>(
+    all.extend(wire::targets_for::<tepui_proto::v1::TaskInfo>(
         "resources",
         "mesos.v1.TaskInfo",
         schema,
@@ -221,14 +223,14 @@ pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
     all
 }
 
-fn same(one: &Resources, other: &Resources, what: &str) -> Result<(), String> {
-    if one == other { Ok(()) } else { Err(format!("{what}: {one} and {other}")) }
+fn ensure_equal(left: &Resources, right: &Resources, message: &str) -> Result<(), String> {
+    if left == right { Ok(()) } else { Err(format!("{message}: {left} and {right}")) }
 }
 
 /// Checks the arithmetic properties that hold for all resources.
-fn arithmetic(resources: &Resources) -> Result<(), String> {
+fn check_arithmetic(resources: &Resources) -> Result<(), String> {
     let again = Resources::from_proto(&resources.to_proto_in(ReservationFormat::Stack));
-    same(
+    ensure_equal(
         &again.map_err(|error| error.to_string())?,
         resources,
         "resources changed in a protobuf round trip",
@@ -238,7 +240,11 @@ fn arithmetic(resources: &Resources) -> Result<(), String> {
     ensure(nothing.is_empty(), "resources minus themselves are not empty")?;
     let twice: Resources = [resources, resources].into_iter().sum();
     ensure(twice.contains(resources), "doubled resources do not contain the original")?;
-    same(&resources.allocate("r").unallocated().allocate("r"), &resources.allocate("r"), "allocation")?;
+    ensure_equal(
+        &resources.allocate("r").unallocated().allocate("r"),
+        &resources.allocate("r"),
+        "allocation",
+    )?;
     let _ = (
         resources.to_proto_in(ReservationFormat::Single),
         resources.scalars(),
@@ -251,7 +257,7 @@ fn arithmetic(resources: &Resources) -> Result<(), String> {
 fn resources_text(text: &str) -> Result<String, String> {
     match Resources::parse(text) {
         Ok(resources) => {
-            arithmetic(&resources)?;
+            check_arithmetic(&resources)?;
             Ok(format!("{} kinds", resources.iter().count()))
         }
         Err(error) => Ok(error.to_string()),
@@ -260,9 +266,9 @@ fn resources_text(text: &str) -> Result<String, String> {
 
 fn resources_list(task: &tepui_proto::v1::TaskInfo) -> String {
     match Resources::from_proto(&task.resources) {
-        Ok(resources) => match arithmetic(&resources) {
+        Ok(resources) => match check_arithmetic(&resources) {
             Ok(()) => format!("{resources}"),
-            Err(what) => panic!("{what}"),
+            Err(message) => panic!("{message}"),
         },
         Err(error) => error.to_string(),
     }
@@ -277,7 +283,7 @@ fn attributes_text(text: &str) -> Result<String, String> {
                     decode(Json, &bytes).map_err(|error| format!("re-encoded attribute: {error}"))?;
                 ensure(encode(Protobuf, attribute) == encode(Protobuf, &again), "an attribute changed")?;
             }
-            Ok(format!("{:?}", attributes.iter().map(|one| one.r#type()).collect::<Vec<_>>()))
+            Ok(format!("{:?}", attributes.iter().map(|attribute| attribute.r#type()).collect::<Vec<_>>()))
         }
         Err(error) => Ok(error.to_string()),
     }
@@ -286,19 +292,19 @@ fn attributes_text(text: &str) -> Result<String, String> {
 fn role_name(text: &str) -> Result<String, String> {
     let verdict = role::validate(text);
     let component = |part: &str| !matches!(part, "" | "." | ".." | "*") && !part.starts_with('-');
-    let clean = text.chars().all(|one| !one.is_whitespace() && !one.is_control());
-    let right = text == "*" || (clean && text.split('/').all(component));
-    ensure(verdict.is_ok() == right, "role validation disagrees with the reference rules")?;
+    let clean = text.chars().all(|ch| !ch.is_whitespace() && !ch.is_control());
+    let expected = text == "*" || (clean && text.split('/').all(component));
+    ensure(verdict.is_ok() == expected, "role validation disagrees with the reference rules")?;
     Ok(verdict.map_or_else(|error| error.to_string(), |()| format!("{} levels", text.split('/').count())))
 }
 
 fn id(text: &str) -> Result<String, String> {
     let verdict = ids::validate_id(text);
-    let right = (1..=255).contains(&text.len())
+    let expected = (1..=255).contains(&text.len())
         && text != "."
         && text != ".."
-        && text.chars().all(|one| one != '/' && one != '\\' && !one.is_control());
-    ensure(verdict.is_ok() == right, "ID validation disagrees with the reference rules")?;
+        && text.chars().all(|ch| ch != '/' && ch != '\\' && !ch.is_control());
+    ensure(verdict.is_ok() == expected, "ID validation disagrees with the reference rules")?;
     Ok(verdict.map_or_else(|error| error.to_string(), |()| "an id".to_owned()))
 }
 
@@ -306,12 +312,13 @@ fn duration_text(text: &str) -> Result<String, String> {
     let _ = duration::parse_nanos(text);
     match duration::parse(text) {
         Ok(parsed) => {
-            let shown = duration::format(parsed);
-            let again = duration::parse(&shown).map_err(|error| format!("reparse {shown:?}: {error}"))?;
+            let formatted = duration::format(parsed);
+            let again =
+                duration::parse(&formatted).map_err(|error| format!("reparse {formatted:?}: {error}"))?;
             let differs = parsed.abs_diff(again);
             // A fractional value in a large unit has only the precision of an `f64`.
             ensure(differs.as_nanos() <= parsed.as_nanos() >> 50, "a duration changed in a round trip")?;
-            Ok(shown)
+            Ok(formatted)
         }
         Err(error) => Ok(error.to_string()),
     }
@@ -330,15 +337,15 @@ fn form(text: &str) -> Result<String, String> {
 
 fn basic_auth(text: &str) -> Result<String, String> {
     let known = basic::Credentials::parse("alice secret\nb\u{e9}b p:q").map_err(|error| error.to_string())?;
-    let shown = known.principal(Some(text));
-    ensure(shown.is_none() || text.len() >= "Basic ".len(), "a too short header was authenticated")?;
+    let principal = known.principal(Some(text));
+    ensure(principal.is_none() || text.len() >= "Basic ".len(), "a too short header was authenticated")?;
     match basic::Credentials::parse(text) {
         Ok(credentials) => {
-            let proven =
+            let authenticated =
                 credentials.principal(Some(&basic::authorization("alice", "secret"))).map(str::to_owned);
-            Ok(format!("{} {proven:?} {shown:?}", credentials.is_empty()))
+            Ok(format!("{} {authenticated:?} {principal:?}", credentials.is_empty()))
         }
-        Err(error) => Ok(format!("{error} {shown:?}")),
+        Err(error) => Ok(format!("{error} {principal:?}")),
     }
 }
 
@@ -362,27 +369,27 @@ fn constraints(constraints: &OfferConstraints) -> String {
 }
 
 /// Fuzz target for RecordIO: any chunking of the input must give the same records and the same final result.
-struct Frames;
+struct RecordIoTarget;
 
 /// Maximum record size for this target.
-const LIMIT: usize = 4096;
+const MAX_RECORD_BYTES: usize = 4096;
 
-impl Target for Frames {
+impl FuzzTarget for RecordIoTarget {
     fn name(&self) -> &str {
         "recordio"
     }
 
-    fn fresh(&mut self, seed: u64) -> Vec<u8> {
-        let mut chance = Chance::new(seed);
+    fn generate(&mut self, seed: u64) -> Vec<u8> {
+        let mut rng = FuzzRng::new(seed);
         let mut stream = Vec::new();
-        for _ in 0..chance.below(6) {
-            let most = *chance.pick(&[1, 10, 100, LIMIT + 1]);
-            stream.extend_from_slice(&frame(&chance.bytes(most)));
+        for _ in 0..rng.below(6) {
+            let max_len = *rng.pick(&[1, 10, 100, MAX_RECORD_BYTES + 1]);
+            stream.extend_from_slice(&frame(&rng.bytes(max_len)));
         }
         stream
     }
 
-    fn words(&self) -> &[&'static str] {
+    fn dictionary(&self) -> &[&'static str] {
         &[
             "\n",
             "0\n",
@@ -400,30 +407,30 @@ impl Target for Frames {
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
-        let whole = read(&[input]);
-        let mut chance = Chance::from_bytes(input);
+        let whole = decode_chunks(&[input]);
+        let mut rng = FuzzRng::from_bytes(input);
         for _ in 0..2 {
-            let mut pieces = Vec::new();
+            let mut chunks = Vec::new();
             let mut rest = input;
             while !rest.is_empty() {
-                let (piece, after) = rest.split_at((1 + chance.below(40)).min(rest.len()));
-                pieces.push(piece);
+                let (chunk, after) = rest.split_at((1 + rng.below(40)).min(rest.len()));
+                chunks.push(chunk);
                 rest = after;
             }
-            ensure(read(&pieces) == whole, "different chunking gives different records")?;
+            ensure(decode_chunks(&chunks) == whole, "different chunking gives different records")?;
         }
         let (records, end) = whole;
         let again: Vec<u8> = records.iter().flat_map(|record| frame(record)).collect();
-        ensure(read(&[&again]) == (records.clone(), Ok(())), "records changed in a round trip")?;
+        ensure(decode_chunks(&[&again]) == (records.clone(), Ok(())), "records changed in a round trip")?;
         Ok(format!("{} {end:?}", records.len().min(9)))
     }
 }
 
-fn read(pieces: &[&[u8]]) -> (Vec<Vec<u8>>, Result<(), RecordError>) {
-    let mut decoder = Decoder::new(LIMIT);
+fn decode_chunks(chunks: &[&[u8]]) -> (Vec<Vec<u8>>, Result<(), RecordError>) {
+    let mut decoder = Decoder::new(MAX_RECORD_BYTES);
     let mut records = Vec::new();
-    for piece in pieces {
-        decoder.push(piece);
+    for chunk in chunks {
+        decoder.push(chunk);
         loop {
             match decoder.next_record() {
                 Ok(Some(record)) => records.push(record.to_vec()),

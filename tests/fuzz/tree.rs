@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::random::Chance;
-use super::schema::{Field, Kind, Message, Schema, Shape};
+use super::random::FuzzRng;
+use super::schema::{Cardinality, Field, FieldKind, Message, Schema};
 
 /// Nesting depth at which optional message fields are no longer generated.
 const MAX_DEPTH: usize = 8;
@@ -12,14 +12,14 @@ const MAX_VALUES: usize = 300;
 
 /// One message, with its present fields in order.
 #[derive(Clone, Debug)]
-pub(super) struct Tree {
+pub(super) struct MessageTree {
     /// Full name of the message.
     pub(super) message: String,
-    pub(super) fields: Vec<(Arc<Field>, Content)>,
+    pub(super) fields: Vec<(Arc<Field>, FieldContent)>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Content {
+pub(super) enum FieldContent {
     One(Value),
     Many(Vec<Value>),
     Map(Vec<(String, Value)>),
@@ -35,130 +35,139 @@ pub(super) enum Value {
     Bytes(Vec<u8>),
     /// `None` stands for an unknown enum value.
     Enum(Option<(String, i32)>),
-    Message(Tree),
+    Message(MessageTree),
 }
 
 /// Generates a random tree for the message `root`.
-pub(super) fn grow(schema: &Schema, root: &str, chance: &mut Chance) -> Tree {
-    Gardener { schema, chance, left: MAX_VALUES }.message(root, 0)
+pub(super) fn generate_tree(schema: &Schema, root: &str, rng: &mut FuzzRng) -> MessageTree {
+    TreeGenerator { schema, rng, values_left: MAX_VALUES }.message(root, 0)
 }
 
-struct Gardener<'a> {
+struct TreeGenerator<'a> {
     schema: &'a Schema,
-    chance: &'a mut Chance,
-    left: usize,
+    rng: &'a mut FuzzRng,
+    values_left: usize,
 }
 
-impl Gardener<'_> {
-    fn message(&mut self, name: &str, depth: usize) -> Tree {
-        if name == "mesos.v1.ContainerID" && self.chance.percent(5) {
-            return self.deep(name);
+impl TreeGenerator<'_> {
+    fn message(&mut self, name: &str, depth: usize) -> MessageTree {
+        if name == "mesos.v1.ContainerID" && self.rng.percent(5) {
+            return self.nested_container_id(name);
         }
         let message = self.schema.message(name);
-        let chosen = (depth == 0).then(|| self.kind_of_call(message)).flatten();
+        let chosen = (depth == 0).then(|| self.pick_type(message)).flatten();
         let mut taken = Vec::new();
         let mut fields = Vec::new();
         for field in &message.fields {
             if field.oneof.is_some_and(|oneof| taken.contains(&oneof)) {
                 continue;
             }
-            let percent = match (&chosen, field.shape) {
+            let percent = match (&chosen, field.cardinality) {
                 (Some(_), _) if field.name == "type" => 100,
                 (Some((kind, _)), _) if field.name == kind.to_lowercase() => 95,
-                (Some(_), _) if matches!(field.kind, Kind::Message(_)) && !field.name.ends_with("_id") => 4,
-                (_, Shape::Required) => 97,
+                (Some(_), _)
+                    if matches!(field.kind, FieldKind::Message(_)) && !field.name.ends_with("_id") =>
+                {
+                    4
+                }
+                (_, Cardinality::Required) => 97,
                 _ if depth <= 1 => 60,
                 _ => 35,
             };
-            let too_deep = depth >= MAX_DEPTH || self.left == 0;
-            let inner = matches!(field.kind, Kind::Message(_));
-            if !self.chance.percent(percent)
-                || (too_deep && inner && field.shape != Shape::Required)
+            let too_deep = depth >= MAX_DEPTH || self.values_left == 0;
+            let inner = matches!(field.kind, FieldKind::Message(_));
+            if !self.rng.percent(percent)
+                || (too_deep && inner && field.cardinality != Cardinality::Required)
                 || depth > 40
             {
                 continue;
             }
             let content = match &chosen {
-                Some((name, number)) if field.name == "type" && !self.chance.percent(2) => {
-                    Content::One(Value::Enum(Some((name.clone(), *number))))
+                Some((name, number)) if field.name == "type" && !self.rng.percent(2) => {
+                    FieldContent::One(Value::Enum(Some((name.clone(), *number))))
                 }
                 _ => self.content(field, depth),
             };
             taken.extend(field.oneof);
             fields.push((field.clone(), content));
         }
-        Tree { message: message.name.clone(), fields }
+        MessageTree { message: message.name.clone(), fields }
     }
 
     /// Generates a `ContainerID`, the only recursive message, nested to around the decoders' depth limits.
-    fn deep(&mut self, name: &str) -> Tree {
+    fn nested_container_id(&mut self, name: &str) -> MessageTree {
         let message = self.schema.message(name);
         let field = |name: &str| message.fields.iter().find(|field| field.name == name).cloned();
         let (Some(value), Some(parent)) = (field("value"), field("parent")) else {
             panic!("ContainerID lacks its value or parent field")
         };
-        let text = Content::One(Value::Text("c".to_owned()));
-        let tree = |fields| Tree { message: name.to_owned(), fields };
-        let levels = *self.chance.pick(&[2, 31, 32, 33, 60, 90, 95, 99, 100, 120, 200]);
+        let text = FieldContent::One(Value::Text("c".to_owned()));
+        let tree = |fields| MessageTree { message: name.to_owned(), fields };
+        let levels = *self.rng.pick(&[2, 31, 32, 33, 60, 90, 95, 99, 100, 120, 200]);
         (1..levels).fold(tree(vec![(value.clone(), text.clone())]), |inner, _| {
-            tree(vec![(value.clone(), text.clone()), (parent.clone(), Content::One(Value::Message(inner)))])
+            tree(vec![
+                (value.clone(), text.clone()),
+                (parent.clone(), FieldContent::One(Value::Message(inner))),
+            ])
         })
     }
 
     /// Picks the `type` of the top-level call or event.
-    fn kind_of_call(&mut self, message: &Message) -> Option<(String, i32)> {
+    fn pick_type(&mut self, message: &Message) -> Option<(String, i32)> {
         let field = message.fields.iter().find(|field| field.name == "type")?;
-        let Kind::Enum(name) = &field.kind else { return None };
-        Some(self.chance.pick(self.schema.values(name)).clone())
+        let FieldKind::Enum(name) = &field.kind else { return None };
+        Some(self.rng.pick(self.schema.values(name)).clone())
     }
 
-    fn content(&mut self, field: &Field, depth: usize) -> Content {
-        match field.shape {
-            Shape::Optional | Shape::Required => Content::One(self.value(&field.kind, depth)),
-            Shape::Repeated => {
-                let count = *self.chance.pick(&[0, 1, 1, 1, 2, 2, 3, 5]);
-                Content::Many((0..count).map(|_| self.value(&field.kind, depth)).collect())
+    fn content(&mut self, field: &Field, depth: usize) -> FieldContent {
+        match field.cardinality {
+            Cardinality::Optional | Cardinality::Required => {
+                FieldContent::One(self.value(&field.kind, depth))
             }
-            Shape::Map => {
-                let count = *self.chance.pick(&[0, 1, 1, 2, 3]);
+            Cardinality::Repeated => {
+                let count = *self.rng.pick(&[0, 1, 1, 1, 2, 2, 3, 5]);
+                FieldContent::Many((0..count).map(|_| self.value(&field.kind, depth)).collect())
+            }
+            Cardinality::Map => {
+                let count = *self.rng.pick(&[0, 1, 1, 2, 3]);
                 let mut entries: Vec<(String, Value)> = Vec::new();
                 for _ in 0..count {
-                    let key = self.chance.text();
+                    let key = self.rng.text();
                     if entries.iter().all(|(known, _)| *known != key) {
                         let value = self.value(&field.kind, depth);
                         entries.push((key, value));
                     }
                 }
-                Content::Map(entries)
+                FieldContent::Map(entries)
             }
         }
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "any number will do")]
-    fn value(&mut self, kind: &Kind, depth: usize) -> Value {
-        self.left = self.left.saturating_sub(1);
+    fn value(&mut self, kind: &FieldKind, depth: usize) -> Value {
+        self.values_left = self.values_left.saturating_sub(1);
         match kind {
-            Kind::Bool => Value::Bool(self.chance.percent(50)),
-            Kind::Int32 => Value::Signed(i64::from(self.chance.signed() as i32)),
-            Kind::Int64 => Value::Signed(self.chance.signed()),
-            Kind::Uint32 => Value::Unsigned(u64::from(self.chance.signed() as u32)),
-            Kind::Uint64 => Value::Unsigned(self.chance.signed() as u64),
-            Kind::Double => Value::Double(self.chance.double()),
-            Kind::Text => Value::Text(self.chance.text()),
-            Kind::Bytes => {
-                let most = *self.chance.pick(&[0, 3, 16, 16, 16, 100]);
-                let bytes = if most == 16 {
-                    (0..16).map(|_| self.chance.byte()).collect()
+            FieldKind::Bool => Value::Bool(self.rng.percent(50)),
+            FieldKind::Int32 => Value::Signed(i64::from(self.rng.signed() as i32)),
+            FieldKind::Int64 => Value::Signed(self.rng.signed()),
+            FieldKind::Uint32 => Value::Unsigned(u64::from(self.rng.signed() as u32)),
+            FieldKind::Uint64 => Value::Unsigned(self.rng.signed() as u64),
+            FieldKind::Double => Value::Double(self.rng.double()),
+            FieldKind::Text => Value::Text(self.rng.text()),
+            FieldKind::Bytes => {
+                let max_len = *self.rng.pick(&[0, 3, 16, 16, 16, 100]);
+                let bytes = if max_len == 16 {
+                    (0..16).map(|_| self.rng.byte()).collect()
                 } else {
-                    self.chance.bytes(most)
+                    self.rng.bytes(max_len)
                 };
                 Value::Bytes(bytes)
             }
-            Kind::Enum(name) => {
-                let known = !self.chance.percent(3);
-                Value::Enum(known.then(|| self.chance.pick(self.schema.values(name)).clone()))
+            FieldKind::Enum(name) => {
+                let known = !self.rng.percent(3);
+                Value::Enum(known.then(|| self.rng.pick(self.schema.values(name)).clone()))
             }
-            Kind::Message(name) => Value::Message(self.message(name, depth + 1)),
+            FieldKind::Message(name) => Value::Message(self.message(name, depth + 1)),
         }
     }
 }

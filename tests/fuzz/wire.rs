@@ -13,12 +13,12 @@ use tepui_proto::v1::{agent, executor, master, scheduler};
 use tepui_proto::wire::{WireMessage, decode, encode};
 use tepui_scheduler_core::validation;
 
-use super::random::Chance;
+use super::random::FuzzRng;
 use super::schema::Schema;
-use super::tree::grow;
-use super::{Target, ensure, render};
+use super::tree::generate_tree;
+use super::{FuzzTarget, ensure, render};
 
-const WORDS: &[&str] = &[
+const DICTIONARY: &[&str] = &[
     "\"type\":",
     "\"SUBSCRIBE\"",
     "\"ACCEPT\"",
@@ -43,86 +43,109 @@ const WORDS: &[&str] = &[
 ];
 
 /// Validates a decoded message and returns the result as text.
-pub(super) type Decide<M> = fn(&M) -> String;
+pub(super) type Validator<M> = fn(&M) -> String;
 
 /// Returns the three targets for a message type: one per encoding, and a differential one that encodes the same tree in
 /// both.
-pub(super) fn of<M: WireMessage + Debug + 'static>(
+pub(super) fn targets_for<M: WireMessage + Debug + 'static>(
     name: &str,
     root: &'static str,
     schema: &Arc<Schema>,
-    decide: Decide<M>,
-) -> Vec<Box<dyn Target>> {
-    let encoding = |media, suffix: &str| Encoding::<M> {
+    validate: Validator<M>,
+) -> Vec<Box<dyn FuzzTarget>> {
+    let encoding = |media, suffix: &str| EncodingTarget::<M> {
         name: format!("{name}-{suffix}"),
         media,
         root,
         schema: schema.clone(),
-        decide,
-        of: PhantomData,
+        validate,
+        message_type: PhantomData,
     };
     vec![
         Box::new(encoding(Json, "json")),
         Box::new(encoding(Protobuf, "protobuf")),
-        Box::new(Both(Encoding { name: format!("{name}-both"), ..encoding(Json, "") })),
+        Box::new(DifferentialTarget(EncodingTarget { name: format!("{name}-both"), ..encoding(Json, "") })),
     ]
 }
 
-pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn Target>> {
-    let mut all = of::<scheduler::Call>("scheduler-call", "mesos.v1.scheduler.Call", schema, scheduler_call);
-    all.extend(of::<scheduler::Event>("scheduler-event", "mesos.v1.scheduler.Event", schema, |_| {
+pub(super) fn targets(schema: &Arc<Schema>) -> Vec<Box<dyn FuzzTarget>> {
+    let mut all =
+        targets_for::<scheduler::Call>("scheduler-call", "mesos.v1.scheduler.Call", schema, scheduler_call);
+    all.extend(targets_for::<scheduler::Event>(
+        "scheduler-event",
+        "mesos.v1.scheduler.Event",
+        schema,
+        |_| String::new(),
+    ));
+    all.extend(targets_for::<master::Call>("operator-call", "mesos.v1.master.Call", schema, |_| {
         String::new()
     }));
-    all.extend(of::<master::Call>("operator-call", "mesos.v1.master.Call", schema, |_| String::new()));
-    all.extend(of::<executor::Call>("executor-call", "mesos.v1.executor.Call", schema, |_| String::new()));
-    all.extend(of::<executor::Event>("executor-event", "mesos.v1.executor.Event", schema, |_| String::new()));
-    all.extend(of::<agent::Call>("agent-call", "mesos.v1.agent.Call", schema, |_| String::new()));
-    all.extend(of::<agent_link::Call>("agent-link-call", "tepui.agent_link.Call", schema, agent_link_call));
-    all.extend(of::<agent_link::Event>("agent-link-event", "tepui.agent_link.Event", schema, |_| {
+    all.extend(targets_for::<executor::Call>("executor-call", "mesos.v1.executor.Call", schema, |_| {
         String::new()
     }));
-    all.extend(of::<operator::Call>("tepui-operator-call", "tepui.operator.Call", schema, operator_call));
+    all.extend(targets_for::<executor::Event>("executor-event", "mesos.v1.executor.Event", schema, |_| {
+        String::new()
+    }));
+    all.extend(targets_for::<agent::Call>("agent-call", "mesos.v1.agent.Call", schema, |_| String::new()));
+    all.extend(targets_for::<agent_link::Call>(
+        "agent-link-call",
+        "tepui.agent_link.Call",
+        schema,
+        agent_link_call,
+    ));
+    all.extend(targets_for::<agent_link::Event>(
+        "agent-link-event",
+        "tepui.agent_link.Event",
+        schema,
+        |_| String::new(),
+    ));
+    all.extend(targets_for::<operator::Call>(
+        "tepui-operator-call",
+        "tepui.operator.Call",
+        schema,
+        operator_call,
+    ));
     all
 }
 
-struct Encoding<M> {
+struct EncodingTarget<M> {
     name: String,
     media: MediaType,
     root: &'static str,
     schema: Arc<Schema>,
-    decide: Decide<M>,
-    of: PhantomData<M>,
+    validate: Validator<M>,
+    message_type: PhantomData<M>,
 }
 
-impl<M: WireMessage + Debug> Target for Encoding<M> {
+impl<M: WireMessage + Debug> FuzzTarget for EncodingTarget<M> {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn fresh(&mut self, seed: u64) -> Vec<u8> {
-        let mut chance = Chance::new(seed);
-        let tree = grow(&self.schema, self.root, &mut chance);
+    fn generate(&mut self, seed: u64) -> Vec<u8> {
+        let mut rng = FuzzRng::new(seed);
+        let tree = generate_tree(&self.schema, self.root, &mut rng);
         match self.media {
-            Json => render::json(&self.schema, &tree, &mut chance),
-            Protobuf => render::protobuf(&self.schema, &tree, &mut chance),
+            Json => render::json(&self.schema, &tree, &mut rng),
+            Protobuf => render::protobuf(&self.schema, &tree, &mut rng),
         }
     }
 
-    fn words(&self) -> &[&'static str] {
-        WORDS
+    fn dictionary(&self) -> &[&'static str] {
+        DICTIONARY
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
         match decode::<M>(self.media, input) {
-            Ok(message) => self.turn(&message),
+            Ok(message) => self.check_round_trip(&message),
             Err(error) => Ok(error.to_string()),
         }
     }
 }
 
-impl<M: WireMessage + Debug> Encoding<M> {
+impl<M: WireMessage + Debug> EncodingTarget<M> {
     /// Checks a round trip of the decoded message through each encoding.
-    fn turn(&self, message: &M) -> Result<String, String> {
+    fn check_round_trip(&self, message: &M) -> Result<String, String> {
         ensure(message.missing().is_none(), "a decoded message lacks a required field")?;
         let bytes = encode(Protobuf, message);
         let again: M = decode(Protobuf, &bytes).map_err(|error| format!("re-encoded protobuf: {error}"))?;
@@ -132,8 +155,8 @@ impl<M: WireMessage + Debug> Encoding<M> {
         let third: M = decode(Json, &text).map_err(|error| format!("re-encoded JSON: {error}"))?;
         // The JSON encoder writes declared defaults, so compare the re-encoded text rather than the messages.
         ensure(encode(Json, &third) == text, "JSON changed in a round trip")?;
-        let decision = (self.decide)(message);
-        for other in [(self.decide)(&again), (self.decide)(&third)] {
+        let decision = (self.validate)(message);
+        for other in [(self.validate)(&again), (self.validate)(&third)] {
             if other != decision {
                 return Err(format!("validation gave {decision:?}, but {other:?} after a round trip"));
             }
@@ -143,40 +166,44 @@ impl<M: WireMessage + Debug> Encoding<M> {
 }
 
 /// Differential target that encodes one tree in both encodings. Its input is the tree's seed.
-struct Both<M>(Encoding<M>);
+struct DifferentialTarget<M>(EncodingTarget<M>);
 
-impl<M: WireMessage + Debug> Target for Both<M> {
+impl<M: WireMessage + Debug> FuzzTarget for DifferentialTarget<M> {
     fn name(&self) -> &str {
         &self.0.name
     }
 
-    fn fresh(&mut self, seed: u64) -> Vec<u8> {
+    fn generate(&mut self, seed: u64) -> Vec<u8> {
         seed.to_be_bytes().to_vec()
     }
 
-    fn takes_damage(&self) -> bool {
+    fn is_mutable(&self) -> bool {
         false
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
-        let mut chance = Chance::from_bytes(input);
+        let mut rng = FuzzRng::from_bytes(input);
         let schema = &self.0.schema;
-        let tree = grow(schema, self.0.root, &mut chance);
-        let text = render::json(schema, &tree, &mut chance);
-        let bytes = render::protobuf(schema, &tree, &mut chance);
+        let tree = generate_tree(schema, self.0.root, &mut rng);
+        let text = render::json(schema, &tree, &mut rng);
+        let bytes = render::protobuf(schema, &tree, &mut rng);
         let context = || format!("{} against {bytes:02x?}", String::from_utf8_lossy(&text));
         match (decode::<M>(Json, &text), decode::<M>(Protobuf, &bytes)) {
-            (Ok(one), Ok(other)) => {
-                if encode(Protobuf, &one) != encode(Protobuf, &other) {
-                    let (one, other) = (encode(Json, &one), encode(Json, &other));
-                    let (one, other) = (String::from_utf8_lossy(&one), String::from_utf8_lossy(&other));
-                    return Err(format!("the encodings differ: {one}\nand {other}\n{}", context()));
+            (Ok(from_json), Ok(from_protobuf)) => {
+                if encode(Protobuf, &from_json) != encode(Protobuf, &from_protobuf) {
+                    let (from_json, from_protobuf) = (encode(Json, &from_json), encode(Json, &from_protobuf));
+                    let (from_json, from_protobuf) =
+                        (String::from_utf8_lossy(&from_json), String::from_utf8_lossy(&from_protobuf));
+                    return Err(format!(
+                        "the encodings differ: {from_json}\nand {from_protobuf}\n{}",
+                        context()
+                    ));
                 }
-                let (first, second) = ((self.0.decide)(&one), (self.0.decide)(&other));
+                let (first, second) = ((self.0.validate)(&from_json), (self.0.validate)(&from_protobuf));
                 ensure(first == second, "the encodings lead to different decisions")?;
-                self.0.turn(&one)
+                self.0.check_round_trip(&from_json)
             }
-            (Err(one), Err(_)) => Ok(one.to_string()),
+            (Err(from_json), Err(_)) => Ok(from_json.to_string()),
             (Ok(_), Err(error)) => {
                 Err(format!("only JSON was accepted; protobuf failed with {error}: {}", context()))
             }
@@ -194,12 +221,16 @@ fn scheduler_call(call: &scheduler::Call) -> String {
     let kind = call.r#type().as_str_name();
     let updated = call.update_framework.as_ref();
     let framework = match (&call.subscribe, updated) {
-        (Some(it), _) => {
-            Some((it.framework_info.as_ref(), &it.suppressed_roles, it.offer_constraints.as_ref()))
-        }
-        (_, Some(it)) => {
-            Some((it.framework_info.as_ref(), &it.suppressed_roles, it.offer_constraints.as_ref()))
-        }
+        (Some(payload), _) => Some((
+            payload.framework_info.as_ref(),
+            &payload.suppressed_roles,
+            payload.offer_constraints.as_ref(),
+        )),
+        (_, Some(payload)) => Some((
+            payload.framework_info.as_ref(),
+            &payload.suppressed_roles,
+            payload.offer_constraints.as_ref(),
+        )),
         _ => None,
     };
     match framework {

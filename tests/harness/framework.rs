@@ -14,19 +14,19 @@ use tepui_sdk::v1::scheduler::call::Type;
 use tepui_sdk::v1::task_status::Reason;
 use tokio::task::JoinHandle;
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 /// One subscribed framework.
 pub struct TestFramework {
     pub handle: Handle,
     pub id: v1::FrameworkId,
     /// All received events except offers, in order.
-    pub heard: Vec<Event>,
+    pub received: Vec<Event>,
     offers: VecDeque<v1::Offer>,
     /// Launched tasks that have had no update yet.
-    unheard: BTreeMap<String, v1::TaskInfo>,
+    unconfirmed: BTreeMap<String, v1::TaskInfo>,
     /// Tasks whose launch had no effect, to be relaunched on the next offer.
-    again: Vec<v1::TaskInfo>,
+    to_relaunch: Vec<v1::TaskInfo>,
     events: Events,
     driver: JoinHandle<Result<(), DriverError>>,
 }
@@ -83,10 +83,10 @@ impl TestFramework {
         let mut framework = TestFramework {
             handle,
             id: v1::FrameworkId::default(),
-            heard: Vec::new(),
+            received: Vec::new(),
             offers: VecDeque::new(),
-            unheard: BTreeMap::new(),
-            again: Vec::new(),
+            unconfirmed: BTreeMap::new(),
+            to_relaunch: Vec::new(),
             events,
             driver,
         };
@@ -109,22 +109,25 @@ impl TestFramework {
         what: &str,
         mut pick: impl FnMut(&Event) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let event = tokio::time::timeout(left, self.events.next())
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let event = tokio::time::timeout(remaining, self.events.next())
                 .await
                 .with_context(|| {
-                    format!("timed out after {PATIENCE:?} waiting for {what}; received {:?}", self.heard)
+                    format!(
+                        "timed out after {WAIT_TIMEOUT:?} waiting for {what}; received {:?}",
+                        self.received
+                    )
                 })?
-                .with_context(|| format!("the driver exited before {what}; received {:?}", self.heard))?;
-            let Some(event) = self.without_effect(event) else {
-                self.launch_again().await?;
+                .with_context(|| format!("the driver exited before {what}; received {:?}", self.received))?;
+            let Some(event) = self.filter_failed_launch(event) else {
+                self.relaunch_queued().await?;
                 continue;
             };
             let picked = pick(&event);
-            self.keep(event);
-            self.launch_again().await?;
+            self.record_event(event);
+            self.relaunch_queued().await?;
             if let Some(picked) = picked {
                 return Ok(picked);
             }
@@ -133,50 +136,50 @@ impl TestFramework {
 
     /// If the event reports a launch that had no effect, queues the relaunch and returns `None`. Otherwise returns the
     /// event.
-    fn without_effect(&mut self, event: Event) -> Option<Event> {
+    fn filter_failed_launch(&mut self, event: Event) -> Option<Event> {
         match &event {
             Event::Update(status) => {
-                let task = self.unheard.remove(status.task_id.as_ref().map_or("", v1::TaskId::value));
+                let task = self.unconfirmed.remove(status.task_id.as_ref().map_or("", v1::TaskId::value));
                 let unknown = matches!(
                     status.state(),
                     v1::TaskState::TaskLost | v1::TaskState::TaskDropped | v1::TaskState::TaskUnknown
                 ) && status.reason() == Reason::Reconciliation;
-                let void = status.reason() == Reason::InvalidOffers;
-                let task = task.filter(|_| unknown || void);
-                let is_made_again = task.is_some();
-                self.again.extend(task);
-                (!is_made_again).then_some(event)
+                let invalid_offer = status.reason() == Reason::InvalidOffers;
+                let task = task.filter(|_| unknown || invalid_offer);
+                let is_relaunched = task.is_some();
+                self.to_relaunch.extend(task);
+                (!is_relaunched).then_some(event)
             }
             Event::CallFailed(failed)
                 if failed.call == Type::Accept && !matches!(failed.outcome, Outcome::Unknown { .. }) =>
             {
                 let ids = failed.task_ids.iter();
-                let tasks: Vec<_> = ids.filter_map(|id| self.unheard.remove(id.value())).collect();
-                let is_made_again = !tasks.is_empty();
-                self.again.extend(tasks);
-                (!is_made_again).then_some(event)
+                let tasks: Vec<_> = ids.filter_map(|id| self.unconfirmed.remove(id.value())).collect();
+                let is_relaunched = !tasks.is_empty();
+                self.to_relaunch.extend(tasks);
+                (!is_relaunched).then_some(event)
             }
             _other => Some(event),
         }
     }
 
-    fn keep(&mut self, event: Event) {
+    fn record_event(&mut self, event: Event) {
         match event {
             Event::Offers(offers) => self.offers.extend(offers),
             Event::Rescind(id) => self.offers.retain(|offer| offer.id.as_ref() != Some(&id)),
             Event::Disconnected { .. } => {
                 self.offers.clear();
-                self.heard.push(event);
+                self.received.push(event);
             }
-            other => self.heard.push(other),
+            other => self.received.push(other),
         }
     }
 
-    async fn launch_again(&mut self) -> anyhow::Result<()> {
-        if !self.again.is_empty()
+    async fn relaunch_queued(&mut self) -> anyhow::Result<()> {
+        if !self.to_relaunch.is_empty()
             && let Some(offer) = self.offers.pop_front()
         {
-            let tasks = std::mem::take(&mut self.again);
+            let tasks = std::mem::take(&mut self.to_relaunch);
             self.launch_on(offer, tasks).await?;
         }
         Ok(())
@@ -191,7 +194,7 @@ impl TestFramework {
         for task in &mut tasks {
             task.agent_id = Some(agent.clone());
             let id = task.task_id.as_ref().map_or("", v1::TaskId::value).to_owned();
-            self.unheard.insert(id, task.clone());
+            self.unconfirmed.insert(id, task.clone());
         }
         self.handle.launch(offer.id.into_iter().collect(), tasks).await?;
         Ok(agent)
@@ -224,8 +227,8 @@ impl TestFramework {
     pub async fn launch(&mut self, tasks: Vec<v1::TaskInfo>) -> anyhow::Result<v1::AgentId> {
         // Process pending events first, since they may invalidate offers.
         while let Some(Some(event)) = self.events.next().now_or_never() {
-            if let Some(event) = self.without_effect(event) {
-                self.keep(event);
+            if let Some(event) = self.filter_failed_launch(event) {
+                self.record_event(event);
             }
         }
         let offer = self.offer().await?;
@@ -237,16 +240,16 @@ impl TestFramework {
     /// # Errors
     /// If the wait times out.
     pub async fn wait_state(&mut self, task: &str, state: v1::TaskState) -> anyhow::Result<v1::TaskStatus> {
-        let fits = |status: &v1::TaskStatus| {
+        let is_match = |status: &v1::TaskStatus| {
             status.task_id.as_ref().and_then(|id| id.value.as_deref()) == Some(task)
                 && status.state() == state
         };
-        let earlier = self.updates().find(|status| fits(status)).cloned();
+        let earlier = self.updates().find(|status| is_match(status)).cloned();
         if let Some(status) = earlier {
             return Ok(status);
         }
         self.wait(&format!("{} of {task}", state.as_str_name()), |event| match event {
-            Event::Update(status) if fits(status) => Some((**status).clone()),
+            Event::Update(status) if is_match(status) => Some((**status).clone()),
             _other => None,
         })
         .await
@@ -254,7 +257,7 @@ impl TestFramework {
 
     /// Returns all status updates received so far.
     pub fn updates(&self) -> impl Iterator<Item = &v1::TaskStatus> {
-        self.heard.iter().filter_map(|event| match event {
+        self.received.iter().filter_map(|event| match event {
             Event::Update(status) => Some(&**status),
             _other => None,
         })
@@ -293,7 +296,7 @@ mod tests {
     }
 
     /// Returns the offer IDs of the next ACCEPT.
-    async fn accepted(master: &mut ScriptedMaster) -> Vec<String> {
+    async fn accepted_offer_ids(master: &mut ScriptedMaster) -> Vec<String> {
         let call = master.next_call_of(Type::Accept).await.unwrap().call;
         call.accept.unwrap().offer_ids.into_iter().map(|id| id.value().to_owned()).collect()
     }
@@ -305,16 +308,16 @@ mod tests {
         let mut framework = TestFramework::subscribe(masters, "stale").await.unwrap();
         master.offer(vec![offer("first")]);
         framework.launch(vec![task("t", "true")]).await.unwrap();
-        assert_eq!(accepted(&mut master).await, ["first"]);
+        assert_eq!(accepted_offer_ids(&mut master).await, ["first"]);
         master.update(status("t", v1::TaskState::TaskLost, Some(Reason::InvalidOffers)));
         master.offer(vec![offer("second")]);
         let running = async {
-            assert_eq!(accepted(&mut master).await, ["second"]);
+            assert_eq!(accepted_offer_ids(&mut master).await, ["second"]);
             master.update(status("t", v1::TaskState::TaskRunning, None));
             master.update(status("t", v1::TaskState::TaskLost, Some(Reason::InvalidOffers)));
         };
-        let (told, ()) = tokio::join!(framework.wait_state("t", v1::TaskState::TaskLost), running);
-        told.unwrap();
+        let (result, ()) = tokio::join!(framework.wait_state("t", v1::TaskState::TaskLost), running);
+        result.unwrap();
         let states: Vec<_> = framework.updates().map(v1::TaskStatus::state).collect();
         assert_eq!(
             states,

@@ -13,17 +13,19 @@ use tepui::cluster::{LocalCluster, Options};
 
 pub use framework::{TestFramework, task};
 pub use lock::MachineLock;
-pub use stream::{SteadyStream, Struck, Victim, doors, megabytes, stream_processes, was_logged};
+pub use stream::{
+    KillImpact, SteadyStream, Victim, disk_usage_mb, receiver_addresses, stream_processes, was_logged,
+};
 pub use tepui_testkit::pss;
 
 /// Timeout for any wait, sized for the slowest machine. No test uses it to assert performance.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A local cluster with its temporary directory and the machine lock.
 #[derive(Debug)]
 pub struct TestCluster {
     pub cluster: LocalCluster,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     _lock: MachineLock,
 }
 
@@ -51,11 +53,11 @@ pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
 /// If the cluster fails to start. The message includes the tails of the server logs.
 pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
     let lock = MachineLock::shared()?;
-    let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
     let agents = options.agents;
-    let cluster = LocalCluster::start(Options { dir: folder.path().join("cluster"), ..options })?;
-    let started = TestCluster { cluster, _folder: folder, _lock: lock };
-    started.cluster.wait_for_leader(PATIENCE).await?;
+    let cluster = LocalCluster::start(Options { dir: dir.path().join("cluster"), ..options })?;
+    let started = TestCluster { cluster, _dir: dir, _lock: lock };
+    started.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     started.wait_for_agents(agents).await?;
     wait_for_followers(&started.cluster).await?;
     Ok(started)
@@ -65,10 +67,10 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
 /// be listening yet.
 ///
 /// # Errors
-/// If they do not agree within [`PATIENCE`].
+/// If they do not agree within [`WAIT_TIMEOUT`].
 pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
     let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-    let http = http.timeout(PATIENCE).build()?;
+    let http = http.timeout(WAIT_TIMEOUT).build()?;
     let agreed = eventually("all masters to agree on the leader", || async {
         let mut leaders = Vec::new();
         for master in cluster.masters() {
@@ -86,9 +88,9 @@ pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
 /// If the directories cannot be created or the ports cannot be reserved.
 pub fn prepare(options: Options) -> anyhow::Result<TestCluster> {
     let lock = MachineLock::shared()?;
-    let folder = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
-    let cluster = LocalCluster::prepare(Options { dir: folder.path().join("cluster"), ..options })?;
-    Ok(TestCluster { cluster, _folder: folder, _lock: lock })
+    let dir = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
+    let cluster = LocalCluster::prepare(Options { dir: dir.path().join("cluster"), ..options })?;
+    Ok(TestCluster { cluster, _dir: dir, _lock: lock })
 }
 
 impl TestCluster {
@@ -106,10 +108,10 @@ impl TestCluster {
     /// If the wait times out.
     pub async fn wait_for_agents(&self, count: usize) -> anyhow::Result<()> {
         let operator = self.operator()?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let active = match operator.get_agents().await {
-                Ok(answer) => answer.agents.iter().filter(|agent| agent.active == Some(true)).count(),
+                Ok(response) => response.agents.iter().filter(|agent| agent.active == Some(true)).count(),
                 Err(_no_leader) => 0,
             };
             if active == count {
@@ -117,7 +119,7 @@ impl TestCluster {
             }
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "{active} of {count} agents after {PATIENCE:?}\n{}",
+                "{active} of {count} agents after {WAIT_TIMEOUT:?}\n{}",
                 self.cluster.log_tails()
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -128,32 +130,32 @@ impl TestCluster {
 /// Polls `condition` until it returns `Some`. `what` names the condition in the timeout error.
 ///
 /// # Errors
-/// If it does not within [`PATIENCE`].
+/// If it does not within [`WAIT_TIMEOUT`].
 pub async fn eventually<T, F>(what: &str, condition: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = Option<T>>,
 {
-    within(PATIENCE, what, condition).await
+    eventually_within(WAIT_TIMEOUT, what, condition).await
 }
 
 /// Like `eventually`, with a custom timeout.
 ///
 /// # Errors
 /// If the wait times out.
-pub async fn within<T, F>(
-    patience: Duration,
+pub async fn eventually_within<T, F>(
+    timeout: Duration,
     what: &str,
     mut condition: impl FnMut() -> F,
 ) -> anyhow::Result<T>
 where
     F: Future<Output = Option<T>>,
 {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = condition().await {
-            return Ok(found);
+        if let Some(value) = condition().await {
+            return Ok(value);
         }
-        anyhow::ensure!(Instant::now() < deadline, "timed out after {patience:?} waiting for {what}");
+        anyhow::ensure!(Instant::now() < deadline, "timed out after {timeout:?} waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -161,10 +163,11 @@ where
 /// Waits until a file contains `text`, and returns the whole content.
 ///
 /// # Errors
-/// If it does not within [`PATIENCE`].
-pub async fn written(path: &Path, text: &str) -> anyhow::Result<String> {
+/// If it does not within [`WAIT_TIMEOUT`].
+pub async fn wait_for_text(path: &Path, text: &str) -> anyhow::Result<String> {
     let read = || std::fs::read_to_string(path).ok();
     let what = format!("{text:?} in {}", path.display());
-    let found = eventually(&what, || async { read().filter(|all| all.contains(text)) }).await;
-    found.with_context(|| format!("the file contains {:?}", read()))
+    let content =
+        eventually(&what, || async { read().filter(|text_so_far| text_so_far.contains(text)) }).await;
+    content.with_context(|| format!("the file contains {:?}", read()))
 }

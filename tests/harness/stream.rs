@@ -23,7 +23,7 @@ use tepui_streaming::Job;
 use tepui_streaming::submit::driver_spec;
 use tepui_testkit::recount;
 
-use super::{PATIENCE, pss, within};
+use super::{WAIT_TIMEOUT, eventually_within, pss};
 
 const JOB: &str = "steady";
 const DRIVER: &str = "stream-driver";
@@ -31,15 +31,15 @@ const EXECUTOR: &str = "stream-executor";
 const EXECUTORS: usize = 2;
 const PARTITIONS: u64 = 2;
 /// Records per second in each partition.
-const PER_SECOND: u64 = 500;
+const RECORDS_PER_SECOND: u64 = 500;
 /// Number of batches that must commit after a kill for the stream to count as recovered.
-const AFTERWARDS: usize = 5;
+const RECOVERY_BATCHES: usize = 5;
 /// Maximum stall of the stream. Only a fault takes this long, even on a heavily loaded machine.
-const STANDSTILL: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum lag, in log entries, of a master that counts as caught up.
-const IN_STEP: u64 = 50;
+const MAX_LAG_ENTRIES: u64 = 50;
 /// Number of log lines kept from a server that exited unexpectedly.
-const LAST_WORDS: usize = 20;
+const LOG_TAIL_LINES: usize = 20;
 
 /// Component of a running stream that can be killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,11 +78,11 @@ enum Target {
 
 /// Impact of one kill.
 #[derive(Clone, Debug)]
-pub struct Struck {
+pub struct KillImpact {
     /// Longest interval between two commits.
     pub pause: Duration,
     /// Lines that the cluster's processes logged since the kill, in order.
-    pub said: Vec<String>,
+    pub log_lines: Vec<String>,
 }
 
 /// A job that sums by key in ten-second windows. It runs until it is dropped or all records have been read.
@@ -93,31 +93,31 @@ pub struct SteadyStream {
     output: PathBuf,
     /// Number of records per partition, if the stream is finite.
     records: Option<u64>,
-    ended: Vec<String>,
+    unexpected_exits: Vec<String>,
 }
 
 impl SteadyStream {
     /// Time between two batches.
-    pub const INTERVAL: Duration = Duration::from_millis(200);
+    pub const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Starts a cluster and the stream, with output and state under `folder`. With a `length`, the stream finishes
+    /// Starts a cluster and the stream, with output and state under `dir`. With a `length`, the stream finishes
     /// after running under a driver for that long.
     ///
     /// # Errors
     /// If the cluster or the stream fails to start.
-    pub async fn start(options: Options, folder: &Path, length: Option<Duration>) -> anyhow::Result<Self> {
+    pub async fn start(options: Options, dir: &Path, length: Option<Duration>) -> anyhow::Result<Self> {
         let cluster = LocalCluster::start(options)?;
-        cluster.wait_for_leader(STANDSTILL).await?;
-        let records = length.map(|length| length.as_secs().max(1) * PER_SECOND);
-        let mut spec = driver_spec(&job(folder, records)?)?;
+        cluster.wait_for_leader(STALL_TIMEOUT).await?;
+        let records = length.map(|length| length.as_secs().max(1) * RECORDS_PER_SECOND);
+        let mut spec = driver_spec(&job(dir, records)?)?;
         // Count every driver run as healthy, so that the restart backoff does not grow.
         spec.supervise.get_or_insert_default().healthy_after_ms = Some(1_000);
-        let operator = Client::new(cluster.masters())?.retry_timeout(PATIENCE);
+        let operator = Client::new(cluster.masters())?.retry_timeout(WAIT_TIMEOUT);
         operator.submit_driver(spec).await.context("submit the stream")?;
         let live = LiveView::follow(cluster.masters());
-        let output = folder.join("out");
-        let mut stream = Self { cluster, operator, live, output, records, ended: Vec::new() };
-        stream.further(AFTERWARDS).await?;
+        let output = dir.join("out");
+        let mut stream = Self { cluster, operator, live, output, records, unexpected_exits: Vec::new() };
+        stream.wait_for_batches(RECOVERY_BATCHES).await?;
         Ok(stream)
     }
 
@@ -125,23 +125,24 @@ impl SteadyStream {
     ///
     /// # Errors
     /// If a component does not recover.
-    pub async fn settle(&mut self) -> anyhow::Result<()> {
-        self.revive()?;
+    pub async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
+        self.restart_exited()?;
         let (cluster, operator) = (&self.cluster, &self.operator);
-        let health = within(STANDSTILL, "a healthy cluster", || async {
+        let health = eventually_within(STALL_TIMEOUT, "a healthy cluster", || async {
             let masters = cluster.masters();
             let raft = operator.get_raft(&masters[cluster.leader().await?]).await.ok()?;
             let last = raft.last_log_index();
-            let in_step = |member: &&RaftMember| member.matched_index.is_some_and(|at| at + IN_STEP >= last);
+            let is_caught_up =
+                |member: &&RaftMember| member.matched_index.is_some_and(|at| at + MAX_LAG_ENTRIES >= last);
             let agents = operator.get_agents().await.ok()?;
             let active = agents.agents.iter().filter(|agent| agent.active()).count();
-            let is_whole = raft.members.iter().filter(in_step).count() == masters.len()
+            let is_healthy = raft.members.iter().filter(is_caught_up).count() == masters.len()
                 && active == cluster.agents().len()
                 && stream_processes(cluster.dir(), EXECUTOR).len() == EXECUTORS;
-            is_whole.then_some(())
+            is_healthy.then_some(())
         });
         Box::pin(health).await?;
-        self.further(2 * AFTERWARDS).await.map(drop)
+        self.wait_for_batches(2 * RECOVERY_BATCHES).await.map(drop)
     }
 
     /// Kills the victim as soon as it exists, waits until the stream has committed several more batches, and restarts a
@@ -149,10 +150,10 @@ impl SteadyStream {
     ///
     /// # Errors
     /// If the stream does not resume.
-    pub async fn strike(&mut self, victim: Victim) -> anyhow::Result<Option<Struck>> {
-        self.revive()?;
-        let before = logs(self.cluster.dir());
-        let Some(target) = self.look_for(victim).await? else { return Ok(None) };
+    pub async fn kill_and_recover(&mut self, victim: Victim) -> anyhow::Result<Option<KillImpact>> {
+        self.restart_exited()?;
+        let before = log_lengths(self.cluster.dir());
+        let Some(target) = self.wait_for_target(victim).await? else { return Ok(None) };
         let killed_ms = now_ms()?;
         match target {
             Target::Process(pid) => {
@@ -172,28 +173,28 @@ impl SteadyStream {
         let since = |stream: &picture::StreamProgress| {
             stream.commits.iter().filter(|(_, at)| *at > killed_ms).count()
         };
-        let goes_on = self.until(|stream| since(stream) >= AFTERWARDS).await;
-        let goes_on = goes_on.with_context(|| format!("the {} was killed", victim.describe()))?;
+        let resumed = self.wait_until(|stream| since(stream) >= RECOVERY_BATCHES).await;
+        let resumed = resumed.with_context(|| format!("the {} was killed", victim.describe()))?;
         let commits = picture::stream(&self.live, JOB).commits;
         match target {
             Target::Process(_) => {}
             Target::Master(index) => self.cluster.start_master(index)?,
             Target::Agent(index) => self.cluster.start_agent(index)?,
         }
-        let said = said_since(&before, self.cluster.dir());
-        Ok(goes_on.then(|| Struck { pause: longest(&commits, killed_ms), said }))
+        let log_lines = log_lines_since(&before, self.cluster.dir());
+        Ok(resumed.then(|| KillImpact { pause: longest_pause(&commits, killed_ms), log_lines }))
     }
 
     /// Waits until the victim exists. Returns `None` if the stream has finished.
-    async fn look_for(&self, victim: Victim) -> anyhow::Result<Option<Target>> {
-        within(STANDSTILL, victim.describe(), || async {
-            let has_ended = picture::stream(&self.live, JOB).finished;
-            if has_ended { Some(None) } else { self.find(victim).await.map(Some) }
+    async fn wait_for_target(&self, victim: Victim) -> anyhow::Result<Option<Target>> {
+        eventually_within(STALL_TIMEOUT, victim.describe(), || async {
+            let is_finished = picture::stream(&self.live, JOB).finished;
+            if is_finished { Some(None) } else { self.find_target(victim).await.map(Some) }
         })
         .await
     }
 
-    async fn find(&self, victim: Victim) -> Option<Target> {
+    async fn find_target(&self, victim: Victim) -> Option<Target> {
         let processes = |kind| stream_processes(self.cluster.dir(), kind);
         match victim {
             // The first executor has usually run longest; of two drivers, the last is the current one.
@@ -203,23 +204,23 @@ impl SteadyStream {
             Victim::Agent | Victim::Host => {
                 let driver = picture::driver(&self.live, JOB);
                 let address = picture::agent_address(&self.live, &driver.agent_id)?;
-                let agent = self.cluster.agents().iter().position(|found| *found == address)?;
+                let agent = self.cluster.agents().iter().position(|candidate| *candidate == address)?;
                 (driver.state == "RUNNING").then_some(Target::Agent(agent))
             }
         }
     }
 
     /// Restarts servers that exited unexpectedly, and keeps the tails of their logs.
-    fn revive(&mut self) -> anyhow::Result<()> {
+    fn restart_exited(&mut self) -> anyhow::Result<()> {
         for index in 0..self.cluster.masters().len() {
             if self.cluster.master_has_exited(index) {
-                self.ended.push(last_words(&self.cluster, &format!("master-{}", index + 1)));
+                self.unexpected_exits.push(exit_report(&self.cluster, &format!("master-{}", index + 1)));
                 self.cluster.start_master(index)?;
             }
         }
         for index in 0..self.cluster.agents().len() {
             if self.cluster.agent_has_exited(index) {
-                self.ended.push(last_words(&self.cluster, &format!("agent-{}", index + 1)));
+                self.unexpected_exits.push(exit_report(&self.cluster, &format!("agent-{}", index + 1)));
                 self.cluster.start_agent(index)?;
             }
         }
@@ -227,23 +228,26 @@ impl SteadyStream {
     }
 
     /// Returns the log tail of each server that exited unexpectedly.
-    pub fn ended(&self) -> &[String] {
-        &self.ended
+    pub fn unexpected_exits(&self) -> &[String] {
+        &self.unexpected_exits
     }
 
     /// Waits until `batches` more batches are committed. Returns `false` if the stream finishes first.
-    async fn further(&mut self, batches: usize) -> anyhow::Result<bool> {
-        let wanted = self.position().0 + batches as u64;
-        self.until(|stream| stream.batch >= wanted).await
+    async fn wait_for_batches(&mut self, batches: usize) -> anyhow::Result<bool> {
+        let target = self.position().0 + batches as u64;
+        self.wait_until(|stream| stream.batch >= target).await
     }
 
-    /// Waits until `is_there` holds for the stream. Returns `false` if the stream finishes first.
-    async fn until(&mut self, is_there: impl Fn(&picture::StreamProgress) -> bool) -> anyhow::Result<bool> {
-        let deadline = Instant::now() + STANDSTILL;
+    /// Waits until `condition` holds for the stream. Returns `false` if the stream finishes first.
+    async fn wait_until(
+        &mut self,
+        condition: impl Fn(&picture::StreamProgress) -> bool,
+    ) -> anyhow::Result<bool> {
+        let deadline = Instant::now() + STALL_TIMEOUT;
         loop {
             let stream = picture::stream(&self.live, JOB);
-            if is_there(&stream) || stream.finished {
-                return Ok(is_there(&stream));
+            if condition(&stream) || stream.finished {
+                return Ok(condition(&stream));
             }
             let driver = picture::driver(&self.live, JOB);
             anyhow::ensure!(
@@ -266,7 +270,7 @@ impl SteadyStream {
     ///
     /// # Errors
     /// If no leading master responds, or the driver was never relaunched.
-    pub async fn relaunched_after(&self) -> anyhow::Result<Duration> {
+    pub async fn relaunch_delay(&self) -> anyhow::Result<Duration> {
         let drivers = self.operator.get_drivers(Some(JOB)).await?;
         let attempts = drivers.first().map(|driver| driver.attempts.as_slice()).unwrap_or_default();
         let [.., before, last] = attempts else { anyhow::bail!("the driver was never relaunched") };
@@ -304,9 +308,9 @@ impl SteadyStream {
     /// If the stream does not finish.
     pub async fn recount(&mut self) -> anyhow::Result<Option<String>> {
         let records = self.records.context("the stream is not finite")?;
-        self.revive()?;
-        while self.further(AFTERWARDS).await? {}
-        within(STANDSTILL, "the driver to finish", || async {
+        self.restart_exited()?;
+        while self.wait_for_batches(RECOVERY_BATCHES).await? {}
+        eventually_within(STALL_TIMEOUT, "the driver to finish", || async {
             (picture::driver(&self.live, JOB).state == "FINISHED").then_some(())
         })
         .await?;
@@ -315,18 +319,18 @@ impl SteadyStream {
     }
 }
 
-fn job(folder: &Path, records: Option<u64>) -> anyhow::Result<Job> {
-    let root = folder.display();
+fn job(dir: &Path, records: Option<u64>) -> anyhow::Result<Job> {
+    let root = dir.display();
     let records = records.map(|records| format!("records = {records}\n")).unwrap_or_default();
     let text = format!(
-        "name = '{JOB}'\n[source]\nkind = 'generator'\npartitions = {PARTITIONS}\nrecords_per_second = {PER_SECOND}\n{records}\
+        "name = '{JOB}'\n[source]\nkind = 'generator'\npartitions = {PARTITIONS}\nrecords_per_second = {RECORDS_PER_SECOND}\n{records}\
          [window]\nsize = '10s'\n[aggregate]\nkeys = ['key']\n\
          values = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'amount', as = 'sum' }}]\n\
          [sink]\nkind = 'files'\npath = '{root}/out'\n[checkpoint]\npath = '{root}/state'\n\
          [batch]\ninterval_ms = {}\n[backpressure]\nmin_records = {}\n[executors]\ncount = {EXECUTORS}\n",
-        SteadyStream::INTERVAL.as_millis(),
+        SteadyStream::BATCH_INTERVAL.as_millis(),
         // On a loaded machine every batch is slow, and smaller batches would only fall behind.
-        PARTITIONS * PER_SECOND * 10
+        PARTITIONS * RECORDS_PER_SECOND * 10
     );
     Ok(Job::from_toml_str(&text)?)
 }
@@ -335,18 +339,20 @@ fn job(folder: &Path, records: Option<u64>) -> anyhow::Result<Job> {
 pub fn stream_processes(cluster: &Path, kind: &str) -> Vec<i32> {
     let is_kind = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|word| word == kind.as_bytes())
+        line.split(|byte| *byte == 0).any(|argument| argument == kind.as_bytes())
     };
     find_processes(&[(CLUSTER_VARIABLE, cluster)]).into_iter().filter(is_kind).collect()
 }
 
 /// Returns the agent and listen address that each of a job's receivers has published.
-pub fn doors(job: &Job) -> Vec<(String, String)> {
-    let Ok(cards) = fs::read_dir(job.checkpoint.path.join("receivers")) else { return Vec::new() };
-    let card = |path: PathBuf| serde_json::from_slice::<Value>(&fs::read(path).ok()?).ok();
-    let cards = cards.filter_map(|entry| card(entry.ok()?.path()));
-    cards
-        .filter_map(|card| Some((card["agent"].as_str()?.to_owned(), card["listens"].as_str()?.to_owned())))
+pub fn receiver_addresses(job: &Job) -> Vec<(String, String)> {
+    let Ok(endpoints) = fs::read_dir(job.checkpoint.path.join("receivers")) else { return Vec::new() };
+    let endpoint = |path: PathBuf| serde_json::from_slice::<Value>(&fs::read(path).ok()?).ok();
+    let endpoints = endpoints.filter_map(|entry| endpoint(entry.ok()?.path()));
+    endpoints
+        .filter_map(|endpoint| {
+            Some((endpoint["agent"].as_str()?.to_owned(), endpoint["listens"].as_str()?.to_owned()))
+        })
         .collect()
 }
 
@@ -355,18 +361,18 @@ fn now_ms() -> anyhow::Result<u64> {
 }
 
 /// Returns the longest interval between two commits that ends after `since_ms`. Times are Unix milliseconds.
-fn longest(commits: &[(u64, u64)], since_ms: u64) -> Duration {
+fn longest_pause(commits: &[(u64, u64)], since_ms: u64) -> Duration {
     let pairs = commits.windows(2).filter(|pair| pair[1].1 > since_ms);
     Duration::from_millis(pairs.map(|pair| pair[1].1.saturating_sub(pair[0].1)).max().unwrap_or_default())
 }
 
 /// Visits every file under a directory, ignoring files that are deleted meanwhile.
-fn walk(folder: &Path, mut visit: impl FnMut(PathBuf, &Metadata)) {
-    let mut open = vec![folder.to_owned()];
-    while let Some(folder) = open.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok) {
+fn walk(dir: &Path, mut visit: impl FnMut(PathBuf, &Metadata)) {
+    let mut pending = vec![dir.to_owned()];
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok) {
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => open.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
                 Ok(metadata) if metadata.is_file() => visit(entry.path(), &metadata),
                 _ => {}
             }
@@ -375,33 +381,33 @@ fn walk(folder: &Path, mut visit: impl FnMut(PathBuf, &Metadata)) {
 }
 
 /// Returns the disk usage of a directory in MB.
-pub fn megabytes(folder: &Path) -> f64 {
+pub fn disk_usage_mb(dir: &Path) -> f64 {
     let mut blocks = 0;
-    walk(folder, |_, metadata| blocks += metadata.blocks());
+    walk(dir, |_, metadata| blocks += metadata.blocks());
     // `st_blocks` counts 512-byte units on every file system.
     blocks as f64 / 2_048.0
 }
 
 /// Returns the length of every server and task log under a cluster's directory.
-fn logs(folder: &Path) -> BTreeMap<PathBuf, u64> {
-    let mut found = BTreeMap::new();
-    walk(folder, |path, metadata| {
+fn log_lengths(dir: &Path) -> BTreeMap<PathBuf, u64> {
+    let mut lengths = BTreeMap::new();
+    walk(dir, |path, metadata| {
         if path.ends_with("stderr") || path.extension().is_some_and(|extension| extension == "log") {
-            found.insert(path, metadata.len());
+            lengths.insert(path, metadata.len());
         }
     });
-    found
+    lengths
 }
 
-/// Returns whether any process of the cluster in this directory has logged `words`.
-pub fn was_logged(folder: &Path, words: &str) -> bool {
-    said_since(&BTreeMap::new(), folder).iter().any(|line| line.contains(words))
+/// Returns whether any process of the cluster in this directory has logged `text`.
+pub fn was_logged(dir: &Path, text: &str) -> bool {
+    log_lines_since(&BTreeMap::new(), dir).iter().any(|line| line.contains(text))
 }
 
 /// Returns the lines appended to the logs since `before`, sorted by their leading timestamps.
-fn said_since(before: &BTreeMap<PathBuf, u64>, folder: &Path) -> Vec<String> {
+fn log_lines_since(before: &BTreeMap<PathBuf, u64>, dir: &Path) -> Vec<String> {
     let mut lines = Vec::new();
-    for (path, length) in logs(folder) {
+    for (path, length) in log_lengths(dir) {
         let from = before.get(&path).copied().unwrap_or_default();
         let mut new = Vec::new();
         if length > from
@@ -417,10 +423,10 @@ fn said_since(before: &BTreeMap<PathBuf, u64>, folder: &Path) -> Vec<String> {
     lines
 }
 
-fn last_words(cluster: &LocalCluster, name: &str) -> String {
+fn exit_report(cluster: &LocalCluster, name: &str) -> String {
     let log = cluster.log(name);
     let lines: Vec<&str> = log.lines().collect();
-    format!("{name} exited unexpectedly:\n{}", lines[lines.len().saturating_sub(LAST_WORDS)..].join("\n"))
+    format!("{name} exited unexpectedly:\n{}", lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n"))
 }
 
 #[cfg(test)]
@@ -430,20 +436,20 @@ mod tests {
     #[test]
     fn a_pause_begins_with_the_last_commit_before_the_kill() {
         let commits = [(1, 1_000), (2, 3_000), (3, 3_200), (4, 4_100), (5, 4_300)];
-        assert_eq!(longest(&commits, 3_250), Duration::from_millis(900));
-        assert_eq!(longest(&commits, 9_000), Duration::ZERO, "nothing was committed since");
+        assert_eq!(longest_pause(&commits, 3_250), Duration::from_millis(900));
+        assert_eq!(longest_pause(&commits, 9_000), Duration::ZERO, "nothing was committed since");
     }
 
     #[test]
     fn new_log_lines_are_merged_in_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let task = folder.path().join("agent-1/runs/1");
+        let dir = tempfile::tempdir().unwrap();
+        let task = dir.path().join("agent-1/runs/1");
         fs::create_dir_all(&task).unwrap();
-        let (server, program) = (folder.path().join("master-1.log"), task.join("stderr"));
+        let (server, program) = (dir.path().join("master-1.log"), task.join("stderr"));
         fs::write(&server, "1 old\n").unwrap();
-        let before = logs(folder.path());
+        let before = log_lengths(dir.path());
         fs::write(&server, "1 old\n2 elected\n4 launched\n").unwrap();
         fs::write(&program, "3 begins\n").unwrap();
-        assert_eq!(said_since(&before, folder.path()), ["2 elected", "3 begins", "4 launched"]);
+        assert_eq!(log_lines_since(&before, dir.path()), ["2 elected", "3 begins", "4 launched"]);
     }
 }

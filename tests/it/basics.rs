@@ -29,8 +29,8 @@ async fn a_task_runs_and_its_states_arrive_in_order() -> anyhow::Result<()> {
 async fn a_kill_terminates_the_whole_process_group_even_if_it_ignores_sigterm() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "kills").await?;
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("child");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("child");
     let command = format!("trap '' TERM; sleep 1000 & echo $! > {}; wait; wait", file.display());
     framework.launch(vec![task("stubborn", &command)]).await?;
     framework.wait_state("stubborn", TaskRunning).await?;

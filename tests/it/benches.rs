@@ -16,8 +16,8 @@ async fn benchmarks_run_without_backtrace_variables() -> anyhow::Result<()> {
         .spawn()?;
     let environment = format!("/proc/{}/environ", bench.id());
     let cleared = harness::eventually("environment without backtraces", || async {
-        let found = fs::read_to_string(&environment).ok()?;
-        (found.contains("MARK=1") && !found.contains("BACKTRACE")).then_some(())
+        let variables = fs::read_to_string(&environment).ok()?;
+        (variables.contains("MARK=1") && !variables.contains("BACKTRACE")).then_some(())
     })
     .await;
     drop(bench.stdin.take());

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_tests::chaos::{self, Fault, Settings, Way, inside};
+use tepui_tests::chaos::{self, Direction, Fault, Settings, inside};
 use tepui_tests::harness;
 use tokio::sync::Semaphore;
 
@@ -15,26 +15,26 @@ use crate::TEPUI;
 
 /// Limit on concurrent campaigns. Unlike other tests, a campaign keeps its cluster under load and keeps launching tasks
 /// when the machine falls behind. Two cores can sustain two campaigns.
-static CAMPAIGNS: Semaphore = Semaphore::const_new(2);
+static CAMPAIGN_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the settings of a three-master campaign that injects these faults in order.
-fn settings(first: Vec<Fault>) -> Settings {
+fn settings(faults: Vec<Fault>) -> Settings {
     Settings {
-        cycles: first.len() as u64,
+        cycles: faults.len() as u64,
         master_args: harness::slow_timers(),
-        first,
+        initial_faults: faults,
         ..Settings::new(TEPUI)
     }
 }
 
 /// Runs a campaign with these faults and asserts that nothing is lost.
-async fn clean(first: Vec<Fault>) -> anyhow::Result<chaos::Report> {
-    let _permit = CAMPAIGNS.acquire().await?;
-    let settings = settings(first);
+async fn run_without_losses(faults: Vec<Fault>) -> anyhow::Result<chaos::Report> {
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
+    let settings = settings(faults);
     let report = Box::pin(chaos::run(&settings, |_, _| Ok(()))).await?;
     assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
-    assert_eq!(report.cycles.len(), settings.first.len());
-    assert!(report.operations.ok > 50 && report.looks > 0, "{report:?}");
+    assert_eq!(report.cycles.len(), settings.initial_faults.len());
+    assert!(report.operations.ok > 50 && report.invariant_checks > 0, "{report:?}");
     Ok(report)
 }
 
@@ -42,7 +42,7 @@ async fn clean(first: Vec<Fault>) -> anyhow::Result<chaos::Report> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_cannot_receive_is_replaced_during_the_partition() -> anyhow::Result<()> {
     let span = Duration::from_secs(10);
-    let report = clean(vec![Fault::CutLeader(Way::In, span)]).await?;
+    let report = run_without_losses(vec![Fault::CutLeader(Direction::In, span)]).await?;
     let recovery = report.cycles[0].recovery;
     assert!(recovery < span, "writes resumed only after {recovery:?}, when the partition had healed");
     Ok(())
@@ -50,7 +50,7 @@ async fn a_leader_that_cannot_receive_is_replaced_during_the_partition() -> anyh
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_when_masters_drivers_and_agents_are_killed() -> anyhow::Result<()> {
-    let report = clean(vec![
+    let report = run_without_losses(vec![
         Fault::KillLeader,
         Fault::KillDriver,
         Fault::PauseLeader(Duration::from_secs(2)),
@@ -70,15 +70,15 @@ async fn nothing_is_lost_when_masters_drivers_and_agents_are_killed() -> anyhow:
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result<()> {
     let span = Duration::from_millis(1_500);
-    clean(vec![
-        Fault::CutLeader(Way::Both, span),
-        Fault::CutLeader(Way::Out, span),
-        Fault::CutFollower(0, Way::Both, span),
-        Fault::CutAgent(0, Way::Both, span),
-        Fault::CutFollower(1, Way::In, span),
-        Fault::CutFollower(0, Way::Out, span),
-        Fault::CutAgent(1, Way::In, span),
-        Fault::CutAgent(0, Way::Out, span),
+    run_without_losses(vec![
+        Fault::CutLeader(Direction::Both, span),
+        Fault::CutLeader(Direction::Out, span),
+        Fault::CutFollower(0, Direction::Both, span),
+        Fault::CutAgent(0, Direction::Both, span),
+        Fault::CutFollower(1, Direction::In, span),
+        Fault::CutFollower(0, Direction::Out, span),
+        Fault::CutAgent(1, Direction::In, span),
+        Fault::CutAgent(0, Direction::Out, span),
         Fault::PauseFollower(0, span),
         Fault::PauseAgent(1, span),
         Fault::CutClients(span),
@@ -96,7 +96,7 @@ async fn nothing_is_lost_when_the_network_and_the_hosts_fail() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() -> anyhow::Result<()> {
-    clean(vec![
+    run_without_losses(vec![
         Fault::MoveLead(1),
         Fault::ReplaceFollower(0),
         Fault::ReplaceLeader,
@@ -112,22 +112,22 @@ async fn nothing_is_lost_when_masters_are_replaced_and_the_leadership_moves() ->
 /// The fault that permanently broke Mesos with Chronos in 2015.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scheduler_recovers_unattended_from_brief_interruptions_of_every_link() -> anyhow::Result<()> {
-    let _permit = CAMPAIGNS.acquire().await?;
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let settings = settings(Vec::new());
-    let brief = Box::pin(chaos::interrupt(&settings, 1)).await?;
-    assert!(brief.losses.is_empty(), "{}", brief.losses.join("\n"));
-    assert!(brief.interruptions > 20 && brief.jobs > 20, "{brief:?}");
+    let report = Box::pin(chaos::run_flapping(&settings, 1)).await?;
+    assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
+    assert!(report.interruptions > 20 && report.jobs > 20, "{report:?}");
     Ok(())
 }
 
 /// No process outlives its campaign, even if the campaign is killed and cannot clean up.
 #[tokio::test]
 async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
-    if let Err(why) = inside::is_possible() {
-        println!("skipped: the full form is not supported here: {why}");
+    if let Err(reason) = inside::check_support() {
+        println!("skipped: the full form is not supported here: {reason}");
         return Ok(());
     }
-    let _permit = CAMPAIGNS.acquire().await?;
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let mut campaign = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--slow-timers"])
         .stdout(Stdio::piped())
@@ -136,17 +136,20 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     // The second line reports the first cycle, so all processes are running.
     let (first, second) = (lines.next().context("a line")??, lines.next().context("a cycle")??);
     assert!(first.contains("full form") && second.contains("recovered"), "{first}\n{second}");
-    let number = campaign.id().to_string();
-    let left = || tepui::cluster::find_processes(&[(inside::NUMBER, Path::new(&number))]).len();
-    assert!(left() >= 5, "masters and agents");
+    let pid = campaign.id().to_string();
+    let count_processes = || tepui::cluster::find_processes(&[(inside::PID_VARIABLE, Path::new(&pid))]).len();
+    assert!(count_processes() >= 5, "masters and agents");
     campaign.kill()?;
     campaign.wait()?;
-    harness::eventually("the campaign's processes to exit", || async { (left() == 0).then_some(()) }).await?;
-    inside::sweep();
-    let folder = format!("tepui-chaos-{number}-");
-    let mut folders = std::fs::read_dir(std::env::temp_dir())?.filter_map(Result::ok);
+    harness::eventually("the campaign's processes to exit", || async {
+        (count_processes() == 0).then_some(())
+    })
+    .await?;
+    inside::remove_stale_dirs();
+    let prefix = format!("tepui-chaos-{pid}-");
+    let mut entries = std::fs::read_dir(std::env::temp_dir())?.filter_map(Result::ok);
     assert!(
-        !folders.any(|one| one.file_name().to_string_lossy().starts_with(&folder)),
+        !entries.any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)),
         "the campaign's directory remains"
     );
     Ok(())
@@ -155,29 +158,28 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
 /// Runs the `chaos` command in its own network namespaces.
 #[tokio::test]
 async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
-    if let Err(why) = inside::is_possible() {
-        println!("skipped: the full form is not supported here: {why}");
+    if let Err(reason) = inside::check_support() {
+        println!("skipped: the full form is not supported here: {reason}");
         return Ok(());
     }
-    let _permit = CAMPAIGNS.acquire().await?;
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let output = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args(["--form", "full", "--no-stream", "--cycles", "6", "--seed", "2", "--slow-timers"])
         .output()?;
-    let (said, complained) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{said}\n{complained}");
-    assert!(said.contains("full form") && said.contains("\n0 lost\n"), "{said}");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    assert!(stdout.contains("full form") && stdout.contains("\n0 lost\n"), "{stdout}");
     Ok(())
 }
 
 /// Hits every fail point once. `chaos --fail-points` does the same for any duration.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_killed_at_any_fail_point_loses_no_task_or_status_update() -> anyhow::Result<()> {
-    let _permit = CAMPAIGNS.acquire().await?;
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let cycles = tepui_agent::FAIL_POINTS.len() as u64;
     let settings = tepui_tests::points::Settings { executable: TEPUI.into(), cycles, seed: 1 };
     let report = Box::pin(tepui_tests::points::run(&settings)).await?;
-    assert!(report.losses.is_empty(), "{}", report.losses.join("\n"));
+    assert!(report.violations.is_empty(), "{}", report.violations.join("\n"));
     assert!(report.killed.len() as u64 == cycles && report.ran > 10, "{report:?}");
     Ok(())
 }
@@ -185,13 +187,13 @@ async fn an_agent_killed_at_any_fail_point_loses_no_task_or_status_update() -> a
 /// A 15-second version of the one-hour `chaos --stream 60`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_counts_each_record_once_when_its_components_are_killed() -> anyhow::Result<()> {
-    let _permit = CAMPAIGNS.acquire().await?;
+    let _permit = CAMPAIGN_PERMITS.acquire().await?;
     let (length, pause) = (Duration::from_secs(15), Duration::from_secs(2));
-    let endured = Box::pin(chaos::endure(&settings(Vec::new()), length, pause, |_| {})).await?;
-    assert!(endured.is_whole() && !endured.deaths.is_empty(), "{endured:?}");
-    let seen: Vec<&str> = endured.memory().into_iter().map(|(name, _)| name).collect();
+    let report = Box::pin(chaos::run_endurance(&settings(Vec::new()), length, pause, |_| {})).await?;
+    assert!(report.is_clean() && !report.kills.is_empty(), "{report:?}");
+    let names: Vec<&str> = report.memory().into_iter().map(|(name, _)| name).collect();
     for name in ["agent-2", "driver-1", "executor-1", "master-3"] {
-        assert!(seen.contains(&name), "{name} is not among {seen:?}");
+        assert!(names.contains(&name), "{name} is not among {names:?}");
     }
     Ok(())
 }

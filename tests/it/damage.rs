@@ -5,34 +5,37 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use tepui_sdk::v1::TaskState::TaskFinished;
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
-use crate::members::{done, voters};
+use crate::members::{raft_succeeds, wait_for_voters};
 
-/// Returns the largest file under a directory whose path contains `word`.
-fn largest(folder: &Path, word: &str) -> Option<PathBuf> {
-    let mut found: Option<(u64, PathBuf)> = None;
-    let mut folders = vec![folder.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).ok()?.filter_map(Result::ok) {
+/// Returns the largest file under a directory whose path contains `pattern`.
+fn largest_file(dir: &Path, pattern: &str) -> Option<PathBuf> {
+    let mut largest: Option<(u64, PathBuf)> = None;
+    let mut pending = vec![dir.to_path_buf()];
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(dir).ok()?.filter_map(Result::ok) {
             let path = entry.path();
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.is_dir() {
-                folders.push(path);
-            } else if path.to_string_lossy().contains(word)
-                && found.as_ref().is_none_or(|(length, _)| *length < metadata.len())
+                pending.push(path);
+            } else if path.to_string_lossy().contains(pattern)
+                && largest.as_ref().is_none_or(|(length, _)| *length < metadata.len())
             {
-                found = Some((metadata.len(), path));
+                largest = Some((metadata.len(), path));
             }
         }
     }
-    found.map(|(_, path)| path)
+    largest.map(|(_, path)| path)
 }
 
-/// Kills a follower, corrupts one of its files with `damage`, and restarts it. Expects it to exit with an error that
+/// Kills a follower, corrupts one of its files with `corrupt`, and restarts it. Expects it to exit with an error that
 /// names the file while the others keep working.
-async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+async fn check_startup_fails(
+    pattern: &str,
+    corrupt: impl Fn(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
     options.master_args.extend(["--raft-snapshot-entries".to_owned(), "20".to_owned()]);
     let mut test = harness::start(options).await?;
@@ -42,15 +45,16 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
         framework.launch(vec![task(&id, "true")]).await?;
         framework.wait_state(&id, TaskFinished).await?;
     }
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let victim = (leader + 1) % 3;
-    let folder = test.cluster.master_dir(victim).to_path_buf();
-    let path = harness::eventually(&format!("a {word} file"), || async { largest(&folder, word) }).await?;
+    let dir = test.cluster.master_dir(victim).to_path_buf();
+    let path =
+        harness::eventually(&format!("a {pattern} file"), || async { largest_file(&dir, pattern) }).await?;
     test.cluster.kill_master(victim);
-    damage(&path)?;
+    corrupt(&path)?;
     test.cluster.start_master(victim)?;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
-    let log = refusal(&test, victim).await?;
+    let log = wait_for_exit_log(&test, victim).await?;
     assert!(log.contains(&name), "the message names {name}:\n{log}");
     assert!(log.contains("`tepui raft remove`"), "the message names the next step:\n{log}");
     framework.launch(vec![task("after", "true")]).await?;
@@ -58,15 +62,15 @@ async fn refuses(word: &str, damage: impl Fn(&Path) -> anyhow::Result<()>) -> an
 
     // The master is not repaired: it is removed and rejoins empty with the next node ID.
     let id = u64::try_from(victim)? + 1;
-    done(&test, &["remove", &id.to_string()]).await?;
+    raft_succeeds(&test, &["remove", &id.to_string()]).await?;
     test.cluster.replace_master(victim)?;
     test.cluster.start_master(victim)?;
-    let left: Vec<u64> = (1..=4).filter(|one| *one != id).collect();
-    voters(&test, &left).await
+    let remaining: Vec<u64> = (1..=4).filter(|other| *other != id).collect();
+    wait_for_voters(&test, &remaining).await
 }
 
 /// Waits until the victim has exited, and returns what it logged since its last start.
-async fn refusal(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
+async fn wait_for_exit_log(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
     let pid = test.cluster.master_pid(victim).unwrap_or_default();
     harness::eventually("the corrupt master to exit", || async {
         let state = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -80,7 +84,7 @@ async fn refusal(test: &TestCluster, victim: usize) -> anyhow::Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
-    refuses("log", |path| {
+    check_startup_fails("log", |path| {
         let file = fs::OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
         file.set_len(length / 2)?;
@@ -91,7 +95,7 @@ async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_with_a_corrupt_snapshot_does_not_start() -> anyhow::Result<()> {
-    refuses("snapshot", |path| {
+    check_startup_fails("snapshot", |path| {
         let mut bytes = fs::read(path)?;
         let middle = bytes.len() / 2;
         bytes[middle] ^= 0x40;

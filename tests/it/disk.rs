@@ -3,67 +3,67 @@
 use std::fs;
 use std::path::PathBuf;
 
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT};
 
 use crate::TEPUI;
-use crate::changes::caught_up;
-use crate::members::{end, works};
+use crate::changes::wait_for_catch_up;
+use crate::members::{run_task, wait_for_master_exit};
 
 /// Returns the path of a master's `--disk-faults` control file.
-fn told(test: &TestCluster, master: usize) -> PathBuf {
+fn fault_file(test: &TestCluster, master: usize) -> PathBuf {
     test.cluster.dir().join(format!("disk-{}", master + 1))
 }
 
-fn tell(test: &TestCluster, master: usize, text: &str) -> anyhow::Result<()> {
-    let file = told(test, master);
-    let draft = file.with_extension("draft");
-    fs::write(&draft, text)?;
-    fs::rename(draft, file)?;
+fn set_fault(test: &TestCluster, master: usize, text: &str) -> anyhow::Result<()> {
+    let file = fault_file(test, master);
+    let temp = file.with_extension("draft");
+    fs::write(&temp, text)?;
+    fs::rename(temp, file)?;
     Ok(())
 }
 
 async fn start() -> anyhow::Result<TestCluster> {
     let mut test = harness::prepare(harness::options(TEPUI, 3, 1))?;
     for master in 0..3 {
-        let file = told(&test, master).display().to_string();
+        let file = fault_file(&test, master).display().to_string();
         test.cluster.master_arguments(master).extend(["--disk-faults".to_owned(), file]);
         test.cluster.start_master(master)?;
     }
     test.cluster.start_agent(0)?;
-    test.cluster.wait_for_leader(PATIENCE).await?;
+    test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     test.wait_for_agents(1).await?;
     Ok(test)
 }
 
 /// Sets a weight at one master and returns the status and body of the response.
-async fn write(http: &reqwest::Client, master: &str) -> Option<(u16, String)> {
+async fn write_weight(http: &reqwest::Client, master: &str) -> Option<(u16, String)> {
     let body = r#"[{"role":"disk","weight":2}]"#;
-    let answer = http.put(format!("http://{master}/weights")).body(body).send().await.ok()?;
-    Some((answer.status().as_u16(), answer.text().await.ok()?))
+    let response = http.put(format!("http://{master}/weights")).body(body).send().await.ok()?;
+    Some((response.status().as_u16(), response.text().await.ok()?))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_exits_when_its_disk_fails_and_rejoins_when_the_disk_works() -> anyhow::Result<()> {
     let mut test = start().await?;
     let http = reqwest::Client::builder().no_proxy().build()?;
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
-    tell(&test, leader, "fail")?;
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
+    set_fault(&test, leader, "fail")?;
     // The result is ignored: the write only has to reach the disk.
-    drop(write(&http, &test.cluster.masters()[leader]).await);
-    let words = end(&mut test, leader).await?;
+    drop(write_weight(&http, &test.cluster.masters()[leader]).await);
+    let message = wait_for_master_exit(&mut test, leader).await?;
     assert!(
-        words.contains("the log could not be written") && words.contains("injected fsync failure"),
-        "{words}"
+        message.contains("the log could not be written") && message.contains("injected fsync failure"),
+        "{message}"
     );
-    test.cluster.wait_for_leader(PATIENCE).await?;
+    test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     test.wait_for_agents(1).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "disk").await?;
-    works(&mut framework, "without-it").await?;
+    run_task(&mut framework, "without-it").await?;
 
-    tell(&test, leader, "")?;
+    set_fault(&test, leader, "")?;
     test.cluster.start_master(leader)?;
-    caught_up(&test, u64::try_from(leader)? + 1).await?;
-    works(&mut framework, "with-it").await
+    wait_for_catch_up(&test, u64::try_from(leader)? + 1).await?;
+    run_task(&mut framework, "with-it").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,13 +73,13 @@ async fn full_disks_block_only_writes_and_only_until_space_is_freed() -> anyhow:
     for master in 0..3 {
         // Free space is below --disk-full. Not counting the reserve that is then released, it is still above the
         // quarter of that limit below which followers reject entries.
-        tell(&test, master, "free 200000000")?;
+        set_fault(&test, master, "free 200000000")?;
     }
     let masters = test.cluster.masters();
     harness::eventually("a rejected write", || async {
         for master in &masters {
-            let (status, words) = write(&http, master).await?;
-            if status == 503 && words.contains("the disk of the leading master is full") {
+            let (status, message) = write_weight(&http, master).await?;
+            if status == 503 && message.contains("the disk of the leading master is full") {
                 return Some(());
             }
         }
@@ -92,11 +92,11 @@ async fn full_disks_block_only_writes_and_only_until_space_is_freed() -> anyhow:
             .await?;
     }
     for master in 0..3 {
-        tell(&test, master, "")?;
+        set_fault(&test, master, "")?;
     }
     harness::eventually("a write", || async {
         for master in &masters {
-            if write(&http, master).await.is_some_and(|(status, _)| status == 200) {
+            if write_weight(&http, master).await.is_some_and(|(status, _)| status == 200) {
                 return Some(());
             }
         }

@@ -15,10 +15,10 @@ use tepui_tests::harness::{self, TestFramework, task};
 use crate::TEPUI;
 
 /// Returns the spec of a driver that writes its environment to a file and then sleeps.
-fn spec(folder: &Path, lease_ms: u64) -> operator::DriverSpec {
+fn spec(dir: &Path, lease_ms: u64) -> operator::DriverSpec {
     let command = format!(
         "env > {0}/part.$$ && mv {0}/part.$$ {0}/env.$TEPUI_DRIVER_GENERATION; exec sleep 1000",
-        folder.display()
+        dir.display()
     );
     operator::DriverSpec {
         name: Some("counter".to_owned()),
@@ -35,15 +35,15 @@ fn spec(folder: &Path, lease_ms: u64) -> operator::DriverSpec {
 }
 
 /// Values from the environment of one driver generation.
-struct Told {
+struct DriverEnv {
     generation: u64,
     token: String,
     framework_id: String,
     sandbox: PathBuf,
 }
 
-async fn told(folder: &Path, generation: u64) -> anyhow::Result<Told> {
-    let path = folder.join(format!("env.{generation}"));
+async fn wait_for_env(dir: &Path, generation: u64) -> anyhow::Result<DriverEnv> {
+    let path = dir.join(format!("env.{generation}"));
     let text = harness::eventually(&format!("generation {generation}"), || async {
         std::fs::read_to_string(&path).ok()
     })
@@ -52,7 +52,7 @@ async fn told(folder: &Path, generation: u64) -> anyhow::Result<Told> {
         let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
         line.unwrap_or_default().to_owned()
     };
-    Ok(Told {
+    Ok(DriverEnv {
         generation: value("TEPUI_DRIVER_GENERATION").parse()?,
         token: value("TEPUI_DRIVER_TOKEN"),
         framework_id: value("TEPUI_FRAMEWORK_ID"),
@@ -61,8 +61,8 @@ async fn told(folder: &Path, generation: u64) -> anyhow::Result<Told> {
 }
 
 /// Returns the processes whose environment contains this generation's token.
-fn pids(told: &Told) -> Vec<i32> {
-    let marker = PathBuf::from(&told.token);
+fn pids(env: &DriverEnv) -> Vec<i32> {
+    let marker = PathBuf::from(&env.token);
     tepui::cluster::find_processes(&[("TEPUI_DRIVER_TOKEN", marker.as_path())])
 }
 
@@ -72,23 +72,23 @@ fn signal(pids: &[i32], signal: Signal) {
     }
 }
 
-fn register(client: &Client, told: &Told) -> RegisterClient {
-    RegisterClient::new(client.clone(), "counter", told.generation, &told.token)
+fn register_client(client: &Client, env: &DriverEnv) -> RegisterClient {
+    RegisterClient::new(client.clone(), "counter", env.generation, &env.token)
 }
 
-fn info(told: &Told) -> v1::FrameworkInfo {
+fn info(env: &DriverEnv) -> v1::FrameworkInfo {
     v1::FrameworkInfo {
         user: Some("root".to_owned()),
         name: Some("counter".to_owned()),
-        id: Some(v1::FrameworkId { value: Some(told.framework_id.clone()) }),
+        id: Some(v1::FrameworkId { value: Some(env.framework_id.clone()) }),
         failover_timeout: Some(3_600.0),
         checkpoint: Some(true),
         ..v1::FrameworkInfo::default()
     }
 }
 
-/// Runs a `tepui` command that must succeed, and returns its stdout.
-pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
+/// Runs a `run_tepui` command that must succeed, and returns its stdout.
+pub(crate) async fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<String> {
     let command = tokio::process::Command::new(TEPUI)
         .args(arguments)
         .env("TEPUI_MASTERS", masters.join(","))
@@ -102,57 +102,61 @@ pub(crate) async fn tepui(masters: &[String], arguments: &[&str]) -> anyhow::Res
 async fn commands_restart_a_driver_and_replace_its_spec() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let masters = test.cluster.masters();
-    let folder = tempfile::tempdir()?;
-    let line = |more: &str| {
-        let command = spec(folder.path(), 0).command.and_then(|command| command.value).unwrap_or_default();
-        format!("{more}{command}")
+    let dir = tempfile::tempdir()?;
+    let line = |prefix: &str| {
+        let command = spec(dir.path(), 0).command.and_then(|command| command.value).unwrap_or_default();
+        format!("{prefix}{command}")
     };
     let submit = ["submit", "--replace", "--max-restarts", "0", "--name", "counter", "--", "sh", "-c"];
-    tepui(&masters, &[&submit[..], &[&line("")]].concat()).await?;
-    let first = told(folder.path(), 1).await?;
-    tepui(&masters, &["restart-driver", "counter", "--grace", "10secs"]).await?;
-    let second = told(folder.path(), 2).await?;
+    run_tepui(&masters, &[&submit[..], &[&line("")]].concat()).await?;
+    let first = wait_for_env(dir.path(), 1).await?;
+    run_tepui(&masters, &["restart-driver", "counter", "--grace", "10secs"]).await?;
+    let second = wait_for_env(dir.path(), 2).await?;
     assert_eq!(first.framework_id, second.framework_id);
     assert!(pids(&first).is_empty(), "the next run starts only after the previous one has exited");
-    tepui(&masters, &[&submit[..], &[&line("export CHANGED=yes; ")]].concat()).await?;
-    told(folder.path(), 3).await?;
-    assert!(std::fs::read_to_string(folder.path().join("env.3"))?.contains("CHANGED=yes"));
+    run_tepui(&masters, &[&submit[..], &[&line("export CHANGED=yes; ")]].concat()).await?;
+    wait_for_env(dir.path(), 3).await?;
+    assert!(std::fs::read_to_string(dir.path().join("env.3"))?.contains("CHANGED=yes"));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let operator = test.operator()?;
-    operator.submit_driver(spec(folder.path(), 3_000)).await?;
-    let first = told(folder.path(), 1).await?;
+    operator.submit_driver(spec(dir.path(), 3_000)).await?;
+    let first = wait_for_env(dir.path(), 1).await?;
     assert!(first.sandbox.is_dir(), "{:?}", first.sandbox);
-    assert_eq!(register(&operator, &first).cas("position", 0, Bytes::from_static(b"10")).await?, Cas::Ok(1));
+    assert_eq!(
+        register_client(&operator, &first).cas("position", 0, Bytes::from_static(b"10")).await?,
+        Cas::Ok(1)
+    );
     let old_stream =
         TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await?;
 
     // The paused driver's lease expires, as in a partition, and its successor is launched.
     signal(&pids(&first), Signal::SIGSTOP);
-    let second = told(folder.path(), 2).await?;
+    let second = wait_for_env(dir.path(), 2).await?;
     assert_ne!(first.token, second.token);
     assert_eq!(first.framework_id, second.framework_id);
     let mut stream =
         TestFramework::subscribe_as(test.cluster.masters(), info(&second), Some(&second.token)).await?;
-    let successor = register(&operator, &second);
-    let found = successor.get("position").await?;
-    assert_eq!((found.version, &found.value[..]), (1, &b"10"[..]));
+    let successor = register_client(&operator, &second);
+    let entry = successor.get("position").await?;
+    assert_eq!((entry.version, &entry.value[..]), (1, &b"10"[..]));
     assert_eq!(successor.cas("position", 1, Bytes::from_static(b"20")).await?, Cas::Ok(2));
 
     signal(&pids(&first), Signal::SIGCONT);
-    let late = register(&operator, &first).cas("position", 1, Bytes::from_static(b"11")).await?;
+    let late = register_client(&operator, &first).cas("position", 1, Bytes::from_static(b"11")).await?;
     assert_eq!(late, Cas::Fenced { generation: 2 });
-    let late = register(&operator, &first).cas("position", 2, Bytes::from_static(b"21")).await?;
+    let late = register_client(&operator, &first).cas("position", 2, Bytes::from_static(b"21")).await?;
     assert_eq!(late, Cas::Fenced { generation: 2 });
-    let refused = TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await;
-    assert!(refused.is_err(), "an older generation was accepted");
-    let refused = TestFramework::subscribe_as(test.cluster.masters(), info(&first), None).await;
-    assert!(refused.is_err(), "a driver without a token was accepted");
+    let rejected =
+        TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await;
+    assert!(rejected.is_err(), "an older generation was accepted");
+    let rejected = TestFramework::subscribe_as(test.cluster.masters(), info(&first), None).await;
+    assert!(rejected.is_err(), "a driver without a token was accepted");
     drop(old_stream);
 
     // The successor is not affected: its stream still receives offers and updates.
@@ -160,8 +164,8 @@ async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
     stream.launch(vec![task("work", "true")]).await?;
     stream.wait_state("work", v1::TaskState::TaskFinished).await?;
     let disturbed =
-        stream.heard.iter().any(|event| matches!(event, Event::Error(_) | Event::Disconnected { .. }));
-    assert!(!disturbed, "{:?}", stream.heard);
+        stream.received.iter().any(|event| matches!(event, Event::Error(_) | Event::Disconnected { .. }));
+    assert!(!disturbed, "{:?}", stream.received);
     assert_eq!(&successor.get("position").await?.value[..], b"30");
     operator.kill_driver("counter", Some(100)).await?;
     Ok(())
@@ -170,21 +174,21 @@ async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crashed_driver_is_relaunched_and_a_killed_one_is_not() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let operator = test.operator()?;
-    let spec = spec(folder.path(), 60_000);
+    let spec = spec(dir.path(), 60_000);
     operator.submit_driver(spec.clone()).await?;
-    let again = operator.submit_driver(spec).await?;
-    assert_eq!(again.created, Some(false), "submitting the same spec is idempotent");
+    let resubmitted = operator.submit_driver(spec).await?;
+    assert_eq!(resubmitted.created, Some(false), "submitting the same spec is idempotent");
     for generation in 1..=3 {
-        let told = told(folder.path(), generation).await?;
+        let env = wait_for_env(dir.path(), generation).await?;
         if generation == 2 {
-            let leader = test.cluster.wait_for_leader(harness::PATIENCE).await?;
+            let leader = test.cluster.wait_for_leader(harness::WAIT_TIMEOUT).await?;
             test.cluster.kill_master(leader);
         }
-        signal(&pids(&told), Signal::SIGKILL);
+        signal(&pids(&env), Signal::SIGKILL);
     }
-    told(folder.path(), 4).await?;
+    wait_for_env(dir.path(), 4).await?;
     operator.kill_driver("counter", Some(100)).await?;
     let driver = harness::eventually("the driver to terminate", || async {
         let drivers = operator.get_drivers(Some("counter")).await.ok()?;
@@ -194,7 +198,7 @@ async fn a_crashed_driver_is_relaunched_and_a_killed_one_is_not() -> anyhow::Res
     assert_eq!(driver.generation, Some(4));
     assert_eq!(driver.restarts, Some(3));
     assert_eq!(driver.attempts.len(), 4);
-    assert!(!folder.path().join("env.5").exists());
+    assert!(!dir.path().join("env.5").exists());
     Ok(())
 }
 
@@ -202,7 +206,7 @@ async fn a_crashed_driver_is_relaunched_and_a_killed_one_is_not() -> anyhow::Res
 async fn a_driver_fails_after_two_non_retryable_exits() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let submit = ["submit", "--supervise", "--backoff", "50ms", "--final-exit", "65", "--"];
-    tepui(&test.cluster.masters(), &[&submit[..], &["/bin/sh", "-c", "exit 65"]].concat()).await?;
+    run_tepui(&test.cluster.masters(), &[&submit[..], &["/bin/sh", "-c", "exit 65"]].concat()).await?;
     let operator = test.operator()?;
     let driver = harness::eventually("the driver to terminate", || async {
         let drivers = operator.get_drivers(Some("sh")).await.ok()?;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
 
 /// Waits until the framework has resubscribed.
-async fn subscribed_again(framework: &mut TestFramework) -> anyhow::Result<()> {
+async fn wait_for_resubscription(framework: &mut TestFramework) -> anyhow::Result<()> {
     framework
         .wait("a new subscription", |event| {
             matches!(event, Event::Subscribed { again: true, .. }).then_some(())
@@ -20,7 +20,7 @@ async fn subscribed_again(framework: &mut TestFramework) -> anyhow::Result<()> {
 
 /// Waits until every master's replica shows `count` running tasks. A new leader learns of forwarded but uncommitted
 /// updates from the agents, and a framework that resubscribes before they do would see the earlier state.
-async fn all_know_that_they_run(test: &TestCluster, count: usize) -> anyhow::Result<()> {
+async fn wait_for_replicated_tasks(test: &TestCluster, count: usize) -> anyhow::Result<()> {
     tepui_sdk::transport::install_crypto();
     let http = reqwest::Client::new();
     for master in test.cluster.masters() {
@@ -39,9 +39,9 @@ async fn all_know_that_they_run(test: &TestCluster, count: usize) -> anyhow::Res
 async fn no_task_is_lost_restarted_or_run_twice_when_the_leader_is_killed() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "failover").await?;
-    let folder = tempfile::tempdir()?;
-    let marks = folder.path().join("marks");
-    let gate = folder.path().join("gate");
+    let dir = tempfile::tempdir()?;
+    let marks = dir.path().join("marks");
+    let gate = dir.path().join("gate");
     let command = |id: &str| {
         format!("echo {id} >> {}; while [ ! -e {} ]; do sleep 0.1; done", marks.display(), gate.display())
     };
@@ -50,11 +50,11 @@ async fn no_task_is_lost_restarted_or_run_twice_when_the_leader_is_killed() -> a
     for id in &tasks {
         framework.wait_state(id, TaskRunning).await?;
     }
-    all_know_that_they_run(&test, tasks.len()).await?;
+    wait_for_replicated_tasks(&test, tasks.len()).await?;
     for _round in 0..2 {
-        let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+        let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
         test.cluster.kill_master(leader);
-        subscribed_again(&mut framework).await?;
+        wait_for_resubscription(&mut framework).await?;
         test.wait_for_agents(2).await?;
         test.cluster.start_master(leader)?;
     }
@@ -82,8 +82,8 @@ async fn no_task_is_lost_restarted_or_run_twice_when_the_leader_is_killed() -> a
 async fn all_state_survives_when_all_masters_are_killed() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "outage").await?;
-    let folder = tempfile::tempdir()?;
-    let gate = folder.path().join("gate");
+    let dir = tempfile::tempdir()?;
+    let gate = dir.path().join("gate");
     let command = format!("while [ ! -e {} ]; do sleep 0.1; done", gate.display());
     framework.launch(vec![task("long", &command)]).await?;
     framework.wait_state("long", TaskRunning).await?;
@@ -97,7 +97,7 @@ async fn all_state_survives_when_all_masters_are_killed() -> anyhow::Result<()> 
     for master in 0..3 {
         test.cluster.start_master(master)?;
     }
-    subscribed_again(&mut framework).await?;
+    wait_for_resubscription(&mut framework).await?;
     test.wait_for_agents(1).await?;
     let after = test.operator()?.get_tasks().await?;
     assert_eq!(after.tasks.len(), 1, "{after:?}");
@@ -112,7 +112,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
     let test = harness::start(harness::options(TEPUI, 3, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "cut-off").await?;
     framework.offer().await?;
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let peers: Vec<usize> = (0..3).filter(|master| *master != leader).collect();
     // Both peers stop responding; agents and the framework can still reach the leader.
     for peer in &peers {
@@ -124,8 +124,8 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
     let address = &test.cluster.masters()[leader];
     let client = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
     harness::eventually("503 from the leader that stepped down", || async {
-        let answer = client.post(format!("http://{address}/api/v1/scheduler")).send().await.ok()?;
-        (answer.status() == 503).then_some(())
+        let response = client.post(format!("http://{address}/api/v1/scheduler")).send().await.ok()?;
+        (response.status() == 503).then_some(())
     })
     .await?;
     // Pause the former leader and resume its peers. They elect a new leader, to which the framework resubscribes.
@@ -133,15 +133,15 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
     for peer in &peers {
         test.cluster.resume_master(*peer);
     }
-    subscribed_again(&mut framework).await?;
+    wait_for_resubscription(&mut framework).await?;
     test.wait_for_agents(1).await?;
     framework.launch(vec![task("elsewhere", "true")]).await?;
     framework.wait_state("elsewhere", TaskFinished).await?;
     // The former leader resumes and must not disrupt the others.
     test.cluster.resume_master(leader);
     harness::eventually("redirect from the former leader", || async {
-        let answer = client.post(format!("http://{address}/api/v1/scheduler")).send().await.ok()?;
-        (answer.status() == 307).then_some(())
+        let response = client.post(format!("http://{address}/api/v1/scheduler")).send().await.ok()?;
+        (response.status() == 307).then_some(())
     })
     .await?;
     framework.launch(vec![task("still", "true")]).await?;
@@ -155,12 +155,12 @@ async fn a_leader_transfers_leadership_on_shutdown() -> anyhow::Result<()> {
     options.log = tepui::logging::SERVER_LOG.to_owned();
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "hand-over").await?;
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
-    test.cluster.stop_master(leader, PATIENCE).await?;
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
+    test.cluster.stop_master(leader, WAIT_TIMEOUT).await?;
     let log = test.cluster.log(&format!("master-{}", leader + 1));
     assert!(log.contains("transferred leadership to="), "the transfer is not logged:\n{log}");
     assert!(!log.contains("error: raft stopped"), "the shutdown is logged as an error:\n{log}");
-    subscribed_again(&mut framework).await?;
+    wait_for_resubscription(&mut framework).await?;
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
     Ok(())

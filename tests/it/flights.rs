@@ -8,45 +8,45 @@ use tepui::cluster::{NODE_VARIABLE, find_processes};
 use tepui::demo::{self, picture};
 use tepui::live::LiveView;
 use tepui_sdk::v1::TaskState::TaskRunning;
-use tepui_tests::harness::{self, PATIENCE, TestCluster};
+use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 
 use crate::TEPUI;
-use crate::drivers::tepui;
+use crate::drivers::run_tepui;
 use crate::jobs::signal;
 
 const JOB: &str = "flights";
 
 /// A cluster that is streaming the month of departures.
-struct Streaming {
+struct FlightsStream {
     test: TestCluster,
     live: LiveView,
     files: demo::DemoFiles,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Streaming {
-    async fn begin() -> anyhow::Result<Streaming> {
+impl FlightsStream {
+    async fn start() -> anyhow::Result<FlightsStream> {
         let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
-        let folder = tempfile::tempdir()?;
-        let files = demo::write_files(folder.path())?;
+        let dir = tempfile::tempdir()?;
+        let files = demo::write_files(dir.path())?;
         let text = std::fs::read_to_string(&files.job)?;
         let job =
             tepui_streaming::Job::from_toml_str(&text.replace("interval_ms = 500", "interval_ms = 200"))?;
         tepui::commands::submit::submit_job(&test.cluster.masters(), &job).await?;
         let live = LiveView::follow(test.cluster.masters());
-        let mut streaming = Streaming { test, live, files, _folder: folder };
-        streaming.beyond("the first batches", 5).await?;
+        let mut streaming = FlightsStream { test, live, files, _dir: dir };
+        streaming.wait_past_batch("the first batches", 5).await?;
         Ok(streaming)
     }
 
-    /// Waits until `is_there` holds for the live cluster state.
-    async fn wait(&mut self, what: &str, is_there: impl Fn(&LiveView) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        while !is_there(&self.live) {
+    /// Waits until `condition` holds for the live cluster state.
+    async fn wait(&mut self, what: &str, condition: impl Fn(&LiveView) -> bool) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !condition(&self.live) {
             let driver = picture::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "timed out after {PATIENCE:?} waiting for {what}: {driver:?}\n{}",
+                "timed out after {WAIT_TIMEOUT:?} waiting for {what}: {driver:?}\n{}",
                 self.test.cluster.log_tails()
             );
             self.live.changed(Duration::from_millis(100)).await;
@@ -55,13 +55,13 @@ impl Streaming {
     }
 
     /// Waits until a batch later than this one is committed.
-    async fn beyond(&mut self, what: &str, batch: u64) -> anyhow::Result<u64> {
+    async fn wait_past_batch(&mut self, what: &str, batch: u64) -> anyhow::Result<u64> {
         self.wait(what, |live| picture::stream(live, JOB).batch > batch).await?;
         Ok(picture::stream(&self.live, JOB).batch)
     }
 
     /// Waits until `count` executors are running, and returns their task IDs.
-    async fn executors(&self, count: usize) -> anyhow::Result<Vec<String>> {
+    async fn wait_for_executors(&self, count: usize) -> anyhow::Result<Vec<String>> {
         let (operator, name) = (self.test.operator()?, format!("{JOB} executor"));
         harness::eventually(&format!("{count} executors"), || async {
             let tasks = operator.get_tasks().await.ok()?.tasks;
@@ -74,7 +74,7 @@ impl Streaming {
     }
 
     /// Waits for the stream to finish and recounts its output.
-    async fn counted_once(&mut self) -> anyhow::Result<()> {
+    async fn assert_exactly_once(&mut self) -> anyhow::Result<()> {
         self.wait("the stream to finish", |live| picture::driver(live, JOB).state == "FINISHED").await?;
         let count = demo::recount(&self.files.input, &self.files.output)?;
         assert!(
@@ -88,18 +88,18 @@ impl Streaming {
         Ok(())
     }
 
-    async fn ended_in_generation(&self, generation: u64, because: &str) -> anyhow::Result<()> {
+    async fn assert_generation(&self, generation: u64, reason: &str) -> anyhow::Result<()> {
         let drivers = self.test.operator()?.get_drivers(Some(JOB)).await?;
         let attempts: Vec<_> = drivers.iter().flat_map(|driver| &driver.attempts).collect();
-        let found = drivers.first().and_then(|driver| driver.generation);
-        assert_eq!(found, Some(generation), "{because}: {attempts:#?}\n{}", self.test.cluster.log_tails());
+        let actual = drivers.first().and_then(|driver| driver.generation);
+        assert_eq!(actual, Some(generation), "{reason}: {attempts:#?}\n{}", self.test.cluster.log_tails());
         Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::Result<()> {
-    let mut streaming = Streaming::begin().await?;
+    let mut streaming = FlightsStream::start().await?;
     for master in 0..3 {
         streaming.test.cluster.kill_master(master);
     }
@@ -109,31 +109,31 @@ async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::
     for master in 0..3 {
         streaming.test.cluster.start_master(master)?;
     }
-    streaming.beyond("batch after the outage", before).await?;
+    streaming.wait_past_batch("batch after the outage", before).await?;
     streaming.test.wait_for_agents(2).await?;
-    streaming.counted_once().await?;
-    streaming.ended_in_generation(1, "no deadline expired, so the original driver continued").await
+    streaming.assert_exactly_once().await?;
+    streaming.assert_generation(1, "no deadline expired, so the original driver continued").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scaling_up_a_stream_keeps_its_existing_executors() -> anyhow::Result<()> {
-    let mut streaming = Streaming::begin().await?;
-    let before = streaming.executors(2).await?;
-    tepui(&streaming.test.cluster.masters(), &["stream", "scale", JOB, "3"]).await?;
-    let after = streaming.executors(3).await?;
+    let mut streaming = FlightsStream::start().await?;
+    let before = streaming.wait_for_executors(2).await?;
+    run_tepui(&streaming.test.cluster.masters(), &["stream", "scale", JOB, "3"]).await?;
+    let after = streaming.wait_for_executors(3).await?;
     assert!(before.iter().all(|task| after.contains(task)), "{before:?} {after:?}");
-    streaming.counted_once().await?;
-    streaming.ended_in_generation(2, "scaling restarts the driver once").await
+    streaming.assert_exactly_once().await?;
+    streaming.assert_generation(2, "scaling restarts the driver once").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
-    let mut streaming = Streaming::begin().await?;
+    let mut streaming = FlightsStream::start().await?;
     let cluster = &streaming.test.cluster;
     let dir = cluster.dir().to_path_buf();
     let agent_id = picture::driver(&streaming.live, JOB).agent_id;
     let address = picture::agent_address(&streaming.live, &agent_id);
-    let agent = cluster.agents().iter().position(|found| Some(found) == address.as_ref());
+    let agent = cluster.agents().iter().position(|candidate| Some(candidate) == address.as_ref());
     let agent_dir = cluster.agent_dir(agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?);
     // Pause the driver's whole host, so that its agent cannot kill it on the masters' order.
     let host = find_processes(&[(NODE_VARIABLE, agent_dir), ("TEPUI_WORK_DIR", agent_dir)]);
@@ -142,7 +142,7 @@ async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()
     signal(&host, Signal::SIGSTOP);
     streaming.wait("second generation", |live| picture::driver(live, JOB).generation == 2).await?;
     let before = picture::stream(&streaming.live, JOB).batch;
-    let after = streaming.beyond("batch of the successor", before + 1).await?;
+    let after = streaming.wait_past_batch("batch of the successor", before + 1).await?;
 
     // Only the driver resumes, in the middle of whatever it was doing.
     signal(&first, Signal::SIGCONT);
@@ -150,8 +150,8 @@ async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()
         demo::driver_processes(&dir, 1).is_empty().then_some(())
     })
     .await?;
-    streaming.beyond("a batch after the old driver resumed", after).await?;
+    streaming.wait_past_batch("a batch after the old driver resumed", after).await?;
     signal(&host, Signal::SIGCONT);
-    streaming.counted_once().await?;
-    streaming.ended_in_generation(2, "the successor was not disturbed").await
+    streaming.assert_exactly_once().await?;
+    streaming.assert_generation(2, "the successor was not disturbed").await
 }

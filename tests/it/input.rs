@@ -98,9 +98,9 @@ async fn invalid_input_is_rejected_without_affecting_the_cluster() -> anyhow::Re
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "witness").await?;
     let base = format!("http://{}", test.cluster.masters()[0]);
     let client = reqwest::Client::builder().no_proxy().build()?;
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for (path, content, accept, body, status, word) in cases() {
-        let shown = String::from_utf8_lossy(&body[..body.len().min(90)]).into_owned();
+        let preview = String::from_utf8_lossy(&body[..body.len().min(90)]).into_owned();
         let mut request = client.post(format!("{base}{path}")).body(body);
         if let Some(content) = content {
             request = request.header(CONTENT_TYPE, content);
@@ -108,19 +108,19 @@ async fn invalid_input_is_rejected_without_affecting_the_cluster() -> anyhow::Re
         if let Some(accept) = accept {
             request = request.header(ACCEPT, accept);
         }
-        let answer = request.send().await?;
-        let found = answer.status();
-        let text = answer.text().await?;
-        if found != StatusCode::from_u16(status)? || !text.contains(word) {
-            wrong.push(format!(
-                "{path} {content:?} {shown}: {found} instead of {status} with {word:?}: {text}"
+        let response = request.send().await?;
+        let actual = response.status();
+        let text = response.text().await?;
+        if actual != StatusCode::from_u16(status)? || !text.contains(word) {
+            failures.push(format!(
+                "{path} {content:?} {preview}: {actual} instead of {status} with {word:?}: {text}"
             ));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let answer = client.get(format!("{base}/api/v1/scheduler")).send().await?;
-    assert_eq!(answer.status(), 405);
-    assert_eq!(answer.headers()["allow"], "POST");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    let response = client.get(format!("{base}/api/v1/scheduler")).send().await?;
+    assert_eq!(response.status(), 405);
+    assert_eq!(response.headers()["allow"], "POST");
     framework.launch(vec![task("after", "true")]).await?;
     framework.wait_state("after", TaskFinished).await?;
     Ok(())
@@ -131,18 +131,18 @@ async fn a_body_above_the_limit_is_rejected_before_it_is_read() -> anyhow::Resul
     let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let base = format!("http://{}", test.cluster.masters()[0]);
     let client = reqwest::Client::builder().no_proxy().build()?;
-    let answer = client
+    let response = client
         .post(format!("{base}/api/v1/scheduler"))
         .header(CONTENT_TYPE, JSON)
         .body(vec![b' '; 81 << 20])
         .send()
         .await;
     // The server responds and closes the connection; a client that is still writing may see either.
-    match answer {
-        Ok(answer) => assert_eq!(answer.status(), 413),
+    match response {
+        Ok(response) => assert_eq!(response.status(), 413),
         Err(error) => assert!(error.is_request() || error.is_body(), "{error:?}"),
     }
-    let answer = client.get(format!("{base}/health")).send().await?;
-    assert_eq!(answer.status(), 200);
+    let response = client.get(format!("{base}/health")).send().await?;
+    assert_eq!(response.status(), 200);
     Ok(())
 }

@@ -10,13 +10,13 @@ use tepui_tests::harness;
 
 use crate::TEPUI;
 
-/// Starts a command in a temporary directory, interrupts it as soon as `is_time` holds, and returns its exit code.
-async fn interrupt(command: &str, is_time: impl Fn(&Path) -> bool) -> anyhow::Result<Option<i32>> {
+/// Starts a command in a temporary directory, interrupts it as soon as `is_ready` holds, and returns its exit code.
+async fn interrupt(command: &str, is_ready: impl Fn(&Path) -> bool) -> anyhow::Result<Option<i32>> {
     let _lock = harness::MachineLock::shared()?;
-    let folder = tempfile::tempdir()?;
-    let dir = folder.path().canonicalize()?.join("cluster");
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path().canonicalize()?.join("cluster");
     let mut child = Command::new(TEPUI).arg(command).arg("--dir").arg(&dir).spawn()?;
-    harness::eventually("the moment to interrupt", || async { is_time(&dir).then_some(()) }).await?;
+    harness::eventually("the moment to interrupt", || async { is_ready(&dir).then_some(()) }).await?;
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT)?;
     let status = harness::eventually("exit", || {
         let status = child.try_wait();

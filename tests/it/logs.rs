@@ -10,26 +10,26 @@ use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_tests::harness::{self, TestFramework, task};
 
 use crate::TEPUI;
-use crate::terminals::at_terminal;
+use crate::terminals::tty_task;
 
-/// Runs a `tepui` command to completion.
-fn tepui(masters: &[String], words: &[&str]) -> anyhow::Result<Output> {
+/// Runs a `run_tepui` command to completion.
+fn run_tepui(masters: &[String], arguments: &[&str]) -> anyhow::Result<Output> {
     let mut command = Command::new(TEPUI);
-    command.args(words).env("TEPUI_MASTERS", masters.join(",")).stdin(Stdio::null());
-    command.output().with_context(|| format!("run {words:?}"))
+    command.args(arguments).env("TEPUI_MASTERS", masters.join(",")).stdin(Stdio::null());
+    command.output().with_context(|| format!("run {arguments:?}"))
 }
 
-/// Runs a `tepui` command with `typed` piped to its stdin.
-fn tepui_with(masters: &[String], words: &[&str], typed: &str) -> anyhow::Result<Output> {
+/// Runs a `run_tepui` command with `input` piped to its stdin.
+fn run_tepui_with_input(masters: &[String], arguments: &[&str], input: &str) -> anyhow::Result<Output> {
     let mut command = Command::new(TEPUI);
-    command.args(words).env("TEPUI_MASTERS", masters.join(","));
+    command.args(arguments).env("TEPUI_MASTERS", masters.join(","));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("run {words:?}"))?;
-    child.stdin.take().context("no input")?.write_all(typed.as_bytes())?;
+    let mut child = command.spawn().with_context(|| format!("run {arguments:?}"))?;
+    child.stdin.take().context("no input")?.write_all(input.as_bytes())?;
     Ok(child.wait_with_output()?)
 }
 
-fn out(output: &Output) -> String {
+fn stdout_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -38,42 +38,42 @@ async fn task_output_is_read_through_the_masters() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
-    let folder = tempfile::tempdir()?;
-    let go = folder.path().join("go");
-    let line = format!("echo begun; until [ -e {} ]; do sleep 0.05; done; printf 'the end'", go.display());
+    let dir = tempfile::tempdir()?;
+    let gate = dir.path().join("go");
+    let line = format!("echo begun; until [ -e {} ]; do sleep 0.05; done; printf 'the end'", gate.display());
     framework.launch(vec![task("one", "echo first; echo aside >&2"), task("two", &line)]).await?;
     framework.wait_state("one", TaskFinished).await?;
     let running = framework.wait_state("two", TaskRunning).await?;
     // Acknowledge now, not in the next wait, or the masters may learn the terminal state before its message.
     framework.handle.acknowledge(&running).await?;
-    assert_eq!(out(&tepui(&masters, &["logs", "one"])?), "first\n");
-    assert_eq!(out(&tepui(&masters, &["logs", "one", "--stderr"])?), "aside\n");
-    assert_eq!(out(&tepui(&masters, &["logs", "one", "--tail", "3"])?), "st\n");
+    assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one"])?), "first\n");
+    assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one", "--stderr"])?), "aside\n");
+    assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one", "--tail", "3"])?), "st\n");
 
     // `exec` runs in the running task's sandbox and returns the command's exit code.
-    let beside = tepui(&masters, &["exec", "two", "--", "sh", "-c", "cat stdout; exit 3"])?;
-    assert_eq!((out(&beside).as_str(), beside.status.code()), ("begun\n", Some(3)));
-    let listen = |words: &'static [&str]| {
+    let exec = run_tepui(&masters, &["exec", "two", "--", "sh", "-c", "cat stdout; exit 3"])?;
+    assert_eq!((stdout_text(&exec).as_str(), exec.status.code()), ("begun\n", Some(3)));
+    let listen = |arguments: &'static [&str]| {
         let masters = masters.clone();
-        tokio::task::spawn_blocking(move || tepui(&masters, words))
+        tokio::task::spawn_blocking(move || run_tepui(&masters, arguments))
     };
     let attached = listen(&["attach", "two"]);
     let followed = listen(&["logs", "-f", "two"]);
-    let id = tepui(&masters, &["tasks", "--output", "json"])?;
+    let id = run_tepui(&masters, &["tasks", "--output", "json"])?;
     let id: serde_json::Value = serde_json::from_slice(&id.stdout)?;
     let id = id["tasks"][0]["framework_id"]["value"].as_str().context("a framework")?.to_owned();
-    let merged = tepui(&masters, &["logs", "--framework", &id])?;
-    assert_eq!(out(&merged), "one | first\ntwo | begun\n");
-    fs::write(&go, "")?;
+    let merged = run_tepui(&masters, &["logs", "--framework", &id])?;
+    assert_eq!(stdout_text(&merged), "one | first\ntwo | begun\n");
+    fs::write(&gate, "")?;
     framework.wait_state("two", TaskFinished).await?;
     let followed = followed.await??;
-    assert_eq!(out(&followed), "begun\nthe end");
+    assert_eq!(stdout_text(&followed), "begun\nthe end");
     let end = String::from_utf8_lossy(&followed.stderr);
     assert_eq!(end, "two ended as TASK_FINISHED: command exited with status 0\n");
     // `attach` shows only the output written after it attached, which may be none.
     let attached = attached.await??;
-    assert!("the end".ends_with(&out(&attached)), "{attached:?}");
-    let ended = tepui(&masters, &["exec", "one"])?;
+    assert!("the end".ends_with(&stdout_text(&attached)), "{attached:?}");
+    let ended = run_tepui(&masters, &["exec", "one"])?;
     assert!(String::from_utf8_lossy(&ended.stderr).contains("is not running"), "{ended:?}");
     Ok(())
 }
@@ -82,23 +82,23 @@ async fn task_output_is_read_through_the_masters() -> anyhow::Result<()> {
 async fn following_a_task_survives_an_agent_restart() -> anyhow::Result<()> {
     let mut test = harness::start(harness::options(TEPUI, 1, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "writers").await?;
-    let [go, lines, notes] = ["go", "lines", "notes"].map(|name| test.cluster.dir().join(name));
-    let line = format!("echo before; until [ -e {} ]; do sleep 0.05; done; echo after", go.display());
+    let [gate, lines, stderr] = ["go", "lines", "notes"].map(|name| test.cluster.dir().join(name));
+    let line = format!("echo before; until [ -e {} ]; do sleep 0.05; done; echo after", gate.display());
     framework.launch(vec![task("one", &line)]).await?;
     framework.wait_state("one", TaskRunning).await?;
     let mut following = tokio::process::Command::new(TEPUI)
         .args(["logs", "-f", "one", "--masters", &test.cluster.masters().join(",")])
         .stdout(File::create(&lines)?)
-        .stderr(File::create(&notes)?)
+        .stderr(File::create(&stderr)?)
         .kill_on_drop(true)
         .spawn()?;
-    harness::written(&lines, "before\n").await?;
+    harness::wait_for_text(&lines, "before\n").await?;
     test.cluster.kill_agent(0);
-    harness::written(&notes, "waiting for the agent").await?;
+    harness::wait_for_text(&stderr, "waiting for the agent").await?;
     test.cluster.start_agent(0)?;
-    fs::write(&go, "")?;
+    fs::write(&gate, "")?;
     framework.wait_state("one", TaskFinished).await?;
-    assert!(tokio::time::timeout(harness::PATIENCE, following.wait()).await??.success());
+    assert!(tokio::time::timeout(harness::WAIT_TIMEOUT, following.wait()).await??.success());
     assert_eq!(fs::read_to_string(&lines)?, "before\nafter\n");
     Ok(())
 }
@@ -109,18 +109,19 @@ async fn typed_input_reaches_the_terminal_of_a_task() -> anyhow::Result<()> {
     let masters = test.cluster.masters();
     let line = "read word; echo heard $word; tty -s && exit 4";
     let own = masters.clone();
-    let ran = tokio::task::spawn_blocking(move || tepui_with(&own, &["run", "--tty", line], "hello\n"));
-    let ran = ran.await??;
-    assert!(out(&ran).contains("heard hello\r\n"), "{ran:?}");
-    assert_eq!(ran.status.code(), Some(4), "{ran:?}");
+    let output =
+        tokio::task::spawn_blocking(move || run_tepui_with_input(&own, &["run", "--tty", line], "hello\n"));
+    let output = output.await??;
+    assert!(stdout_text(&output).contains("heard hello\r\n"), "{output:?}");
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
 
     let mut framework = TestFramework::subscribe(masters.clone(), "screens").await?;
-    framework.launch(vec![at_terminal("screen", line)]).await?;
+    framework.launch(vec![tty_task("screen", line)]).await?;
     framework.wait_state("screen", TaskRunning).await?;
     let attached =
-        tokio::task::spawn_blocking(move || tepui_with(&masters, &["attach", "screen"], "again\n"));
+        tokio::task::spawn_blocking(move || run_tepui_with_input(&masters, &["attach", "screen"], "again\n"));
     let attached = attached.await??;
-    assert!(out(&attached).contains("heard again\r\n"), "{attached:?}");
+    assert!(stdout_text(&attached).contains("heard again\r\n"), "{attached:?}");
     Ok(())
 }
 
@@ -129,33 +130,33 @@ async fn all_tasks_of_a_framework_are_followed_until_they_terminate() -> anyhow:
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
-    let [go, lines, ends] = ["go", "lines", "ends"].map(|name| test.cluster.dir().join(name));
+    let [gate, lines, stderr] = ["go", "lines", "ends"].map(|name| test.cluster.dir().join(name));
     let line =
-        format!("printf 'one\\ntw'; until [ -e {} ]; do sleep 0.05; done; printf o; exit 3", go.display());
+        format!("printf 'one\\ntw'; until [ -e {} ]; do sleep 0.05; done; printf o; exit 3", gate.display());
     framework.launch(vec![task("early", &line)]).await?;
     framework.wait_state("early", TaskRunning).await?;
     let mut following = tokio::process::Command::new(TEPUI)
         .args(["logs", "-f", "--framework", framework.id.value()])
         .env("TEPUI_MASTERS", masters.join(","))
         .stdout(File::create(&lines)?)
-        .stderr(File::create(&ends)?)
+        .stderr(File::create(&stderr)?)
         .kill_on_drop(true)
         .spawn()?;
-    harness::written(&lines, "early | one\n").await?;
+    harness::wait_for_text(&lines, "early | one\n").await?;
     framework.launch(vec![task("late", "echo three; exec sleep 1000")]).await?;
     framework.wait_state("late", TaskRunning).await?;
-    harness::written(&lines, "late | three\n").await?;
-    fs::write(&go, "")?;
+    harness::wait_for_text(&lines, "late | three\n").await?;
+    fs::write(&gate, "")?;
     let failed = "early ended as TASK_FAILED: command exited with status 3\n";
-    harness::written(&ends, failed).await?;
+    harness::wait_for_text(&stderr, failed).await?;
     let all = "early | one\nlate | three\nearly | two\n";
     assert_eq!(fs::read_to_string(&lines)?, all, "output is complete before the exit is reported");
 
     framework.handle.teardown().await?;
-    assert!(tokio::time::timeout(harness::PATIENCE, following.wait()).await??.success());
+    assert!(tokio::time::timeout(harness::WAIT_TIMEOUT, following.wait()).await??.success());
     assert_eq!(fs::read_to_string(&lines)?, all);
-    let ends = fs::read_to_string(&ends)?;
-    assert!(ends.starts_with(&format!("{failed}late ended as TASK_KILLED")), "{ends}");
-    assert_eq!(ends.lines().count(), 2, "{ends}");
+    let stderr = fs::read_to_string(&stderr)?;
+    assert!(stderr.starts_with(&format!("{failed}late ended as TASK_KILLED")), "{stderr}");
+    assert_eq!(stderr.lines().count(), 2, "{stderr}");
     Ok(())
 }

@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use tepui_sdk::tepui::operator::response::GetRaft;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use crate::TEPUI;
 
 /// Runs `tepui raft …` against all masters.
-async fn raft(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<Output> {
+async fn run_raft(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<Output> {
     let masters = test.cluster.masters().join(",");
     let mut command = std::process::Command::new(TEPUI);
     command.arg("raft").args(arguments).args(["--masters", &masters, "--timeout", "60secs"]);
     Ok(tokio::task::spawn_blocking(move || command.output()).await??)
 }
 
-pub(crate) async fn done(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
-    let output = raft(test, arguments).await?;
+pub(crate) async fn raft_succeeds(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = run_raft(test, arguments).await?;
     let text = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "{arguments:?}: {text}\n{}", test.cluster.log_tails());
     Ok(String::from_utf8(output.stdout)?)
 }
 
-pub(crate) async fn refused(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
-    let output = raft(test, arguments).await?;
+pub(crate) async fn raft_fails(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = run_raft(test, arguments).await?;
     assert!(!output.status.success(), "{arguments:?} was not rejected");
     Ok(String::from_utf8(output.stderr)?)
 }
 
 /// Returns the leading master's Raft status.
-pub(crate) async fn known(test: &TestCluster) -> Option<GetRaft> {
+pub(crate) async fn leader_status(test: &TestCluster) -> Option<GetRaft> {
     let operator = test.operator().ok()?;
     for address in test.cluster.masters() {
         if let Ok(status) = operator.get_raft(&address).await
@@ -45,9 +45,9 @@ pub(crate) async fn known(test: &TestCluster) -> Option<GetRaft> {
     None
 }
 
-pub(crate) async fn voters(test: &TestCluster, expected: &[u64]) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_voters(test: &TestCluster, expected: &[u64]) -> anyhow::Result<()> {
     harness::eventually(&format!("the voters {expected:?}"), || async {
-        let status = known(test).await?;
+        let status = leader_status(test).await?;
         let voters = status.members.iter().filter(|member| member.voter()).map(|member| member.node_id());
         (voters.eq(expected.iter().copied()) && !status.changing()).then_some(())
     })
@@ -56,16 +56,16 @@ pub(crate) async fn voters(test: &TestCluster, expected: &[u64]) -> anyhow::Resu
 }
 
 /// Starts another master and waits until the voters are `expected`.
-pub(crate) async fn join(test: &mut TestCluster, expected: &[u64]) -> anyhow::Result<usize> {
+pub(crate) async fn join_master(test: &mut TestCluster, expected: &[u64]) -> anyhow::Result<usize> {
     let index = test.cluster.add_master()?;
     test.cluster.start_master(index)?;
-    voters(test, expected).await?;
+    wait_for_voters(test, expected).await?;
     Ok(index)
 }
 
 /// Waits for a master to exit on its own, and returns what it logged since its last start.
-pub(crate) async fn end(test: &mut TestCluster, index: usize) -> anyhow::Result<String> {
-    let deadline = std::time::Instant::now() + PATIENCE;
+pub(crate) async fn wait_for_master_exit(test: &mut TestCluster, index: usize) -> anyhow::Result<String> {
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !test.cluster.master_has_exited(index) {
         anyhow::ensure!(
             std::time::Instant::now() < deadline,
@@ -78,7 +78,7 @@ pub(crate) async fn end(test: &mut TestCluster, index: usize) -> anyhow::Result<
     Ok(log.rsplit("--- start of").next().unwrap_or_default().to_owned())
 }
 
-pub(crate) async fn works(framework: &mut TestFramework, id: &str) -> anyhow::Result<()> {
+pub(crate) async fn run_task(framework: &mut TestFramework, id: &str) -> anyhow::Result<()> {
     framework.launch(vec![task(id, "true")]).await?;
     framework.wait_state(id, TaskFinished).await.map(drop)
 }
@@ -89,53 +89,53 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     options.master_args.extend(["--raft-snapshot-entries".to_owned(), "20".to_owned()]);
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "members").await?;
-    let folder = tempfile::tempdir()?;
-    let gate = folder.path().join("gate");
+    let dir = tempfile::tempdir()?;
+    let gate = dir.path().join("gate");
     let command = format!("while [ ! -e {} ]; do sleep 0.1; done", gate.display());
     framework.launch(vec![task("long", &command)]).await?;
     framework.wait_state("long", TaskRunning).await?;
-    done(&test, &["transfer", "1"]).await?;
+    raft_succeeds(&test, &["transfer", "1"]).await?;
 
     // Grow from three masters to five, which tolerate the loss of two.
-    join(&mut test, &[1, 2, 3, 4]).await?;
-    let fifth = join(&mut test, &[1, 2, 3, 4, 5]).await?;
+    join_master(&mut test, &[1, 2, 3, 4]).await?;
+    let fifth = join_master(&mut test, &[1, 2, 3, 4, 5]).await?;
     test.cluster.kill_master(1);
     test.cluster.kill_master(fifth);
-    works(&mut framework, "five").await?;
+    run_task(&mut framework, "five").await?;
     test.cluster.start_master(fifth)?;
 
     // The second master lost its disk: its node ID is rejected, and a new master replaces it.
     test.cluster.wipe_master(1)?;
     test.cluster.start_master(1)?;
-    let words = end(&mut test, 1).await?;
-    assert!(words.contains("replica 2") && words.contains("disk was lost"), "{words}");
-    assert!(words.contains("tepui raft remove 2") && words.contains("--join"), "{words}");
-    done(&test, &["remove", "2"]).await?;
-    voters(&test, &[1, 3, 4, 5]).await?;
+    let message = wait_for_master_exit(&mut test, 1).await?;
+    assert!(message.contains("replica 2") && message.contains("disk was lost"), "{message}");
+    assert!(message.contains("tepui raft remove 2") && message.contains("--join"), "{message}");
+    raft_succeeds(&test, &["remove", "2"]).await?;
+    wait_for_voters(&test, &[1, 3, 4, 5]).await?;
     let snapshot: serde_json::Value =
-        serde_json::from_str(&done(&test, &["snapshot", "--output", "json"]).await?)?;
+        serde_json::from_str(&raft_succeeds(&test, &["snapshot", "--output", "json"]).await?)?;
     assert!(snapshot["index"].as_u64() > Some(0) && snapshot["bytes"].as_u64() > Some(100), "{snapshot}");
-    join(&mut test, &[1, 3, 4, 5, 6]).await?;
-    works(&mut framework, "replaced").await?;
+    join_master(&mut test, &[1, 3, 4, 5, 6]).await?;
+    run_task(&mut framework, "replaced").await?;
 
     // Unknown node IDs are rejected with helpful messages.
-    let words = refused(&test, &["remove", "2"]).await?;
-    assert!(words.contains("not a member any more"), "{words}");
-    let words = refused(&test, &["add", "9"]).await?;
-    assert!(words.contains("tepui master --join"), "{words}");
-    let words = refused(&test, &["transfer", "9"]).await?;
-    assert!(words.contains("not a member"), "{words}");
+    let message = raft_fails(&test, &["remove", "2"]).await?;
+    assert!(message.contains("not a member any more"), "{message}");
+    let message = raft_fails(&test, &["add", "9"]).await?;
+    assert!(message.contains("tepui master --join"), "{message}");
+    let message = raft_fails(&test, &["transfer", "9"]).await?;
+    assert!(message.contains("not a member"), "{message}");
 
     // Shrink from five to three. A removed leader transfers leadership and exits, and exits again when restarted.
-    done(&test, &["transfer", "5"]).await?;
-    done(&test, &["remove", "5"]).await?;
-    let words = end(&mut test, fifth).await?;
-    assert!(words.contains("was removed") && words.contains("--join"), "{words}");
-    done(&test, &["remove", "6"]).await?;
-    voters(&test, &[1, 3, 4]).await?;
+    raft_succeeds(&test, &["transfer", "5"]).await?;
+    raft_succeeds(&test, &["remove", "5"]).await?;
+    let message = wait_for_master_exit(&mut test, fifth).await?;
+    assert!(message.contains("was removed") && message.contains("--join"), "{message}");
+    raft_succeeds(&test, &["remove", "6"]).await?;
+    wait_for_voters(&test, &[1, 3, 4]).await?;
     test.cluster.start_master(fifth)?;
-    let words = end(&mut test, fifth).await?;
-    assert!(words.contains("was removed"), "{words}");
+    let message = wait_for_master_exit(&mut test, fifth).await?;
+    assert!(message.contains("was removed"), "{message}");
 
     // Restart all masters with their original flags: the membership comes from the log, not from the flags.
     for index in [0, 2, 3] {
@@ -144,7 +144,7 @@ async fn masters_are_added_removed_and_replaced_by_the_commands_of_the_documenta
     for index in [0, 2, 3] {
         test.cluster.start_master(index)?;
     }
-    voters(&test, &[1, 3, 4]).await?;
+    wait_for_voters(&test, &[1, 3, 4]).await?;
     test.wait_for_agents(1).await?;
     let tasks = test.operator()?.get_tasks().await?;
     let running = tasks.tasks.iter().filter(|task| task.name() == "long").count();

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use tepui::live::LiveView;
-use tepui_tests::harness::{self, PATIENCE};
+use tepui_tests::harness::{self, WAIT_TIMEOUT};
 
 use crate::TEPUI;
 
@@ -23,12 +23,12 @@ fn references(page: &str) -> BTreeSet<String> {
 async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
     let client = reqwest::Client::builder().no_proxy().build()?;
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     for (index, master) in test.cluster.masters().into_iter().enumerate() {
-        let answer = client.get(format!("http://{master}/")).send().await?.error_for_status()?;
-        let kind = answer.headers()["content-type"].to_str()?.to_owned();
+        let response = client.get(format!("http://{master}/")).send().await?.error_for_status()?;
+        let kind = response.headers()["content-type"].to_str()?.to_owned();
         assert!(kind.starts_with("text/html"), "{kind}");
-        let page = answer.text().await?;
+        let page = response.text().await?;
         let references = references(&page);
         assert!(references.len() >= 2, "a page with style and script: {references:?}");
         for reference in references {
@@ -39,7 +39,7 @@ async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Res
             assert!(!String::from_utf8_lossy(&asset).contains("https://"), "{url} has an external reference");
         }
         let mut live = LiveView::follow(vec![master]);
-        let deadline = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
         while live.all("agent").len() < 2 || live.all("master").len() < 3 {
             anyhow::ensure!(std::time::Instant::now() < deadline, "agents {:?}", live.all("agent"));
             live.changed(std::time::Duration::from_millis(200)).await;

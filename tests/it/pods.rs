@@ -11,7 +11,7 @@ use tepui_scheduler_testing::{launch_group, resources};
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFailed, TaskFinished, TaskKilled, TaskRunning, TaskStarting};
-use tepui_tests::harness::{self, TestCluster, TestFramework, eventually, task, written};
+use tepui_tests::harness::{self, TestCluster, TestFramework, eventually, task, wait_for_text};
 
 use crate::TEPUI;
 
@@ -47,9 +47,9 @@ impl Pods {
     /// Returns a task that runs until its exit code is written to a file. With a grace period, it records SIGTERM and
     /// keeps running.
     fn member(&self, id: &str, grace: Option<Duration>) -> v1::TaskInfo {
-        let [asked, pid, code] =
+        let [sigterm_file, pid, code] =
             ["asked", "pid", "code"].map(|kind| self.file(id, kind).display().to_string());
-        let trap = grace.map(|_| format!("trap 'echo >> {asked}' TERM;")).unwrap_or_default();
+        let trap = grace.map(|_| format!("trap 'echo >> {sigterm_file}' TERM;")).unwrap_or_default();
         let line = format!(
             "{trap} echo {id}; echo $$ >> {pid}; until [ -s {code} ]; do sleep 0.05; done; read code < {code}; exit $code"
         );
@@ -70,45 +70,51 @@ impl Pods {
                 resources: resources("cpus:0.1;mem:128;disk:16"),
                 ..Default::default()
             };
-            let place = |task| v1::TaskInfo {
+            let assign = |task| v1::TaskInfo {
                 agent_id: offer.agent_id.clone(),
                 executor: Some(executor.clone()),
                 ..task
             };
-            launch_group(tasks.iter().cloned().map(place).collect())
+            launch_group(tasks.iter().cloned().map(assign).collect())
         });
         self.framework.handle.accept(offer.id.iter().cloned().collect(), operations.collect(), None).await?;
         for task in groups.concat() {
             self.framework.wait_state(task.name(), TaskRunning).await?;
-            written(&self.file(task.name(), "pid"), "\n").await?;
+            wait_for_text(&self.file(task.name(), "pid"), "\n").await?;
         }
         Ok(())
     }
 
     /// Returns whether a task's process exists. Fails if the task was started more than once.
-    fn runs(&self, id: &str) -> anyhow::Result<bool> {
+    fn is_running(&self, id: &str) -> anyhow::Result<bool> {
         let pid: u32 = fs::read_to_string(self.file(id, "pid"))?.trim().parse()?;
         Ok(Path::new(&format!("/proc/{pid}")).exists())
     }
 
-    async fn exit(&self, id: &str, code: u8) -> anyhow::Result<()> {
+    async fn exit_with(&self, id: &str, code: u8) -> anyhow::Result<()> {
         fs::write(self.file(id, "code"), format!("{code}\n"))?;
-        eventually("the process to exit", || ready(self.runs(id).is_ok_and(|runs| !runs).then_some(()))).await
+        eventually("the process to exit", || ready(self.is_running(id).is_ok_and(|runs| !runs).then_some(())))
+            .await
     }
 
     async fn kill(&self, id: &str, grace_ms: Option<u64>) -> anyhow::Result<()> {
         Ok(self.framework.handle.kill(v1::TaskId { value: Some(id.to_owned()) }, None, grace_ms).await?)
     }
 
-    /// Waits for a task's terminal state, which must be its only one and have a message that contains `words`.
-    async fn ended(&mut self, id: &str, state: v1::TaskState, words: &str) -> anyhow::Result<v1::TaskStatus> {
+    /// Waits for a task's terminal state, which must be its only one and have a message that contains `text`.
+    async fn expect_terminal(
+        &mut self,
+        id: &str,
+        state: v1::TaskState,
+        text: &str,
+    ) -> anyhow::Result<v1::TaskStatus> {
         let status = self.framework.wait_state(id, state).await?;
-        assert!(status.message().contains(words), "{status:?}");
+        assert!(status.message().contains(text), "{status:?}");
         let own = self.framework.updates().filter(|update| update.task_id == status.task_id);
         let mut states: Vec<_> = own.map(v1::TaskStatus::state).collect();
         states.dedup();
         assert_eq!(states, [TaskStarting, TaskRunning, state], "{id}");
-        assert!(!self.runs(id)?, "{id}");
+        assert!(!self.is_running(id)?, "{id}");
         Ok(status)
     }
 }
@@ -120,15 +126,15 @@ async fn groups_survive_an_agent_restart_and_report_tasks_that_exited_meanwhile(
         [["stays", "finishes"], ["fails", "follows"]].map(|ids| ids.map(|id| pods.member(id, None)));
     pods.launch(&[&lasting, &failing]).await?;
     pods.test.cluster.kill_agent(0);
-    pods.exit("finishes", 0).await?;
-    pods.exit("fails", 7).await?;
+    pods.exit_with("finishes", 0).await?;
+    pods.exit_with("fails", 7).await?;
     pods.test.cluster.start_agent(0)?;
-    pods.ended("fails", TaskFailed, "status 7").await?;
-    pods.ended("follows", TaskKilled, "SIGTERM").await?;
-    pods.ended("finishes", TaskFinished, "status 0").await?;
-    assert!(pods.runs("stays")?);
+    pods.expect_terminal("fails", TaskFailed, "status 7").await?;
+    pods.expect_terminal("follows", TaskKilled, "SIGTERM").await?;
+    pods.expect_terminal("finishes", TaskFinished, "status 0").await?;
+    assert!(pods.is_running("stays")?);
     pods.kill("stays", None).await?;
-    pods.ended("stays", TaskKilled, "SIGTERM").await?;
+    pods.expect_terminal("stays", TaskKilled, "SIGTERM").await?;
     let containers = pods.test.cluster.agent_dir(0).join("meta/containers");
     let is_empty = || fs::read_dir(&containers).is_ok_and(|all| all.count() == 0);
     eventually("both executors to exit", || ready(is_empty().then_some(()))).await?;
@@ -142,7 +148,7 @@ async fn groups_survive_an_agent_restart_and_report_tasks_that_exited_meanwhile(
     pods.test.cluster.start_agent(0)?;
     let is_forgotten = || async { (http.get(&by_id).send().await.ok()?.status() == 404).then_some(()) };
     eventually("the agent to forget the task", is_forgotten).await?;
-    let logged = async || crate::drivers::tepui(&masters, &["logs", "fails"]).await.ok();
+    let logged = async || crate::drivers::run_tepui(&masters, &["logs", "fails"]).await.ok();
     assert_eq!(eventually("the task's log", logged).await?, "fails\n");
     Ok(())
 }
@@ -154,28 +160,28 @@ async fn each_task_of_a_killed_group_has_its_own_grace_period() -> anyhow::Resul
     let grace = Duration::from_millis(3_500);
     let graces = [("deaf", grace), ("tidy", HOUR), ("slow", HOUR)];
     pods.launch(&[&graces.map(|(id, grace)| pods.member(id, Some(grace)))]).await?;
-    let asked_at = Instant::now();
+    let killed_at = Instant::now();
     pods.kill("deaf", None).await?;
-    pods.ended("deaf", TaskKilled, "SIGKILL").await?;
-    assert!(asked_at.elapsed() >= grace);
+    pods.expect_terminal("deaf", TaskKilled, "SIGKILL").await?;
+    assert!(killed_at.elapsed() >= grace);
 
     for id in ["tidy", "slow"] {
-        written(&pods.file(id, "asked"), "\n").await?;
+        wait_for_text(&pods.file(id, "asked"), "\n").await?;
     }
-    pods.exit("tidy", 0).await?;
-    pods.ended("tidy", TaskKilled, "status 0").await?;
-    assert!(pods.runs("slow")?);
+    pods.exit_with("tidy", 0).await?;
+    pods.expect_terminal("tidy", TaskKilled, "status 0").await?;
+    assert!(pods.is_running("slow")?);
     pods.kill("slow", Some(0)).await?;
-    pods.ended("slow", TaskKilled, "SIGKILL").await.map(drop)
+    pods.expect_terminal("slow", TaskKilled, "SIGKILL").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unhealthy_task_is_killed_with_its_group() -> anyhow::Result<()> {
     let mut pods = Pods::start().await?;
-    let illness = pods.file("ill", "ill");
+    let unhealthy_file = pods.file("ill", "ill");
     let health_check = Some(v1::HealthCheck {
         r#type: Some(v1::health_check::Type::Command as i32),
-        command: task("", &format!("test ! -e {}", illness.display())).command,
+        command: task("", &format!("test ! -e {}", unhealthy_file.display())).command,
         delay_seconds: Some(0.0),
         interval_seconds: Some(0.1),
         timeout_seconds: Some(HOUR.as_secs_f64()),
@@ -190,9 +196,9 @@ async fn an_unhealthy_task_is_killed_with_its_group() -> anyhow::Result<()> {
             .wait("a healthy status", |event| matches!(event, Event::Update(_)).then_some(()))
             .await?;
     }
-    fs::write(&illness, "")?;
-    assert_eq!(pods.ended("ill", TaskKilled, "health check failed").await?.healthy, Some(false));
-    assert_eq!(pods.ended("well", TaskKilled, "SIGTERM").await?.healthy, None);
+    fs::write(&unhealthy_file, "")?;
+    assert_eq!(pods.expect_terminal("ill", TaskKilled, "health check failed").await?.healthy, Some(false));
+    assert_eq!(pods.expect_terminal("well", TaskKilled, "SIGTERM").await?.healthy, None);
     Ok(())
 }
 
@@ -207,7 +213,7 @@ async fn agent_executor_fetcher_and_command_line_need_no_certificates() -> anyho
     pods.launch(&[&[member]]).await?;
     let mut exec = tokio::process::Command::new(TEPUI);
     exec.args(["exec", "bare", "--", "test", "-s", "tasks/bare/version"]).stdin(Stdio::null());
-    let ran = exec.envs(none).env("TEPUI_MASTERS", master).output().await?;
-    assert!(ran.status.success(), "{ran:?}");
+    let output = exec.envs(none).env("TEPUI_MASTERS", master).output().await?;
+    assert!(output.status.success(), "{output:?}");
     Ok(())
 }

@@ -15,20 +15,20 @@ use toml::Value;
 use crate::TEPUI;
 
 /// The example program from the docs.
-const WORDS: &str = env!("CARGO_BIN_EXE_words");
+const WORDS_PROGRAM: &str = env!("CARGO_BIN_EXE_words");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let path = |path: &Path| Value::String(path.display().to_string());
     let changes = [
         ("source.path", path(&examples.join("data/lines"))),
-        ("sink.path", path(&folder.path().join("out"))),
-        ("checkpoint.path", path(&folder.path().join("state"))),
+        ("sink.path", path(&dir.path().join("out"))),
+        ("checkpoint.path", path(&dir.path().join("state"))),
     ];
-    let job = folder.path().join("job.toml");
+    let job = dir.path().join("job.toml");
     std::fs::write(&job, edit(&std::fs::read_to_string(examples.join("own-words.toml"))?, &changes)?)?;
     let submit = |program: &str| -> anyhow::Result<(bool, String)> {
         let mut command = Command::new(program);
@@ -36,10 +36,10 @@ async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
         let output = command.output().with_context(|| format!("run {program}"))?;
         Ok((output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned()))
     };
-    let (submitted, said) = submit(TEPUI)?;
-    assert!(!submitted && said.contains("this program has no function `words`"), "{said}");
-    let (submitted, said) = submit(WORDS)?;
-    assert!(submitted, "{said}");
+    let (submitted, stderr) = submit(TEPUI)?;
+    assert!(!submitted && stderr.contains("this program has no function `words`"), "{stderr}");
+    let (submitted, stderr) = submit(WORDS_PROGRAM)?;
+    assert!(submitted, "{stderr}");
     let operator = test.operator()?;
     let finished = harness::eventually("the job to finish", || async {
         let drivers = operator.get_drivers(Some("own-words")).await.ok()?;
@@ -54,15 +54,15 @@ async fn a_program_submits_drives_and_executes_its_job() -> anyhow::Result<()> {
             *expected.entry(word.len()).or_default() += 1;
         }
     }
-    let mut found = BTreeMap::new();
-    for file in published_files(&folder.path().join("out"))? {
+    let mut actual = BTreeMap::new();
+    for file in published_files(&dir.path().join("out"))? {
         for row in csv::Reader::from_path(file)?.records() {
             let row = row?;
-            let before = found.insert(row[2].parse()?, row[3].parse()?);
+            let before = actual.insert(row[2].parse()?, row[3].parse()?);
             assert_eq!(before, None, "{row:?} twice");
         }
     }
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use crate::TEPUI;
 const LIMITS: &str = r#"{"limits":[{"principal":"greedy","qps":0.2,"capacity":3},{"principal":"free"}]}"#;
 
 /// A subscription over plain HTTP, because the SDK would wait and retry on 429.
-struct Raw {
+struct RawSubscription {
     client: reqwest::Client,
     url: String,
     stream: reqwest::Response,
@@ -19,8 +19,8 @@ struct Raw {
     framework: Value,
 }
 
-impl Raw {
-    async fn subscribe(master: &str, principal: &str) -> anyhow::Result<Raw> {
+impl RawSubscription {
+    async fn subscribe(master: &str, principal: &str) -> anyhow::Result<RawSubscription> {
         let client = reqwest::Client::builder().no_proxy().build()?;
         let url = format!("http://{master}/api/v1/scheduler");
         let info =
@@ -33,7 +33,7 @@ impl Raw {
         let text = std::str::from_utf8(&chunk)?;
         let event: Value = serde_json::from_str(text.split_once('\n').context("no length")?.1)?;
         let framework = event["subscribed"]["framework_id"].clone();
-        Ok(Raw { client, url, stream, stream_id, framework })
+        Ok(RawSubscription { client, url, stream, stream_id, framework })
     }
 
     async fn revive(&self) -> anyhow::Result<reqwest::Response> {
@@ -62,17 +62,19 @@ async fn a_framework_over_its_rate_limit_gets_retry_after() -> anyhow::Result<()
     options.master_args.extend(["--rate-limits", LIMITS, "--heartbeat-interval", "100ms"].map(str::to_owned));
     let test = harness::start(options).await?;
     let master = test.cluster.masters()[0].clone();
-    let (mut greedy, free) =
-        (Raw::subscribe(&master, "greedy").await?, Raw::subscribe(&master, "free").await?);
+    let (mut greedy, free) = (
+        RawSubscription::subscribe(&master, "greedy").await?,
+        RawSubscription::subscribe(&master, "free").await?,
+    );
     for _ in 0..3 {
         assert_eq!(greedy.revive().await?.status(), 202);
     }
-    let refused = greedy.revive().await?;
-    assert_eq!(refused.status(), 429);
-    let wait: u64 = refused.headers()["retry-after"].to_str()?.parse()?;
+    let rejected = greedy.revive().await?;
+    assert_eq!(rejected.status(), 429);
+    let wait: u64 = rejected.headers()["retry-after"].to_str()?.parse()?;
     assert!((1..=5).contains(&wait), "{wait}");
-    assert_eq!(refused.headers()["content-type"], "text/plain");
-    let reason = refused.text().await?;
+    assert_eq!(rejected.headers()["content-type"], "text/plain");
+    let reason = rejected.text().await?;
     assert!(reason.contains("'greedy'") && reason.contains("qps 0.2, capacity 3"), "{reason}");
     for _ in 0..50 {
         assert_eq!(free.revive().await?.status(), 202);
@@ -86,21 +88,21 @@ async fn a_framework_over_its_rate_limit_gets_retry_after() -> anyhow::Result<()
         heartbeats += usize::from(text.contains("\"HEARTBEAT\""));
     }
     harness::eventually("the rate limit to admit a call", || async {
-        greedy.revive().await.ok().filter(|answer| answer.status() == 202)
+        greedy.revive().await.ok().filter(|response| response.status() == 202)
     })
     .await?;
-    let numbers: Value = serde_json::from_str(
+    let metrics: Value = serde_json::from_str(
         &greedy.client.get(format!("http://{master}/metrics/snapshot")).send().await?.text().await?,
     )?;
-    assert_eq!(numbers["frameworks/greedy/messages_processed"], 4.0);
-    assert!(numbers["frameworks/greedy/messages_received"].as_f64() >= Some(5.0), "{numbers}");
-    assert_eq!(numbers["frameworks/free/messages_processed"], 50.0);
+    assert_eq!(metrics["frameworks/greedy/messages_processed"], 4.0);
+    assert!(metrics["frameworks/greedy/messages_received"].as_f64() >= Some(5.0), "{metrics}");
+    assert_eq!(metrics["frameworks/free/messages_processed"], 50.0);
     Ok(())
 }
 
 #[test]
 fn an_invalid_flag_fails_startup_and_names_the_field() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let limits = r#"{"limits":[{"principal":"a","qps":1},{"principal":"b","qps":-1}]}"#;
     let output = std::process::Command::new(TEPUI)
         .args([
@@ -115,7 +117,7 @@ fn an_invalid_flag_fails_startup_and_names_the_field() -> anyhow::Result<()> {
             limits,
             "--work-dir",
         ])
-        .arg(folder.path())
+        .arg(dir.path())
         .output()?;
     assert!(!output.status.success());
     let text = String::from_utf8_lossy(&output.stderr);

@@ -12,30 +12,31 @@ use tepui_streaming::savepoint::Savepoint;
 use tepui_tests::harness;
 
 use crate::TEPUI;
-use crate::drivers::tepui;
+use crate::drivers::run_tepui;
 
 /// Returns the number of the last committed batch.
-async fn batch(operator: &Client, job: &str) -> u64 {
-    let Ok(found) = operator.state_get(job, "stream").await else { return 0 };
-    let register: Value = serde_json::from_slice(found.value()).unwrap_or_default();
+async fn committed_batch(operator: &Client, job: &str) -> u64 {
+    let Ok(entry) = operator.state_get(job, "stream").await else { return 0 };
+    let register: Value = serde_json::from_slice(entry.value()).unwrap_or_default();
     register["committed"]["batch"].as_u64().unwrap_or_default()
 }
 
-async fn beyond(operator: &Client, job: &str, wanted: u64) -> anyhow::Result<()> {
-    let what = format!("batch of {job} after batch {wanted}");
-    harness::eventually(&what, || async { (batch(operator, job).await > wanted).then_some(()) }).await
+async fn wait_past_batch(operator: &Client, job: &str, target: u64) -> anyhow::Result<()> {
+    let what = format!("batch of {job} after batch {target}");
+    harness::eventually(&what, || async { (committed_batch(operator, job).await > target).then_some(()) })
+        .await
 }
 
 /// Writes a job file for the same job under another name, with its own directories. Its output is below that of the
 /// first job.
-fn renamed(files: &demo::DemoFiles, folder: &Path, name: &str) -> anyhow::Result<String> {
+fn write_renamed_job(files: &demo::DemoFiles, dir: &Path, name: &str) -> anyhow::Result<String> {
     let path = |path: std::path::PathBuf| toml::Value::String(path.display().to_string());
     let changes = [
         ("name", toml::Value::String(name.to_owned())),
         ("sink.path", path(files.output.join(name))),
-        ("checkpoint.path", path(folder.join(name))),
+        ("checkpoint.path", path(dir.join(name))),
     ];
-    let file = folder.join(format!("{name}.toml"));
+    let file = dir.join(format!("{name}.toml"));
     std::fs::write(&file, edit(&std::fs::read_to_string(&files.job)?, &changes)?)?;
     Ok(file.display().to_string())
 }
@@ -44,21 +45,22 @@ fn renamed(files: &demo::DemoFiles, folder: &Path, name: &str) -> anyhow::Result
 async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
     let (masters, operator) = (test.cluster.masters(), test.operator()?);
-    let folder = tempfile::tempdir()?;
-    let files = demo::write_files(folder.path())?;
+    let dir = tempfile::tempdir()?;
+    let files = demo::write_files(dir.path())?;
     let text = std::fs::read_to_string(&files.job)?;
     std::fs::write(&files.job, text.replace("interval_ms = 500", "interval_ms = 200"))?;
     let job = files.job.display().to_string();
-    let at = |name: &str| folder.path().join("savepoints").join(name).display().to_string();
+    let at = |name: &str| dir.path().join("savepoints").join(name).display().to_string();
     let (live, last) = (at("live"), at("last"));
-    tepui(&masters, &["submit", &job]).await?;
-    beyond(&operator, "flights", 2).await?;
+    run_tepui(&masters, &["submit", &job]).await?;
+    wait_past_batch(&operator, "flights", 2).await?;
 
     let other = files.job.with_file_name("other.toml");
     std::fs::write(&other, tepui_streaming::job::edit(&text, &[("window.size", "77d".into())])?)?;
-    let refused = tepui(&masters, &["submit", "--replace", &other.display().to_string()]).await.unwrap_err();
-    assert!(refused.to_string().contains("differs in `window`"), "{refused}");
-    tepui(&masters, &["stream", "stop", "flights", "--savepoint", "/proc/x/y"]).await.unwrap_err();
+    let error =
+        run_tepui(&masters, &["submit", "--replace", &other.display().to_string()]).await.unwrap_err();
+    assert!(error.to_string().contains("differs in `window`"), "{error}");
+    run_tepui(&masters, &["stream", "stop", "flights", "--savepoint", "/proc/x/y"]).await.unwrap_err();
     assert_eq!(
         operator.get_drivers(Some("flights")).await?[0].generation(),
         1,
@@ -66,26 +68,26 @@ async fn a_stream_stops_and_resumes_under_another_name() -> anyhow::Result<()> {
     );
 
     // Replace the running job with the same spec, taking a savepoint.
-    tepui(&masters, &["submit", "--replace", "--savepoint", &live, &job]).await?;
-    let before = batch(&operator, "flights").await;
-    beyond(&operator, "flights", before).await?;
-    tepui(&masters, &["stream", "stop", "flights", "--savepoint", &last]).await?;
-    let stopped = batch(&operator, "flights").await;
+    run_tepui(&masters, &["submit", "--replace", "--savepoint", &live, &job]).await?;
+    let before = committed_batch(&operator, "flights").await;
+    wait_past_batch(&operator, "flights", before).await?;
+    run_tepui(&masters, &["stream", "stop", "flights", "--savepoint", &last]).await?;
+    let stopped = committed_batch(&operator, "flights").await;
     assert!(stopped > before, "{stopped}");
     Savepoint::open(Path::new(&live))?;
 
-    let refused = tepui(&masters, &["submit", &job, "--from", &last]).await.unwrap_err().to_string();
-    assert!(refused.contains("flights has a position already"), "{refused}");
-    let again = renamed(&files, folder.path(), "again")?;
+    let error = run_tepui(&masters, &["submit", &job, "--from", &last]).await.unwrap_err().to_string();
+    assert!(error.contains("flights has a position already"), "{error}");
+    let again = write_renamed_job(&files, dir.path(), "again")?;
     // No agent can fit the driver, so the job is replaced before it has started.
-    tepui(&masters, &["submit", &again, "--from", &last, "--resources", "cpus:1000;mem:64"]).await?;
-    tepui(&masters, &["submit", "--replace", &again]).await?;
+    run_tepui(&masters, &["submit", &again, "--from", &last, "--resources", "cpus:1000;mem:64"]).await?;
+    run_tepui(&masters, &["submit", "--replace", &again]).await?;
     harness::eventually("the stream to finish", || async {
         let drivers = operator.get_drivers(Some("again")).await.ok()?;
         drivers.first().is_some_and(|driver| driver.state() == DriverState::DriverFinished).then_some(())
     })
     .await?;
-    assert_eq!(batch(&operator, "flights").await, stopped, "the first job stays stopped");
+    assert_eq!(committed_batch(&operator, "flights").await, stopped, "the first job stays stopped");
     let count = demo::recount(&files.input, &files.output)?;
     assert!(
         count.is_correct(),

@@ -17,7 +17,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// One Apache Kafka node that acts as both broker and controller.
 pub struct KafkaServer {
     dir: TempDir,
-    libraries: PathBuf,
+    lib_dir: PathBuf,
     port: u16,
     process: Option<Child>,
 }
@@ -25,7 +25,7 @@ pub struct KafkaServer {
 impl KafkaServer {
     /// Starts a server and waits until it is ready. Returns `None` if Kafka is not installed.
     pub fn start() -> Option<Self> {
-        let Some(libraries) = libraries() else {
+        let Some(libraries) = lib_dir() else {
             let required = std::env::var("TEPUI_KAFKA_REQUIRED").is_ok_and(|value| value == "1");
             assert!(!required, "Apache Kafka is required and not installed");
             println!("skipped: Apache Kafka is not installed; .ci/kafka installs it");
@@ -44,7 +44,7 @@ impl KafkaServer {
             dir.path().display()
         );
         std::fs::write(dir.path().join("settings"), settings).unwrap();
-        let mut server = Self { dir, libraries, port, process: None };
+        let mut server = Self { dir, lib_dir: libraries, port, process: None };
         let formatted = server
             .java("kafka.tools.StorageTool")
             .args(["format", "--cluster-id", "AAAAAAAAAAAAAAAAAAAAAQ", "--config", "settings"])
@@ -61,10 +61,10 @@ impl KafkaServer {
         let mut command = self.java("kafka.Kafka");
         command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
         self.process = Some(tied::start(command));
-        let began = Instant::now();
+        let start = Instant::now();
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(began.elapsed() < START_TIMEOUT, "Kafka failed to start: {log}");
+            assert!(start.elapsed() < START_TIMEOUT, "Kafka failed to start: {log}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -87,7 +87,7 @@ impl KafkaServer {
         let mut command = tied::command("java");
         command
             .args(["-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"])
-            .arg(self.libraries.join("*"))
+            .arg(self.lib_dir.join("*"))
             .arg(class)
             .current_dir(self.dir.path())
             .stdin(Stdio::null());
@@ -102,9 +102,9 @@ impl Drop for KafkaServer {
 }
 
 /// Finds the jars that `.ci/kafka` installs in the target directory, one or two levels above the running executable.
-fn libraries() -> Option<PathBuf> {
-    let named = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
+fn lib_dir() -> Option<PathBuf> {
+    let configured = std::env::var_os("TEPUI_KAFKA_DIR").map(PathBuf::from);
     let program = std::env::current_exe().unwrap_or_default();
-    let beside = program.ancestors().skip(2).take(2).map(|dir| dir.join("kafka"));
-    named.into_iter().chain(beside).map(|dir| dir.join("lib")).find(|dir| dir.is_dir())
+    let candidates = program.ancestors().skip(2).take(2).map(|dir| dir.join("kafka"));
+    configured.into_iter().chain(candidates).map(|dir| dir.join("lib")).find(|dir| dir.is_dir())
 }

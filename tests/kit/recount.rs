@@ -10,9 +10,9 @@ const PROGRAM: &str = include_str!("recount.py");
 pub const EACH_ONCE: &str = "each once";
 
 /// Verifies the `records` or `sums` in a sink's directory and returns the verdict. Returns `None` without `python3`.
-pub fn recount(what: &str, folder: &Path, partitions: u64, last: u64) -> Option<String> {
+pub fn recount(kind: &str, dir: &Path, partitions: u64, last: u64) -> Option<String> {
     let mut command = Command::new("python3");
-    command.args(["-c", PROGRAM, what]).arg(folder).args([partitions, last].map(|number| number.to_string()));
+    command.args(["-c", PROGRAM, kind]).arg(dir).args([partitions, last].map(|number| number.to_string()));
     let output = match command.output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             println!("skipped: the recount needs python3");
@@ -20,18 +20,18 @@ pub fn recount(what: &str, folder: &Path, partitions: u64, last: u64) -> Option<
         }
         output => output.unwrap(),
     };
-    let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    assert!(!said.is_empty(), "the recount failed: {}", String::from_utf8_lossy(&output.stderr));
-    Some(said)
+    let verdict = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    assert!(!verdict.is_empty(), "the recount failed: {}", String::from_utf8_lossy(&output.stderr));
+    Some(verdict)
 }
 
 /// Verifies the rows of one partition that were read from a table or a topic, given as `partition,seq` or
 /// `window_start,key,n,sum` lines.
-pub fn recount_lines(what: &str, lines: &[String], last: u64) -> Option<String> {
-    let header = if what == "sums" { "window_start,key,n,sum" } else { "partition,seq" };
-    let folder = tempfile::tempdir().unwrap();
-    let batch = folder.path().join("batch=all");
+pub fn recount_lines(kind: &str, lines: &[String], last: u64) -> Option<String> {
+    let header = if kind == "sums" { "window_start,key,n,sum" } else { "partition,seq" };
+    let dir = tempfile::tempdir().unwrap();
+    let batch = dir.path().join("batch=all");
     std::fs::create_dir(&batch).unwrap();
     std::fs::write(batch.join("rows.csv"), format!("{header}\n{}", lines.join("\n"))).unwrap();
-    recount(what, folder.path(), 1, last)
+    recount(kind, dir.path(), 1, last)
 }

@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn a_child_outlives_the_thread_that_called_start() {
-        let asking = thread::spawn(|| {
+        let spawner = thread::spawn(|| {
             let mut cat = command("cat");
             cat.stdin(Stdio::piped()).stdout(Stdio::piped());
             let mut cat = start(cat);
@@ -42,8 +42,8 @@ mod tests {
             cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             (cat, std::fs::canonicalize("/proc/thread-self").unwrap())
         });
-        let (mut cat, asked) = asking.join().unwrap();
-        while asked.exists() {
+        let (mut cat, thread_dir) = spawner.join().unwrap();
+        while thread_dir.exists() {
             thread::yield_now();
         }
         assert!(cat.wait().unwrap().success());

@@ -6,15 +6,15 @@
 use std::cell::Cell;
 
 thread_local! {
-    static ON: Cell<Option<&'static str>> = const { Cell::new(None) };
+    static ENABLED: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
 /// Returns whether this bug is enabled.
 pub fn active(name: &str) -> bool {
-    ON.get() == Some(name)
+    ENABLED.get() == Some(name)
 }
 
 /// Enables one bug, or none, for the current thread.
-pub fn switch(name: Option<&'static str>) {
-    ON.set(name);
+pub fn enable(name: Option<&'static str>) {
+    ENABLED.set(name);
 }

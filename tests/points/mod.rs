@@ -18,18 +18,18 @@ use tepui_proto::v1;
 use tepui_scheduler_testing::{launch, launch_group, resources};
 use tepui_sdk::scheduler::Event;
 
-use crate::harness::{self, PATIENCE, TestCluster, TestFramework};
-use book::Book;
+use crate::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT};
+use book::TaskLedger;
 
-const VARIABLE: &str = "TEPUI_FAIL_POINT";
+const FAIL_POINT_ENV: &str = "TEPUI_FAIL_POINT";
 /// Number of tasks in flight.
-const TOGETHER: usize = 6;
+const TASKS_IN_FLIGHT: usize = 6;
 /// Number of tasks in flight for the fail points that only a busy agent reaches.
-const TOGETHER_BUSY: usize = 24;
+const BUSY_TASKS_IN_FLIGHT: usize = 24;
 /// The agent crashes after hitting the fail point at most this many times.
-const PASSES_MAX: u32 = 5;
+const MAX_PASSES: u32 = 5;
 /// Interval at which the framework resends its kills, because an agent that is down misses them.
-const KILL_AGAIN: Duration = Duration::from_millis(500);
+const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Settings of a fail point campaign.
 #[derive(Clone, Debug)]
@@ -50,16 +50,16 @@ pub struct Report {
     /// Number of tasks that ran, and of tasks that were reported as not run.
     pub ran: usize,
     pub dropped: usize,
-    pub losses: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 struct Campaign {
     test: TestCluster,
     framework: TestFramework,
     offers: Vec<v1::Offer>,
-    book: Book,
-    random: StdRng,
-    kill_again_at: Instant,
+    ledger: TaskLedger,
+    rng: StdRng,
+    kill_retry_at: Instant,
 }
 
 /// Crashes an agent `cycles` times, going through all fail points in an order drawn from the seed.
@@ -67,7 +67,7 @@ struct Campaign {
 /// # Errors
 /// When the campaign cannot be run, or the agent does not reach a fail point.
 pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
-    let folder = tempfile::Builder::new().prefix("tepui-points-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("tepui-points-").tempdir()?;
     let executable = settings.executable.to_str().context("the executable's path is not UTF-8")?;
     let mut options = harness::options(executable, 1, 1);
     options.resources = "cpus:64;mem:65536;disk:65536".to_owned();
@@ -79,9 +79,9 @@ pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
         test,
         framework,
         offers: Vec::new(),
-        book: Book::new(folder.path()),
-        random: StdRng::seed_from_u64(settings.seed),
-        kill_again_at: Instant::now(),
+        ledger: TaskLedger::new(dir.path()),
+        rng: StdRng::seed_from_u64(settings.seed),
+        kill_retry_at: Instant::now(),
     };
     campaign.test.cluster.kill_agent(0);
     let mut report = Report::default();
@@ -90,12 +90,12 @@ pub async fn run(settings: &Settings) -> anyhow::Result<Report> {
         if points.is_empty() {
             points = FAIL_POINTS.to_vec();
         }
-        let point = points.swap_remove(campaign.random.random_range(0..points.len()));
-        campaign.kill_at(point).await?;
+        let point = points.swap_remove(campaign.rng.random_range(0..points.len()));
+        campaign.crash_at(point).await?;
         *report.killed.entry(point).or_default() += 1;
     }
-    campaign.settle().await?;
-    (report.ran, report.dropped, report.losses) = campaign.book.judge();
+    campaign.finish_tasks().await?;
+    (report.ran, report.dropped, report.violations) = campaign.ledger.verify();
     Ok(report)
 }
 
@@ -104,67 +104,73 @@ fn is_large(offer: &v1::Offer) -> bool {
     offer
         .resources
         .iter()
-        .any(|one| one.name() == "cpus" && one.scalar.is_some_and(|cpus| cpus.value() > 8.0))
+        .any(|resource| resource.name() == "cpus" && resource.scalar.is_some_and(|cpus| cpus.value() > 8.0))
 }
 
 impl Campaign {
     /// Starts the agent and runs the workload until the agent crashes at this fail point.
-    async fn kill_at(&mut self, point: &'static str) -> anyhow::Result<()> {
+    async fn crash_at(&mut self, point: &'static str) -> anyhow::Result<()> {
         // These fail points are hit only once per agent process.
         let once = ["containers-recovered", "recovery-handled", "master-reached"].contains(&point);
-        let passes = if once { 1 } else { self.random.random_range(1..=PASSES_MAX) };
-        *self.test.cluster.agent_environment(0) = vec![(VARIABLE.to_owned(), format!("{point}:{passes}"))];
+        let passes = if once { 1 } else { self.rng.random_range(1..=MAX_PASSES) };
+        *self.test.cluster.agent_environment(0) =
+            vec![(FAIL_POINT_ENV.to_owned(), format!("{point}:{passes}"))];
         self.test.cluster.start_agent(0)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.test.cluster.agent_has_exited(0) {
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "the agent did not hit fail point {point} {passes} times\n{}",
                 self.test.cluster.log_tails()
             );
-            self.work(if point.starts_with("spare-") { TOGETHER_BUSY } else { TOGETHER }).await?;
+            self.step_workload(if point.starts_with("spare-") {
+                BUSY_TASKS_IN_FLIGHT
+            } else {
+                TASKS_IN_FLIGHT
+            })
+            .await?;
         }
         Ok(())
     }
 
     /// Restarts the agent without a fail point and waits for all tasks to terminate.
-    async fn settle(&mut self) -> anyhow::Result<()> {
+    async fn finish_tasks(&mut self) -> anyhow::Result<()> {
         self.test.cluster.agent_environment(0).clear();
         self.test.cluster.start_agent(0)?;
-        let deadline = Instant::now() + PATIENCE;
-        while self.book.under_way() > 0 {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while self.ledger.in_flight() > 0 {
             if Instant::now() > deadline {
-                // `Book::judge` reports the unfinished tasks.
+                // `TaskLedger::verify` reports the unfinished tasks.
                 return Ok(());
             }
-            self.work(0).await?;
+            self.step_workload(0).await?;
         }
         Ok(())
     }
 
-    /// Handles one event, if any, launches tasks to keep `together` in flight, and resends kills.
-    async fn work(&mut self, together: usize) -> anyhow::Result<()> {
+    /// Handles one event, if any, launches tasks to keep `max_in_flight` in flight, and resends kills.
+    async fn step_workload(&mut self, max_in_flight: usize) -> anyhow::Result<()> {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(10), self.framework.next()).await {
             match event? {
                 Event::Offers(offers) => self.offers.extend(offers),
                 Event::Rescind(id) => self.offers.retain(|offer| offer.id.as_ref() != Some(&id)),
                 Event::Disconnected { .. } => self.offers.clear(),
-                Event::Update(status) => self.book.hear(&status),
+                Event::Update(status) => self.ledger.record_update(&status),
                 _other => {}
             }
         }
-        if self.book.under_way() < together
+        if self.ledger.in_flight() < max_in_flight
             && let Some(offer) = self.offers.iter().find(|offer| is_large(offer)).cloned()
         {
-            let mut write = |in_group: bool, random: &mut StdRng| v1::TaskInfo {
+            let mut new_task = |in_group: bool, rng: &mut StdRng| v1::TaskInfo {
                 agent_id: offer.agent_id.clone(),
-                ..self.book.write(in_group, random)
+                ..self.ledger.new_task(in_group, rng)
             };
-            let count = self.random.random_range(1..=3);
-            let mut operations = vec![launch((0..count).map(|_| write(false, &mut self.random)).collect())];
-            if self.random.random_bool(0.5) {
+            let count = self.rng.random_range(1..=3);
+            let mut operations = vec![launch((0..count).map(|_| new_task(false, &mut self.rng)).collect())];
+            if self.rng.random_bool(0.5) {
                 // One task per group, because a task's failure would terminate the others.
-                let task = write(true, &mut self.random);
+                let task = new_task(true, &mut self.rng);
                 let executor = v1::ExecutorInfo {
                     r#type: Some(v1::executor_info::Type::Default as i32),
                     executor_id: Some(v1::ExecutorId { value: Some(format!("of-{}", task.name())) }),
@@ -174,13 +180,13 @@ impl Campaign {
                 };
                 operations.push(launch_group(vec![v1::TaskInfo { executor: Some(executor), ..task }]));
             }
-            let all = self.offers.drain(..).filter_map(|offer| offer.id).collect();
-            let at_once = Some(v1::Filters { refuse_seconds: Some(0.0) });
-            self.framework.handle.accept(all, operations, at_once).await?;
+            let offer_ids = self.offers.drain(..).filter_map(|offer| offer.id).collect();
+            let no_filter = Some(v1::Filters { refuse_seconds: Some(0.0) });
+            self.framework.handle.accept(offer_ids, operations, no_filter).await?;
         }
-        if Instant::now() > self.kill_again_at {
-            self.kill_again_at = Instant::now() + KILL_AGAIN;
-            for (task, agent) in self.book.to_be_killed() {
+        if Instant::now() > self.kill_retry_at {
+            self.kill_retry_at = Instant::now() + KILL_RETRY_INTERVAL;
+            for (task, agent) in self.ledger.tasks_to_kill() {
                 self.framework.handle.kill(task, agent, None).await?;
             }
         }

@@ -35,14 +35,14 @@ impl<E> Ord for Entry<E> {
     }
 }
 
-pub(crate) struct Agenda<E> {
+pub(crate) struct EventQueue<E> {
     heap: BinaryHeap<Reverse<Entry<E>>>,
     sequence: u64,
 }
 
-impl<E> Agenda<E> {
+impl<E> EventQueue<E> {
     pub(crate) fn new() -> Self {
-        Agenda { heap: BinaryHeap::new(), sequence: 0 }
+        EventQueue { heap: BinaryHeap::new(), sequence: 0 }
     }
 
     pub(crate) fn push(&mut self, at: Micros, event: E) {

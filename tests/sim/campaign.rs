@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 
 use super::checks::Violation;
-use super::trace::{Lines, Trace};
+use super::trace::{Trace, TraceLines};
 use super::world::World;
 use super::{Report, Settings};
 
@@ -34,7 +34,7 @@ impl Plan {
 
 /// Results of a campaign, ordered by seed.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct CampaignOutcome {
     pub reports: Vec<Report>,
     pub violations: Vec<Violation>,
     /// Total CPU time of all threads.
@@ -45,26 +45,26 @@ pub struct Outcome {
 pub fn campaign(
     plan: &Plan,
     settings: &Settings,
-    done: &(dyn Fn(&Result<Report, Violation>) + Sync),
-) -> Outcome {
+    on_result: &(dyn Fn(&Result<Report, Violation>) + Sync),
+) -> CampaignOutcome {
     let next = AtomicU64::new(0);
     let used = AtomicU64::new(0);
     let failed = AtomicBool::new(false);
     let work = || {
         #[cfg(feature = "mutants")]
-        tepui_mutants::switch(plan.mutant);
-        let mut outcome = Outcome::default();
-        let mut before = thread_time();
+        tepui_mutants::enable(plan.mutant);
+        let mut outcome = CampaignOutcome::default();
+        let mut before = thread_cpu_time();
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
             if number >= plan.count || (plan.stop_at_failure && failed.load(Ordering::Relaxed)) {
                 return outcome;
             }
             let result = run(plan.first + number, settings);
-            let now = thread_time();
+            let now = thread_cpu_time();
             used.fetch_add(nanos(now.saturating_sub(before)), Ordering::Relaxed);
             before = now;
-            done(&result);
+            on_result(&result);
             match result {
                 Ok(report) => outcome.reports.push(report),
                 Err(violation) => {
@@ -74,19 +74,19 @@ pub fn campaign(
             }
         }
     };
-    let mut whole = Outcome::default();
+    let mut merged = CampaignOutcome::default();
     std::thread::scope(|scope| {
         let running: Vec<_> = (0..plan.threads.max(1)).map(|_| scope.spawn(work)).collect();
         for thread in running {
             let Ok(part) = thread.join() else { continue };
-            whole.reports.extend(part.reports);
-            whole.violations.extend(part.violations);
+            merged.reports.extend(part.reports);
+            merged.violations.extend(part.violations);
         }
     });
-    whole.reports.sort_by_key(|report| report.seed);
-    whole.violations.sort_by_key(|violation| violation.seed);
-    whole.cpu = Duration::from_nanos(used.load(Ordering::Relaxed));
-    whole
+    merged.reports.sort_by_key(|report| report.seed);
+    merged.violations.sort_by_key(|violation| violation.seed);
+    merged.cpu = Duration::from_nanos(used.load(Ordering::Relaxed));
+    merged
 }
 
 /// Runs one seed.
@@ -95,18 +95,18 @@ pub fn campaign(
 /// The first invariant violation, with its time and the events that led to it. A panic counts as a violation.
 pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     if std::env::var_os("TEPUI_SIM_TRACE").is_some() {
-        return attempt(seed, settings, Trace::telling(Lines::default()));
+        return run_once(seed, settings, Trace::with_text(TraceLines::default()));
     }
-    let first = match attempt(seed, settings, Trace::default()) {
+    let first = match run_once(seed, settings, Trace::default()) {
         Ok(report) => return Ok(report),
         Err(first) => first,
     };
     // Formatting the trace is expensive, so it is done only after a failure, in a second run that must behave
     // identically.
-    let lines = Lines::default();
-    let again = attempt(seed, settings, Trace::telling(lines.clone()));
+    let lines = TraceLines::default();
+    let rerun = run_once(seed, settings, Trace::with_text(lines.clone()));
     let history = lines.borrow().iter().cloned().collect();
-    match again {
+    match rerun {
         Err(second) if second.what == first.what => Err(Violation { history, ..second }),
         _other => {
             Err(Violation { what: format!("{}; a rerun did not reproduce it", first.what), history, ..first })
@@ -114,7 +114,7 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     }
 }
 
-fn attempt(seed: u64, settings: &Settings, trace: Trace) -> Result<Report, Violation> {
+fn run_once(seed: u64, settings: &Settings, trace: Trace) -> Result<Report, Violation> {
     let run = || World::new(seed, settings.clone(), trace).run();
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -128,6 +128,6 @@ fn nanos(time: Duration) -> u64 {
 }
 
 /// Returns the CPU time of this thread.
-fn thread_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }

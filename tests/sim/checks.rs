@@ -11,17 +11,17 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Change, InvariantChecker, StateHash, unallocated};
 
 use super::agenda::Micros;
-use super::agents::thousandths;
-use super::drivers::{NAME, number_in};
-use super::graces::Graces;
-use super::log::Entry;
-use super::quotas::Quotas;
+use super::agents::milli_cpus;
+use super::drivers::{DRIVER_NAME, parse_counter};
+use super::graces::FailoverGraceChecker;
+use super::log::LogEntry;
+use super::quotas::QuotaChecker;
 use super::world::World;
 
 /// Number of log entries between comparisons of whole registries.
-const COMPARE_ENTRIES: usize = 200;
+const COMPARE_INTERVAL_ENTRIES: usize = 200;
 /// Number of inputs between full invariant checks.
-pub(crate) const FULL_CHECK: u64 = 100;
+pub(crate) const FULL_CHECK_INTERVAL: u64 = 100;
 /// Number of entries for which reference results are kept, for comparison with lagging replicas.
 const KEPT_ENTRIES: usize = 4_000;
 
@@ -47,7 +47,7 @@ impl fmt::Display for Violation {
 
 /// Observations that the checks accumulate.
 #[derive(Debug, Default)]
-pub(crate) struct Checks {
+pub(crate) struct ClusterChecker {
     pub(crate) submitted: bool,
     /// Highest generation of the driver in any registry.
     pub(crate) generation: u64,
@@ -56,9 +56,9 @@ pub(crate) struct Checks {
     /// The leader elected in each term.
     pub(crate) leaders: BTreeMap<u64, usize>,
     /// Every entry that was committed anywhere, in order.
-    pub(crate) committed: Vec<Rc<Entry>>,
-    quotas: Quotas,
-    graces: Graces,
+    pub(crate) committed: Vec<Rc<LogEntry>>,
+    quotas: QuotaChecker,
+    failover_grace: FailoverGraceChecker,
     /// The result of each entry on the first replica that applied it.
     outcomes: BTreeMap<usize, (core::Outcome, Vec<Change>)>,
     /// The first replica's registry after this many entries, with a hash computed from scratch.
@@ -70,9 +70,9 @@ pub(crate) struct Checks {
     epochs: BTreeMap<(usize, u64), u64>,
 }
 
-impl Checks {
+impl ClusterChecker {
     /// Records that a compare-and-set returned OK. No other generation may get OK for the same value.
-    pub(crate) fn acknowledged_write(&mut self, generation: u64, value: u64) -> Result<(), String> {
+    pub(crate) fn check_write_ack(&mut self, generation: u64, value: u64) -> Result<(), String> {
         match self.acknowledged.insert(value, generation) {
             Some(other) if other != generation => {
                 Err(format!("position {value} was acknowledged to generation {other} and to {generation}"))
@@ -82,8 +82,8 @@ impl Checks {
     }
 
     /// Checks that an offer has an ID and an agent, and no more CPUs than an agent has.
-    pub(crate) fn offered(&mut self, framework: usize, offer: &v1::Offer) -> Result<(), String> {
-        let cpus = thousandths(&offer.resources);
+    pub(crate) fn check_offer(&mut self, framework: usize, offer: &v1::Offer) -> Result<(), String> {
+        let cpus = milli_cpus(&offer.resources);
         if cpus > 4_000 || offer.agent_id.is_none() || offer.id.is_none() {
             return Err(format!("framework {framework} got an impossible offer: {offer:?}"));
         }
@@ -92,17 +92,17 @@ impl Checks {
 
     /// Returns whether the event's epoch is older than one that the agent has seen since it started. The agent must
     /// then disconnect.
-    pub(crate) fn epoch_at_agent(
+    pub(crate) fn is_stale_epoch(
         &mut self,
         agent: usize,
-        life: u64,
+        instance: u64,
         event: &agent_link::Event,
     ) -> Result<bool, String> {
         let epoch = event.epoch.unwrap_or_default();
         if epoch == 0 {
             return Err(format!("agent {agent} got an order without an epoch: {event:?}"));
         }
-        let highest = self.epochs.entry((agent, life)).or_default();
+        let highest = self.epochs.entry((agent, instance)).or_default();
         let stale = epoch < *highest;
         *highest = (*highest).max(epoch);
         Ok(stale)
@@ -121,21 +121,23 @@ impl World {
     ) -> Result<(), String> {
         let registry = &self.nodes[node].registry;
         if entries > self.checks.position.0 {
-            self.truth.take(envelope, outcome)?;
-            self.checks.quotas.take(registry, envelope)?;
-            self.checks.graces.take(registry, envelope, outcome)?;
+            self.truth.apply(envelope, outcome)?;
+            self.checks.quotas.check_entry(registry, envelope)?;
+            self.checks.failover_grace.check_entry(registry, envelope, outcome)?;
             if registry.epoch == envelope.epoch && registry.cluster_ms < envelope.cluster_ms {
                 let (now, then) = (registry.cluster_ms, envelope.cluster_ms);
                 return Err(format!("cluster time is {now} ms after applying an entry from {then} ms"));
             }
-            let value = registry.register(NAME, "position").map_or(0, |register| number_in(&register.value));
+            let value = registry
+                .register(DRIVER_NAME, "position")
+                .map_or(0, |register| parse_counter(&register.value));
             let before = self.checks.position.1;
             if value != before && value != before + 1 {
                 return Err(format!("the position went from {before} to {value} with entry {entries}"));
             }
             self.checks.position = (entries, value);
-            let generation = registry.driver(NAME).map_or(0, |driver| driver.generation);
-            let wrote = registry.register(NAME, "position").map_or(0, |register| register.generation);
+            let generation = registry.driver(DRIVER_NAME).map_or(0, |driver| driver.generation);
+            let wrote = registry.register(DRIVER_NAME, "position").map_or(0, |register| register.generation);
             if value != before && wrote != generation {
                 return Err(format!("generation {wrote} wrote position {value}, the newest is {generation}"));
             }
@@ -146,16 +148,16 @@ impl World {
             self.checks.outcomes.insert(entries, (outcome.clone(), changes.to_vec()));
             self.checks.outcomes.remove(&entries.saturating_sub(KEPT_ENTRIES));
             if changes.iter().any(|change| matches!(change, Change::Agent(_))) {
-                let found = &mut self.nodes[node];
-                found.checked.advance(&found.registry);
-                found.checked.check_capacity();
+                let master = &mut self.nodes[node];
+                master.checked.advance(&master.registry);
+                master.checked.check_capacity();
             }
-        } else if let Some((known, touched)) = self.checks.outcomes.get(&entries)
-            && (known != outcome || touched != changes)
+        } else if let Some((known, known_changes)) = self.checks.outcomes.get(&entries)
+            && (known != outcome || known_changes != changes)
         {
             return Err(format!(
                 "entry {entries} gave {outcome:?} {changes:?} on master {node}, \
-                 but {known:?} {touched:?} on another"
+                 but {known:?} {known_changes:?} on another"
             ));
         }
         Ok(())
@@ -166,14 +168,14 @@ impl World {
         &mut self,
         node: usize,
         index: usize,
-        entry: &Rc<Entry>,
+        entry: &Rc<LogEntry>,
     ) -> Result<(), String> {
         let known = &mut self.checks.committed;
         match known.get(index) {
-            Some(one) if Rc::ptr_eq(one, entry) => Ok(()),
-            Some(one) => Err(format!(
+            Some(committed_entry) if Rc::ptr_eq(committed_entry, entry) => Ok(()),
+            Some(committed_entry) => Err(format!(
                 "entry {index} has term {} on master {node}, but the committed entry has term {}",
-                entry.term, one.term
+                entry.term, committed_entry.term
             )),
             None if index == known.len() => {
                 known.push(Rc::clone(entry));
@@ -184,19 +186,19 @@ impl World {
     }
 
     /// Checks that replicas have equal registries and state hashes, whether they got there by log or by snapshot.
-    pub(crate) fn compare(&mut self, node: usize, entries: usize) -> Result<(), String> {
-        if !entries.is_multiple_of(COMPARE_ENTRIES) {
+    pub(crate) fn compare_registries(&mut self, node: usize, entries: usize) -> Result<(), String> {
+        if !entries.is_multiple_of(COMPARE_INTERVAL_ENTRIES) {
             return Ok(());
         }
-        let found = &mut self.nodes[node];
-        found.hash.advance(&found.registry);
+        let master = &mut self.nodes[node];
+        master.hash.advance(&master.registry);
         // Equal states have equal hashes, so computing one from scratch is enough.
         let known =
-            self.checks.registries.entry(entries).or_insert_with(|| StateHash::compute(&found.registry));
-        if *known.registry() != found.registry {
+            self.checks.registries.entry(entries).or_insert_with(|| StateHash::compute(&master.registry));
+        if *known.registry() != master.registry {
             return Err(format!("master {node} differs from another one after {entries} entries"));
         }
-        if known.digest() != found.hash.digest() {
+        if known.digest() != master.hash.digest() {
             return Err(format!("master {node} has a wrong state hash after {entries} entries"));
         }
         self.checks.registries.remove(&entries.saturating_sub(KEPT_ENTRIES));
@@ -207,7 +209,7 @@ impl World {
     /// violation.
     pub(crate) fn check_all(&mut self) {
         for node in &mut self.nodes {
-            if node.up && std::mem::take(&mut node.touched) {
+            if node.up && std::mem::take(&mut node.dirty) {
                 node.core.check_invariants_since(&mut node.checked);
                 node.checked.check_capacity();
             }
@@ -216,7 +218,7 @@ impl World {
     }
 
     /// Checks the cores' invariants from scratch, including everything that the masters have applied.
-    pub(crate) fn check_all_anew(&mut self) {
+    pub(crate) fn check_all_from_scratch(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.up) {
             node.core.check_invariants();
             node.checked = InvariantChecker::default();
@@ -224,20 +226,20 @@ impl World {
             node.checked.check_capacity();
         }
         for agent in &mut self.agents {
-            agent.touched = true;
+            agent.dirty = true;
             agent.check_invariants();
         }
     }
 
     /// Returns whether the cluster has fully recovered and every framework knows the terminal state of all its tasks.
-    pub(crate) fn settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.checks.submitted
             && self.serving_node().is_some()
             && self.replacement.is_none()
             && self.masters_settled()
-            && (0..self.agents.len()).all(|agent| self.agent_registered(agent))
-            && self.frameworks.iter().all(super::frameworks::SimFramework::done)
-            && self.driver_runs()
+            && (0..self.agents.len()).all(|agent| self.is_agent_registered(agent))
+            && self.frameworks.iter().all(super::frameworks::SimFramework::is_done)
+            && self.is_driver_running()
             && self.fleet_settled().is_ok()
             && self.resources_settled().is_ok()
     }
@@ -268,21 +270,21 @@ impl World {
                 return Err(format!("task {} is listed twice as completed", row.key));
             }
         }
-        (0..self.agents.len()).try_for_each(|agent| self.agent_agrees(agent))?;
+        (0..self.agents.len()).try_for_each(|agent| self.check_agent_resources(agent))?;
         let reserved = |record: &core::registry::AgentRecord| {
             core::conversion::converted_part(&unallocated(record.total()))
         };
         // An agent that dropped out while it was already leaving returns under a new ID, so its old reservations cannot
         // be released.
-        let mut here = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
-        match here.find(|(_, record)| self.tidy && !reserved(record).is_empty()) {
+        let mut reachable = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
+        match reachable.find(|(_, record)| self.release_at_end && !reserved(record).is_empty()) {
             Some((id, record)) => Err(format!("{} is still reserved on agent {id}", reserved(record))),
             None => Ok(()),
         }
     }
 
     /// Returns whether the driver's latest generation is alive and not paused.
-    fn driver_runs(&self) -> bool {
+    fn is_driver_running(&self) -> bool {
         let newest = self.checks.generation;
         self.drivers
             .iter()
@@ -290,7 +292,7 @@ impl World {
     }
 
     /// Describes what has not settled yet.
-    pub(crate) fn unsettled(&self) -> String {
+    pub(crate) fn describe_unsettled(&self) -> String {
         let mut missing = Vec::new();
         if self.serving_node().is_none() {
             missing.push("no leading master".to_owned());
@@ -303,34 +305,34 @@ impl World {
             missing.push(format!("{replacement:?} is not finished"));
         }
         for agent in 0..self.agents.len() {
-            if !self.agent_registered(agent) {
+            if !self.is_agent_registered(agent) {
                 missing.push(format!("agent {agent} is not registered"));
             }
         }
         for (index, framework) in self.frameworks.iter().enumerate() {
-            if !framework.done() {
+            if !framework.is_done() {
                 let open: Vec<String> = framework
                     .tasks
                     .iter()
-                    .filter(|(_, task)| task.last_word.is_none())
+                    .filter(|(_, task)| task.final_state.is_none())
                     .map(|(id, task)| format!("{id} on {} {:?}", task.agent, task.state))
                     .collect();
                 missing.push(format!(
                     "framework {index} (subscribed {}) has launched {} tasks and waits for {}: {}",
                     framework.subscribed,
                     framework.tasks.len(),
-                    framework.open(),
+                    framework.open_tasks(),
                     open.iter().take(5).cloned().collect::<Vec<_>>().join(", ")
                 ));
             }
         }
-        if let Err(what) = self.fleet_settled() {
-            missing.push(what);
+        if let Err(reason) = self.fleet_settled() {
+            missing.push(reason);
         }
-        if let Err(what) = self.resources_settled() {
-            missing.push(what);
+        if let Err(reason) = self.resources_settled() {
+            missing.push(reason);
         }
-        if !self.driver_runs() {
+        if !self.is_driver_running() {
             missing.push(format!("no driver of generation {} is running", self.checks.generation));
         }
         missing.join("; ")
@@ -338,8 +340,8 @@ impl World {
 
     /// Checks the invariants that must hold at the end of a run.
     pub(crate) fn check_end(&mut self) -> Result<(), String> {
-        if !self.settled() {
-            return Err(format!("no events left, but not settled: {}", self.unsettled()));
+        if !self.is_settled() {
+            return Err(format!("no events left, but not settled: {}", self.describe_unsettled()));
         }
         let position = self.checks.position.1;
         let acknowledged = self.checks.acknowledged.keys().next_back().copied().unwrap_or_default();
@@ -357,16 +359,16 @@ impl World {
         for framework in &self.frameworks {
             let Some(id) = &framework.id else { continue };
             for (task, known) in &framework.tasks {
-                let Some(status) = self.ledger.ends.get(&(id.clone(), task.clone())) else { continue };
-                let truth =
+                let Some(status) = self.ledger.exits.get(&(id.clone(), task.clone())) else { continue };
+                let expected =
                     if *status == 0 { v1::TaskState::TaskFinished } else { v1::TaskState::TaskFailed };
-                if let Some(word) = known.last_word
-                    && matches!(word, v1::TaskState::TaskFinished | v1::TaskState::TaskFailed)
-                    && word != truth
+                if let Some(reported) = known.final_state
+                    && matches!(reported, v1::TaskState::TaskFinished | v1::TaskState::TaskFailed)
+                    && reported != expected
                 {
                     return Err(format!(
                         "task {task} ended with status {status} and was reported {}",
-                        word.as_str_name()
+                        reported.as_str_name()
                     ));
                 }
             }

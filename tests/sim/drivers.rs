@@ -8,17 +8,17 @@ use tepui_scheduler_core as core;
 
 use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};
-use super::network::Place;
-use super::tasks::variable;
+use super::network::Endpoint;
+use super::tasks::env_var;
 use super::world::World;
 
 /// Name of the run's supervised driver.
-pub(crate) const NAME: &str = "counter";
-const KEY: &str = "position";
+pub(crate) const DRIVER_NAME: &str = "counter";
+const REGISTER_KEY: &str = "position";
 /// More than any run can use up.
 const MAX_RESTARTS: u32 = 1_000;
 /// Exit code of a fenced driver.
-const FENCED: i32 = 75;
+const FENCED_EXIT_CODE: i32 = 75;
 
 /// One process of the driver.
 pub(crate) struct SimDriver {
@@ -30,7 +30,7 @@ pub(crate) struct SimDriver {
     pub(crate) alive: bool,
     pub(crate) paused_until: Micros,
     /// Version and value of the register, as last seen by this process.
-    known: Option<(u64, u64)>,
+    last_read: Option<(u64, u64)>,
     /// Call number and value of the write in flight.
     writing: Option<(u64, u64)>,
     renewing: Option<u64>,
@@ -41,7 +41,7 @@ pub(crate) struct SimDriver {
 /// Returns the driver spec to submit.
 pub(crate) fn spec() -> operator::DriverSpec {
     operator::DriverSpec {
-        name: Some(NAME.to_owned()),
+        name: Some(DRIVER_NAME.to_owned()),
         command: Some(v1::CommandInfo { value: Some("driver".to_owned()), ..v1::CommandInfo::default() }),
         resources: super::agents::resources(0.5, 64.0),
         supervise: Some(operator::Supervise {
@@ -57,18 +57,18 @@ pub(crate) fn spec() -> operator::DriverSpec {
 impl World {
     pub(crate) fn start_driver(&mut self, agent: usize, process: usize, info: &v1::TaskInfo) {
         let number = self.drivers.len();
-        let generation = variable(info, "TEPUI_DRIVER_GENERATION").parse().unwrap_or(0);
-        self.note(|| format!("driver generation {generation} runs on agent {agent}"));
+        let generation = env_var(info, "TEPUI_DRIVER_GENERATION").parse().unwrap_or(0);
+        self.log(|| format!("driver generation {generation} runs on agent {agent}"));
         self.report.generations += 1;
         self.drivers.push(SimDriver {
             agent,
             process,
             generation,
-            token: variable(info, "TEPUI_DRIVER_TOKEN"),
-            framework_id: variable(info, "TEPUI_FRAMEWORK_ID"),
+            token: env_var(info, "TEPUI_DRIVER_TOKEN"),
+            framework_id: env_var(info, "TEPUI_FRAMEWORK_ID"),
             alive: true,
             paused_until: 0,
-            known: None,
+            last_read: None,
             writing: None,
             renewing: None,
             renewed_at: self.now,
@@ -83,57 +83,58 @@ impl World {
         }
         let paused_until = self.drivers[number].paused_until;
         if paused_until > self.now {
-            self.agenda.push(paused_until, Event::DriverStep { number });
+            self.event_queue.push(paused_until, Event::DriverStep { number });
             return Ok(());
         }
-        let delay = self.chance.between(100, 800) * MS;
+        let delay = self.rng.between(100, 800) * MS;
         self.after(delay, Event::DriverStep { number });
         // A process that was paused may complete its write before it checks its lease.
         if self.drivers[number].writing.is_none() {
-            self.driver_writes(number);
+            self.driver_write(number);
         }
         // Writes and lease renewals are independent loops of the process.
-        if self.chance.percent(50) {
-            self.driver_renews(number);
+        if self.rng.percent(50) {
+            self.driver_renew_lease(number);
         }
-        self.driver_subscribes(number);
+        self.driver_subscribe(number);
         Ok(())
     }
 
     fn reachable_leader(&self, number: usize) -> Option<usize> {
-        let place = Place::Agent(self.drivers[number].agent);
+        let endpoint = Endpoint::Agent(self.drivers[number].agent);
         self.serving_node().filter(|node| {
-            self.network.reaches(place, Place::Master(*node))
-                && self.network.reaches(Place::Master(*node), place)
+            self.network.reaches(endpoint, Endpoint::Master(*node))
+                && self.network.reaches(Endpoint::Master(*node), endpoint)
         })
     }
 
-    fn driver_writes(&mut self, number: usize) {
+    fn driver_write(&mut self, number: usize) {
         let Some(node) = self.reachable_leader(number) else { return };
         let driver = &self.drivers[number];
-        let Some((version, value)) = driver.known else {
+        let Some((version, value)) = driver.last_read else {
             // A linearizable read: the leader has a majority and has applied everything committed.
-            let register = self.nodes[node].registry.register(NAME, KEY).cloned();
-            let known = register.map_or((0, 0), |register| (register.version, number_in(&register.value)));
-            self.drivers[number].known = Some(known);
+            let register = self.nodes[node].registry.register(DRIVER_NAME, REGISTER_KEY).cloned();
+            let known =
+                register.map_or((0, 0), |register| (register.version, parse_counter(&register.value)));
+            self.drivers[number].last_read = Some(known);
             return;
         };
         let call = operator::call::StateCas {
-            scope: Some(NAME.to_owned()),
-            key: Some(KEY.to_owned()),
+            scope: Some(DRIVER_NAME.to_owned()),
+            key: Some(REGISTER_KEY.to_owned()),
             expected_version: Some(version),
             generation: Some(driver.generation),
             value: Some((value + 1).to_string().into()),
         };
         let token = driver.token.clone();
-        self.numbers += 1;
-        let call_number = self.numbers;
+        self.last_call_number += 1;
+        let call_number = self.last_call_number;
         self.drivers[number].writing = Some((call_number, value + 1));
         let call = core::OperatorCall::StateCas(call);
-        self.call_operator(node, Place::Driver(number), call_number, call, Some(token));
+        self.call_operator(node, Endpoint::Driver(number), call_number, call, Some(token));
     }
 
-    fn driver_renews(&mut self, number: usize) {
+    fn driver_renew_lease(&mut self, number: usize) {
         // Like the stream driver, it continues after its lease has expired: there may be no successor yet, and if there
         // is one, it gets fenced.
         let now = self.now;
@@ -143,18 +144,20 @@ impl World {
         }
         let Some(node) = self.reachable_leader(number) else { return };
         let driver = &self.drivers[number];
-        let call =
-            operator::call::RenewLease { name: Some(NAME.to_owned()), generation: Some(driver.generation) };
+        let call = operator::call::RenewLease {
+            name: Some(DRIVER_NAME.to_owned()),
+            generation: Some(driver.generation),
+        };
         let token = driver.token.clone();
-        self.numbers += 1;
-        let call_number = self.numbers;
+        self.last_call_number += 1;
+        let call_number = self.last_call_number;
         self.drivers[number].renewing = Some(call_number);
         let call = core::OperatorCall::RenewLease(call);
-        self.call_operator(node, Place::Driver(number), call_number, call, Some(token));
+        self.call_operator(node, Endpoint::Driver(number), call_number, call, Some(token));
     }
 
     /// Subscribes the driver as a framework. The master must reject an older generation.
-    fn driver_subscribes(&mut self, number: usize) {
+    fn driver_subscribe(&mut self, number: usize) {
         let broken = |stream: &u64| self.network.streams.get(stream).is_none_or(|stream| stream.broken);
         if self.drivers[number].stream.is_some_and(|stream| !broken(&stream)) {
             return;
@@ -164,7 +167,7 @@ impl World {
         let id = super::frameworks::framework_id(driver.framework_id.clone());
         let info = v1::FrameworkInfo {
             user: Some("nobody".to_owned()),
-            name: Some(NAME.to_owned()),
+            name: Some(DRIVER_NAME.to_owned()),
             id: Some(id.clone()),
             failover_timeout: Some(3_600.0),
             checkpoint: Some(true),
@@ -181,11 +184,11 @@ impl World {
         };
         let token = Some(driver.token.clone());
         let first = ToMaster::Framework { call: Box::new(call), token };
-        let stream = self.open_stream(Place::Driver(number), 0, node, first);
+        let stream = self.open_stream(Endpoint::Driver(number), 0, node, first);
         self.drivers[number].stream = Some(stream);
     }
 
-    pub(crate) fn driver_hears(
+    pub(crate) fn driver_receive(
         &mut self,
         number: usize,
         stream: u64,
@@ -194,16 +197,16 @@ impl World {
         if self.drivers[number].stream != Some(stream) || !self.drivers[number].alive {
             return Ok(());
         }
-        let ToClient::Framework(told) = message else { return Ok(()) };
+        let ToClient::Framework(event) = message else { return Ok(()) };
         let generation = self.drivers[number].generation;
-        match told.r#type() {
+        match event.r#type() {
             v1::scheduler::event::Type::Subscribed => {
                 let newest = self.checks.generation;
-                self.note(|| format!("driver generation {generation} is subscribed, newest is {newest}"));
+                self.log(|| format!("driver generation {generation} is subscribed, newest is {newest}"));
                 Ok(())
             }
             v1::scheduler::event::Type::Offers => {
-                let offers = told.offers.as_ref().map(|offers| offers.offers.clone()).unwrap_or_default();
+                let offers = event.offers.as_ref().map(|offers| offers.offers.clone()).unwrap_or_default();
                 let call = v1::scheduler::Call {
                     framework_id: Some(super::frameworks::framework_id(
                         self.drivers[number].framework_id.clone(),
@@ -222,7 +225,7 @@ impl World {
         }
     }
 
-    pub(crate) fn driver_answered(
+    pub(crate) fn on_driver_response(
         &mut self,
         number: usize,
         call: u64,
@@ -232,23 +235,23 @@ impl World {
             return Ok(());
         }
         if self.drivers[number].paused_until > self.now {
-            let (at, to) = (self.drivers[number].paused_until, Place::Driver(number));
+            let (at, to) = (self.drivers[number].paused_until, Endpoint::Driver(number));
             let event = match reply {
-                Some(reply) => Event::Answer { to, number: call, reply: Box::new(reply) },
-                None => Event::NoAnswer { to, number: call },
+                Some(reply) => Event::Response { to, number: call, reply: Box::new(reply) },
+                None => Event::CallTimeout { to, number: call },
             };
-            self.agenda.push(at, event);
+            self.event_queue.push(at, event);
             return Ok(());
         }
         let response = match reply {
             Some(core::Reply::Operator(response)) => Some(response),
-            _unknown_or_refused => None,
+            _unknown_or_rejected => None,
         };
         if self.drivers[number].renewing == Some(call) {
             self.drivers[number].renewing = None;
             match response.and_then(|response| response.renew_lease) {
                 Some(renewed) if renewed.valid == Some(true) => self.drivers[number].renewed_at = self.now,
-                Some(_refused) => self.driver_exits(number, FENCED),
+                Some(_invalid) => self.driver_exit(number, FENCED_EXIT_CODE),
                 None => {}
             }
             return Ok(());
@@ -265,15 +268,15 @@ impl World {
         let generation = self.drivers[number].generation;
         match cas.result() {
             operator::response::state_cas::Result::Ok => {
-                self.drivers[number].known = Some((cas.version.unwrap_or_default(), value));
+                self.drivers[number].last_read = Some((cas.version.unwrap_or_default(), value));
                 self.report.register_writes += 1;
-                self.checks.acknowledged_write(generation, value)?;
+                self.checks.check_write_ack(generation, value)?;
             }
-            operator::response::state_cas::Result::Conflict => self.drivers[number].known = None,
+            operator::response::state_cas::Result::Conflict => self.drivers[number].last_read = None,
             operator::response::state_cas::Result::Fenced => {
                 self.report.fenced += 1;
-                self.note(|| format!("driver generation {generation} is fenced"));
-                self.driver_exits(number, FENCED);
+                self.log(|| format!("driver generation {generation} is fenced"));
+                self.driver_exit(number, FENCED_EXIT_CODE);
             }
             operator::response::state_cas::Result::Unknown => {
                 return Err("a compare-and-set had no result".into());
@@ -282,17 +285,17 @@ impl World {
         Ok(())
     }
 
-    fn driver_exits(&mut self, number: usize, code: i32) {
+    fn driver_exit(&mut self, number: usize, code: i32) {
         let (agent, process) = (self.drivers[number].agent, self.drivers[number].process);
         self.drivers[number].alive = false;
         if let Some(stream) = self.drivers[number].stream {
             self.break_stream(stream, true, true);
         }
-        self.after(MS, Event::ProcessEnd { agent, number: process, status: code << 8 });
+        self.after(MS, Event::ProcessExit { agent, number: process, status: code << 8 });
     }
 }
 
 /// Parses a register's value as a number.
-pub(crate) fn number_in(value: &[u8]) -> u64 {
+pub(crate) fn parse_counter(value: &[u8]) -> u64 {
     std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or_default()
 }

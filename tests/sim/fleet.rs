@@ -3,19 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tepui_proto::v1::scheduler::{Event as Told, call};
+use tepui_proto::v1::scheduler::{Event as MasterEvent, call};
 use tepui_proto::v1::{self, MachineId, TimeInfo, Unavailability, maintenance};
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::{FleetCall, Operation, OperatorCall, Outcome, Registry};
 
-use super::frameworks::PLAIN;
-use super::keepers::ROLE;
-use super::operators::Wish;
+use super::frameworks::STATELESS_ROLE;
+use super::keepers::STATEFUL_ROLE;
+use super::operators::CallIntent;
 use super::world::World;
 
 /// Maximum number of agents and machines that the operator takes out of service at once.
-const OUT_AT_A_TIME: usize = 2;
+const MAX_OUT_OF_SERVICE: usize = 2;
 
 /// State of agents and machines according to the log.
 #[derive(Debug, Default)]
@@ -26,9 +26,9 @@ pub(crate) struct FleetTruth {
     pub(crate) dropped: BTreeSet<String>,
     pub(crate) drains: u64,
     /// The agents of `dropped` that were removed since the last check.
-    pub(crate) left: BTreeSet<String>,
+    pub(crate) just_removed: BTreeSet<String>,
     draining: BTreeSet<String>,
-    pub(crate) times_down: u64,
+    pub(crate) downtimes: u64,
     down: BTreeSet<String>,
     addresses: BTreeMap<String, String>,
 }
@@ -38,16 +38,19 @@ impl FleetTruth {
     ///
     /// # Errors
     /// When a gone agent re-registers, or an agent registers from a machine that is down.
-    pub(crate) fn take(&mut self, operation: &Operation, outcome: &Outcome) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, operation: &Operation, outcome: &Outcome) -> Result<(), String> {
         match (operation, outcome) {
-            (Operation::AdmitAgent(admit), Outcome::Done) => self.came(admit.info.as_ref(), &admit.ip)?,
-            (Operation::ReregisterAgent(word), Outcome::Reregistered(_)) => {
-                self.came(word.info.as_ref(), &word.ip)?;
+            (Operation::AdmitAgent(admit), Outcome::Done) => {
+                self.on_agent_registered(admit.info.as_ref(), &admit.ip)?
+            }
+            (Operation::ReregisterAgent(request), Outcome::Reregistered(_)) => {
+                self.on_agent_registered(request.info.as_ref(), &request.ip)?;
             }
             (Operation::FastReregisterAgents(attach), Outcome::FastReregistered(results)) => {
                 let done = attach.agents.iter().zip(results).filter(|(_, result)| result.is_ok());
-                if let Some((one, _)) = done.into_iter().find(|(one, _)| self.gone.contains(&one.agent_id)) {
-                    return Err(format!("agent {}, which is gone, re-registered", one.agent_id));
+                if let Some((item, _)) = done.into_iter().find(|(item, _)| self.gone.contains(&item.agent_id))
+                {
+                    return Err(format!("agent {}, which is gone, re-registered", item.agent_id));
                 }
             }
             (Operation::DrainAgent(drain), Outcome::Done) => {
@@ -57,18 +60,18 @@ impl FleetTruth {
             (Operation::ActivateAgent(activate), Outcome::Done) if activate.active => {
                 self.draining.remove(&activate.agent_id);
             }
-            (Operation::MarkGone(mark), Outcome::Lost(_)) => self.left(&mark.agent_id, true),
-            (Operation::RemoveAgent(remove), Outcome::Lost(_)) => self.left(&remove.agent_id, true),
+            (Operation::MarkGone(mark), Outcome::Lost(_)) => self.just_removed(&mark.agent_id, true),
+            (Operation::RemoveAgent(remove), Outcome::Lost(_)) => self.just_removed(&remove.agent_id, true),
             (Operation::StartMaintenance(start), Outcome::MachinesDown { agents, .. }) => {
-                self.times_down += 1;
-                self.down.extend(start.machines.iter().map(|one| one.ip().to_owned()));
+                self.downtimes += 1;
+                self.down.extend(start.machines.iter().map(|item| item.ip().to_owned()));
                 for agent in agents {
-                    self.left(agent.as_str(), false);
+                    self.just_removed(agent.as_str(), false);
                 }
             }
             (Operation::StopMaintenance(stop), Outcome::Done) => {
-                for one in &stop.machines {
-                    self.down.remove(one.ip());
+                for item in &stop.machines {
+                    self.down.remove(item.ip());
                 }
             }
             _ => {}
@@ -76,7 +79,7 @@ impl FleetTruth {
         Ok(())
     }
 
-    fn came(&mut self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), String> {
+    fn on_agent_registered(&mut self, info: Option<&v1::AgentInfo>, ip: &str) -> Result<(), String> {
         let id = info.and_then(|info| info.id.as_ref()).map_or("", v1::AgentId::value).to_owned();
         if self.gone.contains(&id) {
             return Err(format!("agent {id}, which is gone, re-registered"));
@@ -88,9 +91,9 @@ impl FleetTruth {
         Ok(())
     }
 
-    fn left(&mut self, id: &str, gone: bool) {
+    fn just_removed(&mut self, id: &str, gone: bool) {
         self.dropped.insert(id.to_owned());
-        self.left.insert(id.to_owned());
+        self.just_removed.insert(id.to_owned());
         self.draining.remove(id);
         if gone {
             self.gone.insert(id.to_owned());
@@ -101,7 +104,7 @@ impl FleetTruth {
     ///
     /// # Errors
     /// When the agent is draining or gone, or its machine is down.
-    pub(crate) fn launched(&self, agent: &str, task: &str) -> Result<(), String> {
+    pub(crate) fn check_launch(&self, agent: &str, task: &str) -> Result<(), String> {
         if self.draining.contains(agent) {
             return Err(format!("task {task} was launched on agent {agent}, which is being drained"));
         }
@@ -121,25 +124,25 @@ pub(crate) fn machine(agent: usize) -> MachineId {
 }
 
 impl World {
-    /// Performs a random maintenance action on an agent or a machine, within the limit of `OUT_AT_A_TIME`.
-    pub(crate) fn disturb_fleet(&mut self, node: usize) {
-        let out = out_of_use(&self.nodes[node].registry);
-        if out >= OUT_AT_A_TIME || self.chance.percent(30) {
-            self.restore_fleet(node);
+    /// Performs a random maintenance action on an agent or a machine, within the limit of `MAX_OUT_OF_SERVICE`.
+    pub(crate) fn start_random_maintenance(&mut self, node: usize) {
+        let out = count_out_of_service(&self.nodes[node].registry);
+        if out >= MAX_OUT_OF_SERVICE || self.rng.percent(30) {
+            self.undo_maintenance(node);
             return;
         }
-        let Some(agent) = self.some_agent(node) else { return };
-        let machine = machine(self.chance.index(self.agents.len()));
+        let Some(agent) = self.random_agent(node) else { return };
+        let machine = machine(self.rng.index(self.agents.len()));
         let record = self.nodes[node].registry.maintenance.clone();
-        if self.chance.percent(15) {
+        if self.rng.percent(15) {
             self.change_roles(node);
             return;
         }
-        let call = match self.chance.index(12) {
+        let call = match self.rng.index(12) {
             0..=4 => FleetCall::Drain {
                 agent,
-                max_grace_ms: self.chance.percent(50).then_some(200),
-                mark_gone: self.chance.percent(30),
+                max_grace_ms: self.rng.percent(50).then_some(200),
+                mark_gone: self.rng.percent(30),
             },
             5 | 6 => FleetCall::Deactivate(agent),
             7 => FleetCall::MarkGone(agent),
@@ -148,9 +151,7 @@ impl World {
                 let scheduled: Vec<MachineId> =
                     scheduled.flat_map(|window| window.machine_ids.iter().cloned()).collect();
                 match scheduled.first() {
-                    Some(first) if self.chance.percent(60) => {
-                        FleetCall::StartMaintenance(vec![first.clone()])
-                    }
+                    Some(first) if self.rng.percent(60) => FleetCall::StartMaintenance(vec![first.clone()]),
                     _ => FleetCall::UpdateSchedule(self.schedule_of(vec![machine])),
                 }
             }
@@ -160,25 +161,29 @@ impl World {
     }
 
     /// Undoes one maintenance action or quota. Returns whether there was one.
-    pub(crate) fn restore_fleet(&mut self, node: usize) -> bool {
+    pub(crate) fn undo_maintenance(&mut self, node: usize) -> bool {
         let registry = &self.nodes[node].registry;
         let down = registry.maintenance.down.clone();
-        let waits = |record: &core::registry::AgentRecord| {
+        let is_idle = |record: &core::registry::AgentRecord| {
             record.deactivated && record.drain.as_ref().is_none_or(|drain| drain.drained && !drain.mark_gone)
         };
-        let idle: Vec<AgentId> =
-            registry.agents.iter().filter(|(_, one)| waits(one)).map(|(id, _)| id.clone()).collect();
+        let idle: Vec<AgentId> = registry
+            .agents
+            .iter()
+            .filter(|(_, agent_record)| is_idle(agent_record))
+            .map(|(id, _)| id.clone())
+            .collect();
         let scheduled = !registry.machines.is_empty();
         if !down.is_empty() {
             self.call_fleet(node, FleetCall::StopMaintenance(down));
         } else if let Some(agent) = idle.first() {
             self.call_fleet(node, FleetCall::Reactivate(agent.clone()));
         } else if scheduled && !self.faulty {
-            let nothing = maintenance::Schedule::default();
-            self.call_fleet(node, FleetCall::UpdateSchedule(nothing));
+            let empty = maintenance::Schedule::default();
+            self.call_fleet(node, FleetCall::UpdateSchedule(empty));
         } else if !registry.quotas.is_empty() && !self.faulty {
             let role = registry.quotas.keys().next().map(ToString::to_string).unwrap_or_default();
-            self.operator_calls(node, Wish::Other, quota(&role, None, None));
+            self.send_operator_call(node, CallIntent::Other, quota(&role, None, None));
         } else {
             return false;
         }
@@ -187,18 +192,18 @@ impl World {
 
     /// Sets a random weight or quota.
     fn change_roles(&mut self, node: usize) {
-        let call = if self.chance.percent(40) {
-            let weight = Some(self.chance.between(1, 5) as f64);
-            OperatorCall::UpdateWeights(vec![v1::WeightInfo { role: Some(ROLE.to_owned()), weight }])
+        let call = if self.rng.percent(40) {
+            let weight = Some(self.rng.between(1, 5) as f64);
+            OperatorCall::UpdateWeights(vec![v1::WeightInfo { role: Some(STATEFUL_ROLE.to_owned()), weight }])
         } else {
-            let guarantee = self.chance.percent(50).then_some(1.0);
-            let limit = self.chance.percent(70).then(|| self.chance.between(1, 6) as f64);
+            let guarantee = self.rng.percent(50).then_some(1.0);
+            let limit = self.rng.percent(70).then(|| self.rng.between(1, 6) as f64);
             if limit.is_some() {
                 self.report.count("limit set");
             }
-            quota([ROLE, PLAIN][self.chance.index(2)], guarantee, limit)
+            quota([STATEFUL_ROLE, STATELESS_ROLE][self.rng.index(2)], guarantee, limit)
         };
-        self.operator_calls(node, Wish::Other, call);
+        self.send_operator_call(node, CallIntent::Other, call);
     }
 
     fn schedule_of(&mut self, machine_ids: Vec<MachineId>) -> maintenance::Schedule {
@@ -210,17 +215,17 @@ impl World {
     }
 
     fn call_fleet(&mut self, node: usize, call: FleetCall) {
-        self.note(|| format!("the operator calls {call:?}"));
-        let wish = match &call {
-            FleetCall::MarkGone(agent) => Wish::Gone(agent.as_str().to_owned()),
-            _ => Wish::Other,
+        self.log(|| format!("the operator calls {call:?}"));
+        let intent = match &call {
+            FleetCall::MarkGone(agent) => CallIntent::Gone(agent.as_str().to_owned()),
+            _ => CallIntent::Other,
         };
-        self.operator_calls(node, wish, OperatorCall::Fleet(call));
+        self.send_operator_call(node, intent, OperatorCall::Fleet(call));
     }
 
     /// Randomly accepts, declines or ignores inverse offers.
-    pub(crate) fn on_inverse_offers(&mut self, framework: usize, told: Told) -> Result<(), String> {
-        let offers = told.inverse_offers.map(|offers| offers.inverse_offers).unwrap_or_default();
+    pub(crate) fn on_inverse_offers(&mut self, framework: usize, event: MasterEvent) -> Result<(), String> {
+        let offers = event.inverse_offers.map(|offers| offers.inverse_offers).unwrap_or_default();
         if let Some(bad) =
             offers.iter().find(|offer| offer.unavailability.is_none() || offer.agent_id.is_none())
         {
@@ -231,7 +236,7 @@ impl World {
         self.report.inverse_offers += offers.len() as u64;
         let inverse_offer_ids = offers.into_iter().filter_map(|offer| offer.id).collect();
         let filters = Some(v1::Filters { refuse_seconds: Some(2.0) });
-        let call = match self.chance.index(3) {
+        let call = match self.rng.index(3) {
             0 => return Ok(()),
             1 => {
                 let mut call = self.frameworks[framework].call(call::Type::AcceptInverseOffers);
@@ -244,7 +249,7 @@ impl World {
                 call
             }
         };
-        self.framework_sends(framework, call);
+        self.framework_send(framework, call);
         Ok(())
     }
 
@@ -257,8 +262,8 @@ impl World {
         if !registry.quotas.is_empty() {
             return Err("a quota is set".to_owned());
         }
-        let here = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
-        for (id, record) in here {
+        let reachable = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
+        for (id, record) in reachable {
             if let Some(drain) = &record.drain {
                 return Err(format!("agent {id} is being drained: {drain:?}"));
             }
@@ -285,7 +290,7 @@ fn quota(role: &str, guarantee: Option<f64>, limit: Option<f64>) -> OperatorCall
 }
 
 /// Counts the deactivated agents and the machines that are down.
-fn out_of_use(registry: &Registry) -> usize {
+fn count_out_of_service(registry: &Registry) -> usize {
     let agents = registry.agents.iter().filter(|(_, record)| record.unreachable_ms.is_none());
     agents.filter(|(_, record)| record.deactivated).count() + registry.maintenance.down.len()
 }

@@ -1,9 +1,9 @@
-//! Modeled stateful frameworks ("keepers"). They reserve resources, create persistent volumes and launch on them in one
+//! Modeled stateful frameworks. They reserve resources, create persistent volumes and launch on them in one
 //! ACCEPT; grow, shrink and destroy volumes; and track the status of each operation that has an ID.
 
 use bytes::Bytes;
 use tepui_proto::v1::offer::{Operation, operation};
-use tepui_proto::v1::scheduler::{Event as Told, call};
+use tepui_proto::v1::scheduler::{Event as MasterEvent, call};
 use tepui_proto::v1::{self, OperationState, Resource};
 use tepui_scheduler_core::conversion::{self, without_volume};
 use tepui_scheduler_core::ids::AgentId;
@@ -11,13 +11,13 @@ use tepui_scheduler_testing as make;
 
 use super::agenda::MS;
 use super::event::Event;
-use super::frameworks::Known;
+use super::frameworks::KnownTask;
 use super::world::World;
 
 /// The role of all stateful frameworks.
-pub(crate) const ROLE: &str = "keepers";
+pub(crate) const STATEFUL_ROLE: &str = "keepers";
 /// No more is reserved on an agent once this many of its CPUs are.
-const RESERVED_CPUS: f64 = 1.5;
+const MAX_RESERVED_CPUS: f64 = 1.5;
 /// Few volume names are used, so that a name is reused after its volume is destroyed, and sometimes before.
 const VOLUME_NAMES: usize = 6;
 
@@ -29,13 +29,13 @@ const ENDLESS_MS: u64 = 1_000_000_000;
 pub(crate) struct KnownOperation {
     agent: String,
     /// The final state that was reported. UNKNOWN means that the master has no record of the operation.
-    pub(crate) end: Option<OperationState>,
+    pub(crate) final_state: Option<OperationState>,
     /// UUID of the status update to acknowledge.
     uuid: Option<Bytes>,
 }
 
 /// An offer's resources, split into unreserved scalars, reservations and volumes.
-struct Parts {
+struct OfferParts {
     cpus: f64,
     mem: f64,
     disk: f64,
@@ -47,22 +47,22 @@ pub(crate) fn amount(resource: &Resource) -> f64 {
     resource.scalar.as_ref().and_then(|scalar| scalar.value).unwrap_or_default()
 }
 
-fn sized(resource: &Resource, amount: f64) -> Resource {
+fn with_amount(resource: &Resource, amount: f64) -> Resource {
     Resource { scalar: Some(v1::value::Scalar { value: Some(amount) }), ..resource.clone() }
 }
 
-fn parts(offer: &v1::Offer) -> Parts {
-    let mut parts = Parts { cpus: 0.0, mem: 0.0, disk: 0.0, reserved: Vec::new(), volumes: Vec::new() };
-    for one in &offer.resources {
-        if conversion::volume_name(one).is_some() {
-            parts.volumes.push(one.clone());
-        } else if !one.reservations.is_empty() {
-            parts.reserved.push(one.clone());
+fn split_offer(offer: &v1::Offer) -> OfferParts {
+    let mut parts = OfferParts { cpus: 0.0, mem: 0.0, disk: 0.0, reserved: Vec::new(), volumes: Vec::new() };
+    for resource in &offer.resources {
+        if conversion::volume_name(resource).is_some() {
+            parts.volumes.push(resource.clone());
+        } else if !resource.reservations.is_empty() {
+            parts.reserved.push(resource.clone());
         } else {
-            match one.name() {
-                "cpus" => parts.cpus += amount(one),
-                "mem" => parts.mem += amount(one),
-                "disk" => parts.disk += amount(one),
+            match resource.name() {
+                "cpus" => parts.cpus += amount(resource),
+                "mem" => parts.mem += amount(resource),
+                "disk" => parts.disk += amount(resource),
                 _other => {}
             }
         }
@@ -76,23 +76,24 @@ impl World {
         let Some(node) = self.serving_node() else { return f64::MAX };
         let agents = &self.nodes[node].registry.agents;
         let total = agents.get(&AgentId::from(agent)).map(|record| record.total()).unwrap_or_default();
-        let reserved = total.iter().filter(|one| one.name() == "cpus" && !one.reservations.is_empty());
+        let reserved =
+            total.iter().filter(|resource| resource.name() == "cpus" && !resource.reservations.is_empty());
         reserved.map(amount).sum()
     }
 
     /// Returns whether an agent has room for another reservation.
     pub(crate) fn may_reserve(&self, agent: &str) -> bool {
-        self.reserved_cpus(agent) < RESERVED_CPUS
+        self.reserved_cpus(agent) < MAX_RESERVED_CPUS
     }
 
     /// Performs random operations on an offer. Returns whether the offer was used.
-    pub(crate) fn keeper_uses(&mut self, framework: usize, offer: &v1::Offer, want: usize) -> bool {
-        let found = parts(offer);
-        if !self.faulty && self.tidy {
-            let operations = Self::tidy_up(&found);
+    pub(crate) fn use_offer_statefully(&mut self, framework: usize, offer: &v1::Offer, want: usize) -> bool {
+        let offered = split_offer(offer);
+        if !self.faulty && self.release_at_end {
+            let operations = Self::release_operations(&offered);
             let any = !operations.is_empty();
             if any {
-                self.keeper_accepts(framework, offer, operations);
+                self.accept_operations(framework, offer, operations);
             }
             if any || want == 0 {
                 return any;
@@ -103,109 +104,113 @@ impl World {
         }
         let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value).to_owned();
         let mut operations = Vec::new();
-        match self.chance.index(8) {
-            0..=2 if self.may_reserve(&agent) && found.cpus >= 0.5 && found.mem >= 64.0 => {
-                let size = self.chance.between(5, 20) as u32 * 10;
-                self.pipeline(framework, &found, &agent, size, &mut operations);
+        match self.rng.index(8) {
+            0..=2 if self.may_reserve(&agent) && offered.cpus >= 0.5 && offered.mem >= 64.0 => {
+                let size = self.rng.between(5, 20) as u32 * 10;
+                self.push_reserve_and_launch(framework, &offered, &agent, size, &mut operations);
             }
-            3 | 4 if !found.volumes.is_empty() => {
-                let volume = found.volumes[self.chance.index(found.volumes.len())].clone();
-                let mut needs = found.needs();
+            3 | 4 if !offered.volumes.is_empty() => {
+                let volume = offered.volumes[self.rng.index(offered.volumes.len())].clone();
+                let mut needs = offered.task_resources();
                 needs.push(volume);
-                operations.push(self.launch_of(framework, &agent, needs));
+                operations.push(self.build_launch(framework, &agent, needs));
             }
-            5 if !found.volumes.is_empty() => {
-                let volume = found.volumes[self.chance.index(found.volumes.len())].clone();
+            5 if !offered.volumes.is_empty() => {
+                let volume = offered.volumes[self.rng.index(offered.volumes.len())].clone();
                 operations.push(make::destroy(vec![volume.clone()]));
-                if self.chance.percent(50) {
+                if self.rng.percent(50) {
                     operations.push(make::unreserve(vec![without_volume(&volume)]));
-                } else if self.chance.percent(50) {
+                } else if self.rng.percent(50) {
                     // Re-create the volume under the same name, in the same call.
                     operations.push(make::create(vec![volume.clone()]));
-                    let mut needs = found.needs();
+                    let mut needs = offered.task_resources();
                     needs.push(volume);
-                    operations.push(self.launch_of(framework, &agent, needs));
+                    operations.push(self.build_launch(framework, &agent, needs));
                 }
             }
-            6 if !found.reserved.is_empty() => {
-                let one = found.reserved[self.chance.index(found.reserved.len())].clone();
-                operations.push(make::unreserve(vec![one]));
+            6 if !offered.reserved.is_empty() => {
+                let resource = offered.reserved[self.rng.index(offered.reserved.len())].clone();
+                operations.push(make::unreserve(vec![resource]));
             }
-            7 if !found.volumes.is_empty() => {
-                let volume = found.volumes[self.chance.index(found.volumes.len())].clone();
-                let same = |one: &&Resource| one.name() == "disk" && one.reservations == volume.reservations;
-                match found.reserved.iter().find(same) {
-                    Some(disk) => operations.push(make::grow(volume, sized(disk, amount(disk).min(10.0)))),
+            7 if !offered.volumes.is_empty() => {
+                let volume = offered.volumes[self.rng.index(offered.volumes.len())].clone();
+                let same = |resource: &&Resource| {
+                    resource.name() == "disk" && resource.reservations == volume.reservations
+                };
+                match offered.reserved.iter().find(same) {
+                    Some(disk) => {
+                        operations.push(make::grow(volume, with_amount(disk, amount(disk).min(10.0))))
+                    }
                     None => operations.push(make::shrink(volume, 5.0)),
                 }
             }
             _other => return false,
         }
-        self.keeper_accepts(framework, offer, operations);
+        self.accept_operations(framework, offer, operations);
         true
     }
 
     /// Builds a RESERVE, usually followed by CREATE and LAUNCH.
-    fn pipeline(
+    fn push_reserve_and_launch(
         &mut self,
         framework: usize,
-        found: &Parts,
+        offered: &OfferParts,
         agent: &str,
         size: u32,
         operations: &mut Vec<Operation>,
     ) {
-        let mut needs = make::reserved("cpus:0.5;mem:64", &[ROLE]);
+        let mut needs = make::reserved("cpus:0.5;mem:64", &[STATEFUL_ROLE]);
         let mut wanted = needs.clone();
-        let disk = found.disk >= f64::from(size);
+        let disk = offered.disk >= f64::from(size);
         if disk {
-            wanted.extend(make::reserved(&format!("disk:{size}"), &[ROLE]));
+            wanted.extend(make::reserved(&format!("disk:{size}"), &[STATEFUL_ROLE]));
         }
         operations.push(make::reserve(wanted));
-        if disk && self.chance.percent(80) {
-            let name = format!("v{}", self.chance.index(VOLUME_NAMES));
-            let mut volume = make::volume(size, ROLE, &name);
-            if self.chance.percent(40) {
+        if disk && self.rng.percent(80) {
+            let name = format!("v{}", self.rng.index(VOLUME_NAMES));
+            let mut volume = make::volume(size, STATEFUL_ROLE, &name);
+            if self.rng.percent(40) {
                 self.report.count("shared volume");
                 volume = make::shared(volume);
             }
             operations.push(make::create(vec![volume.clone()]));
-            if volume.shared.is_some() && found.cpus >= 1.0 && found.mem >= 128.0 {
+            if volume.shared.is_some() && offered.cpus >= 1.0 && offered.mem >= 128.0 {
                 // A second task shares the volume, with unreserved CPU and memory.
                 let mut others = make::resources("cpus:0.5;mem:64");
                 others.push(volume.clone());
-                operations.push(self.launch_of(framework, agent, others));
+                operations.push(self.build_launch(framework, agent, others));
             }
             needs.push(volume);
         }
-        if self.chance.percent(70) {
-            operations.push(self.launch_of(framework, agent, needs));
+        if self.rng.percent(70) {
+            operations.push(self.build_launch(framework, agent, needs));
         }
     }
 
     /// Returns the operations that destroy all offered volumes and unreserve all offered reservations.
-    fn tidy_up(found: &Parts) -> Vec<Operation> {
+    fn release_operations(offered: &OfferParts) -> Vec<Operation> {
         let mut operations = Vec::new();
-        let mut reserved = found.reserved.clone();
-        if !found.volumes.is_empty() {
-            operations.push(make::destroy(found.volumes.clone()));
-            reserved.extend(found.volumes.iter().map(without_volume));
+        let mut reserved = offered.reserved.clone();
+        if !offered.volumes.is_empty() {
+            operations.push(make::destroy(offered.volumes.clone()));
+            reserved.extend(offered.volumes.iter().map(without_volume));
         }
-        operations.extend(reserved.into_iter().map(|one| make::unreserve(vec![one])));
+        operations.extend(reserved.into_iter().map(|resource| make::unreserve(vec![resource])));
         operations
     }
 
-    fn launch_of(&mut self, framework: usize, agent: &str, needs: Vec<Resource>) -> Operation {
+    fn build_launch(&mut self, framework: usize, agent: &str, needs: Vec<Resource>) -> Operation {
         let info = self.new_task(framework, agent, needs);
         make::launch(vec![info])
     }
 
     /// Assigns IDs to some of the operations and sends the ACCEPT.
-    fn keeper_accepts(&mut self, framework: usize, offer: &v1::Offer, operations: Vec<Operation>) {
+    fn accept_operations(&mut self, framework: usize, offer: &v1::Offer, operations: Vec<Operation>) {
         let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value).to_owned();
         let mut named = Vec::new();
         for operation in operations {
             let launches = operation.r#type() == operation::Type::Launch;
-            if launches || self.chance.percent(30) {
+            if launches || self.rng.percent(30) {
                 named.push(operation);
                 continue;
             }
@@ -214,20 +219,20 @@ impl World {
             known.insert(id.clone(), KnownOperation { agent: agent.clone(), ..KnownOperation::default() });
             named.push(make::with_id(&id, operation));
         }
-        let refuse = if self.chance.percent(50) { 0.0 } else { 1.0 };
+        let refuse = if self.rng.percent(50) { 0.0 } else { 1.0 };
         let mut call = self.frameworks[framework].call(call::Type::Accept);
         call.accept = Some(call::Accept {
             offer_ids: vec![offer.id.clone().unwrap_or_default()],
             operations: named,
             filters: Some(v1::Filters { refuse_seconds: Some(refuse) }),
         });
-        self.framework_sends(framework, call);
+        self.framework_send(framework, call);
     }
 
     /// Reconciles the pending operations explicitly or, sometimes, all operations implicitly.
     pub(crate) fn reconcile_operations(&mut self, framework: usize) {
-        let found = &self.frameworks[framework];
-        let open = found.operations.iter().filter(|(_, operation)| operation.end.is_none());
+        let model = &self.frameworks[framework];
+        let open = model.operations.iter().filter(|(_, operation)| operation.final_state.is_none());
         let open: Vec<call::reconcile_operations::Operation> = open
             .map(|(id, operation)| call::reconcile_operations::Operation {
                 operation_id: Some(v1::OperationId { value: Some(id.clone()) }),
@@ -235,29 +240,29 @@ impl World {
                 ..Default::default()
             })
             .collect();
-        let all = self.chance.percent(10);
+        let all = self.rng.percent(10);
         if open.is_empty() && !all {
             return;
         }
         let mut call = self.frameworks[framework].call(call::Type::ReconcileOperations);
         let operations = if all { Vec::new() } else { open };
         call.reconcile_operations = Some(call::ReconcileOperations { operations });
-        self.framework_sends(framework, call);
+        self.framework_send(framework, call);
     }
 
     pub(crate) fn on_operation(
         &mut self,
         framework: usize,
-        life: u64,
+        instance: u64,
         stream: u64,
-        told: Told,
+        event: MasterEvent,
     ) -> Result<(), String> {
-        let Some(status) = told.update_operation_status.and_then(|update| update.status) else {
+        let Some(status) = event.update_operation_status.and_then(|update| update.status) else {
             return Ok(());
         };
         let id = status.operation_id.as_ref().map_or("", v1::OperationId::value).to_owned();
         let state = status.state();
-        self.note(|| {
+        self.log(|| {
             format!("framework {framework} receives {id} {} {}", state.as_str_name(), status.message())
         });
         let name = (self.frameworks[framework].id.clone().unwrap_or_default(), id.clone());
@@ -267,12 +272,12 @@ impl World {
         };
         let lost = self.truth.fleet.dropped.contains(&known.agent);
         let Some(known) = self.frameworks[framework].operations.get_mut(&id) else { return Ok(()) };
-        judge(known, &status, truth, lost)
-            .map_err(|what| format!("framework {framework}, operation {id}: {what}"))?;
-        if status.uuid.is_some() && !self.chance.percent(10) {
-            let delay = if self.chance.percent(10) { self.chance.between(1, 3_000) * MS } else { 0 };
+        check_operation_status(known, &status, truth, lost)
+            .map_err(|error| format!("framework {framework}, operation {id}: {error}"))?;
+        if status.uuid.is_some() && !self.rng.percent(10) {
+            let delay = if self.rng.percent(10) { self.rng.between(1, 3_000) * MS } else { 0 };
             let status = Box::new(status);
-            self.after(delay, Event::AcknowledgeOperation { framework, life, stream, status });
+            self.after(delay, Event::AcknowledgeOperation { framework, instance, stream, status });
         }
         Ok(())
     }
@@ -280,22 +285,22 @@ impl World {
     pub(crate) fn acknowledge_operation(
         &mut self,
         framework: usize,
-        life: u64,
+        instance: u64,
         stream: u64,
         status: &v1::OperationStatus,
     ) -> Result<(), String> {
-        let found = &self.frameworks[framework];
-        if !found.up || found.life != life || found.stream != Some(stream) {
+        let model = &self.frameworks[framework];
+        if !model.up || model.instance != instance || model.stream != Some(stream) {
             return Ok(());
         }
-        let mut call = found.call(call::Type::AcknowledgeOperationStatus);
+        let mut call = model.call(call::Type::AcknowledgeOperationStatus);
         call.acknowledge_operation_status = Some(call::AcknowledgeOperationStatus {
             agent_id: status.agent_id.clone(),
             uuid: status.uuid.as_ref().and_then(|uuid| uuid.value.clone()),
             operation_id: status.operation_id.clone(),
             ..Default::default()
         });
-        self.framework_sends(framework, call);
+        self.framework_send(framework, call);
         Ok(())
     }
 
@@ -305,15 +310,15 @@ impl World {
             let Some(id) = &framework.id else { continue };
             for (operation, known) in &framework.operations {
                 let decided = self.truth.operations.get(&(id.clone(), operation.clone()));
-                let right = match decided {
-                    Some(true) => known.end == Some(OperationState::OperationFinished),
-                    Some(false) => known.end == Some(OperationState::OperationDropped),
-                    None => known.end != Some(OperationState::OperationFinished),
+                let matches_log = match decided {
+                    Some(true) => known.final_state == Some(OperationState::OperationFinished),
+                    Some(false) => known.final_state == Some(OperationState::OperationDropped),
+                    None => known.final_state != Some(OperationState::OperationFinished),
                 };
-                if !right && !self.truth.fleet.dropped.contains(&known.agent) {
+                if !matches_log && !self.truth.fleet.dropped.contains(&known.agent) {
                     return Err(format!(
                         "operation {operation} of framework {index} is {decided:?} in the log, but was reported {:?}",
-                        known.end
+                        known.final_state
                     ));
                 }
             }
@@ -323,15 +328,15 @@ impl World {
 
     /// Creates a random task and adds it to the framework's task list.
     pub(crate) fn new_task(&mut self, framework: usize, agent: &str, needs: Vec<Resource>) -> v1::TaskInfo {
-        let long = self.chance.percent(10);
-        let endless = self.chance.percent(6);
-        let ms = self.chance.between(1, if long { 60_000 } else { 4_000 });
+        let long = self.rng.percent(10);
+        let endless = self.rng.percent(6);
+        let ms = self.rng.between(1, if long { 60_000 } else { 4_000 });
         let ms = if endless { ENDLESS_MS } else { ms };
-        let code = if self.chance.percent(10) { 3 } else { 0 };
-        let asked_at = self.now / MS;
-        let found = &mut self.frameworks[framework];
-        let id = format!("t{}", found.tasks.len());
-        found.tasks.insert(id.clone(), Known::new(agent, asked_at, endless));
+        let code = if self.rng.percent(10) { 3 } else { 0 };
+        let updated_at = self.now / MS;
+        let model = &mut self.frameworks[framework];
+        let id = format!("t{}", model.tasks.len());
+        model.tasks.insert(id.clone(), KnownTask::new(agent, updated_at, endless));
         v1::TaskInfo {
             name: Some(id.clone()),
             task_id: Some(v1::TaskId { value: Some(id) }),
@@ -344,12 +349,12 @@ impl World {
     }
 }
 
-impl Parts {
+impl OfferParts {
     /// Returns CPU and memory for one task, from reservations if they suffice.
-    fn needs(&self) -> Vec<Resource> {
+    fn task_resources(&self) -> Vec<Resource> {
         let part = |name: &str, wanted: f64| {
-            let enough = |one: &&Resource| one.name() == name && amount(one) >= wanted;
-            let reserved = self.reserved.iter().find(enough).map(|one| sized(one, wanted));
+            let enough = |resource: &&Resource| resource.name() == name && amount(resource) >= wanted;
+            let reserved = self.reserved.iter().find(enough).map(|resource| with_amount(resource, wanted));
             reserved.unwrap_or_else(|| make::resources(&format!("{name}:{wanted}")).remove(0))
         };
         vec![part("cpus", 0.5), part("mem", 64.0)]
@@ -358,7 +363,7 @@ impl Parts {
 
 /// Checks an operation status against the earlier ones and against the log. `lost` means that the operation's agent was
 /// removed.
-fn judge(
+fn check_operation_status(
     known: &mut KnownOperation,
     status: &v1::OperationStatus,
     truth: Option<bool>,
@@ -378,16 +383,16 @@ fn judge(
         }
         // These states are valid for operations that were never committed.
         State::OperationUnknown | State::OperationUnreachable | State::OperationGoneByOperator => {
-            if truth.is_some() && known.end.is_none() && !lost {
+            if truth.is_some() && known.final_state.is_none() && !lost {
                 return Err(format!("{name}, but the log says {truth:?}, which was never reported"));
             }
-            known.end.get_or_insert(state);
+            known.final_state.get_or_insert(state);
             return Ok(());
         }
         State::OperationFinished | State::OperationDropped | State::OperationError => {}
         _other => return Err(format!("{name} is not a state that this master reports")),
     }
-    if let Some(end) = known.end
+    if let Some(end) = known.final_state
         && end != state
     {
         return Err(format!("{name} after {}", end.as_str_name()));
@@ -399,6 +404,6 @@ fn judge(
         (None, Some(now)) => known.uuid = Some(now),
         _same_or_none => {}
     }
-    known.end = Some(state);
+    known.final_state = Some(state);
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! ```text
 //!   faults ──▶ ┌────────────┐   calls   ┌─────────────────────┐  envelopes  ┌─────┐
 //!              │ agents     │ ────────▶ │ masters (real core) │ ──────────▶ │ log │
-//!   agenda ──▶ │ frameworks │ ◀──────── │ + registry replica  │ ◀────────── │     │
+//!   events ──▶ │ frameworks │ ◀──────── │ + registry replica  │ ◀────────── │     │
 //!              │ drivers    │  events   └─────────────────────┘   applied   └─────┘
 //!              └────────────┘
 //! ```
@@ -61,7 +61,7 @@ use std::collections::BTreeMap;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-pub use campaign::{Outcome, Plan, campaign, run};
+pub use campaign::{CampaignOutcome, Plan, campaign, run};
 pub use checks::Violation;
 
 /// Size and duration of a run.
@@ -71,7 +71,7 @@ pub struct Settings {
     pub agents: usize,
     pub frameworks: usize,
     /// Number of stateful frameworks, which use reservations and persistent volumes.
-    pub keepers: usize,
+    pub stateful_frameworks: usize,
     pub tasks_per_framework: usize,
     /// Simulated duration of the fault phase, in milliseconds.
     pub fault_ms: u64,
@@ -88,7 +88,7 @@ impl Settings {
             masters: 3,
             agents: 4,
             frameworks: 2,
-            keepers: 1,
+            stateful_frameworks: 1,
             tasks_per_framework: 25,
             fault_ms: 60_000,
             settle_ms: 1_800_000,
@@ -122,12 +122,12 @@ pub struct Report {
     pub generations: u64,
     /// Number of applied reservation and volume operations.
     pub conversions: u64,
-    pub operator_answers: u64,
+    pub operator_responses: u64,
     pub executors: u64,
     pub groups: u64,
     pub drains: u64,
     pub gone_agents: u64,
-    pub times_down: u64,
+    pub downtimes: u64,
     pub inverse_offers: u64,
     /// Number of faults and notable events, by name.
     pub counts: BTreeMap<&'static str, u64>,
@@ -151,7 +151,7 @@ pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
 }
 
 /// Returns the command line that reproduces a run.
-pub fn reproduction(seed: u64, settings: &Settings) -> String {
+pub fn repro_command(seed: u64, settings: &Settings) -> String {
     format!(
         "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}",
         // `--minutes` also determines the number of tasks.
@@ -164,11 +164,11 @@ pub fn reproduction(seed: u64, settings: &Settings) -> String {
 
 /// The run's only source of randomness.
 #[derive(Clone, Debug)]
-pub(crate) struct Chance(SmallRng);
+pub(crate) struct SimRng(SmallRng);
 
-impl Chance {
+impl SimRng {
     pub(crate) fn new(seed: u64) -> Self {
-        Chance(SmallRng::seed_from_u64(seed))
+        SimRng(SmallRng::seed_from_u64(seed))
     }
 
     /// Returns a number in `low..=high`.

@@ -7,14 +7,14 @@ use std::rc::Rc;
 
 use tepui_scheduler_core::{Envelope, Registry};
 
-use super::Chance;
+use super::SimRng;
 
 /// The voters, by index.
-pub(crate) type Members = BTreeSet<usize>;
+pub(crate) type VoterSet = BTreeSet<usize>;
 
 /// One entry, shared by all replicas that have it.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct LogEntry {
     pub(crate) term: u64,
     pub(crate) payload: Payload,
 }
@@ -25,21 +25,21 @@ pub(crate) enum Payload {
     Blank,
     Command(Rc<Envelope>),
     /// The new voter set, which takes effect when it is appended, even before it is committed.
-    Members(Members),
+    Voters(VoterSet),
 }
 
 /// A snapshot: the state after `length` entries.
 #[derive(Clone, Debug)]
-pub(crate) struct Image {
+pub(crate) struct Snapshot {
     pub(crate) length: usize,
     pub(crate) term: u64,
-    pub(crate) members: Members,
+    pub(crate) members: VoterSet,
     pub(crate) registry: Registry,
 }
 
 /// What a crash removed from a log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lost {
+pub(crate) struct LostWrites {
     pub(crate) entries: usize,
     /// The first lost entry was partially written.
     pub(crate) torn: bool,
@@ -47,38 +47,38 @@ pub(crate) struct Lost {
 
 #[derive(Debug)]
 pub(crate) struct ReplicaLog {
-    pub(crate) image: Image,
+    pub(crate) snapshot: Snapshot,
     /// Number of compacted entries, and the term of the last of them.
     base: (usize, u64),
-    entries: VecDeque<Rc<Entry>>,
+    entries: VecDeque<Rc<LogEntry>>,
     /// Number of entries that are durable on disk.
     pub(crate) synced: usize,
     /// Incremented on each truncation, to invalidate an fsync that started before it.
-    pub(crate) cuts: u64,
+    pub(crate) truncations: u64,
     /// An fsync is in progress.
     pub(crate) syncing: bool,
     /// Highest term seen. It is durable before the replica sends any response.
     pub(crate) term: u64,
     pub(crate) committed: usize,
     /// Number of entries that are known to match the log of this term's leader.
-    pub(crate) agreed: usize,
+    pub(crate) matched: usize,
     /// The log on disk is corrupt.
-    pub(crate) damaged: bool,
+    pub(crate) corrupt: bool,
 }
 
 impl ReplicaLog {
-    pub(crate) fn new(members: Members) -> Self {
+    pub(crate) fn new(members: VoterSet) -> Self {
         ReplicaLog {
-            image: Image { length: 0, term: 0, members, registry: Registry::default() },
+            snapshot: Snapshot { length: 0, term: 0, members, registry: Registry::default() },
             base: (0, 0),
             entries: VecDeque::new(),
             synced: 0,
-            cuts: 0,
+            truncations: 0,
             syncing: false,
             term: 0,
             committed: 0,
-            agreed: 0,
-            damaged: false,
+            matched: 0,
+            corrupt: false,
         }
     }
 
@@ -91,7 +91,7 @@ impl ReplicaLog {
     }
 
     /// Returns the entry at the zero-based `index`.
-    pub(crate) fn get(&self, index: usize) -> Option<&Rc<Entry>> {
+    pub(crate) fn get(&self, index: usize) -> Option<&Rc<LogEntry>> {
         self.entries.get(index.checked_sub(self.base.0)?)
     }
 
@@ -107,33 +107,33 @@ impl ReplicaLog {
     }
 
     /// Returns the latest voter set in the log, and the log length up to and including its entry.
-    pub(crate) fn members(&self) -> (&Members, usize) {
-        for (place, entry) in self.entries.iter().enumerate().rev() {
-            if let Payload::Members(members) = &entry.payload {
-                return (members, self.base.0 + place + 1);
+    pub(crate) fn members(&self) -> (&VoterSet, usize) {
+        for (index, entry) in self.entries.iter().enumerate().rev() {
+            if let Payload::Voters(members) = &entry.payload {
+                return (members, self.base.0 + index + 1);
             }
         }
-        (&self.image.members, self.image.length)
+        (&self.snapshot.members, self.snapshot.length)
     }
 
     /// Returns the voter set after `length` entries.
-    fn members_at(&self, length: usize) -> Members {
+    fn members_at(&self, length: usize) -> VoterSet {
         let known = self.entries.iter().take(length.saturating_sub(self.base.0)).rev();
-        let mut named = known.filter_map(|entry| match &entry.payload {
-            Payload::Members(members) => Some(members),
+        let mut voter_sets = known.filter_map(|entry| match &entry.payload {
+            Payload::Voters(members) => Some(members),
             Payload::Blank | Payload::Command(_) => None,
         });
-        named.next().unwrap_or(&self.image.members).clone()
+        voter_sets.next().unwrap_or(&self.snapshot.members).clone()
     }
 
     pub(crate) fn push(&mut self, payload: Payload) {
-        self.entries.push_back(Rc::new(Entry { term: self.term, payload }));
-        self.agreed = self.len();
+        self.entries.push_back(Rc::new(LogEntry { term: self.term, payload }));
+        self.matched = self.len();
     }
 
-    /// Returns up to `most` entries, starting at index `from`.
-    pub(crate) fn copy(&self, from: usize, most: usize) -> Vec<Rc<Entry>> {
-        self.entries.iter().skip(from.saturating_sub(self.base.0)).take(most).cloned().collect()
+    /// Returns up to `max` entries, starting at index `from`.
+    pub(crate) fn read(&self, from: usize, max: usize) -> Vec<Rc<LogEntry>> {
+        self.entries.iter().skip(from.saturating_sub(self.base.0)).take(max).cloned().collect()
     }
 
     /// Appends a leader's entries after the first `before` entries, skipping those already present. Returns false if
@@ -141,12 +141,17 @@ impl ReplicaLog {
     ///
     /// # Errors
     /// When a committed entry would be truncated.
-    pub(crate) fn take(&mut self, before: usize, term: u64, entries: &[Rc<Entry>]) -> Result<bool, String> {
+    pub(crate) fn append(
+        &mut self,
+        before: usize,
+        term: u64,
+        entries: &[Rc<LogEntry>],
+    ) -> Result<bool, String> {
         if before > self.len() || (before >= self.base.0 && self.term_at(before) != Some(term)) {
             return Ok(false);
         }
-        for (place, entry) in entries.iter().enumerate() {
-            let length = before + place + 1;
+        for (index, entry) in entries.iter().enumerate() {
+            let length = before + index + 1;
             if length <= self.base.0 {
                 continue;
             }
@@ -156,22 +161,22 @@ impl ReplicaLog {
                 if known == entry.term {
                     continue;
                 }
-                self.cut(length - 1)?;
+                self.truncate(length - 1)?;
             }
             self.entries.push_back(Rc::clone(entry));
         }
-        self.agreed = self.agreed.max(before + entries.len());
+        self.matched = self.matched.max(before + entries.len());
         Ok(true)
     }
 
-    fn cut(&mut self, length: usize) -> Result<(), String> {
+    fn truncate(&mut self, length: usize) -> Result<(), String> {
         if length < self.committed {
             return Err(format!("truncated to {length} entries although {} are committed", self.committed));
         }
         self.entries.truncate(length - self.base.0);
         self.synced = self.synced.min(length);
-        self.agreed = self.agreed.min(length);
-        self.cuts += 1;
+        self.matched = self.matched.min(length);
+        self.truncations += 1;
         self.syncing = false;
         Ok(())
     }
@@ -179,7 +184,7 @@ impl ReplicaLog {
     /// Stores a snapshot of the state after `length` entries and drops all but the last `kept` entries that it covers.
     pub(crate) fn compact(&mut self, length: usize, registry: Registry, kept: usize) {
         let term = self.term_at(length).unwrap_or_default();
-        self.image = Image { length, term, members: self.members_at(length), registry };
+        self.snapshot = Snapshot { length, term, members: self.members_at(length), registry };
         while self.base.0 + kept < length {
             let Some(first) = self.entries.pop_front() else { break };
             self.base = (self.base.0 + 1, first.term);
@@ -187,52 +192,52 @@ impl ReplicaLog {
     }
 
     /// Replaces the log with a snapshot from the leader.
-    pub(crate) fn install(&mut self, image: Image) {
-        self.base = (image.length, image.term);
+    pub(crate) fn install(&mut self, snapshot: Snapshot) {
+        self.base = (snapshot.length, snapshot.term);
         self.entries.clear();
-        self.synced = image.length;
-        self.committed = image.length;
-        self.agreed = image.length;
-        self.cuts += 1;
+        self.synced = snapshot.length;
+        self.committed = snapshot.length;
+        self.matched = snapshot.length;
+        self.truncations += 1;
         self.syncing = false;
-        self.image = image;
+        self.snapshot = snapshot;
     }
 
     /// Simulates a crash. With `power`, unsynced entries may be lost.
-    pub(crate) fn crash(&mut self, power: bool, chance: &mut Chance) -> Lost {
-        let mut lost = Lost::default();
-        let open = self.len().saturating_sub(self.synced);
-        if power && open > 0 {
-            let kept = chance.index(open + 1);
-            lost = Lost { entries: open - kept, torn: kept < open && chance.percent(50) };
+    pub(crate) fn crash(&mut self, power: bool, rng: &mut SimRng) -> LostWrites {
+        let mut lost = LostWrites::default();
+        let unsynced = self.len().saturating_sub(self.synced);
+        if power && unsynced > 0 {
+            let kept = rng.index(unsynced + 1);
+            lost = LostWrites { entries: unsynced - kept, torn: kept < unsynced && rng.percent(50) };
             // Recovery discards a torn entry.
             self.entries.truncate(self.synced + kept - self.base.0);
         }
         self.synced = self.len();
-        self.committed = self.image.length;
-        self.agreed = self.committed;
-        self.cuts += 1;
+        self.committed = self.snapshot.length;
+        self.matched = self.committed;
+        self.truncations += 1;
         self.syncing = false;
         lost
     }
 
     /// Corrupts a random entry after the snapshot, if there is one.
-    pub(crate) fn damage(&mut self, chance: &mut Chance) {
-        let first = self.image.length - self.base.0;
+    pub(crate) fn corrupt_entry(&mut self, rng: &mut SimRng) {
+        let first = self.snapshot.length - self.base.0;
         if first < self.entries.len() {
-            let place = first + chance.index(self.entries.len() - first);
-            let term = self.entries[place].term;
-            self.entries[place] = Rc::new(Entry { term, payload: Payload::Blank });
-            self.damaged = true;
+            let index = first + rng.index(self.entries.len() - first);
+            let term = self.entries[index].term;
+            self.entries[index] = Rc::new(LogEntry { term, payload: Payload::Blank });
+            self.corrupt = true;
         }
     }
 
-    /// Returns up to `most` of the latest commands.
-    pub(crate) fn last_commands(&self, most: usize) -> Vec<Rc<Envelope>> {
-        let command = |entry: &Rc<Entry>| match &entry.payload {
+    /// Returns up to `max` of the latest commands.
+    pub(crate) fn last_commands(&self, max: usize) -> Vec<Rc<Envelope>> {
+        let command = |entry: &Rc<LogEntry>| match &entry.payload {
             Payload::Command(envelope) => Some(Rc::clone(envelope)),
-            Payload::Blank | Payload::Members(_) => None,
+            Payload::Blank | Payload::Voters(_) => None,
         };
-        self.entries.iter().rev().filter_map(command).take(most).collect()
+        self.entries.iter().rev().filter_map(command).take(max).collect()
     }
 }

@@ -9,14 +9,14 @@ use tepui_scheduler_core as core;
 
 use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};
-use super::log::{Image, Members, Payload, ReplicaLog};
-use super::network::Place;
-use super::replicas::Lead;
+use super::log::{Payload, ReplicaLog, Snapshot, VoterSet};
+use super::network::Endpoint;
+use super::replicas::LeaderState;
 use super::world::World;
 
 /// One in this many snapshots is serialized and parsed when it is loaded. The others are cloned, which is equivalent
 /// and much cheaper.
-const READ_SNAPSHOTS: usize = 5;
+const SNAPSHOT_PARSE_INTERVAL: usize = 5;
 /// Number of entries between two `Follow` inputs to a standby.
 const FOLLOW_ENTRIES: usize = 16;
 /// Number of entries between snapshots.
@@ -29,11 +29,11 @@ const UPGRADED_AT: Micros = 20 * SECOND;
 const KEPT_ENTRIES: usize = 60;
 
 /// One master.
-pub(crate) struct Node {
+pub(crate) struct SimMaster {
     pub(crate) index: usize,
     pub(crate) up: bool,
     /// Incremented on each restart, to invalidate earlier events.
-    pub(crate) life: u64,
+    pub(crate) instance: u64,
     pub(crate) paused_until: Micros,
     pub(crate) registry: core::Registry,
     /// Hash of an earlier state, which is advanced incrementally.
@@ -41,23 +41,23 @@ pub(crate) struct Node {
     pub(crate) applied: usize,
     pub(crate) log: ReplicaLog,
     /// Leader state, if this node is the Raft leader.
-    pub(crate) lead: Option<Lead>,
+    pub(crate) lead: Option<LeaderState>,
     /// Time of the last contact with a leader.
-    pub(crate) heard_at: Micros,
+    pub(crate) leader_seen_at: Micros,
     pub(crate) slow_disk_until: Micros,
     /// Offset of the wall clock, in milliseconds.
-    pub(crate) calendar_off: i64,
+    pub(crate) wall_offset_ms: i64,
     /// How far the monotonic clock has jumped forward during this leadership.
-    pub(crate) clock_ahead: Micros,
+    pub(crate) mono_offset: Micros,
     /// The host will lose power during the next write.
-    pub(crate) doomed: bool,
+    pub(crate) crash_on_write: bool,
     /// The master failed to start because its disk is corrupt.
-    pub(crate) refused: bool,
+    pub(crate) failed_to_start: bool,
     /// The master was removed permanently.
-    pub(crate) gone: bool,
+    pub(crate) removed: bool,
     pub(crate) core: core::Master,
     /// The core has received input since its invariants were last checked.
-    pub(crate) touched: bool,
+    pub(crate) dirty: bool,
     /// The state that was checked last.
     pub(crate) checked: core::registry::InvariantChecker,
     /// The term in which the core is the leader.
@@ -69,30 +69,30 @@ pub(crate) struct Node {
     /// Pending requests on streams: the stream to reply on and, for an agent's update, the call, which the agent
     /// resends only after the reply.
     requests: BTreeMap<core::RequestId, (u64, Option<Box<Call>>)>,
-    wish: u64,
+    timer_id: u64,
 }
 
-impl Node {
-    pub(crate) fn new(index: usize, members: Members) -> Self {
-        Node {
+impl SimMaster {
+    pub(crate) fn new(index: usize, members: VoterSet) -> Self {
+        SimMaster {
             index,
             up: true,
-            life: 0,
+            instance: 0,
             paused_until: 0,
             registry: core::Registry::default(),
             hash: core::registry::StateHash::default(),
             applied: 0,
             log: ReplicaLog::new(members),
             lead: None,
-            heard_at: 0,
+            leader_seen_at: 0,
             slow_disk_until: 0,
-            calendar_off: 0,
-            clock_ahead: 0,
-            doomed: false,
-            refused: false,
-            gone: false,
+            wall_offset_ms: 0,
+            mono_offset: 0,
+            crash_on_write: false,
+            failed_to_start: false,
+            removed: false,
             core: core::Master::new(config()),
-            touched: false,
+            dirty: false,
             checked: core::registry::InvariantChecker::default(),
             leading: None,
             elected_at: 0,
@@ -100,11 +100,11 @@ impl Node {
             contact_at: 0,
             next_request: 0,
             requests: BTreeMap::new(),
-            wish: 0,
+            timer_id: 0,
         }
     }
 
-    pub(crate) fn serves(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.leading.is_some() && self.core.is_serving()
     }
 
@@ -115,7 +115,7 @@ impl Node {
 }
 
 /// Formats an input as one line of the trace.
-fn brief(input: &core::Input) -> String {
+fn describe_input(input: &core::Input) -> String {
     match input {
         core::Input::Applied { registry, outcomes } => {
             format!("Applied up to {} ms: {outcomes:?}", registry.cluster_ms)
@@ -127,7 +127,7 @@ fn brief(input: &core::Input) -> String {
 }
 
 /// Round-trips a registry through a snapshot. Returns the result and the snapshot's bytes.
-pub(super) fn through_snapshot(registry: &core::Registry) -> Result<(core::Registry, Vec<u8>), String> {
+pub(super) fn snapshot_round_trip(registry: &core::Registry) -> Result<(core::Registry, Vec<u8>), String> {
     let mut bytes = Vec::new();
     registry.write_snapshot(&mut bytes).map_err(|error| format!("failed to write: {error}"))?;
     let read = core::Registry::read_snapshot(&mut bytes.as_slice());
@@ -135,11 +135,11 @@ pub(super) fn through_snapshot(registry: &core::Registry) -> Result<(core::Regis
 }
 
 /// Returns the registry that a replica gets by loading this snapshot.
-pub(super) fn state_of(image: &Image) -> Result<core::Registry, String> {
-    if image.length / SNAPSHOT_ENTRIES % READ_SNAPSHOTS == 1 {
-        return through_snapshot(&image.registry).map(|(read, _)| read);
+pub(super) fn load_snapshot(snapshot: &Snapshot) -> Result<core::Registry, String> {
+    if snapshot.length / SNAPSHOT_ENTRIES % SNAPSHOT_PARSE_INTERVAL == 1 {
+        return snapshot_round_trip(&snapshot.registry).map(|(read, _)| read);
     }
-    Ok(image.registry.clone())
+    Ok(snapshot.registry.clone())
 }
 
 fn config() -> core::Config {
@@ -154,7 +154,7 @@ fn config() -> core::Config {
 impl World {
     /// Returns the serving leader, as a client that knows all masters would find it.
     pub(crate) fn serving_node(&self) -> Option<usize> {
-        let serves = |node: &usize| self.awake(*node) && self.nodes[*node].serves();
+        let serves = |node: &usize| self.is_awake(*node) && self.nodes[*node].is_serving();
         (0..self.nodes.len()).filter(serves).max_by_key(|node| self.nodes[*node].leading)
     }
 
@@ -180,9 +180,9 @@ impl World {
         if self.nodes[node].leading.take().is_none() {
             return Ok(());
         }
-        self.note(|| format!("master {node} steps down"));
+        self.log(|| format!("master {node} steps down"));
         if self.faulty {
-            self.late = self.nodes[node].log.last_commands(LATE_PROPOSALS);
+            self.late_proposals = self.nodes[node].log.last_commands(LATE_PROPOSALS);
         }
         self.handle(node, core::Input::Deposed)?;
         self.nodes[node].requests.clear();
@@ -192,12 +192,14 @@ impl World {
 
     /// Closes all streams of this master. Clients that can reach it notice quickly.
     fn end_streams_of(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+        let instance = self.nodes[node].instance;
         let ids: Vec<u64> = self
             .network
             .streams
             .iter()
-            .filter(|(_, stream)| stream.master == node && stream.master_life == life && !stream.broken)
+            .filter(|(_, stream)| {
+                stream.master == node && stream.master_instance == instance && !stream.broken
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
@@ -218,30 +220,30 @@ impl World {
             };
             self.check_committed(node, index, &entry)?;
             self.nodes[node].applied += 1;
-            let found = &mut self.nodes[node];
+            let master = &mut self.nodes[node];
             match &entry.payload {
                 Payload::Blank => {
-                    elected |= found.lead.as_ref().is_some_and(|lead| lead.term == entry.term);
+                    elected |= master.lead.as_ref().is_some_and(|lead| lead.term == entry.term);
                 }
-                Payload::Members(members) => {
+                Payload::Voters(members) => {
                     let members = members.clone();
-                    self.note(|| format!("master {node} applies the voter set {members:?}"));
+                    self.log(|| format!("master {node} applies the voter set {members:?}"));
                 }
                 Payload::Command(envelope) => {
-                    let (outcome, changes) = found.registry.apply(envelope);
+                    let (outcome, changes) = master.registry.apply(envelope);
                     let own_epoch = matches!(outcome, core::Outcome::TookLead { .. })
-                        || envelope.epoch == found.registry.epoch;
-                    let own_entry = envelope.node_id == found.node_id() && own_epoch;
+                        || envelope.epoch == master.registry.epoch;
+                    let own_entry = envelope.node_id == master.node_id() && own_epoch;
                     self.check_applied(node, index + 1, envelope, &outcome, &changes)?;
                     if own_entry {
                         outcomes.push((envelope.proposal, outcome));
                     }
                 }
             }
-            self.compare(node, index + 1)?;
-            let found = &mut self.nodes[node];
+            self.compare_registries(node, index + 1)?;
+            let master = &mut self.nodes[node];
             if (index + 1).is_multiple_of(SNAPSHOT_ENTRIES) {
-                found.log.compact(found.applied, found.registry.clone(), KEPT_ENTRIES);
+                master.log.compact(master.applied, master.registry.clone(), KEPT_ENTRIES);
             }
         }
         if self.nodes[node].applied == before {
@@ -251,7 +253,7 @@ impl World {
             let registry = self.nodes[node].registry.clone();
             self.handle(node, core::Input::Applied { registry, outcomes })?;
         } else if elected {
-            self.begin_to_lead(node)?;
+            self.become_leader(node)?;
         } else if before / FOLLOW_ENTRIES != self.nodes[node].applied / FOLLOW_ENTRIES {
             let registry = self.nodes[node].registry.clone();
             self.handle(node, core::Input::Follow { registry })?;
@@ -260,10 +262,10 @@ impl World {
     }
 
     /// Makes the core the leader, once the first entry of its term, and therefore every earlier one, is applied.
-    fn begin_to_lead(&mut self, node: usize) -> Result<(), String> {
+    fn become_leader(&mut self, node: usize) -> Result<(), String> {
         let Some(term) = self.nodes[node].lead.as_ref().map(|lead| lead.term) else { return Ok(()) };
         let identity = core::MasterIdentity {
-            master_id: self.chance.uuid(),
+            master_id: self.rng.uuid(),
             node_id: self.nodes[node].node_id(),
             hostname: format!("master{node}"),
             ip: format!("10.0.0.{}", node + 1),
@@ -273,23 +275,28 @@ impl World {
             domain: None,
             term,
         };
-        let seed = self.chance.seed();
-        let found = &mut self.nodes[node];
-        found.leading = Some(term);
-        found.elected_at = self.now;
-        found.base_cluster_ms = found.registry.cluster_ms;
-        found.clock_ahead = 0;
-        let registry = found.registry.clone();
+        let seed = self.rng.seed();
+        let master = &mut self.nodes[node];
+        master.leading = Some(term);
+        master.elected_at = self.now;
+        master.base_cluster_ms = master.registry.cluster_ms;
+        master.mono_offset = 0;
+        let registry = master.registry.clone();
         self.handle(node, core::Input::Elected { registry, identity, seed })
     }
 
-    pub(crate) fn master_input(&mut self, node: usize, life: u64, input: core::Input) -> Result<(), String> {
-        if !self.nodes[node].up || self.nodes[node].life != life {
+    pub(crate) fn master_input(
+        &mut self,
+        node: usize,
+        instance: u64,
+        input: core::Input,
+    ) -> Result<(), String> {
+        if !self.nodes[node].up || self.nodes[node].instance != instance {
             return Ok(());
         }
-        if !self.awake(node) {
+        if !self.is_awake(node) {
             let until = self.nodes[node].paused_until;
-            self.agenda.push(until, Event::MasterInput { node, life, input: Box::new(input) });
+            self.event_queue.push(until, Event::MasterInput { node, instance, input: Box::new(input) });
             return Ok(());
         }
         if self.nodes[node].leading.is_none() {
@@ -298,30 +305,35 @@ impl World {
         self.handle(node, input)
     }
 
-    pub(crate) fn master_tick(&mut self, node: usize, life: u64, wish: Option<u64>) -> Result<(), String> {
-        if self.nodes[node].life != life {
+    pub(crate) fn master_tick(
+        &mut self,
+        node: usize,
+        instance: u64,
+        timer_id: Option<u64>,
+    ) -> Result<(), String> {
+        if self.nodes[node].instance != instance {
             return Ok(());
         }
-        if wish.is_none() {
-            self.after(SECOND, Event::MasterTick { node, life, wish: None });
+        if timer_id.is_none() {
+            self.after(SECOND, Event::MasterTick { node, instance, timer_id: None });
             let level = core::Input::VoterLevel(self.voters_level());
-            self.master_input(node, life, level)?;
+            self.master_input(node, instance, level)?;
             self.master_input(
                 node,
-                life,
+                instance,
                 core::Input::ConsistencyCheck(core::registry::ConsistencyCheck::default()),
             )?;
-        } else if wish != Some(self.nodes[node].wish) {
+        } else if timer_id != Some(self.nodes[node].timer_id) {
             return Ok(());
         }
-        self.master_input(node, life, core::Input::Tick)
+        self.master_input(node, instance, core::Input::Tick)
     }
 
     fn cluster_now(&self, node: usize) -> core::Now {
-        let found = &self.nodes[node];
+        let master = &self.nodes[node];
         core::Now {
-            cluster_ms: found.base_cluster_ms + (self.now + found.clock_ahead - found.elected_at) / MS,
-            wall_ms: self.wall_ms().saturating_add_signed(found.calendar_off),
+            cluster_ms: master.base_cluster_ms + (self.now + master.mono_offset - master.elected_at) / MS,
+            wall_ms: self.wall_ms().saturating_add_signed(master.wall_offset_ms),
         }
     }
 
@@ -329,12 +341,12 @@ impl World {
     fn handle(&mut self, node: usize, input: core::Input) -> Result<(), String> {
         let now = self.cluster_now(node);
         let mut effects = Vec::new();
-        if self.trace.is_loud() {
-            eprintln!("             master {node} <- {}", brief(&input));
+        if self.trace.is_verbose() {
+            eprintln!("             master {node} <- {}", describe_input(&input));
         }
-        let found = &mut self.nodes[node];
-        found.touched = true;
-        found.core.handle(now, input, &mut effects);
+        let master = &mut self.nodes[node];
+        master.dirty = true;
+        master.core.handle(now, input, &mut effects);
         for effect in effects {
             self.perform(node, effect)?;
         }
@@ -345,7 +357,7 @@ impl World {
         match effect {
             core::Effect::Propose { proposal, envelope } => {
                 let level = self.nodes[node].registry.feature_level;
-                if !envelope.operation.as_ref().is_some_and(|one| one.may_be_proposed(level)) {
+                if !envelope.operation.as_ref().is_some_and(|operation| operation.may_be_proposed(level)) {
                     return Err(format!("proposal exceeds feature level {level}: {envelope:?}"));
                 }
                 self.propose(node, proposal, &envelope)?;
@@ -359,16 +371,16 @@ impl World {
             core::Effect::Close { connection } => self.send_to_client(node, connection, ToClient::End),
             core::Effect::Reply { request, reply } => self.reply(node, request, reply),
             core::Effect::WakeAt { cluster_ms } => {
-                let found = &mut self.nodes[node];
-                found.wish += 1;
-                let at = found.elected_at + cluster_ms.saturating_sub(found.base_cluster_ms) * MS;
-                let at = at.saturating_sub(found.clock_ahead);
-                let (life, wish) = (found.life, Some(found.wish));
-                self.agenda.push(at.max(self.now), Event::MasterTick { node, life, wish });
+                let master = &mut self.nodes[node];
+                master.timer_id += 1;
+                let at = master.elected_at + cluster_ms.saturating_sub(master.base_cluster_ms) * MS;
+                let at = at.saturating_sub(master.mono_offset);
+                let (instance, timer_id) = (master.instance, Some(master.timer_id));
+                self.event_queue.push(at.max(self.now), Event::MasterTick { node, instance, timer_id });
             }
             core::Effect::Changed(_) => {}
             core::Effect::Log(line) => {
-                self.note(|| format!("master {node}: {} {:?}", line.message, line.fields));
+                self.log(|| format!("master {node}: {} {:?}", line.message, line.fields));
             }
         }
         Ok(())
@@ -380,7 +392,7 @@ impl World {
         proposal: core::ProposalId,
         envelope: &core::Envelope,
     ) -> Result<(), String> {
-        let life = self.nodes[node].life;
+        let instance = self.nodes[node].instance;
         if self.nodes[node].lead.is_some() {
             let bytes = core::registry::encode_envelope(envelope);
             self.trace.mix_bytes(&bytes);
@@ -391,51 +403,51 @@ impl World {
         } else {
             let input = core::Input::ProposalFailed {
                 proposal,
-                unknown: self.chance.percent(50),
+                unknown: self.rng.percent(50),
                 reason: "not leading any more".to_owned(),
             };
-            self.after(MS, Event::MasterInput { node, life, input: Box::new(input) });
+            self.after(MS, Event::MasterInput { node, instance, input: Box::new(input) });
         }
         Ok(())
     }
 
     fn reply(&mut self, node: usize, request: core::RequestId, reply: core::Reply) {
-        let life = self.nodes[node].life;
+        let instance = self.nodes[node].instance;
         let delay = self.latency();
-        if let Some((to, number)) = self.answers.remove(&(node, life, request)) {
-            if self.network.reaches(Place::Master(node), self.address(to)) {
-                self.after(delay, Event::Answer { to, number, reply: Box::new(reply) });
+        if let Some((to, number)) = self.pending_calls.remove(&(node, instance, request)) {
+            if self.network.reaches(Endpoint::Master(node), self.address(to)) {
+                self.after(delay, Event::Response { to, number, reply: Box::new(reply) });
             }
         } else if let Some((stream, update)) = self.nodes[node].requests.remove(&request) {
             if let core::Reply::Rejected { status, reason } = reply {
-                self.note(|| format!("master {node} rejects a call on stream {stream}: {status} {reason}"));
-                self.after(delay, Event::ToClient { stream, message: ToClient::Refused });
+                self.log(|| format!("master {node} rejects a call on stream {stream}: {status} {reason}"));
+                self.after(delay, Event::ToClient { stream, message: ToClient::Rejected });
             } else if let Some(call) = update {
-                self.after(delay, Event::ToClient { stream, message: ToClient::Taken(call) });
+                self.after(delay, Event::ToClient { stream, message: ToClient::CallAccepted(call) });
             }
         }
     }
 
     /// Delivers a call on a stream to its master.
-    pub(crate) fn master_hears(&mut self, stream: u64, message: ToMaster) -> Result<(), String> {
-        let Some(found) = self.network.streams.get(&stream).cloned() else { return Ok(()) };
-        let (node, life) = (found.master, found.master_life);
-        if found.broken || !self.network.reaches(self.address(found.client), Place::Master(node)) {
+    pub(crate) fn master_receive(&mut self, stream: u64, message: ToMaster) -> Result<(), String> {
+        let Some(link) = self.network.streams.get(&stream).cloned() else { return Ok(()) };
+        let (node, instance) = (link.master, link.master_instance);
+        if link.broken || !self.network.reaches(self.address(link.client), Endpoint::Master(node)) {
             self.break_stream(stream, false, false);
             return Ok(());
         }
-        if self.nodes[node].life != life || !self.nodes[node].up {
+        if self.nodes[node].instance != instance || !self.nodes[node].up {
             return Ok(());
         }
-        if !self.awake(node) {
+        if !self.is_awake(node) {
             let until = self.nodes[node].paused_until;
-            self.agenda.push(until, Event::ToMaster { stream, message });
+            self.event_queue.push(until, Event::ToMaster { stream, message });
             return Ok(());
         }
         let stream_id = format!("stream-{stream}");
         let opens = match &message {
             ToMaster::Framework { call, .. } => call.r#type() == super::frameworks::SUBSCRIBE,
-            ToMaster::Agent(call) => super::agents::opens(call),
+            ToMaster::Agent(call) => super::agents::opens_stream(call),
         };
         if self.nodes[node].leading.is_none() || !self.nodes[node].core.is_serving() {
             self.break_stream(stream, true, false);
@@ -476,39 +488,39 @@ impl World {
     }
 
     /// Delivers a call that carries the stream ID of a replaced framework instance.
-    pub(crate) fn stray_call(
+    pub(crate) fn on_stale_call(
         &mut self,
         node: usize,
-        life: u64,
+        instance: u64,
         stream: u64,
         call: tepui_proto::v1::scheduler::Call,
     ) -> Result<(), String> {
-        let found = &mut self.nodes[node];
-        if found.life != life || !found.serves() || found.paused_until > self.now {
+        let master = &mut self.nodes[node];
+        if master.instance != instance || !master.is_serving() || master.paused_until > self.now {
             return Ok(());
         }
-        found.next_request += 1;
-        let request = found.next_request;
+        master.next_request += 1;
+        let request = master.next_request;
         let stream_id = Some(format!("stream-{stream}"));
         self.handle(node, core::Input::Call { request, stream_id, call, principal: None })
     }
 
-    pub(crate) fn operator_arrives(
+    pub(crate) fn on_operator_call(
         &mut self,
         node: usize,
-        life: u64,
-        from: Place,
+        instance: u64,
+        from: Endpoint,
         number: u64,
         call: core::OperatorCall,
         token: Option<String>,
     ) -> Result<(), String> {
-        if self.nodes[node].life != life || !self.nodes[node].up {
+        if self.nodes[node].instance != instance || !self.nodes[node].up {
             return Ok(());
         }
-        if !self.awake(node) {
+        if !self.is_awake(node) {
             let until = self.nodes[node].paused_until;
             let call = Box::new(call);
-            self.agenda.push(until, Event::Operator { node, life, from, number, call, token });
+            self.event_queue.push(until, Event::Operator { node, instance, from, number, call, token });
             return Ok(());
         }
         if self.nodes[node].leading.is_none() || !self.nodes[node].core.is_serving() {
@@ -516,7 +528,7 @@ impl World {
         }
         self.nodes[node].next_request += 1;
         let request = self.nodes[node].next_request;
-        self.answers.insert((node, life, request), (from, number));
+        self.pending_calls.insert((node, instance, request), (from, number));
         self.handle(node, core::Input::Operator { request, call, principal: None, driver_token: token })
     }
 
@@ -525,49 +537,49 @@ impl World {
         if !self.nodes[node].up {
             return;
         }
-        self.note(|| format!("master {node} crashes{}", if power { " with its host" } else { "" }));
+        self.log(|| format!("master {node} crashes{}", if power { " with its host" } else { "" }));
         self.end_streams_of(node);
-        let found = &mut self.nodes[node];
-        found.up = false;
-        found.life += 1;
-        found.lead = None;
-        found.leading = None;
-        found.doomed = false;
-        found.requests.clear();
-        let lost = found.log.crash(power, &mut self.chance);
-        let life = found.life;
+        let master = &mut self.nodes[node];
+        master.up = false;
+        master.instance += 1;
+        master.lead = None;
+        master.leading = None;
+        master.crash_on_write = false;
+        master.requests.clear();
+        let lost = master.log.crash(power, &mut self.rng);
+        let instance = master.instance;
         if lost.entries > 0 {
             self.report.count("unsynced writes lost");
         }
         if lost.torn {
             self.report.count("torn tail");
         }
-        let delay = self.chance.between(200, 15_000) * MS;
-        self.after(delay, Event::RestartMaster { node, life });
+        let delay = self.rng.between(200, 15_000) * MS;
+        self.after(delay, Event::RestartMaster { node, instance });
     }
 
-    pub(crate) fn restart_master(&mut self, node: usize, life: u64) -> Result<(), String> {
-        let found = &mut self.nodes[node];
-        if found.life != life || found.up || found.gone {
+    pub(crate) fn restart_master(&mut self, node: usize, instance: u64) -> Result<(), String> {
+        let master = &mut self.nodes[node];
+        if master.instance != instance || master.up || master.removed {
             return Ok(());
         }
-        if found.log.damaged && !mutant!("start-from-a-damaged-disk") {
-            found.refused = true;
+        if master.log.corrupt && !mutant!("start-from-a-damaged-disk") {
+            master.failed_to_start = true;
             self.report.count("corruption detected");
-            self.note(|| format!("master {node} fails to start: its disk is corrupt"));
+            self.log(|| format!("master {node} fails to start: its disk is corrupt"));
             self.plan_replacement(node);
             return Ok(());
         }
-        self.note(|| format!("master {node} restarts"));
-        let found = &mut self.nodes[node];
-        found.up = true;
-        found.paused_until = 0;
-        found.heard_at = self.now;
-        found.core = core::Master::new(config());
-        found.registry =
-            state_of(&found.log.image).map_err(|what| format!("the snapshot of master {node}: {what}"))?;
-        found.applied = found.log.image.length;
-        self.after(SECOND, Event::MasterTick { node, life, wish: None });
+        self.log(|| format!("master {node} restarts"));
+        let master = &mut self.nodes[node];
+        master.up = true;
+        master.paused_until = 0;
+        master.leader_seen_at = self.now;
+        master.core = core::Master::new(config());
+        master.registry = load_snapshot(&master.log.snapshot)
+            .map_err(|error| format!("the snapshot of master {node}: {error}"))?;
+        master.applied = master.log.snapshot.length;
+        self.after(SECOND, Event::MasterTick { node, instance, timer_id: None });
         Ok(())
     }
 }

@@ -9,30 +9,30 @@ use std::time::Instant;
 use crate::{Plan, Settings, campaign, raft};
 
 /// Number of seeds within which a bug must be detected.
-const SEEDS: u64 = 150;
+const MAX_SEEDS: u64 = 150;
 /// The seed budget for the Raft store, whose runs are shorter.
-const STORE_SEEDS: u64 = 200;
+const MAX_STORE_SEEDS: u64 = 200;
 
 /// A known bug and its effect.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {
     pub name: &'static str,
-    pub breaks: &'static str,
-    within: Within,
+    pub description: &'static str,
+    target: MutantTarget,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Within {
+enum MutantTarget {
     Cores,
     Store(raft::Mutant),
 }
 
-const fn mutant(name: &'static str, breaks: &'static str) -> Mutant {
-    Mutant { name, breaks, within: Within::Cores }
+const fn mutant(name: &'static str, description: &'static str) -> Mutant {
+    Mutant { name, description, target: MutantTarget::Cores }
 }
 
 /// All bugs of the cores and of the modeled log.
-const CORES: &[Mutant] = &[
+const CORE_MUTANTS: &[Mutant] = &[
     mutant("acknowledge-before-sync", "a follower acknowledges entries before fsync"),
     mutant("elect-anybody", "a master that lacks committed entries is elected"),
     mutant("start-from-a-damaged-disk", "a master with a corrupt log starts"),
@@ -65,15 +65,15 @@ const CORES: &[Mutant] = &[
 pub fn all() -> impl Iterator<Item = Mutant> {
     let store = raft::Mutant::ALL.iter().map(|(mutant, name)| Mutant {
         name,
-        breaks: "a Raft store bug; see raft-store/src/mutants.rs",
-        within: Within::Store(*mutant),
+        description: "a Raft store bug; see raft-store/src/mutants.rs",
+        target: MutantTarget::Store(*mutant),
     });
-    CORES.iter().copied().chain(store)
+    CORE_MUTANTS.iter().copied().chain(store)
 }
 
 /// Result of running one mutant.
 #[derive(Clone, Debug)]
-pub struct Verdict {
+pub struct MutantResult {
     /// The seed that detected the bug, and the violated invariant.
     pub caught: Option<(u64, String)>,
     /// The seed budget.
@@ -83,19 +83,23 @@ pub struct Verdict {
 }
 
 /// Runs seeds with the bug enabled until one detects it.
-pub fn hunt(mutant: Mutant) -> Verdict {
-    let begun = Instant::now();
-    let (caught, seeds) = match mutant.within {
-        Within::Cores => {
-            let plan = Plan { stop_at_failure: true, mutant: Some(mutant.name), ..Plan::exactly(1, SEEDS) };
+pub fn run_mutant(mutant: Mutant) -> MutantResult {
+    let start = Instant::now();
+    let (caught, seeds) = match mutant.target {
+        MutantTarget::Cores => {
+            let plan =
+                Plan { stop_at_failure: true, mutant: Some(mutant.name), ..Plan::exactly(1, MAX_SEEDS) };
             let outcome = campaign(&plan, &Settings::short(), &|_| {});
-            (outcome.violations.into_iter().next().map(|one| (one.seed, one.what)), SEEDS)
+            (
+                outcome.violations.into_iter().next().map(|violation| (violation.seed, violation.what)),
+                MAX_SEEDS,
+            )
         }
-        Within::Store(bug) => {
+        MutantTarget::Store(bug) => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
-            let found = raft::hunt(bug, STORE_SEEDS, threads);
-            (found.map(|one| (one.seed, one.what)), STORE_SEEDS)
+            let found = raft::run_mutant(bug, MAX_STORE_SEEDS, threads);
+            (found.map(|violation| (violation.seed, violation.what)), MAX_STORE_SEEDS)
         }
     };
-    Verdict { caught, seeds, seconds: begun.elapsed().as_secs_f64() }
+    MutantResult { caught, seeds, seconds: start.elapsed().as_secs_f64() }
 }

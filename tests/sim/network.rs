@@ -7,7 +7,7 @@ use super::agenda::Micros;
 
 /// A network endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Place {
+pub(crate) enum Endpoint {
     Master(usize),
     Agent(usize),
     Framework(usize),
@@ -20,11 +20,11 @@ pub(crate) enum Place {
 /// One open stream from a client to a master.
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
-    pub(crate) client: Place,
+    pub(crate) client: Endpoint,
     /// The incarnation of the client that opened the stream.
-    pub(crate) client_life: u64,
+    pub(crate) client_instance: u64,
     pub(crate) master: usize,
-    pub(crate) master_life: u64,
+    pub(crate) master_instance: u64,
     pub(crate) broken: bool,
     /// Time of the latest delivery in each direction, which keeps deliveries in order.
     pub(crate) to_client_at: Micros,
@@ -34,28 +34,29 @@ pub(crate) struct Stream {
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     /// Directed links that are blocked.
-    blocked: BTreeSet<(Place, Place)>,
+    blocked: BTreeSet<(Endpoint, Endpoint)>,
     /// Agents whose hosts are isolated until they are removed from this set. `heal` does not affect them.
-    pub(crate) away: BTreeSet<usize>,
+    pub(crate) isolated: BTreeSet<usize>,
     pub(crate) streams: BTreeMap<u64, Stream>,
-    last: u64,
+    last_stream_id: u64,
 }
 
 impl Network {
-    pub(crate) fn reaches(&self, from: Place, to: Place) -> bool {
-        let away = |place| matches!(place, Place::Agent(agent) if self.away.contains(&agent));
-        !away(from) && !away(to) && !self.blocked.contains(&(from, to))
+    pub(crate) fn reaches(&self, from: Endpoint, to: Endpoint) -> bool {
+        let is_isolated =
+            |endpoint| matches!(endpoint, Endpoint::Agent(agent) if self.isolated.contains(&agent));
+        !is_isolated(from) && !is_isolated(to) && !self.blocked.contains(&(from, to))
     }
 
-    pub(crate) fn block(&mut self, from: Place, to: Place) {
+    pub(crate) fn block(&mut self, from: Endpoint, to: Endpoint) {
         if from != to {
             self.blocked.insert((from, to));
         }
     }
 
-    pub(crate) fn block_both(&mut self, one: Place, other: Place) {
-        self.block(one, other);
-        self.block(other, one);
+    pub(crate) fn block_both(&mut self, a: Endpoint, b: Endpoint) {
+        self.block(a, b);
+        self.block(b, a);
     }
 
     pub(crate) fn heal(&mut self) {
@@ -64,23 +65,23 @@ impl Network {
 
     pub(crate) fn open(
         &mut self,
-        client: Place,
-        client_life: u64,
+        client: Endpoint,
+        client_instance: u64,
         master: usize,
-        master_life: u64,
+        master_instance: u64,
         now: Micros,
     ) -> u64 {
-        self.last += 1;
+        self.last_stream_id += 1;
         let stream = Stream {
             client,
-            client_life,
+            client_instance,
             master,
-            master_life,
+            master_instance,
             broken: false,
             to_client_at: now,
             to_master_at: now,
         };
-        self.streams.insert(self.last, stream);
-        self.last
+        self.streams.insert(self.last_stream_id, stream);
+        self.last_stream_id
     }
 }

@@ -11,14 +11,14 @@ use tepui_scheduler_testing as make;
 
 use super::agenda::MS;
 use super::event::Event;
-use super::keepers::ROLE;
-use super::network::Place;
-use super::truth::numbered;
+use super::keepers::STATEFUL_ROLE;
+use super::network::Endpoint;
+use super::truth::label_with_call_number;
 use super::world::World;
 
 /// The intent of a pending operator call.
 #[derive(Clone, Debug)]
-pub(crate) enum Wish {
+pub(crate) enum CallIntent {
     /// A reservation labeled with the call's number.
     Reserve,
     /// Marking this agent gone.
@@ -28,86 +28,89 @@ pub(crate) enum Wish {
 
 /// The operator's pending calls.
 #[derive(Debug, Default)]
-pub(crate) struct Operator {
-    waiting: BTreeMap<u64, Wish>,
+pub(crate) struct SimOperator {
+    pending: BTreeMap<u64, CallIntent>,
 }
 
 impl World {
     pub(crate) fn operator_step(&mut self) -> Result<(), String> {
-        let delay = self.chance.between(200, 2_000) * MS;
+        let delay = self.rng.between(200, 2_000) * MS;
         self.after(delay, Event::OperatorStep);
         let Some(node) = self.serving_node() else { return Ok(()) };
-        if self.faulty && self.chance.percent(60) {
+        if self.faulty && self.rng.percent(60) {
             self.operate(node);
         } else if self.faulty {
-            self.disturb_fleet(node);
+            self.start_random_maintenance(node);
         } else {
-            self.restore_fleet(node);
+            self.undo_maintenance(node);
         }
         Ok(())
     }
 
-    pub(crate) fn operator_calls(&mut self, node: usize, wish: Wish, call: core::OperatorCall) {
-        self.numbers += 1;
-        let number = self.numbers;
-        self.operator.waiting.insert(number, wish);
-        self.call_operator(node, Place::Operator, number, call, None);
+    pub(crate) fn send_operator_call(&mut self, node: usize, intent: CallIntent, call: core::OperatorCall) {
+        self.last_call_number += 1;
+        let number = self.last_call_number;
+        self.operator.pending.insert(number, intent);
+        self.call_operator(node, Endpoint::Operator, number, call, None);
     }
 
     /// Picks a random agent from a master's registry.
-    pub(crate) fn some_agent(&mut self, node: usize) -> Option<AgentId> {
+    pub(crate) fn random_agent(&mut self, node: usize) -> Option<AgentId> {
         let ids: Vec<AgentId> = self.nodes[node].registry.agents.keys().cloned().collect();
-        (!ids.is_empty()).then(|| ids[self.chance.index(ids.len())].clone())
+        (!ids.is_empty()).then(|| ids[self.rng.index(ids.len())].clone())
     }
 
     /// Performs a random reservation or volume operation.
     fn operate(&mut self, node: usize) {
-        let Some(agent) = self.some_agent(node) else { return };
+        let Some(agent) = self.random_agent(node) else { return };
         let record = &self.nodes[node].registry.agents[&agent];
-        let made: Vec<Resource> = conversion::converted_part(&unallocated(record.total())).to_proto();
-        let mut wish = Wish::Other;
-        let operation = if made.is_empty() || self.chance.percent(40) {
+        let converted: Vec<Resource> = conversion::converted_part(&unallocated(record.total())).to_proto();
+        let mut intent = CallIntent::Other;
+        let operation = if converted.is_empty() || self.rng.percent(40) {
             if !self.may_reserve(agent.as_str()) {
                 return;
             }
-            wish = Wish::Reserve;
+            intent = CallIntent::Reserve;
             // Label the reservation with the number of the upcoming call.
-            make::reserve(numbered(make::reserved("cpus:0.1;mem:16;disk:10", &[ROLE]), self.numbers + 1))
+            make::reserve(label_with_call_number(
+                make::reserved("cpus:0.1;mem:16;disk:10", &[STATEFUL_ROLE]),
+                self.last_call_number + 1,
+            ))
         } else {
-            let one = made[self.chance.index(made.len())].clone();
-            match (conversion::volume_name(&one), one.name()) {
-                (Some(_), _) => make::destroy(vec![one]),
-                (None, "disk") if self.chance.percent(50) => {
-                    let mut volume = make::volume(1, ROLE, &format!("v{}", self.chance.index(6)));
-                    volume.reservations = one.reservations;
-                    volume.scalar = one.scalar;
+            let resource = converted[self.rng.index(converted.len())].clone();
+            match (conversion::volume_name(&resource), resource.name()) {
+                (Some(_), _) => make::destroy(vec![resource]),
+                (None, "disk") if self.rng.percent(50) => {
+                    let mut volume = make::volume(1, STATEFUL_ROLE, &format!("v{}", self.rng.index(6)));
+                    volume.reservations = resource.reservations;
+                    volume.scalar = resource.scalar;
                     make::create(vec![volume])
                 }
-                (None, _) => make::unreserve(vec![one]),
+                (None, _) => make::unreserve(vec![resource]),
             }
         };
         let call = core::OperatorCall::Operate { agent, operation: Box::new(operation) };
-        self.operator_calls(node, wish, call);
+        self.send_operator_call(node, intent, call);
     }
 
-    pub(crate) fn operator_answered(
+    pub(crate) fn on_operator_response(
         &mut self,
         number: u64,
         reply: Option<core::Reply>,
     ) -> Result<(), String> {
-        let Some(wish) = self.operator.waiting.remove(&number) else { return Ok(()) };
+        let Some(intent) = self.operator.pending.remove(&number) else { return Ok(()) };
         let Some(reply) = reply else { return Ok(()) };
-        self.note(|| format!("the operator's call {number} {wish:?} returned {reply:?}"));
-        self.report.operator_answers += 1;
+        self.log(|| format!("the operator's call {number} {intent:?} returned {reply:?}"));
+        self.report.operator_responses += 1;
         let done = self.truth.by_operator.contains(&number);
-        match (wish, reply) {
-            (Wish::Reserve, core::Reply::Accepted) if !done => {
+        match (intent, reply) {
+            (CallIntent::Reserve, core::Reply::Accepted) if !done => {
                 Err(format!("reservation {number} was accepted, but is not in the log"))
             }
-            (Wish::Reserve, core::Reply::Rejected { status: 400..500, reason }) if done => {
+            (CallIntent::Reserve, core::Reply::Rejected { status: 400..500, reason }) if done => {
                 Err(format!("reservation {number} was rejected, but is in the log: {reason}"))
             }
-            (Wish::Gone(agent), core::Reply::Ok) if !self.truth.fleet.gone.contains(&agent) => {
+            (CallIntent::Gone(agent), core::Reply::Ok) if !self.truth.fleet.gone.contains(&agent) => {
                 Err(format!("marking agent {agent} gone returned OK, but is not in the log"))
             }
             _fits => Ok(()),

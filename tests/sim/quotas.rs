@@ -13,29 +13,29 @@ use tepui_scheduler_core::registry::operate_step::Step;
 use super::keepers::amount;
 
 /// An offer made before such an exempt increase is used within this time or never.
-const SETTLED_MS: u64 = 5_000;
+const OFFER_LIFETIME_MS: u64 = 5_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Quotas {
-    roles: BTreeMap<String, Role>,
+pub(crate) struct QuotaChecker {
+    roles: BTreeMap<String, RoleUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Role {
+struct RoleUsage {
     /// In thousandths of a CPU.
     limit: u64,
     used: u64,
     /// The exempt excess, and when it last increased.
-    came: u64,
-    came_ms: u64,
+    exempt: u64,
+    exempt_at_ms: u64,
 }
 
-impl Quotas {
+impl QuotaChecker {
     /// Checks a log entry, given the registry after it was applied.
     ///
     /// # Errors
     /// When a role was allocated more than its limit.
-    pub(crate) fn take(
+    pub(crate) fn check_entry(
         &mut self,
         registry: &core::Registry,
         envelope: &core::Envelope,
@@ -49,12 +49,12 @@ impl Quotas {
             .filter_map(|(role, quota)| Some((role.to_string(), *quota.limits.get("cpus")?)))
             .collect();
         self.roles.retain(|role, _| limits.contains_key(role));
-        let given = match &envelope.operation {
+        let is_allocation = match &envelope.operation {
             Some(Operation::Launch(_)) => true,
             // A framework's ACCEPT uses offered resources; an operator's reservation takes free ones.
             Some(Operation::Operate(operate)) => {
                 !operate.framework_id.is_empty()
-                    && operate.steps.iter().any(|step| step.step.as_ref().is_some_and(launches))
+                    && operate.steps.iter().any(|step| step.step.as_ref().is_some_and(is_launch))
             }
             _other => false,
         };
@@ -63,21 +63,21 @@ impl Quotas {
             let role = self.roles.entry(name.clone()).or_default();
             if role.limit != limit {
                 // Offers made under the previous limit may still be outstanding.
-                *role = Role { limit, used, came: u64::MAX / 2, came_ms: registry.cluster_ms };
+                *role = RoleUsage { limit, used, exempt: u64::MAX / 2, exempt_at_ms: registry.cluster_ms };
                 continue;
             }
-            if registry.cluster_ms > role.came_ms + SETTLED_MS {
-                role.came = role.used.saturating_sub(limit);
+            if registry.cluster_ms > role.exempt_at_ms + OFFER_LIFETIME_MS {
+                role.exempt = role.used.saturating_sub(limit);
             }
-            let more = used.saturating_sub(role.used);
+            let increase = used.saturating_sub(role.used);
             role.used = used;
-            if more == 0 {
+            if increase == 0 {
                 continue;
             }
-            if !given {
-                role.came = role.came.saturating_add(more);
-                role.came_ms = registry.cluster_ms;
-            } else if used > limit.saturating_add(role.came) {
+            if !is_allocation {
+                role.exempt = role.exempt.saturating_add(increase);
+                role.exempt_at_ms = registry.cluster_ms;
+            } else if used > limit.saturating_add(role.exempt) {
                 return Err(format!("role {name} uses {used} milli-CPUs, but its limit is {limit}"));
             }
         }
@@ -85,7 +85,7 @@ impl Quotas {
     }
 }
 
-fn launches(step: &Step) -> bool {
+fn is_launch(step: &Step) -> bool {
     matches!(step, Step::Launch(_))
 }
 
@@ -96,15 +96,16 @@ fn used_by(registry: &core::Registry, role: &str) -> u64 {
         if agent.unreachable_ms.is_some() {
             continue;
         }
-        let reserved = |one: &&v1::Resource| {
-            one.name() == "cpus" && one.reservations.last().is_some_and(|last| last.role() == role)
+        let reserved = |resource: &&v1::Resource| {
+            resource.name() == "cpus" && resource.reservations.last().is_some_and(|last| last.role() == role)
         };
         cpus += agent.total().iter().filter(reserved).map(amount).sum::<f64>();
         let Some(charges) = registry.charges.get(id) else { continue };
         for ((_, holder), held) in &charges.by_client {
             if **holder == *role {
                 let held = held.to_proto();
-                let free = |one: &&v1::Resource| one.name() == "cpus" && one.reservations.is_empty();
+                let free =
+                    |resource: &&v1::Resource| resource.name() == "cpus" && resource.reservations.is_empty();
                 cpus += held.iter().filter(free).map(amount).sum::<f64>();
             }
         }

@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tepui_raft_store::simulation;
 pub use tepui_raft_store::simulation::{Mutant, Report, Settings, Violation};
 
-/// Runs the seeds on `threads` threads and returns the results in seed order. Calls `done` as each one completes.
+/// Runs the seeds on `threads` threads and returns the results in seed order. Calls `on_result` as each one completes.
 pub fn campaign(
     seeds: std::ops::Range<u64>,
     threads: usize,
     settings: &Settings,
-    done: &(dyn Fn(&Result<Report, Violation>) + Sync),
+    on_result: &(dyn Fn(&Result<Report, Violation>) + Sync),
 ) -> Vec<Result<Report, Violation>> {
     let next = AtomicU64::new(seeds.start);
     let all = Mutex::new(Vec::new());
@@ -28,8 +28,8 @@ pub fn campaign(
                     if seed >= seeds.end {
                         return;
                     }
-                    let result = attempt(seed, settings);
-                    done(&result);
+                    let result = run_once(seed, settings);
+                    on_result(&result);
                     if let Ok(mut all) = all.lock() {
                         all.push((seed, result));
                     }
@@ -43,25 +43,25 @@ pub fn campaign(
 }
 
 /// Runs one seed. A panic counts as a violation.
-fn attempt(seed: u64, settings: &Settings) -> Result<Report, Violation> {
+fn run_once(seed: u64, settings: &Settings) -> Result<Report, Violation> {
     catch_unwind(AssertUnwindSafe(|| simulation::run(seed, settings))).unwrap_or_else(|_| {
         Err(Violation { seed, at_ms: 0, what: "the run panicked".to_owned(), faults: Vec::new() })
     })
 }
 
 /// Returns the first violation that a bug causes, in its staged scenario or else within `seeds` seeds.
-pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
-    if let Some(found) = simulation::staged(mutant) {
-        return Some(found);
+pub fn run_mutant(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
+    if let Some(violation) = simulation::staged(mutant) {
+        return Some(violation);
     }
     let settings = Settings { mutant: Some(mutant), ..Settings::default() };
     let threads_u64 = u64::try_from(threads.max(1)).unwrap_or(1);
     let mut first = 1;
     while first <= seeds {
         let end = (first + threads_u64).min(seeds + 1);
-        let found = campaign(first..end, threads, &settings, &|_| {}).into_iter().find_map(Result::err);
-        if found.is_some() {
-            return found;
+        let violation = campaign(first..end, threads, &settings, &|_| {}).into_iter().find_map(Result::err);
+        if violation.is_some() {
+            return violation;
         }
         first = end;
     }
@@ -69,7 +69,7 @@ pub fn hunt(mutant: Mutant, seeds: u64, threads: usize) -> Option<Violation> {
 }
 
 /// Returns the command line that reproduces a run.
-pub fn reproduction(seed: u64, settings: &Settings) -> String {
+pub fn repro_command(seed: u64, settings: &Settings) -> String {
     format!(
         "cargo run --release -p tepui-simulate -- --raft --seed {seed} --milliseconds {}",
         settings.fault_ms

@@ -8,11 +8,11 @@ use tepui_proto::v1;
 use super::agenda::Micros;
 
 /// Framework ID and task ID.
-pub(crate) type Name = (String, String);
+pub(crate) type QualifiedId = (String, String);
 
 /// Behavior of a task's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Behaviour {
+pub(crate) enum TaskBehavior {
     /// Runs for `ms` milliseconds and exits with `code`.
     Run { ms: u64, code: i32 },
     /// A supervised driver.
@@ -31,15 +31,15 @@ pub(crate) fn labels(ms: u64, code: i32) -> v1::Labels {
 }
 
 /// Decodes a task's behavior from its labels.
-pub(crate) fn labelled(task: &v1::TaskInfo) -> Behaviour {
+pub(crate) fn behavior_from_labels(task: &v1::TaskInfo) -> TaskBehavior {
     let labels = task.labels.as_ref().map(|labels| labels.labels.as_slice()).unwrap_or_default();
     let read = |key: &str| labels.iter().find(|label| label.key() == key).map(v1::Label::value);
     let ms = read("ms").and_then(|ms| ms.parse().ok()).unwrap_or_default();
-    Behaviour::Run { ms, code: read("code").and_then(|code| code.parse().ok()).unwrap_or_default() }
+    TaskBehavior::Run { ms, code: read("code").and_then(|code| code.parse().ok()).unwrap_or_default() }
 }
 
 /// Decodes a task's behavior from its command.
-pub(crate) fn behaviour(task: &v1::TaskInfo) -> Behaviour {
+pub(crate) fn behavior_from_command(task: &v1::TaskInfo) -> TaskBehavior {
     let text = task.command.as_ref().and_then(|command| command.value.as_deref()).unwrap_or_default();
     let mut words = text.split_whitespace();
     match (
@@ -47,13 +47,13 @@ pub(crate) fn behaviour(task: &v1::TaskInfo) -> Behaviour {
         words.next().and_then(|ms| ms.parse().ok()),
         words.next().and_then(|code| code.parse().ok()),
     ) {
-        (Some("run"), Some(ms), Some(code)) => Behaviour::Run { ms, code },
-        _driver => Behaviour::Driver,
+        (Some("run"), Some(ms), Some(code)) => TaskBehavior::Run { ms, code },
+        _driver => TaskBehavior::Driver,
     }
 }
 
 /// Returns the value of a task's environment variable.
-pub(crate) fn variable(task: &v1::TaskInfo, name: &str) -> String {
+pub(crate) fn env_var(task: &v1::TaskInfo, name: &str) -> String {
     let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
     let variables = environment.map(|environment| environment.variables.as_slice()).unwrap_or_default();
     let found = variables.iter().find(|variable| variable.name.as_deref() == Some(name));
@@ -62,12 +62,12 @@ pub(crate) fn variable(task: &v1::TaskInfo, name: &str) -> String {
 
 /// A process on an agent's host.
 #[derive(Clone, Debug)]
-pub(crate) struct Process {
+pub(crate) struct SimProcess {
     pub(crate) number: usize,
     pub(crate) pid: u32,
     /// Exit time and raw wait status, once the process has exited.
-    pub(crate) ended: Option<(Micros, i32)>,
-    pub(crate) kill_asked: bool,
+    pub(crate) exit: Option<(Micros, i32)>,
+    pub(crate) kill_requested: bool,
     /// CPUs, in thousandths.
     pub(crate) cpus: u64,
     pub(crate) volumes: Vec<tepui_agent_core::VolumeName>,
@@ -75,8 +75,8 @@ pub(crate) struct Process {
 
 /// Start counts and exit statuses of all tasks, across all agents.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
-    pub(crate) starts: BTreeMap<Name, u32>,
+pub(crate) struct TaskLedger {
+    pub(crate) starts: BTreeMap<QualifiedId, u32>,
     /// Wait status of each task whose process exited on its own.
-    pub(crate) ends: BTreeMap<Name, i32>,
+    pub(crate) exits: BTreeMap<QualifiedId, i32>,
 }

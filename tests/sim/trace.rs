@@ -7,40 +7,44 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 /// Number of lines kept for a violation report.
-const KEPT: usize = 60;
-const FACTOR: u64 = 0x517c_c1b7_2722_0a95;
+const MAX_LINES: usize = 60;
+const HASH_MULTIPLIER: u64 = 0x517c_c1b7_2722_0a95;
 
 /// The latest lines of a run. Shared, so that they survive a panic of the run.
-pub(crate) type Lines = Rc<RefCell<VecDeque<String>>>;
+pub(crate) type TraceLines = Rc<RefCell<VecDeque<String>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,
-    lines: Option<Lines>,
+    lines: Option<TraceLines>,
     /// Prints every line immediately.
-    loud: bool,
+    verbose: bool,
 }
 
 impl Trace {
     /// Creates a trace that also records text.
-    pub(crate) fn telling(lines: Lines) -> Self {
-        Trace { lines: Some(lines), loud: std::env::var_os("TEPUI_SIM_TRACE").is_some(), ..Trace::default() }
+    pub(crate) fn with_text(lines: TraceLines) -> Self {
+        Trace {
+            lines: Some(lines),
+            verbose: std::env::var_os("TEPUI_SIM_TRACE").is_some(),
+            ..Trace::default()
+        }
     }
 
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
-    pub(crate) fn tells(&self) -> bool {
+    pub(crate) fn has_text(&self) -> bool {
         self.lines.is_some()
     }
 
-    pub(crate) fn is_loud(&self) -> bool {
-        self.loud
+    pub(crate) fn is_verbose(&self) -> bool {
+        self.verbose
     }
 
     pub(crate) fn mix(&mut self, word: u64) {
-        self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(FACTOR);
+        self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(HASH_MULTIPLIER);
     }
 
     pub(crate) fn mix_bytes(&mut self, bytes: &[u8]) {
@@ -52,14 +56,14 @@ impl Trace {
         self.mix(tail);
     }
 
-    pub(crate) fn tell(&self, line: String) {
-        if self.loud {
+    pub(crate) fn push_line(&self, line: String) {
+        if self.verbose {
             eprintln!("{line}");
         }
         let Some(lines) = &self.lines else { return };
         let mut lines = lines.borrow_mut();
         lines.push_back(line);
-        if lines.len() > KEPT {
+        if lines.len() > MAX_LINES {
             lines.pop_front();
         }
     }

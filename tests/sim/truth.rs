@@ -9,46 +9,46 @@ use tepui_scheduler_core::registry::{Convert, Launch, operate_step};
 use tepui_scheduler_core::{Operation, Outcome, conversion};
 
 use super::fleet::FleetTruth;
-use super::tasks::Name;
+use super::tasks::QualifiedId;
 
 /// Agent ID, role and persistence ID.
-pub(crate) type Volume = (String, String, String);
+pub(crate) type VolumeKey = (String, String, String);
 
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct GroundTruth {
     /// Committed operations that have an ID, by framework ID and operation ID, and whether each succeeded.
-    pub(crate) operations: BTreeMap<Name, bool>,
+    pub(crate) operations: BTreeMap<QualifiedId, bool>,
     /// Tasks whose kill was committed.
-    pub(crate) killed: BTreeSet<Name>,
+    pub(crate) killed: BTreeSet<QualifiedId>,
     /// Number of successful resource conversions.
     pub(crate) conversions: u64,
     /// Number of times that each volume was created, which is also its current incarnation.
-    lives: BTreeMap<Volume, u64>,
+    incarnations: BTreeMap<VolumeKey, u64>,
     /// Volumes that currently exist.
-    living: BTreeSet<Volume>,
+    existing: BTreeSet<VolumeKey>,
     /// The volumes that each task was launched with, and their incarnations.
-    given: BTreeMap<Name, Vec<(Volume, u64)>>,
+    task_volumes: BTreeMap<QualifiedId, Vec<(VolumeKey, u64)>>,
     /// Volume incarnations that a task has written to.
-    pub(crate) written: BTreeSet<(Volume, u64)>,
+    pub(crate) written: BTreeSet<(VolumeKey, u64)>,
     /// Volume incarnations whose contents an agent destroyed at the master's request.
-    pub(crate) destroyed: BTreeSet<(Volume, u64)>,
+    pub(crate) destroyed: BTreeSet<(VolumeKey, u64)>,
     /// Call numbers of the operator's successful reservations.
     pub(crate) by_operator: BTreeSet<u64>,
     pub(crate) fleet: FleetTruth,
 }
 
-impl Truth {
+impl GroundTruth {
     /// Applies a log entry.
     ///
     /// # Errors
     /// When the entry violates an invariant.
-    pub(crate) fn take(&mut self, envelope: &core::Envelope, outcome: &Outcome) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, envelope: &core::Envelope, outcome: &Outcome) -> Result<(), String> {
         if let Some(operation) = &envelope.operation {
-            self.fleet.take(operation, outcome)?;
+            self.fleet.apply(operation, outcome)?;
         }
         match (&envelope.operation, outcome) {
             (Some(Operation::Launch(launch)), Outcome::Launched(results)) => {
-                self.take_launch(launch, &mut results.iter().map(Result::is_ok))?;
+                self.apply_launch(launch, &mut results.iter().map(Result::is_ok))?;
             }
             (Some(Operation::Operate(operate)), Outcome::Operated { conversions, launches }) => {
                 let mut conversions = conversions.iter().map(Result::is_ok);
@@ -57,9 +57,9 @@ impl Truth {
                     match step {
                         operate_step::Step::Convert(convert) => {
                             let done = conversions.next().unwrap_or_default();
-                            self.take_conversion(&operate.agent_id, convert, done);
+                            self.apply_conversion(&operate.agent_id, convert, done);
                         }
-                        operate_step::Step::Launch(launch) => self.take_launch(launch, &mut launches)?,
+                        operate_step::Step::Launch(launch) => self.apply_launch(launch, &mut launches)?,
                     }
                 }
             }
@@ -69,16 +69,16 @@ impl Truth {
             (Some(Operation::LaunchDriver(launch)), Outcome::Launched(results))
                 if results.iter().all(Result::is_ok) =>
             {
-                self.fleet.launched(&launch.agent_id, &launch.name)?;
+                self.fleet.check_launch(&launch.agent_id, &launch.name)?;
             }
             _ => {}
         }
-        let left = std::mem::take(&mut self.fleet.left);
-        self.living.retain(|(agent, _, _)| !left.contains(agent));
+        let removed = std::mem::take(&mut self.fleet.just_removed);
+        self.existing.retain(|(agent, _, _)| !removed.contains(agent));
         Ok(())
     }
 
-    fn take_conversion(&mut self, agent: &str, convert: &Convert, done: bool) {
+    fn apply_conversion(&mut self, agent: &str, convert: &Convert, done: bool) {
         if let Some(record) = &convert.operation {
             let key = record.key();
             let name = (key.framework.as_str().to_owned(), key.operation.to_string());
@@ -88,7 +88,7 @@ impl Truth {
             return;
         }
         self.conversions += 1;
-        let names = |list: &[v1::Resource]| -> BTreeSet<Volume> {
+        let names = |list: &[v1::Resource]| -> BTreeSet<VolumeKey> {
             list.iter()
                 .filter_map(conversion::volume_name)
                 .map(|(role, id)| (agent.to_owned(), role, id))
@@ -96,16 +96,16 @@ impl Truth {
         };
         let (before, after) = (names(&convert.consumed), names(&convert.converted));
         for gone in before.difference(&after) {
-            self.living.remove(gone);
+            self.existing.remove(gone);
         }
-        for made in after.difference(&before) {
-            *self.lives.entry(made.clone()).or_default() += 1;
-            self.living.insert(made.clone());
+        for created in after.difference(&before) {
+            *self.incarnations.entry(created.clone()).or_default() += 1;
+            self.existing.insert(created.clone());
         }
-        self.by_operator.extend(convert.converted.iter().filter_map(number_of));
+        self.by_operator.extend(convert.converted.iter().filter_map(call_number_of));
     }
 
-    fn take_launch(
+    fn apply_launch(
         &mut self,
         launch: &Launch,
         results: &mut dyn Iterator<Item = bool>,
@@ -121,47 +121,51 @@ impl Truth {
                 continue;
             }
             let Some(task) = &item.task else { continue };
-            if task.task_id.as_ref().is_some_and(|id| id.value().starts_with(super::frameworks::OLD)) {
+            if task
+                .task_id
+                .as_ref()
+                .is_some_and(|id| id.value().starts_with(super::frameworks::STALE_TASK_PREFIX))
+            {
                 return Err("a replaced framework instance launched a task".to_owned());
             }
-            self.fleet.launched(&launch.agent_id, task.task_id.as_ref().map_or("", v1::TaskId::value))?;
+            self.fleet.check_launch(&launch.agent_id, task.task_id.as_ref().map_or("", v1::TaskId::value))?;
             let volumes = task.resources.iter().filter_map(conversion::volume_name);
             let volumes = volumes.map(|(role, id)| (launch.agent_id.clone(), role, id));
-            let given: Vec<(Volume, u64)> = volumes
+            let task_volumes: Vec<(VolumeKey, u64)> = volumes
                 .map(|volume| {
-                    let life = self.lives.get(&volume).copied().unwrap_or_default();
-                    (volume, life)
+                    let incarnation = self.incarnations.get(&volume).copied().unwrap_or_default();
+                    (volume, incarnation)
                 })
                 .collect();
-            if !given.is_empty() {
+            if !task_volumes.is_empty() {
                 let task = task.task_id.as_ref().map_or("", v1::TaskId::value).to_owned();
-                self.given.insert((launch.framework_id.clone(), task), given);
+                self.task_volumes.insert((launch.framework_id.clone(), task), task_volumes);
             }
         }
         Ok(())
     }
 
     /// Returns the volumes that a task was launched with.
-    pub(crate) fn given_to(&self, task: &Name) -> Vec<(Volume, u64)> {
-        self.given.get(task).cloned().unwrap_or_default()
+    pub(crate) fn volumes_of(&self, task: &QualifiedId) -> Vec<(VolumeKey, u64)> {
+        self.task_volumes.get(task).cloned().unwrap_or_default()
     }
 
     /// Returns a volume's current incarnation, or `None` if it does not exist.
-    pub(crate) fn life_of(&self, volume: &Volume) -> Option<u64> {
-        self.living.contains(volume).then(|| self.lives[volume])
+    pub(crate) fn incarnation_of(&self, volume: &VolumeKey) -> Option<u64> {
+        self.existing.contains(volume).then(|| self.incarnations[volume])
     }
 }
 
 /// Labels the reservations with the number of an operator call.
-pub(crate) fn numbered(mut list: Vec<v1::Resource>, number: u64) -> Vec<v1::Resource> {
+pub(crate) fn label_with_call_number(mut list: Vec<v1::Resource>, number: u64) -> Vec<v1::Resource> {
     let label = v1::Label { key: Some("number".to_owned()), value: Some(number.to_string()) };
-    for reservation in list.iter_mut().flat_map(|one| &mut one.reservations) {
+    for reservation in list.iter_mut().flat_map(|resource| &mut resource.reservations) {
         reservation.labels = Some(v1::Labels { labels: vec![label.clone()] });
     }
     list
 }
 
-fn number_of(resource: &v1::Resource) -> Option<u64> {
+fn call_number_of(resource: &v1::Resource) -> Option<u64> {
     let last = resource.reservations.last().filter(|last| last.r#type() == ReservationType::Dynamic)?;
     last.labels.as_ref()?.labels.first()?.value.as_ref()?.parse().ok()
 }

@@ -8,14 +8,14 @@ use tepui_proto::v1;
 use tepui_scheduler_core::registry::unallocated;
 use tepui_scheduler_core::{conversion, ids};
 
-use super::truth::Volume;
+use super::truth::VolumeKey;
 use super::world::World;
 
 /// Contents of a volume: the incarnations in which a task wrote to it.
-pub(crate) type Contents = BTreeSet<u64>;
+pub(crate) type VolumeContents = BTreeSet<u64>;
 
 /// Returns the cluster-wide key of an agent's volume.
-fn named(agent_id: &str, name: &VolumeName) -> Volume {
+fn volume_key(agent_id: &str, name: &VolumeName) -> VolumeKey {
     (agent_id.to_owned(), name.role.clone(), name.id.clone())
 }
 
@@ -29,25 +29,27 @@ impl World {
     ) -> Result<(), String> {
         let agent_id = self.agents[agent].agent_id().to_owned();
         for name in destroy {
-            let found = &self.agents[agent];
-            if let Some((task, _)) = found
+            let model = &self.agents[agent];
+            if let Some((task, _)) = model
                 .processes
                 .iter()
-                .find(|(_, process)| process.ended.is_none() && process.volumes.contains(&name))
+                .find(|(_, process)| process.exit.is_none() && process.volumes.contains(&name))
             {
                 return Err(format!("agent {agent} destroys volume {name:?}, which task {task} uses"));
             }
-            let volume = named(&agent_id, &name);
-            let contents = found.volumes.get(&name).cloned().unwrap_or_default();
-            if let Some(life) = self.truth.life_of(&volume)
-                && contents.contains(&life)
+            let volume = volume_key(&agent_id, &name);
+            let contents = model.volumes.get(&name).cloned().unwrap_or_default();
+            if let Some(incarnation) = self.truth.incarnation_of(&volume)
+                && contents.contains(&incarnation)
             {
                 return Err(format!(
                     "agent {agent} destroys volume {name:?}, which is still in the registry"
                 ));
             }
             self.agents[agent].volumes.remove(&name);
-            self.truth.destroyed.extend(contents.into_iter().map(|life| (volume.clone(), life)));
+            self.truth
+                .destroyed
+                .extend(contents.into_iter().map(|incarnation| (volume.clone(), incarnation)));
         }
         for name in create {
             self.agents[agent].volumes.entry(name).or_default();
@@ -64,10 +66,10 @@ impl World {
     ) -> Result<Vec<VolumeName>, String> {
         let agent_id = self.agents[agent].agent_id().to_owned();
         let used: Vec<VolumeName> = resources.iter().filter_map(volume_of).collect();
-        let given: BTreeMap<Volume, u64> = self.truth.given_to(task).into_iter().collect();
+        let given: BTreeMap<VolumeKey, u64> = self.truth.volumes_of(task).into_iter().collect();
         for name in &used {
-            let volume = named(&agent_id, name);
-            let Some(life) = given.get(&volume).copied() else {
+            let volume = volume_key(&agent_id, name);
+            let Some(incarnation) = given.get(&volume).copied() else {
                 return Err(format!("task {task:?} has volume {name:?}, which the log did not give it"));
             };
             let Some(contents) = self.agents[agent].volumes.get_mut(name) else {
@@ -75,25 +77,25 @@ impl World {
             };
             // Creating a volume adopts an orphaned volume of the same name.
             let orphans = self.truth.fleet.dropped.contains(&agent_id);
-            if let Some(other) = contents.iter().find(|other| **other != life && !orphans) {
+            if let Some(other) = contents.iter().find(|other| **other != incarnation && !orphans) {
                 return Err(format!(
-                    "task {task:?} finds data of incarnation {other} in incarnation {life} of volume {name:?}"
+                    "task {task:?} finds data of incarnation {other} in incarnation {incarnation} of volume {name:?}"
                 ));
             }
-            let key = (volume.clone(), life);
+            let key = (volume.clone(), incarnation);
             // If an agent lost its record of a destroy and was removed in the meantime, the master accepts its claim
             // that the volume exists. The volume may then be found empty, once.
             let mut came_back = || orphans && self.truth.destroyed.remove(&key);
-            if contents.insert(life) && self.truth.written.contains(&key) && !came_back() {
+            if contents.insert(incarnation) && self.truth.written.contains(&key) && !came_back() {
                 return Err(format!("task {task:?} finds volume {name:?} empty after it was written to"));
             }
-            self.truth.written.insert((volume, life));
+            self.truth.written.insert((volume, incarnation));
         }
         Ok(used)
     }
 
     /// Checks that the reservations and volumes in an agent's checkpoint and on its host match the registry.
-    pub(crate) fn agent_agrees(&self, agent: usize) -> Result<(), String> {
+    pub(crate) fn check_agent_resources(&self, agent: usize) -> Result<(), String> {
         let state = self.agents[agent].state();
         let id = ids::AgentId::from(state.agent_id.as_str());
         let registry = self.registry();
@@ -115,11 +117,12 @@ impl World {
         if !self.truth.fleet.dropped.contains(&state.agent_id) && !orphaned.is_empty() {
             return Err(format!("agent {agent} has orphans {orphaned:?}, but was never removed"));
         }
-        let mut wanted: BTreeSet<VolumeName> = state.resources.dynamic.iter().filter_map(volume_of).collect();
-        wanted.extend(orphaned);
-        let found: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
-        if wanted != found {
-            return Err(format!("agent {agent} has volumes {found:?}, the registry {wanted:?}"));
+        let mut expected: BTreeSet<VolumeName> =
+            state.resources.dynamic.iter().filter_map(volume_of).collect();
+        expected.extend(orphaned);
+        let actual: BTreeSet<VolumeName> = self.agents[agent].volumes.keys().cloned().collect();
+        if expected != actual {
+            return Err(format!("agent {agent} has volumes {actual:?}, the registry {expected:?}"));
         }
         if !record.destroyed.is_empty() {
             return Err(format!("agent {agent} has not confirmed that {:?} is gone", record.destroyed));

@@ -8,88 +8,89 @@ use tepui_proto::tepui::operator;
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::Envelope;
 
-use super::agenda::{Agenda, MS, Micros, SECOND};
+use super::agenda::{EventQueue, MS, Micros, SECOND};
 use super::agents::SimAgent;
-use super::checks::{Checks, FULL_CHECK, Violation};
+use super::checks::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
 use super::drivers::SimDriver;
 use super::event::Event;
 use super::executors::SimExecutor;
 use super::frameworks::SimFramework;
-use super::log::Members;
-use super::masters::Node;
+use super::log::VoterSet;
+use super::masters::SimMaster;
 use super::members::Replacement;
-use super::network::{Network, Place};
-use super::operators::Operator;
-use super::tasks::Ledger;
+use super::network::{Endpoint, Network};
+use super::operators::SimOperator;
+use super::tasks::TaskLedger;
 use super::trace::Trace;
-use super::truth::Truth;
-use super::{Chance, Report, Settings};
+use super::truth::GroundTruth;
+use super::{Report, Settings, SimRng};
 
 /// A simulated cluster.
 pub(crate) struct World {
     pub(crate) settings: Settings,
     pub(crate) now: Micros,
-    pub(crate) chance: Chance,
-    pub(crate) agenda: Agenda<Event>,
+    pub(crate) rng: SimRng,
+    pub(crate) event_queue: EventQueue<Event>,
     pub(crate) network: Network,
     pub(crate) replacement: Option<Replacement>,
     /// Proposals of a deposed leader that may still reappear.
-    pub(crate) late: Vec<Rc<Envelope>>,
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) late_proposals: Vec<Rc<Envelope>>,
+    pub(crate) nodes: Vec<SimMaster>,
     pub(crate) agents: Vec<SimAgent>,
     pub(crate) frameworks: Vec<SimFramework>,
     pub(crate) drivers: Vec<SimDriver>,
     /// Every executor process ever started.
     pub(crate) executors: Vec<SimExecutor>,
     pub(crate) connections: u64,
-    pub(crate) ledger: Ledger,
-    pub(crate) truth: Truth,
-    pub(crate) operator: Operator,
+    pub(crate) ledger: TaskLedger,
+    pub(crate) truth: GroundTruth,
+    pub(crate) operator: SimOperator,
     /// Whether the stateful frameworks release all reservations and volumes at the end.
-    pub(crate) tidy: bool,
-    pub(crate) checks: Checks,
+    pub(crate) release_at_end: bool,
+    pub(crate) checks: ClusterChecker,
     pub(crate) report: Report,
     /// The fault phase is still running.
     pub(crate) faulty: bool,
     pub(crate) processes: usize,
-    /// The last number assigned to a call without a stream. `answers` holds the caller and number of each pending one.
-    pub(crate) numbers: u64,
-    pub(crate) answers: BTreeMap<(usize, u64, core::RequestId), (Place, u64)>,
+    /// The last number assigned to a call without a stream. `pending_calls` holds the caller and number of each pending one.
+    pub(crate) last_call_number: u64,
+    pub(crate) pending_calls: BTreeMap<(usize, u64, core::RequestId), (Endpoint, u64)>,
     pub(crate) trace: Trace,
 }
 
 impl World {
     pub(crate) fn new(seed: u64, settings: Settings, trace: Trace) -> Self {
-        let mut chance = Chance::new(seed);
-        let members: Members = (0..settings.masters).collect();
-        let nodes = members.iter().map(|index| Node::new(*index, members.clone())).collect();
-        let agents = (0..settings.agents).map(|index| SimAgent::new(index, &mut chance)).collect();
-        let plain = (0..settings.frameworks).map(|index| SimFramework::new(index, &settings));
-        let keepers = (0..settings.keepers).map(|index| SimFramework::keeper(index, &settings));
-        let frameworks = plain.chain(keepers).collect();
+        let mut rng = SimRng::new(seed);
+        let members: VoterSet = (0..settings.masters).collect();
+        let nodes = members.iter().map(|index| SimMaster::new(*index, members.clone())).collect();
+        let agents = (0..settings.agents).map(|index| SimAgent::new(index, &mut rng)).collect();
+        let stateless = (0..settings.frameworks).map(|index| SimFramework::new(index, &settings));
+        let stateful =
+            (0..settings.stateful_frameworks).map(|index| SimFramework::stateful(index, &settings));
+        let frameworks = stateless.chain(stateful).collect();
         World {
             now: 0,
-            chance,
-            agenda: Agenda::new(),
+            rng,
+            event_queue: EventQueue::new(),
             network: Network::default(),
             replacement: None,
-            late: Vec::new(),
+            late_proposals: Vec::new(),
             nodes,
             agents,
             frameworks,
             drivers: Vec::new(),
             executors: Vec::new(),
             connections: 0,
-            ledger: Ledger::default(),
-            truth: Truth::default(),
-            operator: Operator::default(),
-            tidy: !seed.is_multiple_of(2),
-            checks: Checks::default(),
+            ledger: TaskLedger::default(),
+            truth: GroundTruth::default(),
+            operator: SimOperator::default(),
+            release_at_end: !seed.is_multiple_of(2),
+            checks: ClusterChecker::default(),
             report: Report { seed, ..Report::default() },
             faulty: true,
             processes: 0,
-            numbers: 0,
-            answers: BTreeMap::new(),
+            last_call_number: 0,
+            pending_calls: BTreeMap::new(),
             trace,
             settings,
         }
@@ -107,14 +108,14 @@ impl World {
 
     /// Schedules an event after `delay`.
     pub(crate) fn after(&mut self, delay: Micros, event: Event) {
-        self.agenda.push(self.now + delay, event);
+        self.event_queue.push(self.now + delay, event);
     }
 
     /// Returns the extra delay of messages to or from this endpoint.
-    pub(crate) fn slowness(&mut self, place: Place) -> Micros {
-        match self.address(place) {
-            Place::Agent(agent) if self.agents[agent].slow_until > self.now => {
-                self.chance.between(100, 3_000) * MS
+    pub(crate) fn extra_delay(&mut self, endpoint: Endpoint) -> Micros {
+        match self.address(endpoint) {
+            Endpoint::Agent(agent) if self.agents[agent].slow_until > self.now => {
+                self.rng.between(100, 3_000) * MS
             }
             _other => 0,
         }
@@ -122,17 +123,13 @@ impl World {
 
     /// Returns a random network delay.
     pub(crate) fn latency(&mut self) -> Micros {
-        if self.chance.percent(3) {
-            self.chance.between(20 * MS, 200 * MS)
-        } else {
-            self.chance.between(100, 3 * MS)
-        }
+        if self.rng.percent(3) { self.rng.between(20 * MS, 200 * MS) } else { self.rng.between(100, 3 * MS) }
     }
 
     /// Adds a line to the text trace, if that is enabled.
-    pub(crate) fn note(&self, line: impl FnOnce() -> String) {
-        if self.trace.tells() {
-            self.trace.tell(format!("{:>10.3} s  {}", self.now as f64 / SECOND as f64, line()));
+    pub(crate) fn log(&self, line: impl FnOnce() -> String) {
+        if self.trace.has_text() {
+            self.trace.push_line(format!("{:>10.3} s  {}", self.now as f64 / SECOND as f64, line()));
         }
     }
 
@@ -141,37 +138,37 @@ impl World {
     /// # Errors
     /// The first invariant violation.
     pub(crate) fn run(mut self) -> Result<Report, Violation> {
-        self.begin();
+        self.schedule_initial_events();
         let fault_end = self.settings.fault_ms * MS;
         let deadline = fault_end + self.settings.settle_ms * MS;
-        while let Some((at, event)) = self.agenda.pop() {
+        while let Some((at, event)) = self.event_queue.pop() {
             self.now = self.now.max(at);
             if self.faulty && self.now >= fault_end {
                 self.stop_faults();
             }
-            if let Err(what) = self.step(event) {
-                return Err(self.violation(what));
+            if let Err(error) = self.step(event) {
+                return Err(self.violation(error));
             }
-            if self.report.inputs.is_multiple_of(FULL_CHECK) {
+            if self.report.inputs.is_multiple_of(FULL_CHECK_INTERVAL) {
                 self.check_all();
             }
-            if !self.faulty && self.report.inputs.is_multiple_of(64) && self.settled() {
+            if !self.faulty && self.report.inputs.is_multiple_of(64) && self.is_settled() {
                 break;
             }
             if self.now > deadline {
-                let what = self.unsettled();
-                return Err(self.violation(format!("not settled in time: {what}")));
+                let error = self.describe_unsettled();
+                return Err(self.violation(format!("not settled in time: {error}")));
             }
         }
-        self.check_all_anew();
-        if let Err(what) = self.check_end() {
-            return Err(self.violation(what));
+        self.check_all_from_scratch();
+        if let Err(error) = self.check_end() {
+            return Err(self.violation(error));
         }
         self.report.simulated_ms = self.now_ms();
-        let state = match super::masters::through_snapshot(self.registry()) {
+        let state = match super::masters::snapshot_round_trip(self.registry()) {
             Ok((read, state)) if read == *self.registry() => state,
             Ok(_) => return Err(self.violation("the final snapshot does not round-trip".to_owned())),
-            Err(what) => return Err(self.violation(format!("the final snapshot: {what}"))),
+            Err(error) => return Err(self.violation(format!("the final snapshot: {error}"))),
         };
         self.trace.mix_bytes(&state);
         self.report.trace = self.trace.hash();
@@ -179,7 +176,7 @@ impl World {
         self.report.conversions = self.truth.conversions;
         self.report.drains = self.truth.fleet.drains;
         self.report.gone_agents = self.truth.fleet.gone.len() as u64;
-        self.report.times_down = self.truth.fleet.times_down;
+        self.report.downtimes = self.truth.fleet.downtimes;
         Ok(self.report)
     }
 
@@ -187,81 +184,89 @@ impl World {
         Violation { seed: self.report.seed, at_ms: self.now_ms(), what, history: Vec::new() }
     }
 
-    fn begin(&mut self) {
-        self.after(0, Event::Raft);
+    fn schedule_initial_events(&mut self) {
+        self.after(0, Event::RaftTick);
         for node in 0..self.nodes.len() {
-            self.after(0, Event::MasterTick { node, life: 0, wish: None });
+            self.after(0, Event::MasterTick { node, instance: 0, timer_id: None });
         }
         for agent in 0..self.agents.len() {
-            let delay = self.chance.between(0, 2_000) * MS;
-            self.after(delay, Event::RestartAgent { agent, life: 0 });
+            let delay = self.rng.between(0, 2_000) * MS;
+            self.after(delay, Event::RestartAgent { agent, instance: 0 });
         }
         for framework in 0..self.frameworks.len() {
-            let delay = self.chance.between(0, 3_000) * MS;
-            self.after(delay, Event::RestartFramework { framework, life: 0 });
+            let delay = self.rng.between(0, 3_000) * MS;
+            self.after(delay, Event::RestartFramework { framework, instance: 0 });
         }
         self.after(SECOND, Event::Submit);
         self.after(3 * SECOND, Event::OperatorStep);
-        let delay = self.chance.between(1, 2 * self.settings.fault_interval_ms) * MS;
+        let delay = self.rng.between(1, 2 * self.settings.fault_interval_ms) * MS;
         self.after(delay, Event::Fault);
     }
 
     fn step(&mut self, event: Event) -> Result<(), String> {
         self.report.inputs += 1;
         self.trace.mix(self.now);
-        for word in event.words() {
-            self.trace.mix(word);
+        for code in event.trace_codes() {
+            self.trace.mix(code);
         }
         match event {
-            Event::Raft => self.raft(),
-            Event::Peer { from, to, life, term, message } => self.peer_hears(from, to, life, term, *message),
-            Event::Synced { node, life, length, cuts } => self.synced(node, life, length, cuts),
-            Event::Replicate { node, life } => self.replicate(node, life),
-            Event::PowerLoss { node, life } => self.power_loss(node, life),
-            Event::Stray { node, life, stream, call } => self.stray_call(node, life, stream, *call),
-            Event::MasterInput { node, life, input } => self.master_input(node, life, *input),
-            Event::MasterTick { node, life, wish } => self.master_tick(node, life, wish),
-            Event::RestartMaster { node, life } => self.restart_master(node, life),
-            Event::ToClient { stream, message } => self.client_hears(stream, message),
-            Event::ToMaster { stream, message } => self.master_hears(stream, message),
-            Event::ClientNotices { stream } => self.client_notices(stream),
-            Event::MasterNotices { stream } => self.master_notices(stream),
-            Event::Operator { node, life, from, number, call, token } => {
-                self.operator_arrives(node, life, from, number, *call, token)
+            Event::RaftTick => self.on_raft_tick(),
+            Event::Peer { from, to, instance, term, message } => {
+                self.peer_receive(from, to, instance, term, *message)
             }
-            Event::Answer { to, number, reply } => self.answered(to, number, Some(*reply)),
-            Event::NoAnswer { to, number } => self.answered(to, number, None),
-            Event::AgentSearch { agent, life } => self.agent_search(agent, life),
-            Event::AgentInput { agent, life, input } => self.agent_input(agent, life, *input),
-            Event::AgentTick { agent, life, wish } => self.agent_tick(agent, life, wish),
-            Event::Durable { agent, life, id, record } => self.durable(agent, life, id, *record),
-            Event::Start { agent, life, launch } => self.start_process(agent, life, *launch),
-            Event::ProcessEnd { agent, number, status } => self.process_end(agent, number, status),
-            Event::ExecutorStart { agent, life, launch } => self.executor_start(agent, life, *launch),
-            Event::Executor { number, what } => self.executor_happens(number, what),
-            Event::ShowVolumes { agent, life, show } => self.volumes_shown(agent, life, *show),
-            Event::RestartAgent { agent, life } => self.restart_agent(agent, life),
-            Event::FrameworkSearch { framework, life } => self.framework_search(framework, life),
-            Event::FrameworkStep { framework, life } => self.framework_step(framework, life),
-            Event::Acknowledge { framework, life, stream, status } => {
-                self.acknowledge(framework, life, stream, &status)
+            Event::Synced { node, instance, length, truncations } => {
+                self.on_synced(node, instance, length, truncations)
             }
-            Event::AcknowledgeOperation { framework, life, stream, status } => {
-                self.acknowledge_operation(framework, life, stream, &status)
+            Event::Replicate { node, instance } => self.replicate(node, instance),
+            Event::PowerLoss { node, instance } => self.power_loss(node, instance),
+            Event::StaleCall { node, instance, stream, call } => {
+                self.on_stale_call(node, instance, stream, *call)
             }
-            Event::RestartFramework { framework, life } => self.restart_framework(framework, life),
+            Event::MasterInput { node, instance, input } => self.master_input(node, instance, *input),
+            Event::MasterTick { node, instance, timer_id } => self.master_tick(node, instance, timer_id),
+            Event::RestartMaster { node, instance } => self.restart_master(node, instance),
+            Event::ToClient { stream, message } => self.client_receive(stream, message),
+            Event::ToMaster { stream, message } => self.master_receive(stream, message),
+            Event::ClientDisconnected { stream } => self.on_client_disconnected(stream),
+            Event::MasterDisconnected { stream } => self.on_master_disconnected(stream),
+            Event::Operator { node, instance, from, number, call, token } => {
+                self.on_operator_call(node, instance, from, number, *call, token)
+            }
+            Event::Response { to, number, reply } => self.on_response(to, number, Some(*reply)),
+            Event::CallTimeout { to, number } => self.on_response(to, number, None),
+            Event::AgentFindLeader { agent, instance } => self.agent_find_leader(agent, instance),
+            Event::AgentInput { agent, instance, input } => self.agent_input(agent, instance, *input),
+            Event::AgentTick { agent, instance, timer_id } => self.agent_tick(agent, instance, timer_id),
+            Event::Durable { agent, instance, id, record } => self.on_durable(agent, instance, id, *record),
+            Event::ProcessStart { agent, instance, launch } => self.start_process(agent, instance, *launch),
+            Event::ProcessExit { agent, number, status } => self.on_process_exit(agent, number, status),
+            Event::ExecutorStart { agent, instance, launch } => self.executor_start(agent, instance, *launch),
+            Event::Executor { number, event } => self.on_executor_event(number, event),
+            Event::ShowVolumes { agent, instance, show } => self.on_volumes_mounted(agent, instance, *show),
+            Event::RestartAgent { agent, instance } => self.restart_agent(agent, instance),
+            Event::FrameworkFindLeader { framework, instance } => {
+                self.framework_find_leader(framework, instance)
+            }
+            Event::FrameworkStep { framework, instance } => self.framework_step(framework, instance),
+            Event::Acknowledge { framework, instance, stream, status } => {
+                self.acknowledge(framework, instance, stream, &status)
+            }
+            Event::AcknowledgeOperation { framework, instance, stream, status } => {
+                self.acknowledge_operation(framework, instance, stream, &status)
+            }
+            Event::RestartFramework { framework, instance } => self.restart_framework(framework, instance),
             Event::DriverStep { number } => self.driver_step(number),
             Event::Submit => self.submit(),
             Event::OperatorStep => self.operator_step(),
-            Event::Fault => self.fault(),
+            Event::Fault => self.inject_fault(),
             Event::Heal => {
-                self.note(|| "the network heals".to_owned());
+                self.log(|| "the network heals".to_owned());
                 self.network.heal();
                 Ok(())
             }
-            Event::AgentDies { agent, life } => self.agent_dies(agent, life),
-            Event::HostIsBack { agent } => {
-                self.network.away.remove(&agent);
+            Event::AgentDies { agent, instance } => self.on_agent_dies(agent, instance),
+            Event::HostReconnected { agent } => {
+                self.network.isolated.remove(&agent);
                 Ok(())
             }
         }
@@ -270,13 +275,13 @@ impl World {
     /// Submits the run's supervised driver.
     fn submit(&mut self) -> Result<(), String> {
         let spec = super::drivers::spec();
-        self.numbers += 1;
-        let number = self.numbers;
+        self.last_call_number += 1;
+        let number = self.last_call_number;
         // Retry until a leader accepts. Submitting the same spec is idempotent.
         if !self.checks.submitted {
             let call = core::OperatorCall::SubmitDriver(spec);
             if let Some(node) = self.serving_node() {
-                self.call_operator(node, Place::Driver(usize::MAX), number, call, None);
+                self.call_operator(node, Endpoint::Driver(usize::MAX), number, call, None);
             }
             self.after(3 * SECOND, Event::Submit);
         }
@@ -287,42 +292,44 @@ impl World {
     pub(crate) fn call_operator(
         &mut self,
         node: usize,
-        from: Place,
+        from: Endpoint,
         number: u64,
         call: core::OperatorCall,
         token: Option<String>,
     ) {
-        let life = self.nodes[node].life;
+        let instance = self.nodes[node].instance;
         let delay = self.latency();
-        self.after(2 * SECOND, Event::NoAnswer { to: from, number });
-        if !self.network.reaches(self.address(from), Place::Master(node)) {
+        self.after(2 * SECOND, Event::CallTimeout { to: from, number });
+        if !self.network.reaches(self.address(from), Endpoint::Master(node)) {
             return;
         }
         // Simulate an intermediary that retries a request which it considers lost.
-        if self.faulty && matches!(call, core::OperatorCall::StateCas(_)) && self.chance.percent(5) {
+        if self.faulty && matches!(call, core::OperatorCall::StateCas(_)) && self.rng.percent(5) {
             self.report.count("write duplicated");
             let (call, token) = (Box::new(call.clone()), token.clone());
-            let late = delay + self.chance.between(1, 3_000) * MS;
-            self.after(late, Event::Operator { node, life, from, number, call, token });
+            let late = delay + self.rng.between(1, 3_000) * MS;
+            self.after(late, Event::Operator { node, instance, from, number, call, token });
         }
-        self.after(delay, Event::Operator { node, life, from, number, call: Box::new(call), token });
+        self.after(delay, Event::Operator { node, instance, from, number, call: Box::new(call), token });
     }
 
     /// Maps a driver process to its agent, whose connectivity it shares. The operator is always reachable.
-    pub(crate) fn address(&self, place: Place) -> Place {
-        match place {
-            Place::Driver(number) => {
-                self.drivers.get(number).map_or(place, |driver| Place::Agent(driver.agent))
+    pub(crate) fn address(&self, endpoint: Endpoint) -> Endpoint {
+        match endpoint {
+            Endpoint::Driver(number) => {
+                self.drivers.get(number).map_or(endpoint, |driver| Endpoint::Agent(driver.agent))
             }
-            Place::Master(_) | Place::Agent(_) | Place::Framework(_) | Place::Operator => place,
+            Endpoint::Master(_) | Endpoint::Agent(_) | Endpoint::Framework(_) | Endpoint::Operator => {
+                endpoint
+            }
         }
     }
 
-    fn answered(&mut self, to: Place, number: u64, reply: Option<core::Reply>) -> Result<(), String> {
-        if to == Place::Operator {
-            return self.operator_answered(number, reply);
+    fn on_response(&mut self, to: Endpoint, number: u64, reply: Option<core::Reply>) -> Result<(), String> {
+        if to == Endpoint::Operator {
+            return self.on_operator_response(number, reply);
         }
-        let Place::Driver(driver) = to else { return Ok(()) };
+        let Endpoint::Driver(driver) = to else { return Ok(()) };
         if driver == usize::MAX {
             if let Some(core::Reply::Operator(operator::Response { submit_driver: Some(_), .. })) = reply {
                 self.checks.submitted = true;
@@ -331,6 +338,6 @@ impl World {
             }
             return Ok(());
         }
-        self.driver_answered(driver, number, reply)
+        self.on_driver_response(driver, number, reply)
     }
 }

@@ -67,10 +67,10 @@ fn main() -> ExitCode {
         None => Plan::exactly(arguments.first, arguments.seeds),
     };
     plan.threads = arguments.threads.unwrap_or(plan.threads);
-    let began = Instant::now();
+    let start = Instant::now();
     let outcome = sim::campaign(&plan, &settings, &|result| match result {
         Err(violation) => {
-            println!("{violation}\nreproduce with: {}", sim::reproduction(violation.seed, &settings));
+            println!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
         }
         Ok(report) if arguments.seed.is_some() => {
             println!("{report:#?}\nseed {} trace {:016x}", report.seed, report.trace);
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
         Ok(report) if arguments.hashes => println!("seed {} trace {:016x}", report.seed, report.trace),
         Ok(_report) => {}
     });
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
     let violations = outcome.violations.len() as u64;
     let reports = &outcome.reports;
     let runs = reports.len() as u64 + violations;
@@ -110,21 +110,21 @@ fn threads(arguments: &Arguments) -> usize {
 #[expect(clippy::print_stdout, reason = "a command that prints figures")]
 fn run_stream(arguments: &Arguments) -> ExitCode {
     let (seed, minutes) = (arguments.seed.unwrap_or(arguments.first), arguments.minutes.unwrap_or(8 * 60));
-    let began = Instant::now();
-    let streamed = hours::stream(seed, minutes, |hour| {
+    let start = Instant::now();
+    let report = hours::run_stream(seed, minutes, |hour| {
         if !arguments.json {
-            println!("hour {}: {} drivers so far, {:.1} MB", hour.number, hour.drivers, hour.memory);
+            println!("hour {}: {} drivers so far, {:.1} MB", hour.number, hour.drivers, hour.memory_mb);
         }
     });
-    let streamed = match streamed {
-        Ok(streamed) => streamed,
+    let report = match report {
+        Ok(report) => report,
         Err(error) => {
             println!("{error:#}\nreproduce with: sim --stream --seed {seed} --minutes {minutes}");
             return ExitCode::FAILURE;
         }
     };
-    let (simulated, seconds) = (streamed.simulated.as_secs_f64() / 3_600.0, began.elapsed().as_secs_f64());
-    let hours::Streamed { drivers, batches, records, .. } = streamed;
+    let (simulated, seconds) = (report.simulated.as_secs_f64() / 3_600.0, start.elapsed().as_secs_f64());
+    let hours::StreamReport { drivers, batches, records, .. } = report;
     if arguments.json {
         println!(
             "{{\"id\":\"R5\",\"what\":\"simulated hours of a stream\",\"value\":{simulated:.2},\"unit\":\"h\",\"target\":8,\"n\":{drivers},\"seconds\":{seconds:.1}}}"
@@ -147,16 +147,16 @@ fn run_raft(arguments: &Arguments) -> ExitCode {
         Some(seed) => seed..seed + 1,
         None => arguments.first..arguments.first + arguments.seeds,
     };
-    let began = Instant::now();
+    let start = Instant::now();
     let all = raft::campaign(seeds, threads(arguments), &settings, &|result| match result {
         Err(violation) => {
-            println!("{violation}\nreproduce with: {}", raft::reproduction(violation.seed, &settings));
+            println!("{violation}\nreproduce with: {}", raft::repro_command(violation.seed, &settings));
         }
         Ok(report) if arguments.seed.is_some() => println!("{report:#?}"),
         Ok(report) if arguments.hashes => println!("seed {} trace {:016x}", report.seed, report.trace),
         Ok(_) => {}
     });
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
     let runs = all.len();
     let reports: Vec<&raft::Report> = all.iter().filter_map(|result| result.as_ref().ok()).collect();
     let violations = runs - reports.len();

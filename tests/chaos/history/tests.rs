@@ -12,21 +12,21 @@ fn cas(histories: &mut Histories, expected: u64, value: u64) -> Id {
     begin(histories, Action::Cas { expected, value })
 }
 
-fn end(histories: &mut Histories, id: Id, answer: Answer) -> bool {
-    histories.complete(KEY, id, Outcome::Ok(answer));
+fn end(histories: &mut Histories, id: Id, result: OpResult) -> bool {
+    histories.complete(KEY, id, Outcome::Ok(result));
     histories.violations.is_empty()
 }
 
 /// Records a successful write from invocation to response. Returns whether the history is still valid.
 fn written(histories: &mut Histories, expected: u64, value: u64) -> bool {
     let id = cas(histories, expected, value);
-    end(histories, id, Answer::Written { version: expected + 1 })
+    end(histories, id, OpResult::Written { version: expected + 1 })
 }
 
 /// Records a read from invocation to response. Returns whether the history is still valid.
 fn found(histories: &mut Histories, version: u64, value: u64) -> bool {
     let id = begin(histories, Action::Read);
-    end(histories, id, Answer::Found { version, value })
+    end(histories, id, OpResult::Found { version, value })
 }
 
 #[test]
@@ -51,8 +51,8 @@ fn a_lost_write_an_unwritten_value_and_a_skipped_version_are_rejected() {
 fn two_writes_over_one_version_are_rejected_even_when_concurrent() {
     let mut histories = Histories::default();
     let (one, other) = (cas(&mut histories, 0, 10), cas(&mut histories, 0, 11));
-    assert!(end(&mut histories, one, Answer::Written { version: 1 }));
-    assert!(!end(&mut histories, other, Answer::Written { version: 1 }));
+    assert!(end(&mut histories, one, OpResult::Written { version: 1 }));
+    assert!(!end(&mut histories, other, OpResult::Written { version: 1 }));
     assert!(histories.violations[0].contains("Written"), "{:?}", histories.violations);
 }
 
@@ -64,7 +64,7 @@ fn a_concurrent_read_may_see_either_value_but_later_reads_cannot_go_back() {
     let early = begin(&mut histories, Action::Read);
     assert!(found(&mut histories, 2, 11), "the write may have taken effect");
     // This read was invoked earlier, so it may be linearized before the write.
-    assert!(end(&mut histories, early, Answer::Found { version: 1, value: 10 }));
+    assert!(end(&mut histories, early, OpResult::Found { version: 1, value: 10 }));
     assert!(!found(&mut histories, 1, 10), "an earlier read has already seen the write");
     histories.complete(KEY, write, Outcome::Unknown);
 }
@@ -74,7 +74,7 @@ fn a_read_that_began_before_a_write_returned_may_still_be_old() {
     let mut histories = Histories::default();
     let read = begin(&mut histories, Action::Read);
     assert!(written(&mut histories, 0, 10));
-    assert!(end(&mut histories, read, Answer::Found { version: 0, value: 0 }));
+    assert!(end(&mut histories, read, OpResult::Found { version: 0, value: 0 }));
 }
 
 #[test]
@@ -113,9 +113,9 @@ fn a_conflict_requires_a_version_mismatch() {
     let mut histories = Histories::default();
     assert!(written(&mut histories, 0, 10));
     let id = cas(&mut histories, 0, 11);
-    assert!(end(&mut histories, id, Answer::Conflict { version: 1 }));
+    assert!(end(&mut histories, id, OpResult::Conflict { version: 1 }));
     let id = cas(&mut histories, 1, 12);
-    assert!(!end(&mut histories, id, Answer::Conflict { version: 1 }), "the expected version matched");
+    assert!(!end(&mut histories, id, OpResult::Conflict { version: 1 }), "the expected version matched");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn registers_are_checked_independently_and_outcomes_are_counted() {
     let mut histories = Histories::default();
     assert!(written(&mut histories, 0, 10));
     let id = histories.invoke("other", Action::Read);
-    histories.complete("other", id, Outcome::Ok(Answer::Found { version: 0, value: 0 }));
+    histories.complete("other", id, Outcome::Ok(OpResult::Found { version: 0, value: 0 }));
     let id = histories.invoke("other", Action::Read);
     histories.complete("other", id, Outcome::Unknown);
     let id = histories.invoke("other", Action::Read);
@@ -134,7 +134,7 @@ fn registers_are_checked_independently_and_outcomes_are_counted() {
 
 #[test]
 fn versions_must_be_monotonic_in_the_log_index() {
-    for (index, version, good) in [
+    for (index, version, is_valid) in [
         (20, 5, true),
         (25, 5, true),
         (25, 7, true),
@@ -147,10 +147,10 @@ fn versions_must_be_monotonic_in_the_log_index() {
     ] {
         let mut histories = Histories::default();
         assert!(found(&mut histories, 0, 0));
-        histories.indexed(KEY, 20, 5);
-        histories.indexed(KEY, 30, 7);
-        histories.indexed(KEY, index, version);
-        assert_eq!(histories.violations.is_empty(), good, "version {version} at index {index}");
+        histories.record_read_index(KEY, 20, 5);
+        histories.record_read_index(KEY, 30, 7);
+        histories.record_read_index(KEY, index, version);
+        assert_eq!(histories.violations.is_empty(), is_valid, "version {version} at index {index}");
     }
 }
 
@@ -167,5 +167,5 @@ fn unknown_outcomes_do_not_pile_up() {
         assert!(found(&mut histories, version + 1, version + 1));
     }
     let register = &histories.registers[KEY];
-    assert!(register.worlds.len() < 10 && register.open.is_empty(), "{}", register.worlds.len());
+    assert!(register.candidates.len() < 10 && register.open.is_empty(), "{}", register.candidates.len());
 }

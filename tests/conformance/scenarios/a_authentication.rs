@@ -11,13 +11,13 @@ use tepui_proto::v1::master;
 use tepui_proto::v1::scheduler::{Call, Event, call, event};
 use tepui_proto::wire;
 
-use crate::conformance::wire::messages::{Named, framework_id, lasting, of, subscribe};
-use crate::conformance::wire::{SCHEDULER, Stream, next_in_time};
-use crate::conformance::{Context, PATIENCE};
+use crate::conformance::wire::messages::{OptionalId, bare_call, durable, framework_id, subscribe};
+use crate::conformance::wire::{EventStream, SCHEDULER_PATH, next_with_timeout};
+use crate::conformance::{Context, WAIT_TIMEOUT};
 
 /// Method, path and realm suffix of the protected endpoints.
 const PROTECTED: [(&str, &str, &str); 11] = [
-    ("POST", SCHEDULER, "scheduler"),
+    ("POST", SCHEDULER_PATH, "scheduler"),
     ("POST", "/master/api/v1/scheduler", "scheduler"),
     ("POST", "/api/v1", "readwrite"),
     ("POST", "/teardown", "readwrite"),
@@ -31,7 +31,7 @@ const PROTECTED: [(&str, &str, &str); 11] = [
 ];
 
 /// Starts a master with credentials for alice and bob.
-async fn guarded(cx: &Context) -> anyhow::Result<(LocalCluster, String)> {
+async fn start_authenticating_master(cx: &Context) -> anyhow::Result<(LocalCluster, String)> {
     let credentials = cx.scratch("credentials");
     let json = serde_json::json!({ "credentials": [
         { "principal": "alice", "secret": "open:sesame" },
@@ -53,28 +53,28 @@ async fn guarded(cx: &Context) -> anyhow::Result<(LocalCluster, String)> {
         .map(str::to_owned),
     );
     let cluster = LocalCluster::start(options)?;
-    cluster.wait_for_leader(PATIENCE).await?;
+    cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let master = cluster.masters().into_iter().next().context("no master")?;
-    let shown = authorization("alice", "open:sesame");
+    let auth = authorization("alice", "open:sesame");
     cx.eventually("a serving master", async || {
-        let headers = [("authorization", shown.as_str())];
-        let answer = cx.http.send("GET", &master, "/state", &headers, Bytes::new()).await.ok()?;
-        (answer.status == 200).then_some(())
+        let headers = [("authorization", auth.as_str())];
+        let response = cx.http.send("GET", &master, "/state", &headers, Bytes::new()).await.ok()?;
+        (response.status == 200).then_some(())
     })
     .await?;
     Ok((cluster, master))
 }
 
 pub(crate) async fn realms(cx: &mut Context) -> anyhow::Result<()> {
-    let (cluster, master) = guarded(cx).await?;
-    strangers(cx, &master).await?;
-    principals(cx, &master).await?;
+    let (cluster, master) = start_authenticating_master(cx).await?;
+    check_credentials(cx, &master).await?;
+    check_principals(cx, &master).await?;
     drop(cluster);
     Ok(())
 }
 
 /// Checks that protected endpoints require valid credentials and that open endpoints require none.
-async fn strangers(cx: &Context, master: &str) -> anyhow::Result<()> {
+async fn check_credentials(cx: &Context, master: &str) -> anyhow::Result<()> {
     let alice = authorization("alice", "open:sesame");
     let wrong = [
         authorization("alice", "open"),
@@ -89,16 +89,17 @@ async fn strangers(cx: &Context, master: &str) -> anyhow::Result<()> {
         let mut headers: Vec<Vec<(&str, &str)>> = vec![Vec::new()];
         headers.extend(wrong.iter().map(|value| vec![("authorization", value.as_str())]));
         for headers in headers {
-            let answer = cx.http.send(method, master, path, &headers, Bytes::new()).await?.refuses(401)?;
+            let response =
+                cx.http.send(method, master, path, &headers, Bytes::new()).await?.expect_error(401)?;
             anyhow::ensure!(
-                answer.header("www-authenticate") == Some(&challenge),
+                response.header("www-authenticate") == Some(&challenge),
                 "{path}: {:?}",
-                answer.header("www-authenticate")
+                response.header("www-authenticate")
             );
         }
-        let answer = cx.http.send(method, master, path, &[("authorization", &alice)], Bytes::new()).await?;
+        let response = cx.http.send(method, master, path, &[("authorization", &alice)], Bytes::new()).await?;
         // A POST with an empty body is invalid, but 400 shows that it passed authentication.
-        anyhow::ensure!(answer.status == if method == "GET" { 200 } else { 400 }, "{path}: {answer:?}");
+        anyhow::ensure!(response.status == if method == "GET" { 200 } else { 400 }, "{path}: {response:?}");
     }
     for (path, status) in [("/health", 200), ("/version", 200), ("/redirect", 307), ("/nothing", 404)] {
         cx.http.get(master, path).await?.expect(status)?;
@@ -106,44 +107,51 @@ async fn strangers(cx: &Context, master: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn open(cx: &Context, master: &str, who: &str, call: &Call) -> anyhow::Result<(Stream, String)> {
-    let mut stream = cx.http.open(master, SCHEDULER, &[("authorization", who)], call).await?;
-    let first: Event = next_in_time(&mut stream).await?.context("an empty stream")?;
+async fn subscribe_as(
+    cx: &Context,
+    master: &str,
+    auth: &str,
+    call: &Call,
+) -> anyhow::Result<(EventStream, String)> {
+    let mut stream = cx.http.open(master, SCHEDULER_PATH, &[("authorization", auth)], call).await?;
+    let first: Event = next_with_timeout(&mut stream).await?.context("an empty stream")?;
     anyhow::ensure!(first.r#type() == event::Type::Subscribed, "{first:?} instead of SUBSCRIBED");
-    Ok((stream, first.subscribed.unwrap_or_default().framework_id.named().to_owned()))
+    Ok((stream, first.subscribed.unwrap_or_default().framework_id.as_str().to_owned()))
 }
 
 /// Checks that a framework is bound to the principal that subscribed it.
-async fn principals(cx: &Context, master: &str) -> anyhow::Result<()> {
+async fn check_principals(cx: &Context, master: &str) -> anyhow::Result<()> {
     let alice = authorization("alice", "open:sesame");
     let bob = authorization("bob", "other");
-    let named = FrameworkInfo { principal: Some("bob".to_owned()), ..lasting("named") };
+    let named = FrameworkInfo { principal: Some("bob".to_owned()), ..durable("named") };
     // SUBSCRIBE is rejected without credentials, and if it names a principal other than the authenticated one.
     let call = subscribe(named.clone());
-    cx.http.post(master, SCHEDULER, &[], &call).await?.refuses(401)?;
+    cx.http.post(master, SCHEDULER_PATH, &[], &call).await?.expect_error(401)?;
     cx.http
-        .post(master, SCHEDULER, &[("authorization", &alice)], &call)
+        .post(master, SCHEDULER_PATH, &[("authorization", &alice)], &call)
         .await?
-        .refuses(400)?
-        .saying("bob")?;
-    let (_named, _) = open(cx, master, &bob, &call).await?;
+        .expect_error(400)?
+        .containing("bob")?;
+    let (_named, _) = subscribe_as(cx, master, &bob, &call).await?;
 
-    let (stream, id) = open(cx, master, &alice, &subscribe(lasting("unnamed"))).await?;
+    let (stream, id) = subscribe_as(cx, master, &alice, &subscribe(durable("unnamed"))).await?;
     let state = cx.http.send("GET", master, "/state", &[("authorization", &alice)], Bytes::new()).await?;
     let state = state.expect(200)?.json()?;
     let frameworks = state["frameworks"].as_array().cloned().unwrap_or_default();
-    let principal =
-        frameworks.iter().find(|one| one["id"] == id.as_str()).map(|one| one["principal"].clone());
+    let principal = frameworks
+        .iter()
+        .find(|framework| framework["id"] == id.as_str())
+        .map(|framework| framework["principal"].clone());
     anyhow::ensure!(principal == Some("alice".into()), "the principal is not filled in: {principal:?}");
 
     let stream_id = stream.header("mesos-stream-id").context("no stream id")?;
-    let revive = Call { framework_id: Some(framework_id(&id)), ..of(call::Type::Revive) };
-    for (who, status) in [(&alice, 202), (&bob, 400)] {
-        let headers = [("authorization", who.as_str()), ("mesos-stream-id", stream_id.as_str())];
-        cx.http.post(master, SCHEDULER, &headers, &revive).await?.expect(status)?;
+    let revive = Call { framework_id: Some(framework_id(&id)), ..bare_call(call::Type::Revive) };
+    for (auth, status) in [(&alice, 202), (&bob, 400)] {
+        let headers = [("authorization", auth.as_str()), ("mesos-stream-id", stream_id.as_str())];
+        cx.http.post(master, SCHEDULER_PATH, &headers, &revive).await?.expect(status)?;
     }
     let headers = [("mesos-stream-id", stream_id.as_str())];
-    cx.http.post(master, SCHEDULER, &headers, &revive).await?.refuses(401)?;
+    cx.http.post(master, SCHEDULER_PATH, &headers, &revive).await?.expect_error(401)?;
 
     // Teardown requires credentials, both in the operator API and at the form endpoint.
     let teardown = master::Call {
@@ -152,12 +160,12 @@ async fn principals(cx: &Context, master: &str) -> anyhow::Result<()> {
         ..Default::default()
     };
     let form = format!("frameworkId={id}");
-    cx.http.post(master, "/api/v1", &[], &teardown).await?.refuses(401)?;
-    cx.http.send("POST", master, "/teardown", &[], form.clone()).await?.refuses(401)?;
+    cx.http.post(master, "/api/v1", &[], &teardown).await?.expect_error(401)?;
+    cx.http.send("POST", master, "/teardown", &[], form.clone()).await?.expect_error(401)?;
     let headers = [("authorization", alice.as_str())];
-    cx.http.send("POST", master, "/teardown", &headers, form).await?.expect(200)?.empty()?;
+    cx.http.send("POST", master, "/teardown", &headers, form).await?.expect(200)?.expect_empty()?;
     let body = wire::encode(cx.media, &teardown);
     let headers = [headers[0], ("content-type", cx.media.as_str())];
-    cx.http.send("POST", master, "/api/v1", &headers, body).await?.refuses(400)?;
+    cx.http.send("POST", master, "/api/v1", &headers, body).await?.expect_error(400)?;
     Ok(())
 }

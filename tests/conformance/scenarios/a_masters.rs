@@ -7,7 +7,7 @@ use tepui_proto::v1::master::{self, Response};
 use tepui_proto::wire;
 
 use crate::conformance::Context;
-use crate::conformance::wire::SCHEDULER;
+use crate::conformance::wire::SCHEDULER_PATH;
 use crate::conformance::wire::messages::{info, subscribe};
 
 /// Paths that only the leading master serves.
@@ -50,40 +50,43 @@ pub(crate) async fn followers(cx: &mut Context) -> anyhow::Result<()> {
         for path in REDIRECTED {
             // Some clients probe with an empty POST, so leadership is checked before the request is validated.
             for method in ["GET", "POST"] {
-                let answer = cx.http.send(method, follower, path, &[], Bytes::new()).await?.expect(307)?;
+                let response = cx.http.send(method, follower, path, &[], Bytes::new()).await?.expect(307)?;
                 let expected = format!("//{leader}{path}");
                 anyhow::ensure!(
-                    answer.header("location") == Some(&expected),
+                    response.header("location") == Some(&expected),
                     "{:?}",
-                    answer.header("location")
+                    response.header("location")
                 );
             }
         }
         let call = subscribe(info("astray"));
-        let answer = cx.http.post(follower, SCHEDULER, &[], &call).await?.expect(307)?;
-        anyhow::ensure!(answer.header("location") == Some(&format!("//{leader}{SCHEDULER}")), "SUBSCRIBE");
+        let response = cx.http.post(follower, SCHEDULER_PATH, &[], &call).await?.expect(307)?;
+        anyhow::ensure!(
+            response.header("location") == Some(&format!("//{leader}{SCHEDULER_PATH}")),
+            "SUBSCRIBE"
+        );
         for path in LOCAL {
             cx.http.get(follower, path).await?.expect(200)?;
         }
     }
     // A standby without a leader responds with 503.
-    let lonely = masters.iter().find(|master| **master != leader).cloned().unwrap_or_default();
+    let survivor = masters.iter().find(|master| **master != leader).cloned().unwrap_or_default();
     for (index, master) in masters.iter().enumerate() {
-        if *master != lonely {
+        if *master != survivor {
             cx.cluster.kill_master(index);
         }
     }
     cx.eventually("503 from a master without a leader", async || {
-        let answer = cx.http.get(&lonely, "/state").await.ok()?;
-        (answer.status == 503).then_some(())
+        let response = cx.http.get(&survivor, "/state").await.ok()?;
+        (response.status == 503).then_some(())
     })
     .await?;
     for path in REDIRECTED {
-        cx.http.send("POST", &lonely, path, &[], Bytes::new()).await?.refuses(503)?;
+        cx.http.send("POST", &survivor, path, &[], Bytes::new()).await?.expect_error(503)?;
     }
-    cx.http.get(&lonely, "/redirect").await?.expect(503)?;
+    cx.http.get(&survivor, "/redirect").await?.expect(503)?;
     for path in LOCAL {
-        cx.http.get(&lonely, path).await?.expect(200)?;
+        cx.http.get(&survivor, path).await?.expect(200)?;
     }
     Ok(())
 }
@@ -93,8 +96,12 @@ pub(crate) async fn redirect_endpoint(cx: &mut Context) -> anyhow::Result<()> {
     let expected = format!("//{leader}");
     for master in cx.cluster.masters() {
         for path in ["/redirect", "/master/redirect"] {
-            let answer = cx.http.get(&master, path).await?.expect(307)?;
-            anyhow::ensure!(answer.header("location") == Some(&expected), "{:?}", answer.header("location"));
+            let response = cx.http.get(&master, path).await?.expect(307)?;
+            anyhow::ensure!(
+                response.header("location") == Some(&expected),
+                "{:?}",
+                response.header("location")
+            );
         }
         cx.http.get(&master, "/redirect/x").await?.expect(404)?;
     }
@@ -102,37 +109,41 @@ pub(crate) async fn redirect_endpoint(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 /// A read call without parameters, and a check that the response has the corresponding field.
-type Read = (Type, fn(&Response) -> bool);
+type ReadCase = (Type, fn(&Response) -> bool);
 
-const READS: [Read; 14] = [
-    (Type::GetHealth, |answer| answer.get_health.as_ref().is_some_and(master::response::GetHealth::healthy)),
-    (Type::GetFlags, |answer| answer.get_flags.as_ref().is_some_and(|flags| !flags.flags.is_empty())),
-    (Type::GetVersion, |answer| answer.get_version.is_some()),
-    (Type::GetMetrics, |answer| answer.get_metrics.as_ref().is_some_and(|all| !all.metrics.is_empty())),
-    (Type::GetLoggingLevel, |answer| answer.get_logging_level.is_some()),
-    (Type::GetState, |answer| answer.get_state.is_some()),
-    (Type::GetAgents, |answer| answer.get_agents.as_ref().is_some_and(|agents| agents.agents.len() == 2)),
-    (Type::GetFrameworks, |answer| answer.get_frameworks.is_some()),
-    (Type::GetExecutors, |answer| answer.get_executors.is_some()),
-    (Type::GetOperations, |answer| answer.get_operations.is_some()),
-    (Type::GetTasks, |answer| answer.get_tasks.is_some()),
-    (Type::GetRoles, |answer| answer.get_roles.is_some()),
-    (Type::GetWeights, |answer| answer.get_weights.is_some()),
-    (Type::GetMaster, |answer| answer.get_master.as_ref().is_some_and(|master| master.master_info.is_some())),
+const READS: [ReadCase; 14] = [
+    (Type::GetHealth, |response| {
+        response.get_health.as_ref().is_some_and(master::response::GetHealth::healthy)
+    }),
+    (Type::GetFlags, |response| response.get_flags.as_ref().is_some_and(|flags| !flags.flags.is_empty())),
+    (Type::GetVersion, |response| response.get_version.is_some()),
+    (Type::GetMetrics, |response| response.get_metrics.as_ref().is_some_and(|all| !all.metrics.is_empty())),
+    (Type::GetLoggingLevel, |response| response.get_logging_level.is_some()),
+    (Type::GetState, |response| response.get_state.is_some()),
+    (Type::GetAgents, |response| response.get_agents.as_ref().is_some_and(|agents| agents.agents.len() == 2)),
+    (Type::GetFrameworks, |response| response.get_frameworks.is_some()),
+    (Type::GetExecutors, |response| response.get_executors.is_some()),
+    (Type::GetOperations, |response| response.get_operations.is_some()),
+    (Type::GetTasks, |response| response.get_tasks.is_some()),
+    (Type::GetRoles, |response| response.get_roles.is_some()),
+    (Type::GetWeights, |response| response.get_weights.is_some()),
+    (Type::GetMaster, |response| {
+        response.get_master.as_ref().is_some_and(|master| master.master_info.is_some())
+    }),
 ];
 
 pub(crate) async fn operator_calls(cx: &mut Context) -> anyhow::Result<()> {
     let master = cx.leader().await?;
     let (media, path) = (cx.media, "/api/v1");
-    for (kind, fits) in READS {
+    for (kind, is_valid) in READS {
         // The response's content type and length are checked when it is decoded.
-        let answer = cx.http.ask(&master, kind).await?;
+        let response = cx.http.query(&master, kind).await?;
         let name = kind.as_str_name();
-        anyhow::ensure!(fits(&answer), "{name}: {answer:?}");
+        anyhow::ensure!(is_valid(&response), "{name}: {response:?}");
         anyhow::ensure!(
-            answer.r#type().as_str_name() == name,
+            response.r#type().as_str_name() == name,
             "{name} got a response of type {:?}",
-            answer.r#type()
+            response.r#type()
         );
     }
     // A client may request the other encoding.
@@ -140,19 +151,19 @@ pub(crate) async fn operator_calls(cx: &mut Context) -> anyhow::Result<()> {
     let other = if media == MediaType::Json { MediaType::Protobuf } else { MediaType::Json };
     let headers = [("content-type", media.as_str()), ("accept", other.as_str())];
     let body = wire::encode(media, &call);
-    let answer = cx.http.send("POST", &master, path, &headers, body.clone()).await?.expect(200)?;
-    answer.message::<Response>(other)?;
+    let response = cx.http.send("POST", &master, path, &headers, body.clone()).await?.expect(200)?;
+    response.message::<Response>(other)?;
     let headers = [("content-type", media.as_str()), ("accept", "text/html")];
-    cx.http.send("POST", &master, path, &headers, body.clone()).await?.refuses(406)?;
+    cx.http.send("POST", &master, path, &headers, body.clone()).await?.expect_error(406)?;
     cx.http
         .send("POST", &master, path, &[("content-type", "text/plain")], body.clone())
         .await?
-        .refuses(415)?;
-    cx.http.send("POST", &master, path, &[], body).await?.refuses(400)?;
-    let answer = cx.http.get(&master, path).await?.expect(405)?;
-    anyhow::ensure!(answer.header("allow") == Some("POST"), "Allow: {:?}", answer.header("allow"));
+        .expect_error(415)?;
+    cx.http.send("POST", &master, path, &[], body).await?.expect_error(400)?;
+    let response = cx.http.get(&master, path).await?.expect(405)?;
+    anyhow::ensure!(response.header("allow") == Some("POST"), "Allow: {:?}", response.header("allow"));
     let typeless = master::Call::default();
-    cx.http.post(&master, path, &[], &typeless).await?.refuses(400)?;
+    cx.http.post(&master, path, &[], &typeless).await?.expect_error(400)?;
     for kind in [
         Type::GetMetrics,
         Type::Teardown,
@@ -168,28 +179,28 @@ pub(crate) async fn operator_calls(cx: &mut Context) -> anyhow::Result<()> {
         Type::ReactivateAgent,
         Type::UpdateMaintenanceSchedule,
     ] {
-        let memberless = master::Call { r#type: Some(kind as i32), ..Default::default() };
-        cx.http.post(&master, path, &[], &memberless).await?.refuses(400)?;
+        let without_payload = master::Call { r#type: Some(kind as i32), ..Default::default() };
+        cx.http.post(&master, path, &[], &without_payload).await?.expect_error(400)?;
     }
     let unknown = master::Call { r#type: Some(Type::Unknown as i32), ..Default::default() };
-    cx.http.post(&master, path, &[], &unknown).await?.refuses(501)?;
-    logging_level(cx, &master).await?;
+    cx.http.post(&master, path, &[], &unknown).await?.expect_error(501)?;
+    check_logging_level(cx, &master).await?;
     if media == MediaType::Json {
         let headers = [("content-type", media.as_str())];
         for body in [r#"{"type":"MADE_UP"}"#, r#"{"type":10}"#, "{", "null", "7"] {
-            let answer = cx.http.send("POST", &master, path, &headers, body).await?;
-            let status = if answer.status == 501 { 501 } else { 400 };
-            answer.refuses(status)?;
+            let response = cx.http.send("POST", &master, path, &headers, body).await?;
+            let status = if response.status == 501 { 501 } else { 400 };
+            response.expect_error(status)?;
         }
     }
     Ok(())
 }
 
 /// Checks that a raised logging level reverts after its duration.
-async fn logging_level(cx: &Context, master: &str) -> anyhow::Result<()> {
+async fn check_logging_level(cx: &Context, master: &str) -> anyhow::Result<()> {
     let level = async || {
-        let answer = cx.http.ask(master, Type::GetLoggingLevel).await?;
-        anyhow::Ok(answer.get_logging_level.unwrap_or_default().level())
+        let response = cx.http.query(master, Type::GetLoggingLevel).await?;
+        anyhow::Ok(response.get_logging_level.unwrap_or_default().level())
     };
     anyhow::ensure!(level().await? == 0, "the initial logging level is not 0");
     let duration = Some(tepui_proto::v1::DurationInfo { nanoseconds: Some(500_000_000) });
@@ -199,6 +210,6 @@ async fn logging_level(cx: &Context, master: &str) -> anyhow::Result<()> {
         set_logging_level: Some(set),
         ..Default::default()
     };
-    cx.http.post(master, "/api/v1", &[], &call).await?.expect(202)?.empty()?;
+    cx.http.post(master, "/api/v1", &[], &call).await?.expect(202)?.expect_empty()?;
     cx.eventually("the original logging level", async || (level().await.ok()? == 0).then_some(())).await
 }

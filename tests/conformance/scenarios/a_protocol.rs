@@ -8,17 +8,21 @@ use tepui_proto::wire;
 
 use crate::conformance::Context;
 use crate::conformance::wire::messages::{
-    acknowledge, framework_id, in_roles, info, lasting, of, revive, subscribe,
+    acknowledge, bare_call, durable, framework_id, in_roles, info, revive, subscribe,
 };
-use crate::conformance::wire::{Answer, Framework, SCHEDULER, check, chunks};
+use crate::conformance::wire::{Framework, HttpResponse, SCHEDULER_PATH, check_record, chunks};
 
 impl Context {
     /// Posts a body to the scheduler API with exactly these headers.
-    async fn post_raw(&self, headers: &[(&str, &str)], body: impl Into<Bytes>) -> anyhow::Result<Answer> {
-        self.http.send("POST", &self.leader().await?, SCHEDULER, headers, body.into()).await
+    async fn post_raw(
+        &self,
+        headers: &[(&str, &str)],
+        body: impl Into<Bytes>,
+    ) -> anyhow::Result<HttpResponse> {
+        self.http.send("POST", &self.leader().await?, SCHEDULER_PATH, headers, body.into()).await
     }
 
-    async fn no_framework(&self) -> anyhow::Result<()> {
+    async fn expect_no_framework(&self) -> anyhow::Result<()> {
         let frameworks = self.frameworks().await?;
         anyhow::ensure!(frameworks.is_empty(), "a framework appeared: {frameworks:?}");
         Ok(())
@@ -27,16 +31,16 @@ impl Context {
 
 pub(crate) async fn no_content_type(cx: &mut Context) -> anyhow::Result<()> {
     let body = wire::encode(cx.media, &subscribe(info("untyped")));
-    cx.post_raw(&[], body).await?.refuses(400)?.saying("Content-Type")?;
-    cx.no_framework().await
+    cx.post_raw(&[], body).await?.expect_error(400)?.containing("Content-Type")?;
+    cx.expect_no_framework().await
 }
 
 pub(crate) async fn unsupported_content_type(cx: &mut Context) -> anyhow::Result<()> {
     let body = wire::encode(cx.media, &subscribe(info("text")));
     for kind in ["text/plain", "application/jsonx", "application/recordio", "json"] {
-        cx.post_raw(&[("content-type", kind)], body.clone()).await?.refuses(415)?;
+        cx.post_raw(&[("content-type", kind)], body.clone()).await?.expect_error(415)?;
     }
-    cx.no_framework().await
+    cx.expect_no_framework().await
 }
 
 pub(crate) async fn malformed_content(cx: &mut Context) -> anyhow::Result<()> {
@@ -59,16 +63,16 @@ pub(crate) async fn malformed_content(cx: &mut Context) -> anyhow::Result<()> {
             .map(|(text, word)| (Bytes::from_static(text.as_bytes()), word)),
         ),
         MediaType::Protobuf => {
-            let whole = wire::encode(cx.media, &subscribe(info("cut")));
-            bodies.push((whole.slice(..whole.len() - 1), ""));
+            let encoded = wire::encode(cx.media, &subscribe(info("cut")));
+            bodies.push((encoded.slice(..encoded.len() - 1), ""));
             bodies.push((Bytes::from_static(&[0xff; 40]), ""));
             bodies.push((Bytes::new(), "type"));
         }
     }
     for (body, word) in bodies {
-        cx.post_raw(&kind, body).await?.refuses(400)?.saying(word)?;
+        cx.post_raw(&kind, body).await?.expect_error(400)?.containing(word)?;
     }
-    cx.no_framework().await
+    cx.expect_no_framework().await
 }
 
 pub(crate) async fn accept_header(cx: &mut Context) -> anyhow::Result<()> {
@@ -76,9 +80,9 @@ pub(crate) async fn accept_header(cx: &mut Context) -> anyhow::Result<()> {
     let body = wire::encode(cx.media, &subscribe(info("accepts")));
     for accept in ["foo", "text/html", "application/json;q=0", "*/*;q=0"] {
         let headers = [("content-type", cx.media.as_str()), ("accept", accept)];
-        cx.post_raw(&headers, body.clone()).await?.refuses(406)?;
+        cx.post_raw(&headers, body.clone()).await?.expect_error(406)?;
     }
-    cx.no_framework().await?;
+    cx.expect_no_framework().await?;
     let json = [
         None,
         Some("*/*"),
@@ -93,7 +97,7 @@ pub(crate) async fn accept_header(cx: &mut Context) -> anyhow::Result<()> {
         let mut headers = vec![("content-type", cx.media.as_str())];
         headers.extend(accept.map(|accept| ("accept", accept)));
         // The response's content type is checked when the stream is opened.
-        let mut stream = cx.http.open_raw(&master, SCHEDULER, &headers, body.clone(), expected).await?;
+        let mut stream = cx.http.open_raw(&master, SCHEDULER_PATH, &headers, body.clone(), expected).await?;
         let first: Option<v1::scheduler::Event> = stream.next().await?;
         anyhow::ensure!(first.is_some_and(|event| event.subscribed.is_some()), "{accept:?}: no SUBSCRIBED");
     }
@@ -103,8 +107,8 @@ pub(crate) async fn accept_header(cx: &mut Context) -> anyhow::Result<()> {
 pub(crate) async fn method(cx: &mut Context) -> anyhow::Result<()> {
     let master = cx.leader().await?;
     for method in ["GET", "PUT", "DELETE"] {
-        let answer = cx.http.send(method, &master, SCHEDULER, &[], Bytes::new()).await?.expect(405)?;
-        anyhow::ensure!(answer.header("allow") == Some("POST"), "Allow: {:?}", answer.header("allow"));
+        let response = cx.http.send(method, &master, SCHEDULER_PATH, &[], Bytes::new()).await?.expect(405)?;
+        anyhow::ensure!(response.header("allow") == Some("POST"), "Allow: {:?}", response.header("allow"));
     }
     Ok(())
 }
@@ -112,20 +116,20 @@ pub(crate) async fn method(cx: &mut Context) -> anyhow::Result<()> {
 pub(crate) async fn subscribe_with_stream_id(cx: &mut Context) -> anyhow::Result<()> {
     let headers = [("mesos-stream-id", "11111111-1111-1111-1111-111111111111")];
     let call = subscribe(info("again"));
-    cx.http.post(&cx.leader().await?, SCHEDULER, &headers, &call).await?.refuses(400)?;
-    cx.no_framework().await
+    cx.http.post(&cx.leader().await?, SCHEDULER_PATH, &headers, &call).await?.expect_error(400)?;
+    cx.expect_no_framework().await
 }
 
 pub(crate) async fn wrong_stream_id(cx: &mut Context) -> anyhow::Result<()> {
     let framework = cx.subscribe(info("guarded")).await?;
-    let call = Call { framework_id: Some(framework_id(&framework.id)), ..of(call::Type::Teardown) };
-    cx.http.post(&framework.master, SCHEDULER, &[], &call).await?.refuses(400)?;
+    let call = Call { framework_id: Some(framework_id(&framework.id)), ..bare_call(call::Type::Teardown) };
+    cx.http.post(&framework.master, SCHEDULER_PATH, &[], &call).await?.expect_error(400)?;
     let other = uuid::Uuid::new_v4().to_string();
     for wrong in ["", "x", other.as_str()] {
         let headers = [("mesos-stream-id", wrong)];
-        cx.http.post(&framework.master, SCHEDULER, &headers, &call).await?.refuses(400)?;
+        cx.http.post(&framework.master, SCHEDULER_PATH, &headers, &call).await?.expect_error(400)?;
     }
-    let alive = cx.framework(&framework.id).await?.is_some_and(|one| one.connected());
+    let alive = cx.framework(&framework.id).await?.is_some_and(|entry| entry.connected());
     anyhow::ensure!(alive, "the framework is gone");
     framework.call(revive(&[])).await
 }
@@ -135,7 +139,7 @@ pub(crate) async fn malformed_uuid(cx: &mut Context) -> anyhow::Result<()> {
     let with_id = |call| Call { framework_id: Some(framework_id(&framework.id)), ..call };
     for bad in [&b"123"[..], b"", b"12345678901234567"] {
         let call = with_id(acknowledge("agent", "task", Bytes::copy_from_slice(bad)));
-        framework.post(&call).await?.refuses(400)?.saying("uuid")?;
+        framework.post(&call).await?.expect_error(400)?.containing("uuid")?;
     }
     let good = with_id(acknowledge("agent", "task", Bytes::from_static(b"0123456789abcdef")));
     framework.post(&good).await?.expect(202)?;
@@ -143,19 +147,19 @@ pub(crate) async fn malformed_uuid(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn unknown_and_disconnected(cx: &mut Context) -> anyhow::Result<()> {
-    let framework = cx.subscribe(lasting("leaver")).await?;
-    let stranger = Call { framework_id: Some(framework_id("nobody")), ..revive(&[]) };
-    framework.post(&stranger).await?.refuses(400)?;
+    let framework = cx.subscribe(durable("leaver")).await?;
+    let unknown = Call { framework_id: Some(framework_id("nobody")), ..revive(&[]) };
+    framework.post(&unknown).await?.expect_error(400)?;
     let (id, stream_id, master) =
         (framework.id.clone(), framework.stream_id.clone(), framework.master.clone());
     drop(framework);
     cx.eventually("a disconnected framework", async || {
-        cx.framework(&id).await.ok()?.filter(|one| !one.connected())
+        cx.framework(&id).await.ok()?.filter(|entry| !entry.connected())
     })
     .await?;
     let call = Call { framework_id: Some(framework_id(&id)), ..revive(&[]) };
     let headers = [("mesos-stream-id", stream_id.as_str())];
-    cx.http.post(&master, SCHEDULER, &headers, &call).await?.refuses(403)?;
+    cx.http.post(&master, SCHEDULER_PATH, &headers, &call).await?.expect_error(403)?;
     Ok(())
 }
 
@@ -163,28 +167,28 @@ pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
     let kind = [("content-type", "application/json")];
     let master = cx.leader().await?;
     // Accepted: null for unset fields, unknown fields at any depth, a number as a string, a single value for a list.
-    let odd = r#"{"type":"SUBSCRIBE","framework_id":null,"accept":null,"made_up":{"x":[1,{"y":null}]},
+    let unusual = r#"{"type":"SUBSCRIBE","framework_id":null,"accept":null,"made_up":{"x":[1,{"y":null}]},
         "subscribe":{"credentials":{"principal":"p"},"suppressed_roles":null,"framework_info":{"user":"root","name":"odd",
         "id":null,"roles":null,"failover_timeout":"1.5","checkpoint":"true","webui_url":null,"labels":null,
         "capabilities":{"type":"PARTITION_AWARE","made_up":1},"made_up":[]}}}"#;
-    let mut stream = cx.http.open_raw(&master, SCHEDULER, &kind, odd, MediaType::Json).await?;
+    let mut stream = cx.http.open_raw(&master, SCHEDULER_PATH, &kind, unusual, MediaType::Json).await?;
     let first: Option<v1::scheduler::Event> = stream.next().await?;
     anyhow::ensure!(first.is_some_and(|event| event.subscribed.is_some()), "no SUBSCRIBED");
-    let known = cx.frameworks().await?.pop().and_then(|one| one.framework_info).unwrap_or_default();
-    anyhow::ensure!(known.failover_timeout() == 1.5 && known.checkpoint(), "{known:?}");
-    anyhow::ensure!(known.capabilities.len() == 1, "{known:?}");
+    let reported = cx.frameworks().await?.pop().and_then(|entry| entry.framework_info).unwrap_or_default();
+    anyhow::ensure!(reported.failover_timeout() == 1.5 && reported.checkpoint(), "{reported:?}");
+    anyhow::ensure!(reported.capabilities.len() == 1, "{reported:?}");
     // Enum values must be names. A camel-case key is an unknown field, so the required field is missing.
-    let refused = [
+    let invalid = [
         r#"{"type":1,"subscribe":{"framework_info":{"user":"u","name":"n"}}}"#,
         r#"{"type":"SUBSCRIBE","subscribe":{"frameworkInfo":{"user":"u","name":"n"}}}"#,
         r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n","failover_timeout":"soon"}}}"#,
         r#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":7}}}"#,
     ];
-    for body in refused {
-        cx.post_raw(&kind, body).await?.refuses(400)?;
+    for body in invalid {
+        cx.post_raw(&kind, body).await?.expect_error(400)?;
     }
     // Each kind of invalid value in the JSON mapping, with the field that the error must name.
-    let named = [
+    let cases = [
         (r#"{"type":"NO_CALL","framework_id":{"value":"f"}}"#, "type"),
         (r#"{"type":null,"framework_id":{"value":"f"}}"#, "type"),
         (r#"{"type":"KILL","framework_id":{"value":"f"},"kill":[]}"#, "kill"),
@@ -231,12 +235,12 @@ pub(crate) async fn tolerant_json(cx: &mut Context) -> anyhow::Result<()> {
             "subscribe.framework_info.capabilities",
         ),
     ];
-    for (body, field) in named {
-        let answer = cx.post_raw(&kind, body).await?.refuses(400)?.saying(field);
-        answer.map_err(|error| error.context(body))?;
+    for (body, field) in cases {
+        let response = cx.post_raw(&kind, body).await?.expect_error(400)?.containing(field);
+        response.map_err(|error| error.context(body))?;
     }
     for raw in [&b"{\"type\":\"\xff\"}"[..], b"[]", b"null", b"true", b"7", b"\"KILL\"", b"{} {}"] {
-        cx.post_raw(&kind, Bytes::copy_from_slice(raw)).await?.refuses(400)?;
+        cx.post_raw(&kind, Bytes::copy_from_slice(raw)).await?.expect_error(400)?;
     }
     Ok(())
 }
@@ -255,35 +259,35 @@ pub(crate) async fn record_per_chunk(cx: &mut Context) -> anyhow::Result<()> {
         ("Accept-Encoding", "gzip"),
         ("Connection", "close"),
     ];
-    let mut answer = chunks::post(&cx.leader().await?, SCHEDULER, &headers, &body).await?;
-    anyhow::ensure!(answer.status() == Some(200), "{}", answer.head);
-    anyhow::ensure!(answer.header("transfer-encoding") == Some("chunked"), "{}", answer.head);
-    anyhow::ensure!(answer.header("content-type") == Some(media.as_str()), "{}", answer.head);
-    anyhow::ensure!(answer.header("content-length").is_none(), "{}", answer.head);
-    anyhow::ensure!(answer.header("content-encoding").is_none(), "{}", answer.head);
+    let mut response = chunks::post(&cx.leader().await?, SCHEDULER_PATH, &headers, &body).await?;
+    anyhow::ensure!(response.status() == Some(200), "{}", response.head);
+    anyhow::ensure!(response.header("transfer-encoding") == Some("chunked"), "{}", response.head);
+    anyhow::ensure!(response.header("content-type") == Some(media.as_str()), "{}", response.head);
+    anyhow::ensure!(response.header("content-length").is_none(), "{}", response.head);
+    anyhow::ensure!(response.header("content-encoding").is_none(), "{}", response.head);
     let (mut kinds, mut heartbeats) = (Vec::new(), 0);
     while heartbeats < 3 {
-        let chunk = answer.chunk().await?.ok_or_else(|| anyhow::anyhow!("the stream ended"))?;
+        let chunk = response.chunk().await?.ok_or_else(|| anyhow::anyhow!("the stream ended"))?;
         let line = chunk.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         let length: usize = std::str::from_utf8(&chunk[..line])?.parse()?;
         let record = &chunk[line + 1..];
         anyhow::ensure!(record.len() == length, "a chunk of {} bytes for a record of {length}", record.len());
-        check(media, record)?;
+        check_record(media, record)?;
         let event: v1::scheduler::Event = wire::decode(media, record)?;
         heartbeats += usize::from(event.r#type() == v1::scheduler::event::Type::Heartbeat);
         kinds.push(event.r#type().as_str_name());
     }
     anyhow::ensure!(kinds.starts_with(&["SUBSCRIBED", "HEARTBEAT"]), "{kinds:?}");
-    let known = cx.frameworks().await?.pop().and_then(|one| one.framework_info).unwrap_or_default();
-    anyhow::ensure!(known.name() == NAME, "the name became {:?}", known.name());
-    let answer = cx.http.get(&cx.leader().await?, "/state").await?;
-    anyhow::ensure!(answer.body.is_ascii(), "/state is not ASCII");
-    anyhow::ensure!(answer.json()?["frameworks"][0]["name"] == NAME, "/state has another name");
+    let reported = cx.frameworks().await?.pop().and_then(|entry| entry.framework_info).unwrap_or_default();
+    anyhow::ensure!(reported.name() == NAME, "the name became {:?}", reported.name());
+    let response = cx.http.get(&cx.leader().await?, "/state").await?;
+    anyhow::ensure!(response.body.is_ascii(), "/state is not ASCII");
+    anyhow::ensure!(response.json()?["frameworks"][0]["name"] == NAME, "/state has another name");
     Ok(())
 }
 
 /// Sends a call of this framework that the master must reject with `status`. Used by other scenario groups.
-pub(crate) async fn must_refuse(framework: &Framework, call: Call, status: u16) -> anyhow::Result<()> {
+pub(crate) async fn expect_rejected(framework: &Framework, call: Call, status: u16) -> anyhow::Result<()> {
     let call = Call { framework_id: Some(framework_id(&framework.id)), ..call };
     framework.post(&call).await?.expect(status)?;
     Ok(())

@@ -5,38 +5,41 @@ use tepui_proto::v1::framework_info::capability::Type::MultiRole;
 use tepui_proto::v1::scheduler::{Event, event};
 
 use crate::conformance::Context;
-use crate::conformance::context::HEARTBEAT;
-use crate::conformance::wire::messages::{Named, able, framework_id, in_roles, info, subscribe};
-use crate::conformance::wire::{SCHEDULER, next_in_time};
+use crate::conformance::context::HEARTBEAT_INTERVAL;
+use crate::conformance::wire::messages::{
+    OptionalId, framework_id, in_roles, info, subscribe, with_capabilities,
+};
+use crate::conformance::wire::{SCHEDULER_PATH, next_with_timeout};
 
 pub(crate) async fn first_events(cx: &mut Context) -> anyhow::Result<()> {
     let master = cx.leader().await?;
-    let mut stream = cx.http.open(&master, SCHEDULER, &[], &subscribe(info("first"))).await?;
+    let mut stream = cx.http.open(&master, SCHEDULER_PATH, &[], &subscribe(info("first"))).await?;
     let stream_id = stream.header("mesos-stream-id").unwrap_or_default();
     anyhow::ensure!(uuid::Uuid::parse_str(&stream_id).is_ok(), "stream id {stream_id:?}");
     let mut kinds = Vec::new();
     let mut subscribed = event::Subscribed::default();
     while kinds.iter().filter(|kind| **kind == event::Type::Heartbeat).count() < 3 {
-        let event: Event = next_in_time(&mut stream)
+        let event: Event = next_with_timeout(&mut stream)
             .await?
             .ok_or_else(|| anyhow::anyhow!("the stream ended after {kinds:?}"))?;
         kinds.push(event.r#type());
         subscribed = event.subscribed.unwrap_or(subscribed);
     }
     anyhow::ensure!(kinds.starts_with(&[event::Type::Subscribed, event::Type::Heartbeat]), "{kinds:?}");
-    let id = subscribed.framework_id.named();
+    let id = subscribed.framework_id.as_str();
     let (uuid, number) = id.rsplit_once('-').unwrap_or_default();
-    let minted = uuid::Uuid::parse_str(uuid).is_ok() && number.len() == 4 && number.parse::<u32>().is_ok();
-    anyhow::ensure!(minted, "framework id {id:?}");
+    let well_formed =
+        uuid::Uuid::parse_str(uuid).is_ok() && number.len() == 4 && number.parse::<u32>().is_ok();
+    anyhow::ensure!(well_formed, "framework id {id:?}");
     let interval = subscribed.heartbeat_interval_seconds();
-    anyhow::ensure!(interval == HEARTBEAT.as_secs_f64(), "heartbeat interval {interval}");
+    anyhow::ensure!(interval == HEARTBEAT_INTERVAL.as_secs_f64(), "heartbeat interval {interval}");
     let leader = subscribed.master_info.unwrap_or_default();
     anyhow::ensure!(leader.id.as_deref() == Some(uuid), "master id {:?}", leader.id);
     let address = leader.address.clone().unwrap_or_default();
     let (host, port) = master.rsplit_once(':').unwrap_or_default();
     anyhow::ensure!(address.ip.as_deref() == Some(host), "{leader:?}");
     anyhow::ensure!(address.port.map(|port| port.to_string()).as_deref() == Some(port), "{leader:?}");
-    anyhow::ensure!(leader.port.is_some_and(|own| own.to_string() == port), "{leader:?}");
+    anyhow::ensure!(leader.port.is_some_and(|reported| reported.to_string() == port), "{leader:?}");
     anyhow::ensure!(leader.pid.as_deref() == Some(&format!("master@{master}")), "{leader:?}");
     // Clients parse the version as numbers.
     let version = leader.version.unwrap_or_default();
@@ -51,9 +54,13 @@ pub(crate) async fn invalid_roles(cx: &mut Context) -> anyhow::Result<()> {
         ["/x", "x/", "a//b", "..", "a/..", ".", "a/./b", "-x", "a/-b", "a b", "a\tb", "*/a", "a/*", ""]
     {
         let single = v1::FrameworkInfo { role: Some(role.to_owned()), ..info("roles") };
-        cx.refused(&subscribe(single)).await.map_err(|error| error.context(format!("role {role:?}")))?;
+        cx.subscribe_error(&subscribe(single))
+            .await
+            .map_err(|error| error.context(format!("role {role:?}")))?;
         let several = in_roles(info("roles"), &["good", role]);
-        cx.refused(&subscribe(several)).await.map_err(|error| error.context(format!("roles {role:?}")))?;
+        cx.subscribe_error(&subscribe(several))
+            .await
+            .map_err(|error| error.context(format!("roles {role:?}")))?;
     }
     let frameworks = cx.frameworks().await?;
     anyhow::ensure!(frameworks.is_empty(), "a framework appeared: {frameworks:?}");
@@ -69,18 +76,20 @@ pub(crate) async fn contradicting_roles(cx: &mut Context) -> anyhow::Result<()> 
     let role = |info| v1::FrameworkInfo { role: Some("one".to_owned()), ..info };
     let roles = |info| v1::FrameworkInfo { roles: vec!["two".to_owned()], ..info };
     let cases = [
-        ("role with MULTI_ROLE", role(able(info("x"), &[MultiRole]))),
+        ("role with MULTI_ROLE", role(with_capabilities(info("x"), &[MultiRole]))),
         ("both role and roles", role(in_roles(info("x"), &["two"]))),
         ("roles without MULTI_ROLE", roles(info("x"))),
         ("a duplicate role", in_roles(info("x"), &["two", "three", "two"])),
     ];
     for (what, info) in cases {
-        cx.refused(&subscribe(info)).await.map_err(|error| error.context(what))?;
+        cx.subscribe_error(&subscribe(info)).await.map_err(|error| error.context(what))?;
     }
     // Suppressed roles must be a subset of the subscribed roles.
     let mut call = subscribe(in_roles(info("x"), &["two"]));
     call.subscribe.get_or_insert_default().suppressed_roles = vec!["three".to_owned()];
-    cx.refused(&call).await.map_err(|error| error.context("a suppressed role that is not subscribed"))?;
+    cx.subscribe_error(&call)
+        .await
+        .map_err(|error| error.context("a suppressed role that is not subscribed"))?;
     let frameworks = cx.frameworks().await?;
     anyhow::ensure!(frameworks.is_empty(), "a framework appeared: {frameworks:?}");
     Ok(())
@@ -93,7 +102,9 @@ pub(crate) async fn invalid_failover_timeout(cx: &mut Context) -> anyhow::Result
     }
     for seconds in bad {
         let info = v1::FrameworkInfo { failover_timeout: Some(seconds), ..info("patient") };
-        cx.refused(&subscribe(info)).await.map_err(|error| error.context(format!("{seconds} seconds")))?;
+        cx.subscribe_error(&subscribe(info))
+            .await
+            .map_err(|error| error.context(format!("{seconds} seconds")))?;
     }
     let frameworks = cx.frameworks().await?;
     anyhow::ensure!(frameworks.is_empty(), "a framework appeared: {frameworks:?}");

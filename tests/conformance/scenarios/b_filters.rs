@@ -6,14 +6,15 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::{Filters, TaskState};
 
 use crate::conformance::Context;
-use crate::conformance::context::{AGENT, ALLOCATION_INTERVAL, OFFER_TIMEOUT, QUIET};
+use crate::conformance::context::{AGENT_SIZE, ALLOCATION_INTERVAL, OFFER_TIMEOUT, QUIET_PERIOD};
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{
-    Named, accept, amount, decline, in_roles, info, launch, revive, sized, sleeper, subscribe, suppress, task,
+    OptionalId, accept, amount, decline, in_roles, info, launch, revive, sized, sleeper, subscribe, suppress,
+    task,
 };
 
 /// Waits for an offer from each of the cluster's two agents.
-async fn both(framework: &mut Framework) -> anyhow::Result<()> {
+async fn wait_for_both_agents(framework: &mut Framework) -> anyhow::Result<()> {
     let offers = framework.offers_of_agents(2).await?;
     for offer in offers {
         framework.offers.push_back(offer);
@@ -22,16 +23,16 @@ async fn both(framework: &mut Framework) -> anyhow::Result<()> {
 }
 
 /// Fails if the framework receives an offer during a quiet period.
-async fn nothing(framework: &mut Framework, why: &str) -> anyhow::Result<()> {
-    framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.offers.is_empty(), "offers {why}: {:?}", framework.offers);
+async fn expect_no_offers(framework: &mut Framework, context: &str) -> anyhow::Result<()> {
+    framework.read_for(QUIET_PERIOD).await?;
+    anyhow::ensure!(framework.offers.is_empty(), "offers {context}: {:?}", framework.offers);
     Ok(())
 }
 
 pub(crate) async fn decline_and_revive(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("decliner")).await?;
-    both(&mut framework).await?;
-    let agent = framework.offers.front().map(|offer| offer.agent_id.named().to_owned()).unwrap_or_default();
+    wait_for_both_agents(&mut framework).await?;
+    let agent = framework.offers.front().map(|offer| offer.agent_id.as_str().to_owned()).unwrap_or_default();
     let offer = framework.offer_of(&agent).await?;
     framework.decline(&offer, 0.0).await?;
     let again = framework.offer_of(&agent).await?;
@@ -39,40 +40,40 @@ pub(crate) async fn decline_and_revive(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(again.resources == offer.resources, "{again:?} instead of {offer:?}");
     framework.offers.push_back(again);
     framework.decline_all(3_600.0).await?;
-    nothing(&mut framework, "while everything is filtered").await?;
+    expect_no_offers(&mut framework, "while everything is filtered").await?;
     framework.call(revive(&[])).await?;
-    both(&mut framework).await
+    wait_for_both_agents(&mut framework).await
 }
 
 pub(crate) async fn filter_of_less(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("filters")).await?;
-    let agent = framework.run(vec![sized(sleeper("half"), AGENT.0 / 2.0, AGENT.1 / 2.0)]).await?;
+    let agent = framework.run(vec![sized(sleeper("half"), AGENT_SIZE.0 / 2.0, AGENT_SIZE.1 / 2.0)]).await?;
     framework.wait("the other agent", |this| (!this.offers.is_empty()).then_some(())).await?;
     framework.decline_all(3_600.0).await?;
-    nothing(&mut framework, "while everything is filtered").await?;
+    expect_no_offers(&mut framework, "while everything is filtered").await?;
     framework.kill("half").await?;
     let whole = framework.offer_of(&agent).await?;
-    anyhow::ensure!(amount(&whole.resources, "cpus") == AGENT.0, "{whole:?}");
+    anyhow::ensure!(amount(&whole.resources, "cpus") == AGENT_SIZE.0, "{whole:?}");
     Ok(())
 }
 
 pub(crate) async fn shortest_filter(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("impatient")).await?;
-    both(&mut framework).await?;
+    wait_for_both_agents(&mut framework).await?;
     let declined = Instant::now();
     framework.decline_all(0.01).await?;
     framework.offer().await?;
-    let lasted = declined.elapsed();
+    let elapsed = declined.elapsed();
     anyhow::ensure!(
-        lasted >= ALLOCATION_INTERVAL,
-        "a filter of 10 ms lasted {lasted:?}, less than an interval"
+        elapsed >= ALLOCATION_INTERVAL,
+        "a filter of 10 ms lasted {elapsed:?}, less than an interval"
     );
     Ok(())
 }
 
 pub(crate) async fn odd_filters(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("odd")).await?;
-    both(&mut framework).await?;
+    wait_for_both_agents(&mut framework).await?;
     let offers: Vec<_> = framework.offers.drain(..).collect();
     let declined = Instant::now();
     // An unset or negative duration means five seconds; the largest value outlasts the test.
@@ -80,32 +81,32 @@ pub(crate) async fn odd_filters(cx: &mut Context) -> anyhow::Result<()> {
     framework.decline(&offers[1], 4_294_967_295.0).await?;
     let back = framework.offer().await?;
     anyhow::ensure!(back.agent_id == offers[0].agent_id, "the filter of 136 years expired");
-    let lasted = declined.elapsed();
-    anyhow::ensure!(lasted >= Duration::from_secs(5), "a filter of -1 s lasted {lasted:?} instead of 5 s");
+    let elapsed = declined.elapsed();
+    anyhow::ensure!(elapsed >= Duration::from_secs(5), "a filter of -1 s lasted {elapsed:?} instead of 5 s");
     framework.call(decline(&[&back], None)).await?;
-    nothing(&mut framework, "after a DECLINE without filters").await
+    expect_no_offers(&mut framework, "after a DECLINE without filters").await
 }
 
 pub(crate) async fn offer_timeout(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("slow")).await?;
-    let began = Instant::now();
+    let start = Instant::now();
     let first = framework.offer().await?;
     framework
-        .wait("RESCIND", |this| this.rescinded().iter().any(|id| id == first.id.named()).then_some(()))
+        .wait("RESCIND", |this| this.rescinded().iter().any(|id| id == first.id.as_str()).then_some(()))
         .await?;
-    let lasted = began.elapsed();
-    anyhow::ensure!(lasted + Duration::from_millis(500) >= OFFER_TIMEOUT, "rescinded after {lasted:?}");
-    let second = framework.offer_of(first.agent_id.named()).await?;
+    let elapsed = start.elapsed();
+    anyhow::ensure!(elapsed + Duration::from_millis(500) >= OFFER_TIMEOUT, "rescinded after {elapsed:?}");
+    let second = framework.offer_of(first.agent_id.as_str()).await?;
     anyhow::ensure!(second.id != first.id, "an offer ID was reused");
     // An offer that was used or declined is not rescinded later.
     framework.launch_on(&second, vec![task("used", "true")]).await?;
-    framework.state("used", TaskState::TaskFinished).await?;
+    framework.wait_for_state("used", TaskState::TaskFinished).await?;
     let third = framework.offer().await?;
     framework.decline(&third, 3_600.0).await?;
-    framework.listen(OFFER_TIMEOUT + QUIET).await?;
+    framework.read_for(OFFER_TIMEOUT + QUIET_PERIOD).await?;
     let rescinded = framework.rescinded();
     for (what, offer) in [("used", &second), ("declined", &third)] {
-        let late = rescinded.iter().any(|id| id == offer.id.named());
+        let late = rescinded.iter().any(|id| id == offer.id.as_str());
         anyhow::ensure!(!late, "the {what} offer was rescinded");
     }
     Ok(())
@@ -113,17 +114,17 @@ pub(crate) async fn offer_timeout(cx: &mut Context) -> anyhow::Result<()> {
 
 pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("quiet")).await?;
-    both(&mut framework).await?;
+    wait_for_both_agents(&mut framework).await?;
     framework.call(suppress(&[])).await?;
     // Outstanding offers stay valid and can be used.
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![task("late", "true")]).await?;
-    framework.state("late", TaskState::TaskFinished).await?;
+    framework.wait_for_state("late", TaskState::TaskFinished).await?;
     framework.decline_all(0.0).await?;
-    nothing(&mut framework, "to a suppressed framework").await?;
+    expect_no_offers(&mut framework, "to a suppressed framework").await?;
     anyhow::ensure!(framework.rescinded().is_empty(), "SUPPRESS rescinded offers");
     framework.call(revive(&[])).await?;
-    both(&mut framework).await?;
+    wait_for_both_agents(&mut framework).await?;
     framework.tear_down().await?;
 
     // Roles can be suppressed at subscription and revived individually.
@@ -131,7 +132,7 @@ pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
     call.subscribe.get_or_insert_with(call::Subscribe::default).suppressed_roles =
         vec!["a".to_owned(), "b".to_owned()];
     let mut framework = cx.subscribe_call(&call).await?;
-    nothing(&mut framework, "although all roles are suppressed").await?;
+    expect_no_offers(&mut framework, "although all roles are suppressed").await?;
     framework.call(revive(&["a"])).await?;
     let offers = framework.offers_of_agents(2).await?;
     let role_of = |offer: &tepui_proto::v1::Offer| {
@@ -142,10 +143,10 @@ pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
     for offer in &offers {
         framework.decline(offer, 0.0).await?;
     }
-    nothing(&mut framework, "although all roles are suppressed again").await?;
+    expect_no_offers(&mut framework, "although all roles are suppressed again").await?;
     // A single unsubscribed role invalidates the whole call.
     framework.call(revive(&["b", "c"])).await?;
-    nothing(&mut framework, "after a REVIVE of an unknown role").await?;
+    expect_no_offers(&mut framework, "after a REVIVE of an unknown role").await?;
     framework.call(revive(&["b"])).await?;
     let offers = framework.offers_of_agents(2).await?;
     anyhow::ensure!(offers.iter().all(|offer| role_of(offer) == "b"), "{offers:?}");
@@ -155,14 +156,14 @@ pub(crate) async fn suppression(cx: &mut Context) -> anyhow::Result<()> {
 pub(crate) async fn unused_part_returns(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("halves")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
-    let mut half = sized(sleeper("half"), AGENT.0 / 2.0, AGENT.1 / 2.0);
+    let agent = offer.agent_id.as_str().to_owned();
+    let mut half = sized(sleeper("half"), AGENT_SIZE.0 / 2.0, AGENT_SIZE.1 / 2.0);
     half.agent_id.clone_from(&offer.agent_id);
     framework.call(accept(&[&offer], vec![launch(vec![half])])).await?;
-    framework.state("half", TaskState::TaskRunning).await?;
+    framework.wait_for_state("half", TaskState::TaskRunning).await?;
     let rest = framework.offer_of(&agent).await?;
     let found = (amount(&rest.resources, "cpus"), amount(&rest.resources, "mem"));
-    anyhow::ensure!(found == (AGENT.0 / 2.0, AGENT.1 / 2.0), "the rest is {found:?}");
+    anyhow::ensure!(found == (AGENT_SIZE.0 / 2.0, AGENT_SIZE.1 / 2.0), "the rest is {found:?}");
     // An ACCEPT without operations declines the offer.
     framework.call(accept(&[&rest], Vec::new())).await?;
     let again = framework.offer_of(&agent).await?;

@@ -13,10 +13,10 @@ use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::volume;
 use tokio::net::TcpListener;
 
-use super::c_executors::group;
+use super::c_executors::launch_task_group;
 use crate::conformance::context::CACHE_BYTES;
 use crate::conformance::wire::messages::{
-    Named, accept, executor_id, info, lasting, scalar, shell, sized, task,
+    OptionalId, accept, durable, executor_id, info, scalar, shell, sized, task,
 };
 use crate::conformance::{Context, Skipped};
 
@@ -31,11 +31,11 @@ pub(super) fn default_executor(id: &str) -> v1::ExecutorInfo {
 }
 
 pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("pods")).await?;
+    let mut framework = cx.subscribe(durable("pods")).await?;
     let offer = framework.offer().await?;
     let pod = default_executor("pod");
     // Both tasks mount the same directory of their executor, each at its own path.
-    let sharing = |id: &str, line: &str, place: &str| {
+    let sharing = |id: &str, line: &str, mount_path: &str| {
         let path = volume::source::SandboxPath {
             r#type: Some(volume::source::sandbox_path::Type::Parent as i32),
             path: Some("shared".to_owned()),
@@ -47,7 +47,7 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
         };
         let volume = v1::Volume {
             mode: Some(volume::Mode::Rw as i32),
-            container_path: Some(place.to_owned()),
+            container_path: Some(mount_path.to_owned()),
             source: Some(source),
             ..Default::default()
         };
@@ -63,19 +63,19 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
     let line = format!("until test -s in/word; do sleep 0.05; done; cat in/word > {}; exit 3", out.display());
     let reader = sharing("reader", &line, "in");
     let bystander = task("bystander", "exec sleep 1000");
-    let apart = task("apart", "exec sleep 1000");
+    let separate = task("apart", "exec sleep 1000");
     let operations = vec![
-        group(&pod, vec![writer, reader, bystander], &offer),
-        group(&default_executor("other"), vec![apart], &offer),
+        launch_task_group(&pod, vec![writer, reader, bystander], &offer),
+        launch_task_group(&default_executor("other"), vec![separate], &offer),
     ];
     framework.call(accept(&[&offer], operations)).await?;
-    framework.state("writer", TaskState::TaskFinished).await?;
-    let failed = framework.state("reader", TaskState::TaskFailed).await?;
+    framework.wait_for_state("writer", TaskState::TaskFinished).await?;
+    let failed = framework.wait_for_state("reader", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.message().contains('3'), "{failed:?}");
-    anyhow::ensure!(failed.executor_id.named() == "pod", "{failed:?}");
-    anyhow::ensure!(cx.written("word").await? == "hello\n", "{:?}", cx.written("word").await?);
+    anyhow::ensure!(failed.executor_id.as_str() == "pod", "{failed:?}");
+    anyhow::ensure!(cx.wait_for_file("word").await? == "hello\n", "{:?}", cx.wait_for_file("word").await?);
     // A failed task kills the rest of its task group, and no other task.
-    framework.state("bystander", TaskState::TaskKilled).await?;
+    framework.wait_for_state("bystander", TaskState::TaskKilled).await?;
     for id in ["writer", "reader"] {
         let states = framework.states_of(id);
         anyhow::ensure!(
@@ -83,15 +83,15 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
             "{id}: {states:?}"
         );
     }
-    let ended = framework.failure(offer.agent_id.named()).await?;
-    anyhow::ensure!(ended.executor_id.named() == "pod", "{ended:?}");
-    framework.state("apart", TaskState::TaskRunning).await?;
+    let failure = framework.wait_for_failure(offer.agent_id.as_str()).await?;
+    anyhow::ensure!(failure.executor_id.as_str() == "pod", "{failure:?}");
+    framework.wait_for_state("apart", TaskState::TaskRunning).await?;
     framework.kill("apart").await?;
-    framework.state("apart", TaskState::TaskKilled).await?;
+    framework.wait_for_state("apart", TaskState::TaskKilled).await?;
     Ok(())
 }
 
-fn quick() -> v1::HealthCheck {
+fn fast_health_check() -> v1::HealthCheck {
     v1::HealthCheck {
         delay_seconds: Some(0.0),
         interval_seconds: Some(0.1),
@@ -102,22 +102,22 @@ fn quick() -> v1::HealthCheck {
 }
 
 /// Starts a server on a free port that responds with 200, or with 500 while the returned counter is not zero.
-async fn service() -> anyhow::Result<(u32, Arc<AtomicUsize>, tokio::task::JoinHandle<()>)> {
+async fn start_service() -> anyhow::Result<(u32, Arc<AtomicUsize>, tokio::task::JoinHandle<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = u32::from(listener.local_addr()?.port());
-    let sick = Arc::new(AtomicUsize::new(0));
-    let answer = async |State(sick): State<Arc<AtomicUsize>>| match sick.load(Ordering::Relaxed) {
+    let failing = Arc::new(AtomicUsize::new(0));
+    let handler = async |State(failing): State<Arc<AtomicUsize>>| match failing.load(Ordering::Relaxed) {
         0 => StatusCode::OK,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let router = Router::new().fallback(answer).with_state(sick.clone());
+    let router = Router::new().fallback(handler).with_state(failing.clone());
     let runtime = tokio::runtime::Handle::current();
     let serving = runtime.spawn(async move { drop(axum::serve(listener, router).await) });
-    Ok((port, sick, serving))
+    Ok((port, failing, serving))
 }
 
 pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
-    let (port, sick, serving) = service().await?;
+    let (port, failing, serving) = start_service().await?;
     let mut framework = cx.subscribe(info("health")).await?;
     let http = v1::health_check::HttpCheckInfo {
         port: Some(port),
@@ -127,28 +127,32 @@ pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
     let by_tcp = v1::HealthCheck {
         r#type: Some(v1::health_check::Type::Tcp as i32),
         tcp: Some(v1::health_check::TcpCheckInfo { port: Some(port), ..Default::default() }),
-        ..quick()
+        ..fast_health_check()
     };
     let with = |id: &str, check: v1::HealthCheck| v1::TaskInfo {
         health_check: Some(check),
         ..task(id, "exec sleep 1000")
     };
-    let mark = cx.scratch("well");
-    let command = shell(&format!("test -e {}", mark.display()));
+    let marker = cx.scratch("well");
+    let command = shell(&format!("test -e {}", marker.display()));
     let tasks = vec![
         // Without a type, HTTP is inferred from the field that is set.
-        with("http", v1::HealthCheck { http: Some(http), ..quick() }),
+        with("http", v1::HealthCheck { http: Some(http), ..fast_health_check() }),
         with("tcp", by_tcp),
         with(
             "late",
-            v1::HealthCheck { command: Some(command), grace_period_seconds: Some(1000.0), ..quick() },
+            v1::HealthCheck {
+                command: Some(command),
+                grace_period_seconds: Some(1000.0),
+                ..fast_health_check()
+            },
         ),
     ];
     let offer = framework.offer().await?;
     framework.launch_on(&offer, tasks).await?;
-    let healthy = |id: &'static str, wanted: bool| {
+    let healthy = |id: &'static str, expected: bool| {
         move |this: &mut crate::conformance::wire::Framework| {
-            this.updates_of(id).find(|status| status.healthy == Some(wanted)).cloned()
+            this.updates_of(id).find(|status| status.healthy == Some(expected)).cloned()
         }
     };
     for id in ["http", "tcp"] {
@@ -156,8 +160,8 @@ pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
         anyhow::ensure!(status.state() == TaskState::TaskRunning, "{status:?}");
         anyhow::ensure!(status.reason() == Reason::TaskHealthCheckStatusUpdated, "{status:?}");
     }
-    sick.store(1, Ordering::Relaxed);
-    let killed = framework.state("http", TaskState::TaskKilled).await?;
+    failing.store(1, Ordering::Relaxed);
+    let killed = framework.wait_for_state("http", TaskState::TaskKilled).await?;
     anyhow::ensure!(killed.healthy == Some(false), "{killed:?}");
     let bad = framework.updates_of("http").filter(|status| status.healthy == Some(false)).count();
     anyhow::ensure!(bad == 3, "expected two failed checks and the terminal update, got {bad}");
@@ -166,14 +170,14 @@ pub(crate) async fn health_checks(cx: &mut Context) -> anyhow::Result<()> {
         framework.updates_of("late").all(|status| status.healthy.is_none()),
         "health was reported during the grace period"
     );
-    std::fs::write(&mark, "")?;
+    std::fs::write(&marker, "")?;
     framework.wait("the task to become healthy", healthy("late", true)).await?;
     serving.abort();
     Ok(())
 }
 
 pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
-    let (port, sick, serving) = service().await?;
+    let (port, failing, serving) = start_service().await?;
     let mut framework = cx.subscribe(info("checks")).await?;
     let check = v1::CheckInfo { delay_seconds: Some(0.0), interval_seconds: Some(0.1), ..Default::default() };
     let of = |kind: v1::check_info::Type| Some(kind as i32);
@@ -197,7 +201,7 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
     let by_http = v1::CheckInfo { r#type: of(Type::Http), http: Some(http), ..check.clone() };
     let by_tcp = v1::CheckInfo { r#type: of(Type::Tcp), tcp: Some(Tcp { port: Some(port) }), ..check };
     let mut both = with("command", by_command);
-    both.health_check = Some(v1::HealthCheck { command: Some(shell("true")), ..quick() });
+    both.health_check = Some(v1::HealthCheck { command: Some(shell("true")), ..fast_health_check() });
     let tasks = vec![both, with("hangs", hangs), with("http", by_http), with("tcp", by_tcp)];
     let offer = framework.offer().await?;
     framework.launch_on(&offer, tasks).await?;
@@ -205,28 +209,28 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
     let command: Result = |status| status.command.as_ref()?.exit_code.map(i64::from);
     let http: Result = |status| status.http.as_ref()?.status_code.map(i64::from);
     let tcp: Result = |status| status.tcp.as_ref()?.succeeded.map(i64::from);
-    for (id, result, wanted) in [("command", command, 7), ("http", http, 200), ("tcp", tcp, 1)] {
-        let what = format!("{wanted} of {id}");
+    for (id, result, expected) in [("command", command, 7), ("http", http, 200), ("tcp", tcp, 1)] {
+        let what = format!("{expected} of {id}");
         let found = |this: &mut crate::conformance::wire::Framework| {
-            let fits =
-                |status: &&v1::TaskStatus| status.check_status.as_ref().and_then(result) == Some(wanted);
-            this.updates_of(id).find(fits).cloned()
+            let is_match =
+                |status: &&v1::TaskStatus| status.check_status.as_ref().and_then(result) == Some(expected);
+            this.updates_of(id).find(is_match).cloned()
         };
         let status = framework.wait(&what, found).await?;
         anyhow::ensure!(status.reason() == Reason::TaskCheckStatusUpdated, "{status:?}");
     }
     std::fs::write(&code, "8")?;
     let both_known = |this: &mut crate::conformance::wire::Framework| {
-        let fits = |status: &&v1::TaskStatus| {
+        let is_match = |status: &&v1::TaskStatus| {
             status.healthy == Some(true) && status.check_status.as_ref().and_then(command) == Some(8)
         };
-        this.updates_of("command").find(fits).cloned()
+        this.updates_of("command").find(is_match).cloned()
     };
     framework.wait("health and check in one update", both_known).await?;
-    sick.store(1, Ordering::Relaxed);
+    failing.store(1, Ordering::Relaxed);
     let changed = |this: &mut crate::conformance::wire::Framework| {
-        let fits = |status: &&v1::TaskStatus| status.check_status.as_ref().and_then(http) == Some(500);
-        this.updates_of("http").find(fits).cloned()
+        let is_match = |status: &&v1::TaskStatus| status.check_status.as_ref().and_then(http) == Some(500);
+        this.updates_of("http").find(is_match).cloned()
     };
     framework.wait("a changed HTTP status", changed).await?;
     // A check that times out has no result, and a check never kills its task.
@@ -251,10 +255,10 @@ pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
         ("hog", Reason::ContainerLimitationMemory, "mem"),
         ("writer", Reason::ContainerLimitationDisk, "disk"),
     ] {
-        let failed = framework.state(id, TaskState::TaskFailed).await?;
+        let failed = framework.wait_for_state(id, TaskState::TaskFailed).await?;
         anyhow::ensure!(failed.reason() == reason, "{failed:?}");
         let limitation = failed.limitation.clone().unwrap_or_default().resources;
-        anyhow::ensure!(limitation.first().is_some_and(|one| one.name() == name), "{failed:?}");
+        anyhow::ensure!(limitation.first().is_some_and(|resource| resource.name() == name), "{failed:?}");
     }
     let states = framework.states_of("modest");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
@@ -262,7 +266,7 @@ pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
     // Tasks in a group have their own limits if they do not share their executor's cgroups. The executor survives and
     // kills the rest of the group.
     let offer = framework.offer_with_cpus(0.5).await?;
-    let apart = |task: v1::TaskInfo| {
+    let own_cgroup = |task: v1::TaskInfo| {
         let container = v1::ContainerInfo {
             r#type: Some(v1::container_info::Type::Mesos as i32),
             linux_info: Some(v1::LinuxInfo { share_cgroups: Some(false), ..Default::default() }),
@@ -270,13 +274,13 @@ pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
         };
         v1::TaskInfo { container: Some(container), ..task }
     };
-    let glutton = apart(sized(task("glutton", "head -c 400000000 /dev/zero | tail"), 0.1, 32.0));
-    let frugal = apart(sized(task("frugal", "exec sleep 1000"), 0.1, 64.0));
-    let pod = group(&default_executor("pod"), vec![glutton, frugal], &offer);
+    let glutton = own_cgroup(sized(task("glutton", "head -c 400000000 /dev/zero | tail"), 0.1, 32.0));
+    let frugal = own_cgroup(sized(task("frugal", "exec sleep 1000"), 0.1, 64.0));
+    let pod = launch_task_group(&default_executor("pod"), vec![glutton, frugal], &offer);
     framework.call(accept(&[&offer], vec![pod])).await?;
-    let failed = framework.state("glutton", TaskState::TaskFailed).await?;
+    let failed = framework.wait_for_state("glutton", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.reason() == Reason::ContainerLimitationMemory, "{failed:?}");
-    framework.state("frugal", TaskState::TaskKilled).await?;
+    framework.wait_for_state("frugal", TaskState::TaskKilled).await?;
     Ok(())
 }
 
@@ -296,12 +300,12 @@ pub(crate) async fn fetcher(cx: &mut Context) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let serving = runtime.spawn(async move { drop(axum::serve(listener, router).await) });
     let archive = cx.scratch("archive.tar.gz");
-    let packed = std::process::Command::new("tar")
+    let tar_status = std::process::Command::new("tar")
         .arg("czf")
         .arg(&archive)
         .args(["-C", "/etc", "hostname"])
         .status()?;
-    anyhow::ensure!(packed.success(), "tar failed");
+    anyhow::ensure!(tar_status.success(), "tar failed");
 
     let mut framework = cx.subscribe(info("files")).await?;
     let offer = framework.offer().await?;
@@ -325,22 +329,22 @@ pub(crate) async fn fetcher(cx: &mut Context) -> anyhow::Result<()> {
     ];
     framework.launch_on(&offer, tasks).await?;
     for id in ["good", "first", "second"] {
-        framework.state(id, TaskState::TaskFinished).await?;
+        framework.wait_for_state(id, TaskState::TaskFinished).await?;
     }
-    let failed = framework.state("missing", TaskState::TaskFailed).await?;
+    let failed = framework.wait_for_state("missing", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.reason() == Reason::ContainerLaunchFailed, "{failed:?}");
     anyhow::ensure!(failed.message().contains("404"), "{failed:?}");
-    let asked = requests.load(Ordering::Relaxed);
-    anyhow::ensure!(asked == 3, "a cached file must be fetched only once: {asked} requests");
+    let count = requests.load(Ordering::Relaxed);
+    anyhow::ensure!(count == 3, "a cached file must be fetched only once: {count} requests");
     // The cache has room for only one of the two files.
     for (step, (name, fetched)) in [("one", 1), ("one", 0), ("two", 1), ("one", 1)].into_iter().enumerate() {
         let (id, before) = (format!("step{step}"), requests.load(Ordering::Relaxed));
-        let here = framework.offer_of(offer.agent_id.named()).await?;
+        let here = framework.offer_of(offer.agent_id.as_str()).await?;
         let cached = Uri { cache: Some(true), ..uri(format!("{root}/{name}")) };
         framework.launch_on(&here, vec![with(&id, &format!("test -s {name}"), vec![cached])]).await?;
-        framework.state(&id, TaskState::TaskFinished).await?;
-        let asked = requests.load(Ordering::Relaxed) - before;
-        anyhow::ensure!(asked == fetched, "{id} fetched '{name}' {asked} times");
+        framework.wait_for_state(&id, TaskState::TaskFinished).await?;
+        let count = requests.load(Ordering::Relaxed) - before;
+        anyhow::ensure!(count == fetched, "{id} fetched '{name}' {count} times");
     }
     serving.abort();
     Ok(())

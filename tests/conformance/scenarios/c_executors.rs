@@ -9,17 +9,19 @@ use tepui_proto::v1::scheduler::call as scheduler;
 use tepui_proto::v1::task_status::{Reason, Source};
 
 use crate::conformance::Context;
-use crate::conformance::context::AGENT;
+use crate::conformance::context::AGENT_SIZE;
 use crate::conformance::scenarios::{c_kills, c_tasks, c_validation, h_drain};
-use crate::conformance::wire::executor::{EXECUTOR, Executor, agent_of};
-use crate::conformance::wire::messages::{Named, accept, amount, lasting, of, scalar, shell, shutdown, task};
-use crate::conformance::wire::{Answer, Framework, messages};
+use crate::conformance::wire::executor::{EXECUTOR_PATH, Executor, agent_of};
+use crate::conformance::wire::messages::{
+    OptionalId, accept, amount, bare_call, durable, scalar, shell, shutdown, task,
+};
+use crate::conformance::wire::{Framework, HttpResponse, messages};
 
 /// Command of a scenario's executor: sleeps until it is killed.
-pub(super) const WAITS: &str = "exec sleep 1000";
+pub(super) const SLEEP_COMMAND: &str = "exec sleep 1000";
 
 /// Modification that makes a status invalid.
-type Change = fn(&mut v1::TaskStatus);
+type StatusEdit = fn(&mut v1::TaskStatus);
 
 fn executor_id(id: &str) -> Option<v1::ExecutorId> {
     Some(messages::executor_id(id))
@@ -37,12 +39,16 @@ pub(super) fn executor(id: &str, line: &str) -> v1::ExecutorInfo {
     }
 }
 
-pub(super) fn with(id: &str, executor: &v1::ExecutorInfo) -> v1::TaskInfo {
+pub(super) fn executor_task(id: &str, executor: &v1::ExecutorInfo) -> v1::TaskInfo {
     v1::TaskInfo { command: None, executor: Some(executor.clone()), ..task(id, "") }
 }
 
 /// Subscribes as the framework's executor `e` and waits for its first task.
-async fn started(cx: &Context, framework: &Framework, offer: &v1::Offer) -> anyhow::Result<Executor> {
+async fn connect_executor(
+    cx: &Context,
+    framework: &Framework,
+    offer: &v1::Offer,
+) -> anyhow::Result<Executor> {
     let mut executor = Executor::new(&cx.http, &agent_of(offer), &framework.id, "e");
     executor.subscribe().await?;
     executor.next(event::Type::Launch).await?;
@@ -50,36 +56,36 @@ async fn started(cx: &Context, framework: &Framework, offer: &v1::Offer) -> anyh
 }
 
 pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("gate")).await?;
+    let mut framework = cx.subscribe(durable("gate")).await?;
     let offer = framework.offer().await?;
     let agent = agent_of(&offer);
-    framework.launch_apart(&offer, vec![with("t", &executor("e", WAITS))]).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &executor("e", SLEEP_COMMAND))]).await?;
     let mut known = Executor::new(&cx.http, &agent, &framework.id, "e");
-    let mut stranger = Executor::new(&cx.http, &agent, &framework.id, "stranger");
+    let mut unknown = Executor::new(&cx.http, &agent, &framework.id, "stranger");
     let foreign = Executor::new(&cx.http, &agent, "nobody", "e");
     let media = cx.media.as_str();
-    let send = async |method: &str, headers: &[(&str, &str)], body: &[u8]| -> anyhow::Result<Answer> {
-        cx.http.send(method, &agent, EXECUTOR, headers, Bytes::copy_from_slice(body)).await
+    let send = async |method: &str, headers: &[(&str, &str)], body: &[u8]| -> anyhow::Result<HttpResponse> {
+        cx.http.send(method, &agent, EXECUTOR_PATH, headers, Bytes::copy_from_slice(body)).await
     };
-    send("GET", &[], b"").await?.refuses(405)?;
-    send("POST", &[], b"{}").await?.refuses(400)?.saying("Content-Type")?;
-    send("POST", &[("content-type", "text/plain")], b"{}").await?.refuses(415)?;
-    send("POST", &[("content-type", media)], &[0xff; 9]).await?.refuses(400)?;
+    send("GET", &[], b"").await?.expect_error(405)?;
+    send("POST", &[], b"{}").await?.expect_error(400)?.containing("Content-Type")?;
+    send("POST", &[("content-type", "text/plain")], b"{}").await?.expect_error(415)?;
+    send("POST", &[("content-type", media)], &[0xff; 9]).await?.expect_error(400)?;
     let subscribe = tepui_proto::wire::encode(cx.media, &known.call(call::Type::Subscribe));
     let headers = [("content-type", media), ("accept", "text/html")];
-    send("POST", &headers, &subscribe).await?.refuses(406)?;
-    stranger.post(&stranger.call(call::Type::Heartbeat)).await?.expect(202)?.empty()?;
-    foreign.post(&foreign.call(call::Type::Subscribe)).await?.refuses(400)?.saying("framework")?;
-    known.post(&known.call(call::Type::Update)).await?.refuses(400)?.saying("update")?;
+    send("POST", &headers, &subscribe).await?.expect_error(406)?;
+    unknown.post(&unknown.call(call::Type::Heartbeat)).await?.expect(202)?.expect_empty()?;
+    foreign.post(&foreign.call(call::Type::Subscribe)).await?.expect_error(400)?.containing("framework")?;
+    known.post(&known.call(call::Type::Update)).await?.expect_error(400)?.containing("update")?;
     let early = known.status("t", TaskState::TaskRunning);
     cx.eventually("403 before SUBSCRIBE", async || {
-        let answer = known.post(&known.update(early.clone())).await.ok()?;
-        (answer.status == 403).then_some(())
+        let response = known.post(&known.update(early.clone())).await.ok()?;
+        (response.status == 403).then_some(())
     })
     .await?;
     // Only now is the agent certain to know the framework.
-    stranger.post(&stranger.call(call::Type::Subscribe)).await?.refuses(400)?.saying("executor")?;
-    let wrong: [(&str, Change); 5] = [
+    unknown.post(&unknown.call(call::Type::Subscribe)).await?.expect_error(400)?.containing("executor")?;
+    let wrong: [(&str, StatusEdit); 5] = [
         ("source", |status| status.source = Some(Source::Agent as i32)),
         ("STAGING", |status| status.state = Some(TaskState::TaskStaging as i32)),
         ("UUID", |status| status.uuid = Some(Bytes::from_static(b"short"))),
@@ -87,16 +93,19 @@ pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
         ("ExecutorID", |status| status.executor_id = executor_id("another")),
     ];
     for (word, change) in wrong {
-        let mut status = stranger.status("t", TaskState::TaskRunning);
+        let mut status = unknown.status("t", TaskState::TaskRunning);
         change(&mut status);
-        stranger.post(&stranger.update(status)).await?.refuses(400)?.saying(word)?;
+        unknown.post(&unknown.update(status)).await?.expect_error(400)?.containing(word)?;
     }
     let subscribed = known.subscribe().await?;
-    let whole = executor("e", WAITS);
-    let told = subscribed.executor_info.unwrap_or_default();
-    anyhow::ensure!(told.data == whole.data && told.executor_id == whole.executor_id, "{told:?}");
+    let launched_info = executor("e", SLEEP_COMMAND);
+    let reported = subscribed.executor_info.unwrap_or_default();
     anyhow::ensure!(
-        subscribed.framework_info.unwrap_or_default().id.named() == framework.id,
+        reported.data == launched_info.data && reported.executor_id == launched_info.executor_id,
+        "{reported:?}"
+    );
+    anyhow::ensure!(
+        subscribed.framework_info.unwrap_or_default().id.as_str() == framework.id,
         "another framework"
     );
     anyhow::ensure!(subscribed.agent_info.unwrap_or_default().id == offer.agent_id, "another agent");
@@ -104,7 +113,7 @@ pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
     // A new subscription closes this stream, even without the `subscribe` field, which some clients omit.
     let mut again = Executor::new(&cx.http, &agent, &framework.id, "e");
     if cx.media == MediaType::Json {
-        let stream = cx.http.open(&agent, EXECUTOR, &[], &again.call(call::Type::Subscribe)).await?;
+        let stream = cx.http.open(&agent, EXECUTOR_PATH, &[], &again.call(call::Type::Subscribe)).await?;
         drop(stream);
     }
     again.subscribe().await?;
@@ -113,169 +122,177 @@ pub(crate) async fn endpoint(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn reuse(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("shares")).await?;
+    let mut framework = cx.subscribe(durable("shares")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
-    let shared = executor("e", WAITS);
-    framework.launch_on(&offer, vec![with("a", &shared)]).await?;
-    let mut executor = started(cx, &framework, &offer).await?;
+    let agent = offer.agent_id.as_str().to_owned();
+    let shared = executor("e", SLEEP_COMMAND);
+    framework.launch_on(&offer, vec![executor_task("a", &shared)]).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     executor.report("a", TaskState::TaskRunning).await?;
-    framework.state("a", TaskState::TaskRunning).await?;
+    framework.wait_for_state("a", TaskState::TaskRunning).await?;
     anyhow::ensure!(framework.states_of("a") == [TaskState::TaskRunning], "{:?}", framework.states_of("a"));
-    let near = |found: f64, wanted: f64| (found - wanted).abs() < 0.000_5;
+    let near = |found: f64, expected: f64| (found - expected).abs() < 0.000_5;
     let rest = framework.offer_of(&agent).await?;
-    anyhow::ensure!(near(amount(&rest.resources, "cpus"), AGENT.0 - 0.35), "{rest:?}");
+    anyhow::ensure!(near(amount(&rest.resources, "cpus"), AGENT_SIZE.0 - 0.35), "{rest:?}");
     anyhow::ensure!(rest.executor_ids.iter().any(|id| id.value() == "e"), "{rest:?}");
     let mut other = shared.clone();
     other.name = Some("another".to_owned());
-    framework.launch_on(&rest, vec![with("b", &shared), with("differs", &other)]).await?;
+    framework.launch_on(&rest, vec![executor_task("b", &shared), executor_task("differs", &other)]).await?;
     executor.next(event::Type::Launch).await?;
-    let refused = framework.state("differs", TaskState::TaskError).await?;
-    anyhow::ensure!(refused.reason() == Reason::TaskInvalid, "{refused:?}");
+    let rejected = framework.wait_for_state("differs", TaskState::TaskError).await?;
+    anyhow::ensure!(rejected.reason() == Reason::TaskInvalid, "{rejected:?}");
     executor.report("b", TaskState::TaskRunning).await?;
     let rest = framework.offer_of(&agent).await?;
-    anyhow::ensure!(near(amount(&rest.resources, "cpus"), AGENT.0 - 0.45), "charged again: {rest:?}");
+    anyhow::ensure!(near(amount(&rest.resources, "cpus"), AGENT_SIZE.0 - 0.45), "charged again: {rest:?}");
     // An executor without tasks keeps running and keeps its resources.
     executor.report("a", TaskState::TaskFinished).await?;
     executor.report("b", TaskState::TaskFinished).await?;
-    framework.state("b", TaskState::TaskFinished).await?;
+    framework.wait_for_state("b", TaskState::TaskFinished).await?;
     framework.decline(&rest, 0.0).await?;
     framework
         .wait("all resources except the executor's", |this| {
-            near(free(this, &agent), AGENT.0 - 0.25).then_some(())
+            near(offered_cpus(this, &agent), AGENT_SIZE.0 - 0.25).then_some(())
         })
         .await
 }
 
 /// Returns an agent's offered CPUs, summed over all outstanding offers.
-fn free(framework: &Framework, agent: &str) -> f64 {
-    messages::total_cpus(framework.offers.iter().filter(|offer| offer.agent_id.named() == agent))
+fn offered_cpus(framework: &Framework, agent: &str) -> f64 {
+    messages::total_cpus(framework.offers.iter().filter(|offer| offer.agent_id.as_str() == agent))
 }
 
 pub(crate) async fn invalid(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(c_validation::all_invalid(cx)).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(differing(cx)).await
+    Box::pin(c_validation::check_validation(cx)).await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_conflicting_infos(cx)).await
 }
 
 /// Executor part of scenario 53: if one LAUNCH has different `ExecutorInfo`s with the same ID, the first one wins.
-async fn differing(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("differs")).await?;
+async fn check_conflicting_infos(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("differs")).await?;
     let offer = framework.offer().await?;
-    let first = executor("e", WAITS);
-    let (mut renamed, mut told) = (first.clone(), first.clone());
+    let first = executor("e", SLEEP_COMMAND);
+    let (mut renamed, mut other_data) = (first.clone(), first.clone());
     renamed.name = Some("another".to_owned());
-    told.data = Some(Bytes::from_static(b"other data"));
-    let tasks = vec![with("good", &first), with("renamed", &renamed), with("told", &told)];
-    framework.launch_apart(&offer, tasks).await?;
+    other_data.data = Some(Bytes::from_static(b"other data"));
+    let tasks = vec![
+        executor_task("good", &first),
+        executor_task("renamed", &renamed),
+        executor_task("told", &other_data),
+    ];
+    framework.launch_and_filter(&offer, tasks).await?;
     for id in ["renamed", "told"] {
-        let refused = framework.state(id, TaskState::TaskError).await?;
-        anyhow::ensure!(refused.reason() == Reason::TaskInvalid, "{refused:?}");
-        anyhow::ensure!(refused.source() == Source::Master && refused.uuid.is_none(), "{refused:?}");
+        let rejected = framework.wait_for_state(id, TaskState::TaskError).await?;
+        anyhow::ensure!(rejected.reason() == Reason::TaskInvalid, "{rejected:?}");
+        anyhow::ensure!(rejected.source() == Source::Master && rejected.uuid.is_none(), "{rejected:?}");
     }
-    let mut executor = started(cx, &framework, &offer).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     executor.report("good", TaskState::TaskRunning).await?;
-    framework.state("good", TaskState::TaskRunning).await?;
+    framework.wait_for_state("good", TaskState::TaskRunning).await?;
     Ok(())
 }
 
 pub(crate) async fn messages(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("talks")).await?;
+    let mut framework = cx.subscribe(durable("talks")).await?;
     let offer = framework.offer().await?;
-    framework.launch_apart(&offer, vec![with("t", &executor("e", WAITS))]).await?;
-    let mut executor = started(cx, &framework, &offer).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &executor("e", SLEEP_COMMAND))]).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     let data = Bytes::from_iter((0..=255_u8).rev().chain([10, 13, 0]));
     let down = scheduler::Message {
         agent_id: offer.agent_id.clone(),
         executor_id: executor_id("e"),
         data: Some(data.clone()),
     };
-    framework.call(v1::scheduler::Call { message: Some(down), ..of(scheduler::Type::Message) }).await?;
-    let heard = executor.next(event::Type::Message).await?.message.unwrap_or_default();
-    anyhow::ensure!(heard.data() == data, "{heard:?}");
+    framework
+        .call(v1::scheduler::Call { message: Some(down), ..bare_call(scheduler::Type::Message) })
+        .await?;
+    let received = executor.next(event::Type::Message).await?.message.unwrap_or_default();
+    anyhow::ensure!(received.data() == data, "{received:?}");
     let up = call::Message { data: Some(data.clone()) };
     let up = Call { message: Some(up), ..executor.call(call::Type::Message) };
-    executor.post(&up).await?.expect(202)?.empty()?;
-    let told =
-        framework.wait("MESSAGE", |this| this.heard.iter().find_map(|event| event.message.clone())).await?;
-    anyhow::ensure!(told.data() == data && told.executor_id == executor_id("e"), "{told:?}");
-    anyhow::ensure!(told.agent_id == offer.agent_id, "{told:?}");
+    executor.post(&up).await?.expect(202)?.expect_empty()?;
+    let reported =
+        framework.wait("MESSAGE", |this| this.events.iter().find_map(|event| event.message.clone())).await?;
+    anyhow::ensure!(reported.data() == data && reported.executor_id == executor_id("e"), "{reported:?}");
+    anyhow::ensure!(reported.agent_id == offer.agent_id, "{reported:?}");
     Ok(())
 }
 
 pub(crate) async fn shutdowns(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(c_kills::shutdown_of_an_executor(cx)).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(shut_down(cx)).await
+    Box::pin(c_kills::check_command_executor_shutdown(cx)).await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_shutdown(cx)).await
 }
 
 /// Custom executor part of scenario 56.
-async fn shut_down(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("ends it")).await?;
+async fn check_shutdown(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("ends it")).await?;
     let offer = framework.offer().await?;
-    let line = h_drain::deaf_line(cx, "e");
+    let line = h_drain::ignore_term_command(cx, "e");
     let grace = std::time::Duration::from_millis(1_500);
     let period = v1::DurationInfo { nanoseconds: Some(grace.as_nanos() as i64) };
     let stubborn = v1::ExecutorInfo { shutdown_grace_period: Some(period), ..executor("e", &line) };
-    framework.launch_apart(&offer, vec![with("t", &stubborn)]).await?;
-    let mut executor = started(cx, &framework, &offer).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &stubborn)]).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     executor.report("t", TaskState::TaskRunning).await?;
-    h_drain::deaf(cx, "e").await?;
-    let asked = std::time::Instant::now();
-    framework.call(shutdown("e", offer.agent_id.named())).await?;
+    h_drain::wait_for_trap(cx, "e").await?;
+    let start = std::time::Instant::now();
+    framework.call(shutdown("e", offer.agent_id.as_str())).await?;
     executor.next(event::Type::Shutdown).await?;
-    let failed = framework.state("t", TaskState::TaskFailed).await?;
+    let failed = framework.wait_for_state("t", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.reason() == Reason::ExecutorTerminated, "{failed:?}");
-    let failure = framework.failure(offer.agent_id.named()).await?;
+    let failure = framework.wait_for_failure(offer.agent_id.as_str()).await?;
     anyhow::ensure!(failure.executor_id == executor_id("e") && failure.status == Some(9), "{failure:?}");
-    let waited = asked.elapsed();
+    let waited = start.elapsed();
     anyhow::ensure!(waited >= grace, "it was killed after {waited:?}, within its grace period of {grace:?}");
     Ok(())
 }
 
 pub(crate) async fn lost(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(c_tasks::lost_executor(cx)).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(crash(cx)).await
+    Box::pin(c_tasks::check_lost_shim(cx)).await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_crash(cx)).await
 }
 
 /// Custom executor part of scenario 57: the executor exits on its own.
-async fn crash(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("bereaved")).await?;
+async fn check_crash(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("bereaved")).await?;
     let offer = framework.offer().await?;
     let go = cx.scratch("go");
     let line = format!("until [ -e {} ]; do sleep 0.02; done; exit 7", go.display());
-    framework.launch_on(&offer, vec![with("t", &executor("e", &line))]).await?;
-    let mut executor = started(cx, &framework, &offer).await?;
+    framework.launch_on(&offer, vec![executor_task("t", &executor("e", &line))]).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     executor.report("t", TaskState::TaskRunning).await?;
-    framework.state("t", TaskState::TaskRunning).await?;
+    framework.wait_for_state("t", TaskState::TaskRunning).await?;
     std::fs::write(&go, "")?;
-    let failed = framework.state("t", TaskState::TaskFailed).await?;
+    let failed = framework.wait_for_state("t", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.reason() == Reason::ExecutorTerminated, "{failed:?}");
     anyhow::ensure!(failed.source() == Source::Agent && failed.uuid.is_some(), "{failed:?}");
-    let failure = framework.failure(offer.agent_id.named()).await?;
+    let failure = framework.wait_for_failure(offer.agent_id.as_str()).await?;
     anyhow::ensure!(failure.executor_id == executor_id("e"), "{failure:?}");
     anyhow::ensure!(failure.status == Some(7 << 8), "{failure:?}");
-    let agent = failure.agent_id.named();
-    framework.wait("the whole agent", |this| (free(this, agent) >= AGENT.0).then_some(())).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(refused(cx)).await
+    let agent = failure.agent_id.as_str();
+    framework
+        .wait("the whole agent", |this| (offered_cpus(this, agent) >= AGENT_SIZE.0).then_some(()))
+        .await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_launch_failures(cx)).await
 }
 
 /// Part of scenario 57: executors that the agent cannot launch leave no record and hold no resources.
-async fn refused(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("refused")).await?;
+async fn check_launch_failures(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("refused")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     // Nothing listens on this port.
     let fetches = |id: &str| {
-        let mut executor = executor(id, WAITS);
+        let mut executor = executor(id, SLEEP_COMMAND);
         let uri =
             v1::command_info::Uri { value: Some("http://127.0.0.1:1/y".to_owned()), ..Default::default() };
         executor.command.get_or_insert_default().uris.push(uri);
         executor
     };
-    let mut contained = executor("contained", WAITS);
+    let mut contained = executor("contained", SLEEP_COMMAND);
     contained.container = Some(v1::ContainerInfo {
         r#type: Some(v1::container_info::Type::Docker as i32),
         docker: Some(v1::container_info::DockerInfo { image: Some("i".to_owned()), ..Default::default() }),
@@ -284,47 +301,52 @@ async fn refused(cx: &mut Context) -> anyhow::Result<()> {
     let grouped =
         v1::ExecutorInfo { r#type: Some(v1::executor_info::Type::Custom as i32), ..fetches("grouped") };
     let operations = vec![
-        messages::launch(on(&offer, vec![with("a", &fetches("fetching")), with("b", &contained)])),
-        group(&grouped, vec![member("c"), member("d")], &offer),
+        messages::launch(on_agent(
+            &offer,
+            vec![executor_task("a", &fetches("fetching")), executor_task("b", &contained)],
+        )),
+        launch_task_group(&grouped, vec![group_task("c"), group_task("d")], &offer),
     ];
     framework.call(accept(&[&offer], operations)).await?;
     for id in ["a", "b", "c", "d"] {
-        let failed = framework.state(id, TaskState::TaskFailed).await?;
+        let failed = framework.wait_for_state(id, TaskState::TaskFailed).await?;
         anyhow::ensure!(failed.reason() == Reason::ContainerLaunchFailed, "{failed:?}");
     }
     framework
         .wait("a FAILURE for each executor", |this| {
-            let failures = this.heard.iter().filter_map(|event| event.failure.as_ref());
+            let failures = this.events.iter().filter_map(|event| event.failure.as_ref());
             let failed =
                 failures.filter(|failure| failure.status == Some(-1) && failure.executor_id.is_some());
             (failed.count() == 3).then_some(())
         })
         .await?;
-    framework.wait("the whole agent", |this| (free(this, &agent) >= AGENT.0).then_some(())).await?;
-    let executors = cx.ask(v1::master::call::Type::GetExecutors).await?.get_executors.unwrap_or_default();
+    framework
+        .wait("the whole agent", |this| (offered_cpus(this, &agent) >= AGENT_SIZE.0).then_some(()))
+        .await?;
+    let executors = cx.query(v1::master::call::Type::GetExecutors).await?.get_executors.unwrap_or_default();
     anyhow::ensure!(executors.executors.is_empty(), "{executors:?}");
     framework.tear_down().await
 }
 
 pub(crate) async fn labels(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(c_tasks::labels_and_discovery(cx)).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(labels_of_a_status(cx)).await
+    Box::pin(c_tasks::check_labels_and_discovery(cx)).await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_status_labels(cx)).await
 }
 
 /// Part of scenario 66: labels in an executor's status update.
-async fn labels_of_a_status(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("labels")).await?;
+async fn check_status_labels(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("labels")).await?;
     let offer = framework.offer().await?;
-    framework.launch_apart(&offer, vec![with("t", &executor("e", WAITS))]).await?;
-    let mut executor = started(cx, &framework, &offer).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &executor("e", SLEEP_COMMAND))]).await?;
+    let mut executor = connect_executor(cx, &framework, &offer).await?;
     let mut running = executor.status("t", TaskState::TaskRunning);
     running.labels = Some(v1::Labels {
         labels: vec![v1::Label { key: Some("health".to_owned()), value: Some("fine".to_owned()) }],
     });
     executor.send(running.clone()).await?;
-    let told = framework.state("t", TaskState::TaskRunning).await?;
-    anyhow::ensure!(told.labels == running.labels, "{told:?}");
+    let reported = framework.wait_for_state("t", TaskState::TaskRunning).await?;
+    anyhow::ensure!(reported.labels == running.labels, "{reported:?}");
     cx.eventually("the labels in /state", async || {
         let state = cx.state().await.ok()?;
         let labels = &state["frameworks"][0]["tasks"][0]["statuses"][0]["labels"];
@@ -339,18 +361,18 @@ async fn labels_of_a_status(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn killed_during_launch(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(c_kills::killed_on_the_way(cx)).await?;
-    Box::pin(cx.mend()).await?;
-    Box::pin(killed_while_it_starts(cx)).await
+    Box::pin(c_kills::check_kill_in_flight(cx)).await?;
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_kill_during_start(cx)).await
 }
 
 /// Part of scenario 50: a task is killed while its executor is starting.
-async fn killed_while_it_starts(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("hasty")).await?;
+async fn check_kill_during_start(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("hasty")).await?;
     let offer = framework.offer().await?;
-    framework.launch_apart(&offer, vec![with("t", &executor("e", WAITS))]).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &executor("e", SLEEP_COMMAND))]).await?;
     framework.kill("t").await?;
-    let killed = framework.state("t", TaskState::TaskKilled).await?;
+    let killed = framework.wait_for_state("t", TaskState::TaskKilled).await?;
     anyhow::ensure!(killed.reason() == Reason::TaskKilledDuringLaunch, "{killed:?}");
     anyhow::ensure!(framework.states_of("t") == [TaskState::TaskKilled], "{:?}", framework.states_of("t"));
     // The executor has no tasks, so it is terminated too, if it had started.
@@ -368,28 +390,28 @@ async fn killed_while_it_starts(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn timeouts(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("patient")).await?;
+    let mut framework = cx.subscribe(durable("patient")).await?;
     let offer = framework.offer().await?;
-    framework.launch_apart(&offer, vec![with("t", &executor("mute", WAITS))]).await?;
-    let failed = framework.state("t", TaskState::TaskFailed).await?;
+    framework.launch_and_filter(&offer, vec![executor_task("t", &executor("mute", SLEEP_COMMAND))]).await?;
+    let failed = framework.wait_for_state("t", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.reason() == Reason::ExecutorRegistrationTimeout, "{failed:?}");
-    let failure = framework.failure(offer.agent_id.named()).await?;
+    let failure = framework.wait_for_failure(offer.agent_id.as_str()).await?;
     anyhow::ensure!(failure.executor_id == executor_id("mute"), "{failure:?}");
     drop(framework);
     // Without a reset, the executor's resources return in a separate offer that is too small for the next executor.
-    Box::pin(cx.mend()).await?;
-    Box::pin(shut_down(cx)).await
+    Box::pin(cx.reset()).await?;
+    Box::pin(check_shutdown(cx)).await
 }
 
 /// Assigns the tasks to the agent of this offer.
-fn on(offer: &v1::Offer, mut tasks: Vec<v1::TaskInfo>) -> Vec<v1::TaskInfo> {
+fn on_agent(offer: &v1::Offer, mut tasks: Vec<v1::TaskInfo>) -> Vec<v1::TaskInfo> {
     for task in &mut tasks {
         task.agent_id.clone_from(&offer.agent_id);
     }
     tasks
 }
 
-pub(super) fn group(
+pub(super) fn launch_task_group(
     executor: &v1::ExecutorInfo,
     tasks: Vec<v1::TaskInfo>,
     offer: &v1::Offer,
@@ -398,32 +420,32 @@ pub(super) fn group(
         r#type: Some(v1::offer::operation::Type::LaunchGroup as i32),
         launch_group: Some(v1::offer::operation::LaunchGroup {
             executor: Some(executor.clone()),
-            task_group: Some(v1::TaskGroupInfo { tasks: on(offer, tasks) }),
+            task_group: Some(v1::TaskGroupInfo { tasks: on_agent(offer, tasks) }),
         }),
         ..Default::default()
     }
 }
 
-fn member(id: &str) -> v1::TaskInfo {
+fn group_task(id: &str) -> v1::TaskInfo {
     v1::TaskInfo { command: None, ..task(id, "") }
 }
 
 pub(crate) async fn group_validation(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("groups")).await?;
+    let mut framework = cx.subscribe(durable("groups")).await?;
     let offer = framework.offer().await?;
-    let mut diskless = executor("small", WAITS);
+    let mut diskless = executor("small", SLEEP_COMMAND);
     diskless.resources.retain(|resource| resource.name() != "disk");
-    let greedy = v1::TaskInfo { resources: vec![scalar("cpus", 99.0)], ..member("greedy") };
-    let good = executor("e", WAITS);
+    let greedy = v1::TaskInfo { resources: vec![scalar("cpus", 99.0)], ..group_task("greedy") };
+    let good = executor("e", SLEEP_COMMAND);
     let operations = vec![
-        group(&good, vec![member("spoiled"), greedy], &offer),
-        group(&diskless, vec![member("diskless")], &offer),
-        group(&good, vec![member("a"), member("b")], &offer),
+        launch_task_group(&good, vec![group_task("spoiled"), greedy], &offer),
+        launch_task_group(&diskless, vec![group_task("diskless")], &offer),
+        launch_task_group(&good, vec![group_task("a"), group_task("b")], &offer),
     ];
     framework.call(accept(&[&offer], operations)).await?;
     for id in ["spoiled", "greedy", "diskless"] {
-        let refused = framework.state(id, TaskState::TaskError).await?;
-        anyhow::ensure!(refused.reason() == Reason::TaskGroupInvalid, "{refused:?}");
+        let rejected = framework.wait_for_state(id, TaskState::TaskError).await?;
+        anyhow::ensure!(rejected.reason() == Reason::TaskGroupInvalid, "{rejected:?}");
     }
     let mut executor = Executor::new(&cx.http, &agent_of(&offer), &framework.id, "e");
     executor.subscribe().await?;
@@ -432,23 +454,25 @@ pub(crate) async fn group_validation(cx: &mut Context) -> anyhow::Result<()> {
     let ids: Vec<&str> = tasks.iter().map(|task| task.name()).collect();
     anyhow::ensure!(ids == ["a", "b"], "{ids:?}");
     executor.report("a", TaskState::TaskRunning).await?;
-    framework.state("a", TaskState::TaskRunning).await?;
+    framework.wait_for_state("a", TaskState::TaskRunning).await?;
     Ok(())
 }
 
 pub(crate) async fn environment(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("surrounded")).await?;
+    let mut framework = cx.subscribe(durable("surrounded")).await?;
     let offer = framework.offer().await?;
     let out = cx.scratch("environment");
-    let line = format!("env > {0}.new; mv {0}.new {0}; {WAITS}", out.display());
-    let command = format!("env > {0}.new; mv {0}.new {0}; {WAITS}", cx.scratch("command").display());
-    framework.launch_apart(&offer, vec![with("t", &executor("e", &line)), task("command", &command)]).await?;
-    let text = cx.written("environment").await?;
+    let line = format!("env > {0}.new; mv {0}.new {0}; {SLEEP_COMMAND}", out.display());
+    let command = format!("env > {0}.new; mv {0}.new {0}; {SLEEP_COMMAND}", cx.scratch("command").display());
+    framework
+        .launch_and_filter(&offer, vec![executor_task("t", &executor("e", &line)), task("command", &command)])
+        .await?;
+    let text = cx.wait_for_file("environment").await?;
     let agent = agent_of(&offer);
     let expected = [
         format!("MESOS_FRAMEWORK_ID={}", framework.id),
         "MESOS_EXECUTOR_ID=e".to_owned(),
-        format!("MESOS_SLAVE_ID={}", offer.agent_id.named()),
+        format!("MESOS_SLAVE_ID={}", offer.agent_id.as_str()),
         format!("MESOS_SLAVE_PID=slave(1)@{agent}"),
         format!("MESOS_AGENT_ENDPOINT={agent}"),
         "MESOS_CHECKPOINT=1".to_owned(),
@@ -459,14 +483,14 @@ pub(crate) async fn environment(cx: &mut Context) -> anyhow::Result<()> {
         "LIBPROCESS_IP=127.0.0.1".to_owned(),
         "LIBPROCESS_PORT=0".to_owned(),
     ];
-    for wanted in &expected {
-        anyhow::ensure!(text.lines().any(|line| line == wanted), "no {wanted} in {text}");
+    for variable in &expected {
+        anyhow::ensure!(text.lines().any(|line| line == variable), "no {variable} in {text}");
     }
     let no_role = !text.contains("MESOS_ALLOCATION_ROLE");
     anyhow::ensure!(no_role, "only commands and default executors have a role: {text}");
-    let command = cx.written("command").await?;
-    for wanted in expected.iter().skip(2).chain(["MESOS_ALLOCATION_ROLE=*".to_owned()].iter()) {
-        anyhow::ensure!(command.lines().any(|line| line == wanted), "no {wanted} in {command}");
+    let command = cx.wait_for_file("command").await?;
+    for variable in expected.iter().skip(2).chain(["MESOS_ALLOCATION_ROLE=*".to_owned()].iter()) {
+        anyhow::ensure!(command.lines().any(|line| line == variable), "no {variable} in {command}");
     }
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     let sandbox = value("MESOS_SANDBOX");

@@ -9,20 +9,20 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::task_status::{Reason, Source};
 
 use super::c_containers::default_executor;
-use super::c_executors::group;
+use super::c_executors::launch_task_group;
 use crate::conformance::Context;
-use crate::conformance::context::{AGENT, QUIET};
+use crate::conformance::context::{AGENT_SIZE, QUIET_PERIOD};
 use crate::conformance::wire::messages::{
-    Named, accept, amount, info, lasting, shell, sized, sleeper, task, total_cpus,
+    OptionalId, accept, amount, durable, info, shell, sized, sleeper, task, total_cpus,
 };
 
 pub(crate) async fn running(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("runner")).await?;
+    let mut framework = cx.subscribe(durable("runner")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     let index = cx.agent_index(&agent).await?;
     // The paused agent cannot report, so the state between the launch and the first update is observable.
-    cx.freeze_agent(index);
+    cx.pause_agent(index);
     framework.launch_on(&offer, vec![sleeper("t")]).await?;
     let staging = cx
         .eventually("TASK_STAGING in /state", async || {
@@ -31,9 +31,9 @@ pub(crate) async fn running(cx: &mut Context) -> anyhow::Result<()> {
             (task["state"] == "TASK_STAGING").then_some(task)
         })
         .await;
-    cx.thaw_agent(index);
+    cx.resume_agent(index);
     anyhow::ensure!(staging?["id"] == "t", "another task");
-    framework.state("t", TaskState::TaskRunning).await?;
+    framework.wait_for_state("t", TaskState::TaskRunning).await?;
     anyhow::ensure!(
         framework.states_of("t") == [TaskState::TaskStarting, TaskState::TaskRunning],
         "{:?}",
@@ -42,17 +42,20 @@ pub(crate) async fn running(cx: &mut Context) -> anyhow::Result<()> {
     for status in framework.updates_of("t") {
         anyhow::ensure!(status.uuid.as_ref().is_some_and(|uuid| uuid.len() == 16), "{status:?}");
         anyhow::ensure!(
-            status.agent_id.named() == agent && status.source() == Source::Executor,
+            status.agent_id.as_str() == agent && status.source() == Source::Executor,
             "{status:?}"
         );
-        anyhow::ensure!(status.executor_id.named() == "t", "{status:?}");
+        anyhow::ensure!(status.executor_id.as_str() == "t", "{status:?}");
         anyhow::ensure!(status.timestamp() > 1e9, "{status:?}");
     }
-    let running = framework.state("t", TaskState::TaskRunning).await?;
+    let running = framework.wait_for_state("t", TaskState::TaskRunning).await?;
     let container = running.container_status.clone().unwrap_or_default();
     anyhow::ensure!(container.container_id.is_some(), "{running:?}");
     let addresses = container.network_infos.iter().flat_map(|network| &network.ip_addresses);
-    anyhow::ensure!(addresses.filter_map(|one| one.ip_address.as_deref()).eq(["127.0.0.1"]), "{running:?}");
+    anyhow::ensure!(
+        addresses.filter_map(|address| address.ip_address.as_deref()).eq(["127.0.0.1"]),
+        "{running:?}"
+    );
     cx.eventually("TASK_RUNNING in /state", async || {
         let state = cx.state().await.ok()?;
         let task = &state["frameworks"][0]["tasks"][0];
@@ -79,7 +82,7 @@ pub(crate) async fn exit_codes(cx: &mut Context) -> anyhow::Result<()> {
         ("hung up", TaskState::TaskFailed, "SIGHUP"),
         ("missing", TaskState::TaskFailed, "127"),
     ] {
-        let status = framework.state(id, state).await?;
+        let status = framework.wait_for_state(id, state).await?;
         anyhow::ensure!(status.message().contains(word), "{id}: {:?} does not name {word}", status.message());
         let states = framework.states_of(id);
         anyhow::ensure!(
@@ -91,34 +94,37 @@ pub(crate) async fn exit_codes(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("silent")).await?;
-    framework.acknowledges = false;
+    let mut framework = cx.subscribe(durable("silent")).await?;
+    framework.auto_acknowledge = false;
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![task("t", "true")]).await?;
     // Only the first update is in flight. It is retried with backoff until it is acknowledged.
     let first = framework.next_update("t", 0).await?;
-    let began = Instant::now();
+    let start = Instant::now();
     framework.next_update("t", 1).await?;
-    let once = began.elapsed();
+    let once = start.elapsed();
     framework.next_update("t", 2).await?;
-    let twice = began.elapsed();
+    let twice = start.elapsed();
     for again in framework.updates_of("t") {
         anyhow::ensure!(again.uuid == first.uuid && again.state() == TaskState::TaskStarting, "{again:?}");
     }
     anyhow::ensure!(twice - once >= once.mul_f64(1.5), "repeated after {once:?} and {:?}", twice - once);
-    let known = framework.updates_of("t").count();
+    let seen = framework.updates_of("t").count();
     framework.acknowledge(&first).await?;
     // Retries that were already in flight may still arrive.
-    let second = framework.state("t", TaskState::TaskRunning).await?;
+    let second = framework.wait_for_state("t", TaskState::TaskRunning).await?;
     anyhow::ensure!(second.uuid != first.uuid, "two updates have one uuid");
     framework.acknowledge(&second).await?;
-    let third = framework.state("t", TaskState::TaskFinished).await?;
+    let third = framework.wait_for_state("t", TaskState::TaskFinished).await?;
     framework.acknowledge(&third).await?;
-    framework.listen(Duration::from_millis(300)).await?;
-    let settled = framework.updates_of("t").count();
-    framework.listen(QUIET).await?;
-    anyhow::ensure!(framework.updates_of("t").count() == settled, "updates after the last acknowledgement");
-    let mut order: Vec<TaskState> = framework.states_of("t").split_off(known);
+    framework.read_for(Duration::from_millis(300)).await?;
+    let final_count = framework.updates_of("t").count();
+    framework.read_for(QUIET_PERIOD).await?;
+    anyhow::ensure!(
+        framework.updates_of("t").count() == final_count,
+        "updates after the last acknowledgement"
+    );
+    let mut order: Vec<TaskState> = framework.states_of("t").split_off(seen);
     order.dedup();
     let expected = [TaskState::TaskStarting, TaskState::TaskRunning, TaskState::TaskFinished];
     anyhow::ensure!(expected.ends_with(&order) && order.ends_with(&expected[1..]), "{order:?}");
@@ -126,73 +132,75 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn unacknowledged_end(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("silent")).await?;
-    framework.acknowledges = false;
+    let mut framework = cx.subscribe(durable("silent")).await?;
+    framework.auto_acknowledge = false;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
-    framework.launch_on(&offer, vec![sized(task("t", "true"), AGENT.0 / 2.0, AGENT.1 / 2.0)]).await?;
+    let agent = offer.agent_id.as_str().to_owned();
+    framework
+        .launch_on(&offer, vec![sized(task("t", "true"), AGENT_SIZE.0 / 2.0, AGENT_SIZE.1 / 2.0)])
+        .await?;
     let starting = framework.next_update("t", 0).await?;
     // The task has already exited, so its resources are offered although not even TASK_STARTING is acknowledged.
     framework
         .wait("the whole agent", |this| {
-            let free = total_cpus(this.offers.iter().filter(|offer| offer.agent_id.named() == agent));
-            (free == AGENT.0).then_some(())
+            let free = total_cpus(this.offers.iter().filter(|offer| offer.agent_id.as_str() == agent));
+            (free == AGENT_SIZE.0).then_some(())
         })
         .await?;
     framework.acknowledge(&starting).await?;
-    let running = framework.state("t", TaskState::TaskRunning).await?;
+    let running = framework.wait_for_state("t", TaskState::TaskRunning).await?;
     framework.acknowledge(&running).await?;
-    let finished = framework.state("t", TaskState::TaskFinished).await?;
+    let finished = framework.wait_for_state("t", TaskState::TaskFinished).await?;
     let id = framework.id.clone();
-    let places = async || {
+    let listed_in = async || {
         let all = cx.tasks_of(&id).await.ok()?;
-        let named = |tasks: &[v1::Task]| tasks.iter().any(|task| task.task_id.named() == "t");
+        let named = |tasks: &[v1::Task]| tasks.iter().any(|task| task.task_id.as_str() == "t");
         Some((named(&all.tasks), named(&all.completed_tasks)))
     };
-    framework.listen(Duration::from_millis(400)).await?;
+    framework.read_for(Duration::from_millis(400)).await?;
     anyhow::ensure!(
-        places().await == Some((true, false)),
+        listed_in().await == Some((true, false)),
         "the task was completed before its terminal update was acknowledged"
     );
     framework.acknowledge(&finished).await?;
-    cx.eventually("a completed task", async || (places().await? == (false, true)).then_some(())).await
+    cx.eventually("a completed task", async || (listed_in().await? == (false, true)).then_some(())).await
 }
 
-pub(crate) async fn lost_executor(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("bereaved")).await?;
+pub(crate) async fn check_lost_shim(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("bereaved")).await?;
     let agent = framework
         .run(vec![task("t", &format!("echo $PPID > {}; exec sleep 1000", cx.scratch("parent").display()))])
         .await?;
-    let supervisor: i32 = cx.written("parent").await?.trim().parse()?;
-    kill(Pid::from_raw(supervisor), Signal::SIGKILL)?;
-    let status = framework.state("t", TaskState::TaskFailed).await?;
+    let shim: i32 = cx.wait_for_file("parent").await?.trim().parse()?;
+    kill(Pid::from_raw(shim), Signal::SIGKILL)?;
+    let status = framework.wait_for_state("t", TaskState::TaskFailed).await?;
     anyhow::ensure!(status.reason() == Reason::ExecutorTerminated, "{status:?}");
     anyhow::ensure!(status.source() == Source::Agent && status.uuid.is_some(), "{status:?}");
     let whole = framework.offer_of(&agent).await?;
-    anyhow::ensure!(amount(&whole.resources, "cpus") == AGENT.0, "{whole:?}");
+    anyhow::ensure!(amount(&whole.resources, "cpus") == AGENT_SIZE.0, "{whole:?}");
     // No process of the task may survive.
     cx.eventually("the orphaned command to exit", async || {
         let marker = std::path::PathBuf::from("t");
         tepui::cluster::find_processes(&[("MESOS_TASK_ID", &marker)])
             .into_iter()
-            .all(|pid| !belongs(pid, &framework.id))
+            .all(|pid| !belongs_to(pid, &framework.id))
             .then_some(())
     })
     .await
 }
 
 /// Returns whether a process is alive and belongs to this framework.
-fn belongs(pid: i32, framework: &str) -> bool {
+fn belongs_to(pid: i32, framework: &str) -> bool {
     let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    let wanted = format!("MESOS_FRAMEWORK_ID={framework}");
-    environment.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes())
+    let expected = format!("MESOS_FRAMEWORK_ID={framework}");
+    environment.split(|byte| *byte == 0).any(|variable| variable == expected.as_bytes())
 }
 
 fn label(key: &str, value: &str) -> v1::Labels {
     v1::Labels { labels: vec![v1::Label { key: Some(key.to_owned()), value: Some(value.to_owned()) }] }
 }
 
-pub(crate) async fn labels_and_discovery(cx: &mut Context) -> anyhow::Result<()> {
+pub(crate) async fn check_labels_and_discovery(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("labels")).await?;
     let discovery = v1::DiscoveryInfo {
         visibility: Some(v1::discovery_info::Visibility::Cluster as i32),
@@ -202,16 +210,16 @@ pub(crate) async fn labels_and_discovery(cx: &mut Context) -> anyhow::Result<()>
         }),
         ..Default::default()
     };
-    let labelled = v1::TaskInfo {
+    let labeled = v1::TaskInfo {
         labels: Some(label("tier", "front")),
         discovery: Some(discovery.clone()),
         ..sleeper("t")
     };
-    framework.run(vec![labelled]).await?;
+    framework.run(vec![labeled]).await?;
     let tasks = cx.tasks().await?.tasks;
-    let shown = tasks.first().cloned().unwrap_or_default();
-    anyhow::ensure!(shown.labels == Some(label("tier", "front")), "{shown:?}");
-    anyhow::ensure!(shown.discovery == Some(discovery), "{shown:?}");
+    let reported = tasks.first().cloned().unwrap_or_default();
+    anyhow::ensure!(reported.labels == Some(label("tier", "front")), "{reported:?}");
+    anyhow::ensure!(reported.discovery == Some(discovery), "{reported:?}");
     let state = cx.state().await?;
     let task = &state["frameworks"][0]["tasks"][0];
     anyhow::ensure!(task["labels"][0]["key"] == "tier" && task["labels"][0]["value"] == "front", "{task}");
@@ -250,13 +258,21 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
         v1::CommandInfo { value: Some(script), environment: Some(environment), ..Default::default() };
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![with("plain", plain), with("varied", varied)]).await?;
-    framework.state("plain", TaskState::TaskFinished).await?;
-    framework.state("varied", TaskState::TaskFinished).await?;
-    anyhow::ensure!(cx.written("arguments").await? == "a  $b *", "{:?}", cx.written("arguments").await?);
-    anyhow::ensure!(cx.written("greeting").await? == "h ä", "{:?}", cx.written("greeting").await?);
-    let ids = cx.written("ids").await?;
+    framework.wait_for_state("plain", TaskState::TaskFinished).await?;
+    framework.wait_for_state("varied", TaskState::TaskFinished).await?;
+    anyhow::ensure!(
+        cx.wait_for_file("arguments").await? == "a  $b *",
+        "{:?}",
+        cx.wait_for_file("arguments").await?
+    );
+    anyhow::ensure!(
+        cx.wait_for_file("greeting").await? == "h ä",
+        "{:?}",
+        cx.wait_for_file("greeting").await?
+    );
+    let ids = cx.wait_for_file("ids").await?;
     let ids: Vec<&str> = ids.lines().collect();
-    anyhow::ensure!(ids.starts_with(&["varied", &framework.id, offer.agent_id.named()]), "{ids:?}");
+    anyhow::ensure!(ids.starts_with(&["varied", &framework.id, offer.agent_id.as_str()]), "{ids:?}");
     anyhow::ensure!(ids.get(3).is_some_and(|sandbox| std::path::Path::new(sandbox).is_dir()), "{ids:?}");
     if nix::unistd::Uid::effective().is_root() {
         let by = |user: &str, line: &str| v1::CommandInfo { user: Some(user.to_owned()), ..shell(line) };
@@ -267,8 +283,8 @@ pub(crate) async fn commands(cx: &mut Context) -> anyhow::Result<()> {
             with("stranger", by("no-such-user", "true")),
         ];
         framework.launch_on(&offer, tasks).await?;
-        framework.state("other", TaskState::TaskFinished).await?;
-        let failed = framework.state("stranger", TaskState::TaskFailed).await?;
+        framework.wait_for_state("other", TaskState::TaskFinished).await?;
+        let failed = framework.wait_for_state("stranger", TaskState::TaskFailed).await?;
         anyhow::ensure!(failed.message().contains("no-such-user"), "{failed:?}");
     }
     Ok(())
@@ -281,21 +297,21 @@ pub(crate) async fn longest_run(cx: &mut Context) -> anyhow::Result<()> {
         ..sleeper(id)
     };
     let offer = framework.offer().await?;
-    let began = Instant::now();
+    let start = Instant::now();
     framework.launch_on(&offer, vec![limit("long", 600), limit("patient", 60_000)]).await?;
-    let status = framework.state("long", TaskState::TaskFailed).await?;
-    let took = began.elapsed();
+    let status = framework.wait_for_state("long", TaskState::TaskFailed).await?;
+    let elapsed = start.elapsed();
     anyhow::ensure!(status.reason() == Reason::MaxCompletionTimeReached, "{status:?}");
-    anyhow::ensure!(took >= Duration::from_millis(600), "killed after {took:?} instead of 600 ms");
+    anyhow::ensure!(elapsed >= Duration::from_millis(600), "killed after {elapsed:?} instead of 600 ms");
     let states = framework.states_of("patient");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
     framework.tear_down().await?;
     // The default executor enforces the limit too.
     let mut framework = cx.subscribe(info("grouped limits")).await?;
     let offer = framework.offer().await?;
-    let operations = vec![group(&default_executor("e"), vec![limit("grouped", 600)], &offer)];
+    let operations = vec![launch_task_group(&default_executor("e"), vec![limit("grouped", 600)], &offer)];
     framework.call(accept(&[&offer], operations)).await?;
-    let status = framework.state("grouped", TaskState::TaskFailed).await?;
+    let status = framework.wait_for_state("grouped", TaskState::TaskFailed).await?;
     anyhow::ensure!(status.reason() == Reason::MaxCompletionTimeReached, "{status:?}");
     Ok(())
 }

@@ -5,13 +5,13 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::task_status::{Reason, Source};
 
 use crate::conformance::Context;
-use crate::conformance::context::AGENT;
+use crate::conformance::context::AGENT_SIZE;
 use crate::conformance::wire::messages::{
-    Named, accept, agent_id, grace, info, lasting, launch, scalar, shell, sized, sleeper, task, task_id,
+    OptionalId, accept, agent_id, durable, grace, info, launch, scalar, shell, sized, sleeper, task, task_id,
 };
 
 /// Returns tasks with one defect each, labeled by the defect.
-fn wrong() -> Vec<(&'static str, v1::TaskInfo)> {
+fn defective_tasks() -> Vec<(&'static str, v1::TaskInfo)> {
     let executor = v1::ExecutorInfo {
         executor_id: Some(v1::ExecutorId { value: Some("e".to_owned()) }),
         command: Some(shell("true")),
@@ -25,7 +25,7 @@ fn wrong() -> Vec<(&'static str, v1::TaskInfo)> {
     let t = || task("wrong", "true");
     vec![
         ("no resources", v1::TaskInfo { resources: Vec::new(), ..t() }),
-        ("more than was offered", sized(t(), AGENT.0 * 2.0, 32.0)),
+        ("more than was offered", sized(t(), AGENT_SIZE.0 * 2.0, 32.0)),
         ("a negative resource", sized(t(), -1.0, 32.0)),
         ("an unknown resource", v1::TaskInfo { resources: vec![scalar("bananas", 1.0)], ..t() }),
         ("an empty id", v1::TaskInfo { task_id: Some(task_id("")), ..t() }),
@@ -52,9 +52,9 @@ fn wrong() -> Vec<(&'static str, v1::TaskInfo)> {
     ]
 }
 
-pub(crate) async fn invalid_tasks(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("careless")).await?;
-    for (index, (what, mut bad)) in wrong().into_iter().enumerate() {
+pub(crate) async fn check_invalid_tasks(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = cx.subscribe(durable("careless")).await?;
+    for (index, (defect, mut bad)) in defective_tasks().into_iter().enumerate() {
         let offer = framework.offer().await?;
         let good = format!("good{index}");
         let mut sibling = sized(task(&good, "true"), 0.1, 32.0);
@@ -62,20 +62,23 @@ pub(crate) async fn invalid_tasks(cx: &mut Context) -> anyhow::Result<()> {
         if bad.agent_id.is_none() {
             bad.agent_id.clone_from(&offer.agent_id);
         }
-        let id = bad.task_id.named().to_owned();
-        let known = framework.updates_of(&id).count();
+        let id = bad.task_id.as_str().to_owned();
+        let seen = framework.updates_of(&id).count();
         framework.call(accept(&[&offer], vec![launch(vec![bad, sibling])])).await?;
-        let status = framework.next_update(&id, known).await.map_err(|error| error.context(what))?;
-        anyhow::ensure!(status.state() == TaskState::TaskError, "{what}: {status:?}");
-        anyhow::ensure!(status.reason() == Reason::TaskInvalid, "{what}: {status:?}");
-        anyhow::ensure!(status.source() == Source::Master && status.uuid.is_none(), "{what}: {status:?}");
-        anyhow::ensure!(!status.message().is_empty(), "{what}: no reason");
-        framework.state(&good, TaskState::TaskFinished).await.map_err(|error| error.context(what))?;
+        let status = framework.next_update(&id, seen).await.map_err(|error| error.context(defect))?;
+        anyhow::ensure!(status.state() == TaskState::TaskError, "{defect}: {status:?}");
+        anyhow::ensure!(status.reason() == Reason::TaskInvalid, "{defect}: {status:?}");
+        anyhow::ensure!(status.source() == Source::Master && status.uuid.is_none(), "{defect}: {status:?}");
+        anyhow::ensure!(!status.message().is_empty(), "{defect}: no reason");
+        framework
+            .wait_for_state(&good, TaskState::TaskFinished)
+            .await
+            .map_err(|error| error.context(defect))?;
     }
     Ok(())
 }
 
-pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
+pub(crate) async fn check_duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(info("repeats")).await?;
     let offers = framework.offers_of_agents(2).await?;
     // The same ID twice in one LAUNCH: the first task runs.
@@ -84,8 +87,8 @@ pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
         .map(|task| v1::TaskInfo { agent_id: offers[0].agent_id.clone(), ..task })
         .collect();
     framework.call(accept(&[&offers[0]], vec![launch(twice)])).await?;
-    framework.state("twice", TaskState::TaskError).await?;
-    framework.state("twice", TaskState::TaskRunning).await?;
+    framework.wait_for_state("twice", TaskState::TaskError).await?;
+    framework.wait_for_state("twice", TaskState::TaskRunning).await?;
     // The same ID on another agent while the first task runs.
     framework.launch_on(&offers[1], vec![sleeper("twice")]).await?;
     framework
@@ -96,7 +99,7 @@ pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
         .await?;
     // The ID of a completed task can be reused, and IDs are scoped to their framework.
     framework.kill("twice").await?;
-    framework.state("twice", TaskState::TaskKilled).await?;
+    framework.wait_for_state("twice", TaskState::TaskKilled).await?;
     cx.eventually("the completed task", async || {
         let tasks = cx.tasks().await.ok()?;
         tasks.tasks.is_empty().then_some(())
@@ -104,16 +107,16 @@ pub(crate) async fn duplicate_ids(cx: &mut Context) -> anyhow::Result<()> {
     .await?;
     let offer = framework.offer().await?;
     framework.launch_on(&offer, vec![task("twice", "true")]).await?;
-    framework.state("twice", TaskState::TaskFinished).await?;
+    framework.wait_for_state("twice", TaskState::TaskFinished).await?;
     let mut other = cx.subscribe(info("other")).await?;
     framework.decline_all(3_600.0).await?;
     let offer = other.offer().await?;
     other.launch_on(&offer, vec![task("twice", "true")]).await?;
-    other.state("twice", TaskState::TaskFinished).await?;
+    other.wait_for_state("twice", TaskState::TaskFinished).await?;
     Ok(())
 }
 
-pub(crate) async fn all_invalid(cx: &mut Context) -> anyhow::Result<()> {
-    Box::pin(invalid_tasks(cx)).await?;
-    duplicate_ids(cx).await
+pub(crate) async fn check_validation(cx: &mut Context) -> anyhow::Result<()> {
+    Box::pin(check_invalid_tasks(cx)).await?;
+    check_duplicate_ids(cx).await
 }

@@ -8,19 +8,19 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::framework_info::capability::Type::PartitionAware;
 use tepui_proto::v1::task_status::Reason;
 
-use super::f_partitions::{active_agents, pair, told_lost};
+use super::f_partitions::{expect_unreachable, launch_pair, wait_for_agents};
 use crate::conformance::Context;
-use crate::conformance::wire::messages::{Named, able, info, lasting, sleeper, task};
+use crate::conformance::wire::messages::{OptionalId, durable, info, sleeper, task, with_capabilities};
 
 pub(crate) async fn never_back(cx: &mut Context) -> anyhow::Result<()> {
-    let mut pair = pair(cx, "exec sleep 1000").await?;
+    let mut pair = launch_pair(cx, "exec sleep 1000").await?;
     cx.cluster.kill_agent(pair.index);
-    told_lost(&mut pair).await?;
+    expect_unreachable(&mut pair).await?;
     let state = cx.state().await?;
     anyhow::ensure!(state["unreachable_slaves"] == 1, "{}", state["unreachable_slaves"]);
     // An agent may still re-register after it was marked unreachable.
     cx.cluster.start_agent(pair.index)?;
-    active_agents(cx, 2).await?;
+    wait_for_agents(cx, 2).await?;
     anyhow::ensure!(
         cx.agent_index(&pair.agent).await? == pair.index,
         "the agent re-registered with a different ID"
@@ -29,12 +29,12 @@ pub(crate) async fn never_back(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn brief_absence(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("checkpoints")).await?;
-    let mark = cx.scratch("starts");
+    let mut framework = cx.subscribe(durable("checkpoints")).await?;
+    let marker = cx.scratch("starts");
     let agent =
-        framework.run(vec![task("t", &format!("echo x >> {}; exec sleep 1000", mark.display()))]).await?;
+        framework.run(vec![task("t", &format!("echo x >> {}; exec sleep 1000", marker.display()))]).await?;
     let index = cx.agent_index(&agent).await?;
-    let known = framework.updates.len();
+    let seen = framework.updates.len();
     cx.cluster.kill_agent(index);
     // The disconnection rescinds the agent's offers and has no other effect.
     cx.eventually("an inactive agent", async || {
@@ -42,36 +42,36 @@ pub(crate) async fn brief_absence(cx: &mut Context) -> anyhow::Result<()> {
         agents.iter().any(|agent| !agent.active()).then_some(())
     })
     .await?;
-    framework.listen(Duration::from_millis(200)).await?;
-    anyhow::ensure!(framework.updates.len() == known, "{:?}", &framework.updates[known..]);
+    framework.read_for(Duration::from_millis(200)).await?;
+    anyhow::ensure!(framework.updates.len() == seen, "{:?}", &framework.updates[seen..]);
     cx.cluster.start_agent(index)?;
-    active_agents(cx, 2).await?;
-    framework.listen(Duration::from_millis(500)).await?;
+    wait_for_agents(cx, 2).await?;
+    framework.read_for(Duration::from_millis(500)).await?;
     let spurious: Vec<&v1::TaskStatus> =
-        framework.updates[known..].iter().filter(|status| status.state() != TaskState::TaskRunning).collect();
+        framework.updates[seen..].iter().filter(|status| status.state() != TaskState::TaskRunning).collect();
     anyhow::ensure!(spurious.is_empty(), "{spurious:?}");
-    let starts = std::fs::read_to_string(&mark)?.lines().count();
+    let starts = std::fs::read_to_string(&marker)?.lines().count();
     anyhow::ensure!(starts == 1, "{starts} starts of one task");
     framework.kill("t").await?;
-    framework.state("t", TaskState::TaskKilled).await?;
+    framework.wait_for_state("t", TaskState::TaskKilled).await?;
     framework.tear_down().await?;
-    without_checkpoint(cx).await
+    check_without_checkpoint(cx).await
 }
 
 /// Checks that tasks without checkpointing are lost when their agent disconnects, long before it is marked unreachable.
-async fn without_checkpoint(cx: &mut Context) -> anyhow::Result<()> {
-    let loose = |name: &str| v1::FrameworkInfo { failover_timeout: Some(3_600.0), ..info(name) };
-    let mut aware = cx.subscribe(able(loose("aware"), &[PartitionAware])).await?;
+async fn check_without_checkpoint(cx: &mut Context) -> anyhow::Result<()> {
+    let no_checkpoint = |name: &str| v1::FrameworkInfo { failover_timeout: Some(3_600.0), ..info(name) };
+    let mut aware = cx.subscribe(with_capabilities(no_checkpoint("aware"), &[PartitionAware])).await?;
     let agent = aware.run(vec![sleeper("t")]).await?;
     aware.decline_all(3_600.0).await?;
-    let mut plain = cx.subscribe(loose("plain")).await?;
+    let mut plain = cx.subscribe(no_checkpoint("plain")).await?;
     let offer = plain.offer_of(&agent).await?;
     plain.launch_on(&offer, vec![sleeper("t")]).await?;
-    plain.state("t", TaskState::TaskRunning).await?;
+    plain.wait_for_state("t", TaskState::TaskRunning).await?;
     let index = cx.agent_index(&agent).await?;
     cx.cluster.kill_agent(index);
     for framework in [&mut aware, &mut plain] {
-        let lost = framework.state("t", TaskState::TaskLost).await?;
+        let lost = framework.wait_for_state("t", TaskState::TaskLost).await?;
         anyhow::ensure!(lost.reason() == Reason::AgentDisconnected && lost.uuid.is_none(), "{lost:?}");
         anyhow::ensure!(lost.unreachable_time.is_none(), "{lost:?}");
     }
@@ -86,33 +86,33 @@ async fn without_checkpoint(cx: &mut Context) -> anyhow::Result<()> {
         .await?;
     }
     cx.cluster.start_agent(index)?;
-    active_agents(cx, 2).await?;
+    wait_for_agents(cx, 2).await?;
     for framework in [&mut aware, &mut plain] {
-        let known = framework.updates.len();
-        framework.listen(Duration::from_millis(200)).await?;
-        anyhow::ensure!(framework.updates.len() == known, "{:?}", &framework.updates[known..]);
+        let seen = framework.updates.len();
+        framework.read_for(Duration::from_millis(200)).await?;
+        anyhow::ensure!(framework.updates.len() == seen, "{:?}", &framework.updates[seen..]);
         framework.tear_down().await?;
     }
     Ok(())
 }
 
 pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("launches")).await?;
+    let mut framework = cx.subscribe(durable("launches")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     let index = cx.agent_index(&agent).await?;
-    let mark = cx.scratch("starts");
+    let marker = cx.scratch("starts");
     // The agent is killed before it reads the launch.
-    cx.freeze_agent(index);
-    let command = format!("echo x >> {}; exec sleep 1000", mark.display());
+    cx.pause_agent(index);
+    let command = format!("echo x >> {}; exec sleep 1000", marker.display());
     framework.launch_on(&offer, vec![task("t", &command)]).await?;
     cx.eventually("the task at the master", async || {
-        cx.tasks().await.ok()?.tasks.iter().any(|task| task.task_id.named() == "t").then_some(())
+        cx.tasks().await.ok()?.tasks.iter().any(|task| task.task_id.as_str() == "t").then_some(())
     })
     .await?;
     cx.cluster.kill_agent(index);
     cx.cluster.start_agent(index)?;
-    active_agents(cx, 2).await?;
+    wait_for_agents(cx, 2).await?;
     // Either the launch is redelivered and runs once, or the framework learns that the task never ran.
     let status = framework
         .wait("a running or terminal state", |this| {
@@ -125,17 +125,17 @@ pub(crate) async fn lost_launch(cx: &mut Context) -> anyhow::Result<()> {
     match status.state() {
         TaskState::TaskRunning => {
             // TASK_RUNNING is sent as soon as the shell starts, so wait for the file.
-            let starts = cx.written("starts").await?.lines().count();
+            let starts = cx.wait_for_file("starts").await?.lines().count();
             anyhow::ensure!(starts == 1, "{starts} starts of one task");
         }
-        TaskState::TaskLost => anyhow::ensure!(!mark.exists(), "a lost task ran"),
+        TaskState::TaskLost => anyhow::ensure!(!marker.exists(), "a lost task ran"),
         other => anyhow::bail!("{other:?}: {status:?}"),
     }
-    kill_survives(cx, &mut framework).await
+    check_kill_redelivery(cx, &mut framework).await
 }
 
 /// Checks that a kill for a disconnected agent is delivered when the agent re-registers.
-async fn kill_survives(
+async fn check_kill_redelivery(
     cx: &mut Context,
     framework: &mut crate::conformance::wire::Framework,
 ) -> anyhow::Result<()> {
@@ -149,6 +149,6 @@ async fn kill_survives(
     .await?;
     framework.kill("condemned").await?;
     cx.cluster.start_agent(index)?;
-    framework.state("condemned", TaskState::TaskKilled).await?;
-    active_agents(cx, 2).await
+    framework.wait_for_state("condemned", TaskState::TaskKilled).await?;
+    wait_for_agents(cx, 2).await
 }

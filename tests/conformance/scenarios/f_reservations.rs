@@ -5,25 +5,25 @@ use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::framework_info::capability::Type::ReservationRefinement;
 
-use super::f_partitions::active_agents;
+use super::f_partitions::wait_for_agents;
 use super::g_failover::{kill_leader, resubscribe};
 use super::h_reservations::reserved_amount;
 use super::h_volumes::with_volume;
 use crate::conformance::Context;
 use crate::conformance::wire::Framework;
-use crate::conformance::wire::messages::{Named, able, accept, in_roles, lasting, launch};
-use crate::conformance::wire::operations::{create, made, reserve, reserved, volume};
+use crate::conformance::wire::messages::{OptionalId, accept, durable, in_roles, launch, with_capabilities};
+use crate::conformance::wire::operations::{create, dynamic_reservations, reserve, reserved, volume};
 
 /// Waits for an offer that contains the reserved CPUs and the volume.
-async fn whole_offer(framework: &mut Framework, agent: &str) -> anyhow::Result<v1::Offer> {
+async fn wait_for_reserved_offer(framework: &mut Framework, agent: &str) -> anyhow::Result<v1::Offer> {
     framework
         .wait("an offer of the reservation", |this| {
-            let shows = |offer: &v1::Offer| {
-                offer.agent_id.named() == agent
+            let has_reservation = |offer: &v1::Offer| {
+                offer.agent_id.as_str() == agent
                     && reserved_amount(&offer.resources, "cpus", "web") == 0.5
-                    && offer.resources.iter().any(|one| one.disk.is_some())
+                    && offer.resources.iter().any(|resource| resource.disk.is_some())
             };
-            let at = this.offers.iter().position(shows)?;
+            let at = this.offers.iter().position(has_reservation)?;
             this.offers.remove(at)
         })
         .await
@@ -31,18 +31,19 @@ async fn whole_offer(framework: &mut Framework, agent: &str) -> anyhow::Result<v
 
 /// Returns an agent's reservations from `/slaves`. An agent that has not yet re-registered with a new leader is listed
 /// in `recovered_slaves`.
-async fn shown(cx: &Context, agent: &str) -> anyhow::Result<serde_json::Value> {
+async fn listed_reservations(cx: &Context, agent: &str) -> anyhow::Result<serde_json::Value> {
     let all = cx.http.get_json(&cx.leader().await?, "/slaves").await?;
     let mut agents = ["slaves", "recovered_slaves"].iter().filter_map(|list| all[*list].as_array()).flatten();
-    let it = agents.find(|one| one["id"] == agent).with_context(|| format!("no agent {agent}: {all}"))?;
-    Ok(it["reserved_resources_full"].clone())
+    let found =
+        agents.find(|entry| entry["id"] == agent).with_context(|| format!("no agent {agent}: {all}"))?;
+    Ok(found["reserved_resources_full"].clone())
 }
 
 pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
-    let info = able(in_roles(lasting("reserves"), &["web"]), &[ReservationRefinement]);
+    let info = with_capabilities(in_roles(durable("reserves"), &["web"]), &[ReservationRefinement]);
     let mut framework = cx.subscribe(info.clone()).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     let index = cx.agent_index(&agent).await?;
     let data = volume(100.0, "web", "v");
     let operations = vec![
@@ -51,10 +52,10 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
         launch(vec![with_volume("writes", "echo kept > data/file", &offer, data.clone())]),
     ];
     framework.call(accept(&[&offer], operations)).await?;
-    framework.state("writes", TaskState::TaskFinished).await?;
-    let before = made(&cx.total(&agent).await?);
+    framework.wait_for_state("writes", TaskState::TaskFinished).await?;
+    let before = dynamic_reservations(&cx.agent_resources(&agent).await?);
     anyhow::ensure!(before.len() == 2, "{before:?}");
-    let reserved_before = shown(cx, &agent).await?;
+    let reserved_before = listed_reservations(cx, &agent).await?;
     anyhow::ensure!(reserved_before["web"].as_array().is_some_and(|all| all.len() == 2), "{reserved_before}");
     // Restart the agent.
     cx.cluster.kill_agent(index);
@@ -64,31 +65,31 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
         agents.iter().any(|agent| !agent.active()).then_some(())
     })
     .await?;
-    framework.listen(std::time::Duration::from_millis(200)).await?;
+    framework.read_for(std::time::Duration::from_millis(200)).await?;
     cx.cluster.start_agent(index)?;
-    active_agents(cx, 2).await?;
-    let after = made(&cx.total(&agent).await?);
+    wait_for_agents(cx, 2).await?;
+    let after = dynamic_reservations(&cx.agent_resources(&agent).await?);
     anyhow::ensure!(after == before, "{after:?} after the agent's restart");
-    whole_offer(&mut framework, &agent).await?;
+    wait_for_reserved_offer(&mut framework, &agent).await?;
     // Kill the leading master, then the leader and the agent together.
-    for together in [false, true] {
-        if together {
+    for kill_agent in [false, true] {
+        if kill_agent {
             cx.cluster.kill_agent(index);
         }
         let leader = kill_leader(cx).await?;
-        let after = shown(cx, &agent).await?;
+        let after = listed_reservations(cx, &agent).await?;
         anyhow::ensure!(
             after == reserved_before,
             "{after} at the next leader, before the agent re-registered"
         );
-        if together {
+        if kill_agent {
             cx.cluster.start_agent(index)?;
         }
-        active_agents(cx, 2).await?;
-        let after = made(&cx.total(&agent).await?);
+        wait_for_agents(cx, 2).await?;
+        let after = dynamic_reservations(&cx.agent_resources(&agent).await?);
         anyhow::ensure!(after == before, "{after:?} after the agent re-registered");
         framework = resubscribe(cx, &leader, &framework.id, info.clone()).await?;
-        whole_offer(&mut framework, &agent).await?;
+        wait_for_reserved_offer(&mut framework, &agent).await?;
         for master in 0..cx.cluster.masters().len() {
             if cx.cluster.master_pid(master).is_none() {
                 cx.cluster.start_master(master)?;
@@ -100,12 +101,12 @@ pub(crate) async fn survive(cx: &mut Context) -> anyhow::Result<()> {
     framework.call(super::super::wire::messages::revive(&[])).await?;
     framework.decline_all(0.0).await?;
     let mut framework = resubscribe(cx, &cx.leader().await?, &framework.id, info).await?;
-    let offer = whole_offer(&mut framework, &agent).await?;
+    let offer = wait_for_reserved_offer(&mut framework, &agent).await?;
     let command = format!("cat data/file > {}", cx.scratch("read").display());
     framework
         .call(accept(&[&offer], vec![launch(vec![with_volume("reads", &command, &offer, data)])]))
         .await?;
-    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the volume lost its file");
-    framework.state("reads", TaskState::TaskFinished).await?;
+    anyhow::ensure!(cx.wait_for_file("read").await?.trim() == "kept", "the volume lost its file");
+    framework.wait_for_state("reads", TaskState::TaskFinished).await?;
     framework.tear_down().await
 }

@@ -5,63 +5,67 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::executor::{call, event};
 use tepui_proto::v1::task_status::Reason;
 
-use super::c_executors::{executor, with};
-use super::f_partitions::active_agents;
+use super::c_executors::{executor, executor_task};
+use super::f_partitions::wait_for_agents;
 use crate::conformance::Context;
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::executor::{Executor, agent_of};
-use crate::conformance::wire::messages::{Named, amount, lasting, sleeper, task, total_cpus};
+use crate::conformance::wire::messages::{OptionalId, amount, durable, sleeper, task, total_cpus};
 
 pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("recovers")).await?;
+    let mut framework = cx.subscribe(durable("recovers")).await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     let index = cx.agent_index(&agent).await?;
-    let waits = |name: &str| {
+    let sleeping_executor = |name: &str| {
         let pids = cx.scratch(name);
         executor(name, &format!("echo $$ >> {}; exec sleep 1000", pids.display()))
     };
-    let tasks = vec![with("goes-on", &waits("lives")), with("forsaken", &waits("dies"))];
-    framework.launch_apart(&offer, tasks).await?;
-    let mut lives = Executor::new(&cx.http, &agent_of(&offer), &framework.id, "lives");
-    let mut dies = Executor::new(&cx.http, &agent_of(&offer), &framework.id, "dies");
-    for (executor, id) in [(&mut lives, "goes-on"), (&mut dies, "forsaken")] {
+    let tasks = vec![
+        executor_task("goes-on", &sleeping_executor("lives")),
+        executor_task("forsaken", &sleeping_executor("dies")),
+    ];
+    framework.launch_and_filter(&offer, tasks).await?;
+    let mut survivor = Executor::new(&cx.http, &agent_of(&offer), &framework.id, "lives");
+    let mut victim = Executor::new(&cx.http, &agent_of(&offer), &framework.id, "dies");
+    for (executor, id) in [(&mut survivor, "goes-on"), (&mut victim, "forsaken")] {
         executor.subscribe().await?;
         executor.next(event::Type::Launch).await?;
         executor.report(id, TaskState::TaskRunning).await?;
-        framework.state(id, TaskState::TaskRunning).await?;
+        framework.wait_for_state(id, TaskState::TaskRunning).await?;
     }
 
     cx.cluster.kill_agent(index);
-    let pid: i32 = cx.written("dies").await?.trim().parse()?;
+    let pid: i32 = cx.wait_for_file("dies").await?.trim().parse()?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
     // An update that the executor produced while the agent was down.
-    let ill = v1::TaskStatus { healthy: Some(false), ..lives.status("goes-on", TaskState::TaskRunning) };
-    let missed = call::Update { status: Some(ill) };
+    let unhealthy =
+        v1::TaskStatus { healthy: Some(false), ..survivor.status("goes-on", TaskState::TaskRunning) };
+    let missed = call::Update { status: Some(unhealthy) };
     cx.cluster.start_agent(index)?;
-    lives.open(call::Subscribe { unacknowledged_updates: vec![missed], ..Default::default() }).await?;
-    lives.next(event::Type::Subscribed).await?;
+    survivor.open(call::Subscribe { unacknowledged_updates: vec![missed], ..Default::default() }).await?;
+    survivor.next(event::Type::Subscribed).await?;
     framework
         .wait("the update that was missed", |this| {
             this.updates_of("goes-on").any(|status| status.healthy == Some(false)).then_some(())
         })
         .await?;
-    let lost = framework.state("forsaken", TaskState::TaskFailed).await?;
+    let lost = framework.wait_for_state("forsaken", TaskState::TaskFailed).await?;
     anyhow::ensure!(lost.reason() == Reason::ExecutorTerminated, "{lost:?}");
-    let ended = framework.failure(&agent).await?;
-    anyhow::ensure!(ended.executor_id.named() == "dies", "{ended:?}");
-    anyhow::ensure!(cx.written("lives").await?.lines().count() == 1, "an executor was started again");
-    lives.next(event::Type::Acknowledged).await?;
+    let failure = framework.wait_for_failure(&agent).await?;
+    anyhow::ensure!(failure.executor_id.as_str() == "dies", "{failure:?}");
+    anyhow::ensure!(cx.wait_for_file("lives").await?.lines().count() == 1, "an executor was started again");
+    survivor.next(event::Type::Acknowledged).await?;
     framework.kill("goes-on").await?;
-    lives.next(event::Type::Kill).await?;
-    lives.report("goes-on", TaskState::TaskKilled).await?;
-    framework.state("goes-on", TaskState::TaskKilled).await?;
+    survivor.next(event::Type::Kill).await?;
+    survivor.report("goes-on", TaskState::TaskKilled).await?;
+    framework.wait_for_state("goes-on", TaskState::TaskKilled).await?;
     framework.decline_all(0.0).await?;
-    rebooted(cx, &mut framework).await
+    check_reboot(cx, &mut framework).await
 }
 
 /// Checks that a host reboot fails a task, even if another process now has its PID.
-async fn rebooted(cx: &mut Context, framework: &mut Framework) -> anyhow::Result<()> {
+async fn check_reboot(cx: &mut Context, framework: &mut Framework) -> anyhow::Result<()> {
     let agent = framework.run(vec![sleeper("unlucky")]).await?;
     let index = cx.agent_index(&agent).await?;
     cx.cluster.kill_agent_host(index);
@@ -69,26 +73,26 @@ async fn rebooted(cx: &mut Context, framework: &mut Framework) -> anyhow::Result
     anyhow::ensure!(boot_id.exists(), "no boot id at {}", boot_id.display());
     std::fs::write(boot_id, "another boot\n")?;
     cx.cluster.start_agent(index)?;
-    let lost = framework.state("unlucky", TaskState::TaskFailed).await?;
+    let lost = framework.wait_for_state("unlucky", TaskState::TaskFailed).await?;
     anyhow::ensure!(lost.message().contains("restarted"), "{lost:?}");
-    active_agents(cx, 2).await?;
+    wait_for_agents(cx, 2).await?;
     anyhow::ensure!(cx.agent_index(&agent).await? == index, "the agent re-registered with a different ID");
     Ok(())
 }
 
 pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(lasting("relies")).await?;
+    let mut framework = cx.subscribe(durable("relies")).await?;
     let agent = framework.run(vec![task("t", "exec sleep 1000")]).await?;
     let index = cx.agent_index(&agent).await?;
-    let place = cx.cluster.agent_arguments(index).iter().position(|one| one == "--resources");
-    let place = place.ok_or_else(|| anyhow::anyhow!("an agent without --resources"))? + 1;
-    let before = cx.cluster.agent_arguments(index)[place].clone();
-    let cpus = amount(&cx.total(&agent).await?, "cpus");
+    let position = cx.cluster.agent_arguments(index).iter().position(|argument| argument == "--resources");
+    let position = position.ok_or_else(|| anyhow::anyhow!("an agent without --resources"))? + 1;
+    let before = cx.cluster.agent_arguments(index)[position].clone();
+    let cpus = amount(&cx.agent_resources(&agent).await?, "cpus");
     let rest = before.split_once(';').map_or("", |(_cpus, rest)| rest).to_owned();
     let with_cpus = |cpus: f64| format!("cpus:{cpus};{rest}");
 
     cx.cluster.kill_agent(index);
-    cx.cluster.agent_arguments(index)[place] = with_cpus(cpus / 2.0);
+    cx.cluster.agent_arguments(index)[position] = with_cpus(cpus / 2.0);
     cx.cluster.start_agent(index)?;
     cx.eventually("the shrunken agent to exit", async || cx.agent_has_exited(index).then_some(())).await?;
     let log = cx.cluster.log(&format!("agent-{}", index + 1));
@@ -96,13 +100,14 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
 
     // The agent may grow while the task keeps running.
     anyhow::ensure!(cx.cluster.agent_has_exited(index), "the agent is still running");
-    cx.cluster.agent_arguments(index)[place] = with_cpus(cpus + 1.0);
+    cx.cluster.agent_arguments(index)[position] = with_cpus(cpus + 1.0);
     cx.cluster.start_agent(index)?;
     let offered = |all: &[v1::Resource]| (amount(all, "cpus") - cpus - 1.0).abs() < 0.000_5;
-    cx.eventually("more resources", async || offered(&cx.total(&agent).await.ok()?).then_some(())).await?;
+    cx.eventually("more resources", async || offered(&cx.agent_resources(&agent).await.ok()?).then_some(()))
+        .await?;
     framework
         .wait("an offer of the added CPUs", |this| {
-            let all = this.offers.iter().filter(|offer| offer.agent_id.named() == agent);
+            let all = this.offers.iter().filter(|offer| offer.agent_id.as_str() == agent);
             (total_cpus(all) > cpus).then_some(())
         })
         .await?;
@@ -112,13 +117,15 @@ pub(crate) async fn reconfigured(cx: &mut Context) -> anyhow::Result<()> {
         framework.updates
     );
     framework.kill("t").await?;
-    framework.state("t", TaskState::TaskKilled).await?;
+    framework.wait_for_state("t", TaskState::TaskKilled).await?;
 
     // With no task left, the agent may shrink.
-    cx.cluster.stop_agent(index, crate::conformance::PATIENCE).await?;
-    cx.cluster.agent_arguments(index)[place] = before;
+    cx.cluster.stop_agent(index, crate::conformance::WAIT_TIMEOUT).await?;
+    cx.cluster.agent_arguments(index)[position] = before;
     cx.cluster.start_agent(index)?;
     let as_before = |all: &[v1::Resource]| (amount(all, "cpus") - cpus).abs() < 0.000_5;
-    cx.eventually("the original resources", async || as_before(&cx.total(&agent).await.ok()?).then_some(()))
-        .await
+    cx.eventually("the original resources", async || {
+        as_before(&cx.agent_resources(&agent).await.ok()?).then_some(())
+    })
+    .await
 }

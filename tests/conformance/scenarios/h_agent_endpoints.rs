@@ -9,29 +9,29 @@ use tepui_proto::{recordio, wire};
 
 use crate::conformance::Context;
 use crate::conformance::wire::Framework;
-use crate::conformance::wire::messages::{lasting, task};
+use crate::conformance::wire::messages::{durable, task};
 
 /// Agent, framework and sandbox of a running task.
-struct Place {
+struct RunningTask {
     address: String,
     index: usize,
     framework: String,
     /// Virtual path of the sandbox.
-    run: String,
+    sandbox_path: String,
 }
 
 /// Starts a task that prints `hello` and keeps running.
-async fn place(cx: &Context) -> anyhow::Result<(Framework, Place)> {
-    let mut framework = cx.subscribe(lasting("sandboxed")).await?;
+async fn start_task(cx: &Context) -> anyhow::Result<(Framework, RunningTask)> {
+    let mut framework = cx.subscribe(durable("sandboxed")).await?;
     let written = cx.scratch("written");
     let line = format!("echo hello; mkdir sub; echo x > {}; exec sleep 1000", written.display());
     let agent = framework.run(vec![task("t", &line)]).await?;
-    cx.written("written").await?;
+    cx.wait_for_file("written").await?;
     let index = cx.agent_index(&agent).await?;
     let address = agent_address(cx, index)?;
-    let run = format!("/frameworks/{}/executors/t/runs/latest", framework.id);
-    let place = Place { address, index, framework: framework.id.clone(), run };
-    Ok((framework, place))
+    let sandbox_path = format!("/frameworks/{}/executors/t/runs/latest", framework.id);
+    let running_task = RunningTask { address, index, framework: framework.id.clone(), sandbox_path };
+    Ok((framework, running_task))
 }
 
 fn call(kind: Type) -> Call {
@@ -44,35 +44,36 @@ pub(super) fn agent_address(cx: &Context, index: usize) -> anyhow::Result<String
 }
 
 /// Sends an operator call to an agent and returns the response.
-pub(super) async fn ask_agent(cx: &Context, index: usize, kind: Type) -> anyhow::Result<Response> {
+pub(super) async fn query_agent(cx: &Context, index: usize, kind: Type) -> anyhow::Result<Response> {
     let address = agent_address(cx, index)?;
     cx.http.post(&address, "/api/v1", &[], &call(kind)).await?.expect(200)?.message(cx.media)
 }
 
 pub(crate) async fn operator_api(cx: &mut Context) -> anyhow::Result<()> {
-    let (_framework, place) = place(cx).await?;
-    let ask = async |kind: Type| {
-        let answer = cx.http.post(&place.address, "/api/v1/operator", &[], &call(kind)).await?.expect(200)?;
-        let answer: Response = answer.message(cx.media)?;
-        let shown = serde_json::to_value(&answer)?;
-        let member = shown[kind.as_str_name().to_lowercase()].clone();
-        anyhow::ensure!(shown["type"] == kind.as_str_name() && member.is_object(), "{shown}");
+    let (_framework, running_task) = start_task(cx).await?;
+    let query = async |kind: Type| {
+        let response =
+            cx.http.post(&running_task.address, "/api/v1/operator", &[], &call(kind)).await?.expect(200)?;
+        let response: Response = response.message(cx.media)?;
+        let reported = serde_json::to_value(&response)?;
+        let member = reported[kind.as_str_name().to_lowercase()].clone();
+        anyhow::ensure!(reported["type"] == kind.as_str_name() && member.is_object(), "{reported}");
         anyhow::Ok(member)
     };
     for kind in [Type::GetHealth, Type::GetFlags, Type::GetVersion, Type::GetMetrics, Type::GetLoggingLevel] {
-        ask(kind).await?;
+        query(kind).await?;
     }
     for kind in [Type::GetState, Type::GetAgent, Type::GetOperations, Type::GetResourceProviders] {
-        ask(kind).await?;
+        query(kind).await?;
     }
-    let tasks = ask(Type::GetTasks).await?;
+    let tasks = query(Type::GetTasks).await?;
     anyhow::ensure!(tasks["launched_tasks"][0]["task_id"]["value"] == "t", "{tasks}");
-    let frameworks = ask(Type::GetFrameworks).await?;
+    let frameworks = query(Type::GetFrameworks).await?;
     let id = &frameworks["frameworks"][0]["framework_info"]["id"]["value"];
-    anyhow::ensure!(*id == place.framework.as_str(), "{frameworks}");
-    let executors = ask(Type::GetExecutors).await?;
+    anyhow::ensure!(*id == running_task.framework.as_str(), "{frameworks}");
+    let executors = query(Type::GetExecutors).await?;
     anyhow::ensure!(executors["executors"][0]["executor_info"]["executor_id"]["value"] == "t", "{executors}");
-    let containers = ask(Type::GetContainers).await?;
+    let containers = query(Type::GetContainers).await?;
     let container = &containers["containers"][0];
     anyhow::ensure!(container["executor_id"]["value"] == "t", "{containers}");
     anyhow::ensure!(container["container_status"]["executor_pid"].is_number(), "{containers}");
@@ -81,18 +82,24 @@ pub(crate) async fn operator_api(cx: &mut Context) -> anyhow::Result<()> {
     }
     let hour = serde_json::from_value(json!({"type": "SET_LOGGING_LEVEL",
         "set_logging_level": {"level": 1, "duration": {"nanoseconds": 3_600_000_000_000_u64}}}))?;
-    let set = async |call: &Call| cx.http.post(&place.address, "/api/v1", &[], call).await?.expect(202);
+    let set =
+        async |call: &Call| cx.http.post(&running_task.address, "/api/v1", &[], call).await?.expect(202);
     set(&hour).await?;
-    anyhow::ensure!(ask(Type::GetLoggingLevel).await?["level"] == 1, "the level is not set");
+    anyhow::ensure!(query(Type::GetLoggingLevel).await?["level"] == 1, "the level is not set");
     let back = serde_json::from_value(json!({"type": "SET_LOGGING_LEVEL",
         "set_logging_level": {"level": 0, "duration": {"nanoseconds": 0}}}))?;
     set(&back).await?;
-    anyhow::ensure!(ask(Type::GetLoggingLevel).await?["level"] == 0, "the level was not reset");
-    streams(cx, &place, container["container_id"]["value"].as_str().unwrap_or_default()).await
+    anyhow::ensure!(query(Type::GetLoggingLevel).await?["level"] == 0, "the level was not reset");
+    check_stream_headers(cx, &running_task, container["container_id"]["value"].as_str().unwrap_or_default())
+        .await
 }
 
 /// Checks that the `Message-*` headers are required for RecordIO streams and rejected otherwise.
-async fn streams(cx: &Context, place: &Place, container: &str) -> anyhow::Result<()> {
+async fn check_stream_headers(
+    cx: &Context,
+    running_task: &RunningTask,
+    container: &str,
+) -> anyhow::Result<()> {
     let media = cx.media.as_str();
     let health = wire::encode(cx.media, &call(Type::GetHealth));
     let input = |container: &str| {
@@ -103,7 +110,7 @@ async fn streams(cx: &Context, place: &Place, container: &str) -> anyhow::Result
     };
     let records = recordio::frame(&health);
     let (plain, streamed) = (("content-type", media), ("content-type", "application/recordio"));
-    let (inner, wants) = (("message-content-type", media), ("accept", "application/recordio"));
+    let (inner, accept_records) = (("message-content-type", media), ("accept", "application/recordio"));
     type Case<'a> = (Vec<(&'a str, &'a str)>, Bytes, u16);
     let cases: Vec<Case<'_>> = vec![
         (vec![], health.clone(), 400),
@@ -115,63 +122,70 @@ async fn streams(cx: &Context, place: &Place, container: &str) -> anyhow::Result
         (vec![plain, ("message-accept", media)], health.clone(), 406),
         (vec![plain, ("accept", media), ("message-accept", media)], health.clone(), 406),
         (vec![plain, ("accept", "text/html")], health.clone(), 406),
-        (vec![plain, wants, ("message-accept", media)], health.clone(), 406),
-        (vec![streamed, inner, wants, ("message-accept", media)], input("none")?, 404),
+        (vec![plain, accept_records, ("message-accept", media)], health.clone(), 406),
+        (vec![streamed, inner, accept_records, ("message-accept", media)], input("none")?, 404),
         (vec![streamed, inner], input(container)?, 400),
         (vec![plain], Bytes::from_static(b"\xff{"), 400),
     ];
     for (headers, body, expected) in cases {
-        let answer = cx.http.send("POST", &place.address, "/api/v1", &headers, body).await?;
-        answer.refuses(expected).with_context(|| format!("{headers:?}"))?;
+        let response = cx.http.send("POST", &running_task.address, "/api/v1", &headers, body).await?;
+        response.expect_error(expected).with_context(|| format!("{headers:?}"))?;
     }
-    let get = cx.http.get(&place.address, "/api/v1").await?.refuses(405)?;
+    let get = cx.http.get(&running_task.address, "/api/v1").await?.expect_error(405)?;
     anyhow::ensure!(get.header("allow") == Some("POST"), "{:?}", get.headers);
     // A plain call still works.
-    let answer = cx.http.post(&place.address, "/api/v1", &[], &call(Type::GetHealth)).await?.expect(200)?;
-    answer.message::<Response>(cx.media).map(drop)
+    let response =
+        cx.http.post(&running_task.address, "/api/v1", &[], &call(Type::GetHealth)).await?.expect(200)?;
+    response.message::<Response>(cx.media).map(drop)
 }
 
 /// Checks that an agent responds with 503 during recovery, and lists its tasks afterward.
 pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
-    let (mut framework, place) = place(cx).await?;
+    let (mut framework, running_task) = start_task(cx).await?;
     // Look up the container's ID, because directories of recently exited tasks may still exist.
-    let running = cx.http.get_json(&place.address, "/containers").await?;
+    let running = cx.http.get_json(&running_task.address, "/containers").await?;
     let container =
-        of(&running, "framework_id", &place.framework).context("the container")?["container_id"].clone();
+        find_by(&running, "framework_id", &running_task.framework).context("the container")?["container_id"]
+            .clone();
     let container = container.as_str().context("its name")?;
-    cx.cluster.kill_agent(place.index);
+    cx.cluster.kill_agent(running_task.index);
     // Without this file, the shim holds its lock but appears not to have started yet, so recovery waits.
-    let started = cx.cluster.agent_dir(place.index).join("meta/containers").join(container).join("started");
-    let away = started.with_extension("away");
-    std::fs::rename(&started, &away)?;
-    cx.cluster.start_agent(place.index)?;
+    let started =
+        cx.cluster.agent_dir(running_task.index).join("meta/containers").join(container).join("started");
+    let moved = started.with_extension("away");
+    std::fs::rename(&started, &moved)?;
+    cx.cluster.start_agent(running_task.index)?;
     cx.eventually("the agent to listen", async || {
-        cx.http.get(&place.address, "/health").await.is_ok_and(|answer| answer.status == 200).then_some(())
+        cx.http
+            .get(&running_task.address, "/health")
+            .await
+            .is_ok_and(|response| response.status == 200)
+            .then_some(())
     })
     .await?;
     for path in
         ["/state", "/slave(1)/state", "/flags", "/containers", "/monitor/statistics", "/metrics/snapshot"]
     {
-        cx.http.get(&place.address, path).await?.refuses(503).context(path)?;
+        cx.http.get(&running_task.address, path).await?.expect_error(503).context(path)?;
     }
-    cx.http.post(&place.address, "/api/v1", &[], &call(Type::GetHealth)).await?.refuses(503)?;
-    cx.http.get(&place.address, "/health").await?.expect(200)?;
-    std::fs::rename(&away, &started)?;
+    cx.http.post(&running_task.address, "/api/v1", &[], &call(Type::GetHealth)).await?.expect_error(503)?;
+    cx.http.get(&running_task.address, "/health").await?.expect(200)?;
+    std::fs::rename(&moved, &started)?;
     cx.eventually("recovery to finish", async || {
-        let state = cx.http.get_json(&place.address, "/state").await.ok()?;
+        let state = cx.http.get_json(&running_task.address, "/state").await.ok()?;
         let task = state["frameworks"][0]["executors"][0]["tasks"][0].clone();
         (task["id"] == "t" && task["state"] == "TASK_RUNNING").then_some(())
     })
     .await?;
-    super::f_partitions::active_agents(cx, 2).await?;
+    super::f_partitions::wait_for_agents(cx, 2).await?;
     framework.kill("t").await?;
-    framework.state("t", TaskState::TaskKilled).await.map(drop)
+    framework.wait_for_state("t", TaskState::TaskKilled).await.map(drop)
 }
 
 /// Checks the agent's HTTP endpoints outside the v1 API.
-pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
-    let (mut framework, place) = place(cx).await?;
-    let state = cx.http.get_json(&place.address, "/slave(1)/state.json").await?;
+pub(crate) async fn check_endpoints(cx: &Context) -> anyhow::Result<()> {
+    let (mut framework, running_task) = start_task(cx).await?;
+    let state = cx.http.get_json(&running_task.address, "/slave(1)/state.json").await?;
     for member in [
         "version",
         "id",
@@ -191,19 +205,19 @@ pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
     ] {
         anyhow::ensure!(state.get(member).is_some(), "{member} is missing in {state}");
     }
-    let shown = of(&state["frameworks"], "id", &place.framework).context("the framework")?;
-    let executor = &shown["executors"][0];
+    let reported = find_by(&state["frameworks"], "id", &running_task.framework).context("the framework")?;
+    let executor = &reported["executors"][0];
     for member in
         ["id", "name", "source", "container", "directory", "resources", "role", "tasks", "queued_tasks"]
     {
         anyhow::ensure!(executor.get(member).is_some(), "{member} is missing in {executor}");
     }
     let directory = executor["directory"].as_str().context("a directory")?.to_owned();
-    files(cx, &place, &directory).await?;
-    let used = cx.http.get_json(&place.address, "/monitor/statistics").await?;
+    check_files(cx, &running_task, &directory).await?;
+    let used = cx.http.get_json(&running_task.address, "/monitor/statistics").await?;
     anyhow::ensure!(used[0]["executor_id"] == "t", "{used}");
     anyhow::ensure!(used[0]["statistics"]["mem_rss_bytes"].as_u64().is_some_and(|bytes| bytes > 0), "{used}");
-    let metrics = cx.http.get_json(&place.address, "/metrics/snapshot").await?;
+    let metrics = cx.http.get_json(&running_task.address, "/metrics/snapshot").await?;
     for name in [
         "slave/registered",
         "slave/uptime_secs",
@@ -221,7 +235,7 @@ pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
         anyhow::ensure!(metrics[name].is_number(), "{name}: {metrics}");
     }
     anyhow::ensure!(metrics["slave/tasks_running"].as_f64() == Some(1.0), "{metrics}");
-    let host = cx.http.get_json(&place.address, "/system/stats.json").await?;
+    let host = cx.http.get_json(&running_task.address, "/system/stats.json").await?;
     anyhow::ensure!(host["avg_load_1min"].is_number() && host["cpus_total"].is_number(), "{host}");
     for (path, status) in [
         ("/help", 200),
@@ -232,13 +246,13 @@ pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
         ("/logging/toggle?level=1&duration=soon", 400),
         ("/logging/toggle?level=0&duration=1secs", 200),
     ] {
-        cx.http.get(&place.address, path).await?.expect(status)?;
+        cx.http.get(&running_task.address, path).await?.expect(status)?;
     }
     framework.kill("t").await?;
-    framework.state("t", TaskState::TaskKilled).await?;
+    framework.wait_for_state("t", TaskState::TaskKilled).await?;
     cx.eventually("the task among the completed ones", async || {
-        let state = cx.http.get_json(&place.address, "/state").await.ok()?;
-        let executor = &of(&state["completed_frameworks"], "id", &place.framework)?["completed_executors"][0];
+        let state = cx.http.get_json(&running_task.address, "/state").await.ok()?;
+        let executor = &find_by(&state["completed_frameworks"], "id", &running_task.framework)?["completed_executors"][0];
         (executor["completed_tasks"][0]["id"] == "t").then_some(())
     })
     .await?;
@@ -246,19 +260,19 @@ pub(crate) async fn endpoints(cx: &Context) -> anyhow::Result<()> {
 }
 
 /// Returns the object in `list` whose `member` equals `value`.
-fn of<'a>(list: &'a Value, member: &str, value: &str) -> Option<&'a Value> {
-    list.as_array()?.iter().find(|one| one[member] == value)
+fn find_by<'a>(list: &'a Value, member: &str, value: &str) -> Option<&'a Value> {
+    list.as_array()?.iter().find(|entry| entry[member] == value)
 }
 
 /// Checks the `/files` endpoints with virtual, real and invalid paths.
-async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<()> {
-    let (address, run) = (&place.address, &place.run);
+async fn check_files(cx: &Context, running_task: &RunningTask, directory: &str) -> anyhow::Result<()> {
+    let (address, run) = (&running_task.address, &running_task.sandbox_path);
     let get = async |path: String| cx.http.get_json(address, &path).await;
-    for folder in [run.as_str(), directory] {
-        let listed = get(format!("/files/browse?path={folder}")).await?;
+    for dir in [run.as_str(), directory] {
+        let listed = get(format!("/files/browse?path={dir}")).await?;
         let list = listed.as_array().context("a list")?;
         let names: Vec<&str> = list.iter().filter_map(|entry| entry["path"].as_str()).collect();
-        let expected = ["stderr", "stdout", "sub"].map(|name| format!("{folder}/{name}"));
+        let expected = ["stderr", "stdout", "sub"].map(|name| format!("{dir}/{name}"));
         anyhow::ensure!(names == expected, "{listed}");
         anyhow::ensure!(list[1]["mode"] == "-rw-r--r--" && list[1]["size"] == 6, "{listed}");
         anyhow::ensure!(list[2]["mode"].as_str().is_some_and(|mode| mode.starts_with('d')), "{listed}");
@@ -270,17 +284,17 @@ async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<(
             ("length=4", json!({"data": "", "offset": 6})),
             ("offset=1000", json!({"data": "", "offset": 6})),
         ] {
-            let part = get(format!("/files/read?path={folder}/stdout&{query}")).await?;
+            let part = get(format!("/files/read?path={dir}/stdout&{query}")).await?;
             anyhow::ensure!(part == expected, "{query}: {part}");
         }
-        let whole =
-            cx.http.get(address, &format!("/files/download?path={folder}/stdout")).await?.expect(200)?;
-        anyhow::ensure!(whole.body.as_ref() == b"hello\n", "{}", whole.text());
-        anyhow::ensure!(whole.header("content-length") == Some("6"), "{:?}", whole.headers);
-        let name = whole.header("content-disposition").unwrap_or_default().to_owned();
+        let download =
+            cx.http.get(address, &format!("/files/download?path={dir}/stdout")).await?.expect(200)?;
+        anyhow::ensure!(download.body.as_ref() == b"hello\n", "{}", download.text());
+        anyhow::ensure!(download.header("content-length") == Some("6"), "{:?}", download.headers);
+        let name = download.header("content-disposition").unwrap_or_default().to_owned();
         anyhow::ensure!(name.contains("stdout"), "{name}");
     }
-    let refused = [
+    let rejected = [
         ("read?path=", 400),
         ("read", 400),
         ("browse", 400),
@@ -298,11 +312,11 @@ async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<(
         ("read?path=/etc/passwd&offset=0", 404),
         ("nothing", 404),
     ];
-    for (path, status) in refused {
+    for (path, status) in rejected {
         cx.http
             .get(address, &format!("/files/{path}"))
             .await?
-            .refuses(status)
+            .expect_error(status)
             .with_context(|| path.to_owned())?;
     }
     // A read is capped at 64 KiB, and large responses are compressed on request.
@@ -310,9 +324,10 @@ async fn files(cx: &Context, place: &Place, directory: &str) -> anyhow::Result<(
     let path = format!("/files/read?path={run}/long&offset=0&length=90000");
     let part = get(path.clone()).await?;
     anyhow::ensure!(part["data"].as_str().is_some_and(|data| data.len() == 65_536), "not capped");
-    let small = cx.http.send("GET", address, &path, &[("accept-encoding", "gzip")], Bytes::new()).await?;
-    anyhow::ensure!(small.header("content-encoding") == Some("gzip"), "{:?}", small.headers);
-    anyhow::ensure!(small.body.len() < 5_000 && small.body.starts_with(&[0x1f, 0x8b]), "not gzip");
+    let compressed =
+        cx.http.send("GET", address, &path, &[("accept-encoding", "gzip")], Bytes::new()).await?;
+    anyhow::ensure!(compressed.header("content-encoding") == Some("gzip"), "{:?}", compressed.headers);
+    anyhow::ensure!(compressed.body.len() < 5_000 && compressed.body.starts_with(&[0x1f, 0x8b]), "not gzip");
     let wrapped = cx.http.get(address, &format!("/files/browse?path={run}&jsonp=f")).await?.expect(200)?;
     anyhow::ensure!(wrapped.header("content-type") == Some("text/javascript"), "{:?}", wrapped.headers);
     let inner = wrapped.text();

@@ -7,11 +7,11 @@ use tepui_proto::v1::master;
 use tepui_proto::v1::master::call::Type::GetHealth;
 
 use crate::conformance::Context;
-use crate::conformance::wire::SCHEDULER;
-use crate::conformance::wire::messages::{Named, info, lasting, sleeper, task};
+use crate::conformance::wire::SCHEDULER_PATH;
+use crate::conformance::wire::messages::{OptionalId, durable, info, sleeper, task};
 
 /// Fails if the object lacks one of these fields.
-fn has(object: &Value, fields: &[&str]) -> anyhow::Result<()> {
+fn expect_fields(object: &Value, fields: &[&str]) -> anyhow::Result<()> {
     for field in fields {
         anyhow::ensure!(object.get(field).is_some(), "{field} is missing in {object}");
     }
@@ -22,15 +22,15 @@ fn length(list: &Value) -> usize {
     list.as_array().map_or(0, Vec::len)
 }
 
-pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
-    super::h_agent_endpoints::endpoints(cx).await?;
-    let mut framework = cx.subscribe(lasting("shown")).await?;
+pub(crate) async fn check_endpoints(cx: &mut Context) -> anyhow::Result<()> {
+    super::h_agent_endpoints::check_endpoints(cx).await?;
+    let mut framework = cx.subscribe(durable("shown")).await?;
     let agent = framework.run(vec![sleeper("long")]).await?;
     let offer = framework.offer().await?;
     let tasks: Vec<_> = (0..5).map(|number| task(&format!("t{number}"), "true")).collect();
     framework.launch_on(&offer, tasks).await?;
     for number in 0..5 {
-        framework.state(&format!("t{number}"), TaskState::TaskFinished).await?;
+        framework.wait_for_state(&format!("t{number}"), TaskState::TaskFinished).await?;
     }
     cx.eventually("five completed tasks", async || {
         (cx.tasks()
@@ -38,7 +38,7 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
             .ok()?
             .completed_tasks
             .iter()
-            .filter(|task| task.framework_id.named() == framework.id)
+            .filter(|task| task.framework_id.as_str() == framework.id)
             .count()
             == 5)
             .then_some(())
@@ -46,7 +46,7 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
     .await?;
     let master = cx.leader().await?;
     let state = cx.http.get_json(&master, "/state").await?;
-    has(
+    expect_fields(
         &state,
         &[
             "version",
@@ -70,7 +70,7 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
         ],
     )?;
     anyhow::ensure!(state["leader"] == format!("master@{master}"), "{}", state["leader"]);
-    has(
+    expect_fields(
         &state["slaves"][0],
         &[
             "id",
@@ -88,9 +88,9 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
             "version",
         ],
     )?;
-    let shown = &state["frameworks"][0];
-    has(
-        shown,
+    let reported = &state["frameworks"][0];
+    expect_fields(
+        reported,
         &[
             "id",
             "name",
@@ -115,32 +115,41 @@ pub(crate) async fn endpoints(cx: &mut Context) -> anyhow::Result<()> {
             "executors",
         ],
     )?;
-    anyhow::ensure!(length(&shown["tasks"]) == 1 && length(&shown["completed_tasks"]) == 5, "{shown}");
-    has(
-        &shown["tasks"][0],
+    anyhow::ensure!(
+        length(&reported["tasks"]) == 1 && length(&reported["completed_tasks"]) == 5,
+        "{reported}"
+    );
+    expect_fields(
+        &reported["tasks"][0],
         &["id", "name", "framework_id", "executor_id", "slave_id", "state", "resources", "role", "statuses"],
     )?;
-    anyhow::ensure!(shown["tasks"][0]["resources"]["cpus"] == 0.1, "{}", shown["tasks"][0]);
-    let statuses = shown["tasks"][0]["statuses"].as_array().cloned().unwrap_or_default();
+    anyhow::ensure!(reported["tasks"][0]["resources"]["cpus"] == 0.1, "{}", reported["tasks"][0]);
+    let statuses = reported["tasks"][0]["statuses"].as_array().cloned().unwrap_or_default();
     anyhow::ensure!(statuses.last().is_some_and(|last| last["state"] == "TASK_RUNNING"), "{statuses:?}");
 
-    let one = cx.http.get_json(&master, &format!("/slaves?slave_id={agent}")).await?;
-    anyhow::ensure!(length(&one["slaves"]) == 1 && one["slaves"][0]["id"] == agent.as_str(), "{one}");
+    let filtered = cx.http.get_json(&master, &format!("/slaves?slave_id={agent}")).await?;
+    anyhow::ensure!(
+        length(&filtered["slaves"]) == 1 && filtered["slaves"][0]["id"] == agent.as_str(),
+        "{filtered}"
+    );
     anyhow::ensure!(length(&cx.http.get_json(&master, "/slaves").await?["slaves"]) == 2, "/slaves");
     let other = cx.subscribe(info("other")).await?;
-    let one = cx.http.get_json(&master, &format!("/frameworks?framework_id={}", other.id)).await?;
-    anyhow::ensure!(length(&one["frameworks"]) == 1 && one["frameworks"][0]["name"] == "other", "{one}");
+    let filtered = cx.http.get_json(&master, &format!("/frameworks?framework_id={}", other.id)).await?;
+    anyhow::ensure!(
+        length(&filtered["frameworks"]) == 1 && filtered["frameworks"][0]["name"] == "other",
+        "{filtered}"
+    );
     let all = cx.http.get_json(&master, "/frameworks").await?;
     anyhow::ensure!(length(&all["frameworks"]) == 2, "{all}");
-    process(cx, &master, &agent, &framework.id).await?;
-    pages(cx, &master, &framework.id).await?;
-    forms(cx, &master).await
+    check_diagnostics(cx, &master, &agent, &framework.id).await?;
+    check_pagination(cx, &master, &framework.id).await?;
+    check_misc_endpoints(cx, &master).await
 }
 
 /// Checks the standard endpoints of a Mesos process: system statistics, registry, allocator, help and logging.
-async fn process(cx: &Context, master: &str, agent: &str, framework: &str) -> anyhow::Result<()> {
+async fn check_diagnostics(cx: &Context, master: &str, agent: &str, framework: &str) -> anyhow::Result<()> {
     let host = cx.http.get_json(master, "/system/stats.json").await?;
-    has(
+    expect_fields(
         &host,
         &[
             "avg_load_1min",
@@ -152,16 +161,19 @@ async fn process(cx: &Context, master: &str, agent: &str, framework: &str) -> an
         ],
     )?;
     let registry = cx.http.get_json(master, "/registrar(1)/registry").await?;
-    has(
+    expect_fields(
         &registry,
         &["master", "slaves", "machines", "schedules", "quotas", "weights", "unreachable", "gone"],
     )?;
     let slaves = registry["slaves"]["slaves"].as_array().cloned().unwrap_or_default();
     anyhow::ensure!(slaves.iter().any(|slave| slave["info"]["id"]["value"] == agent), "{registry}");
-    let allowed = cx.http.get_json(master, "/hierarchical-allocator(1)/offer_constraints_debug").await?;
-    let shown = &allowed["frameworks"][framework];
-    anyhow::ensure!(length(&shown["suppressed_roles"]) == 0, "{allowed}");
-    anyhow::ensure!(shown["excluded_by_attribute_constraints"]["*"] == serde_json::json!([]), "{allowed}");
+    let constraints = cx.http.get_json(master, "/hierarchical-allocator(1)/offer_constraints_debug").await?;
+    let reported = &constraints["frameworks"][framework];
+    anyhow::ensure!(length(&reported["suppressed_roles"]) == 0, "{constraints}");
+    anyhow::ensure!(
+        reported["excluded_by_attribute_constraints"]["*"] == serde_json::json!([]),
+        "{constraints}"
+    );
     for (path, status) in [
         ("/help", 200),
         ("/help/master/api/v1/scheduler", 200),
@@ -177,7 +189,7 @@ async fn process(cx: &Context, master: &str, agent: &str, framework: &str) -> an
 }
 
 /// Checks pagination of `/tasks` in both orders.
-async fn pages(cx: &Context, master: &str, framework: &str) -> anyhow::Result<()> {
+async fn check_pagination(cx: &Context, master: &str, framework: &str) -> anyhow::Result<()> {
     let ids = async |query: &str| {
         let path = format!("/tasks?framework_id={framework}&{query}");
         let page = cx.http.get_json(master, &path).await?;
@@ -198,7 +210,7 @@ async fn pages(cx: &Context, master: &str, framework: &str) -> anyhow::Result<()
 }
 
 /// Checks JSONP, metrics, version, health, flags and unknown paths.
-async fn forms(cx: &Context, master: &str) -> anyhow::Result<()> {
+async fn check_misc_endpoints(cx: &Context, master: &str) -> anyhow::Result<()> {
     let wrapped = cx.http.get(master, "/state?jsonp=callback_1").await?.expect(200)?;
     anyhow::ensure!(
         wrapped.header("content-type") == Some("text/javascript"),
@@ -213,7 +225,7 @@ async fn forms(cx: &Context, master: &str) -> anyhow::Result<()> {
     );
     let metrics = cx.http.get_json(master, "/metrics/snapshot?timeout=10secs").await?;
     anyhow::ensure!(metrics["master/elected"].as_f64() == Some(1.0), "{metrics}");
-    has(
+    expect_fields(
         &metrics,
         &[
             "master/uptime_secs",
@@ -237,7 +249,7 @@ async fn forms(cx: &Context, master: &str) -> anyhow::Result<()> {
     let health = cx.http.get(master, "/health").await?.expect(200)?;
     anyhow::ensure!(health.body.is_empty(), "{}", health.text());
     let flags = cx.http.get_json(master, "/flags").await?;
-    has(&flags["flags"], &["ip", "port", "work_dir"])?;
+    expect_fields(&flags["flags"], &["ip", "port", "work_dir"])?;
     for path in ["/no/such/path", "/api/v2", "/stat"] {
         cx.http.get(master, path).await?.expect(404)?;
     }
@@ -248,23 +260,24 @@ pub(crate) async fn prefixes(cx: &mut Context) -> anyhow::Result<()> {
     let master = cx.leader().await?;
     let call = master::Call { r#type: Some(GetHealth as i32), ..Default::default() };
     for path in ["/api/v1", "/api/v1/", "/api/v1/operator", "/master/api/v1", "/master/api/v1/operator"] {
-        let answer = cx.http.post(&master, path, &[], &call).await?.expect(200)?;
-        let answer: master::Response = answer.message(cx.media)?;
-        anyhow::ensure!(answer.get_health.is_some(), "{path}: {answer:?}");
+        let response = cx.http.post(&master, path, &[], &call).await?.expect(200)?;
+        let response: master::Response = response.message(cx.media)?;
+        anyhow::ensure!(response.get_health.is_some(), "{path}: {response:?}");
     }
-    for path in [SCHEDULER.to_owned(), format!("/master{SCHEDULER}"), format!("{SCHEDULER}/x")] {
+    for path in [SCHEDULER_PATH.to_owned(), format!("/master{SCHEDULER_PATH}"), format!("{SCHEDULER_PATH}/x")]
+    {
         cx.http.get(&master, &path).await?.expect(405)?;
     }
     let agent =
         cx.agents().await?.into_iter().filter_map(|agent| agent.agent_info).next().unwrap_or_default();
     // Legacy tools use path aliases, arbitrary methods and extra path segments.
     for path in ["/state", "/state.json", "/master/state", "/master/state.json"] {
-        has(&cx.http.get_json(&master, path).await?, &["slaves", "frameworks", "version"])?;
+        expect_fields(&cx.http.get_json(&master, path).await?, &["slaves", "frameworks", "version"])?;
     }
-    for path in ["/slaves", "/slaves.json", "/master/slaves", &format!("/slaves/{}", agent.id.named())] {
+    for path in ["/slaves", "/slaves.json", "/master/slaves", &format!("/slaves/{}", agent.id.as_str())] {
         for method in ["GET", "POST"] {
-            let answer = cx.http.send(method, &master, path, &[], Bytes::new()).await?.expect(200)?;
-            has(&answer.json()?, &["slaves"])?;
+            let response = cx.http.send(method, &master, path, &[], Bytes::new()).await?.expect(200)?;
+            expect_fields(&response.json()?, &["slaves"])?;
         }
     }
     for path in ["/tasks.json", "/frameworks.json", "/stats.json", "/master/metrics/snapshot"] {
@@ -277,7 +290,7 @@ pub(crate) async fn prefixes(cx: &mut Context) -> anyhow::Result<()> {
     // The agent also serves its endpoints under its libprocess name.
     let address = cx.cluster.agents().into_iter().next().unwrap_or_default();
     for path in ["/state", "/slave(1)/state", "/state.json"] {
-        has(&cx.http.get_json(&address, path).await?, &["id", "resources", "version"])?;
+        expect_fields(&cx.http.get_json(&address, path).await?, &["id", "resources", "version"])?;
     }
     for path in ["/health", "/slave(1)/health"] {
         cx.http.get(&address, path).await?.expect(200)?;

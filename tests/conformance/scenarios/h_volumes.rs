@@ -3,11 +3,12 @@
 use tepui_proto::v1;
 use tepui_proto::v1::{OperationState, TaskState};
 
-use super::h_reservations::modern;
+use super::h_reservations::subscribe_with_refinement;
 use crate::conformance::Context;
-use crate::conformance::wire::messages::{Named, accept, agent_id, launch, scalar, task};
+use crate::conformance::wire::messages::{OptionalId, accept, agent_id, launch, scalar, task};
 use crate::conformance::wire::operations::{
-    create, destroy, made, named, operator_create, operator_destroy, reserve, reserved, unreserve, volume,
+    create, destroy, dynamic_reservations, operator_create, operator_destroy, reserve, reserved, unreserve,
+    volume, with_id,
 };
 
 /// Returns a task that uses this volume.
@@ -19,10 +20,10 @@ pub(super) fn with_volume(id: &str, command: &str, offer: &v1::Offer, data: v1::
     }
 }
 
-pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = modern(cx, "keeps", "web").await?;
+pub(super) async fn check_volume_lifecycle(cx: &mut Context) -> anyhow::Result<()> {
+    let mut framework = subscribe_with_refinement(cx, "keeps", "web").await?;
     let offer = framework.offer().await?;
-    let agent = offer.agent_id.named().to_owned();
+    let agent = offer.agent_id.as_str().to_owned();
     let data = volume(100.0, "web", "v");
     let command = format!("echo kept > data/file; readlink data > {}", cx.scratch("where").display());
     let operations = vec![
@@ -31,20 +32,21 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
         launch(vec![with_volume("writes", &command, &offer, data.clone())]),
     ];
     framework.call(accept(&[&offer], operations)).await?;
-    framework.state("writes", TaskState::TaskFinished).await?;
-    let folder = std::path::PathBuf::from(cx.written("where").await?.trim().to_owned());
+    framework.wait_for_state("writes", TaskState::TaskFinished).await?;
+    let dir = std::path::PathBuf::from(cx.wait_for_file("where").await?.trim().to_owned());
     // The next task finds the data at the container path that it requests.
     let offer = framework
         .wait("an offer of the volume", |this| {
-            let shows = |offer: &v1::Offer| {
-                offer.agent_id.named() == agent && offer.resources.iter().any(|one| one.disk.is_some())
+            let has_volume = |offer: &v1::Offer| {
+                offer.agent_id.as_str() == agent
+                    && offer.resources.iter().any(|resource| resource.disk.is_some())
             };
-            let at = this.offers.iter().position(shows)?;
+            let at = this.offers.iter().position(has_volume)?;
             this.offers.remove(at)
         })
         .await?;
-    let mut elsewhere = data.clone();
-    if let Some(mount) = elsewhere.disk.as_mut().and_then(|disk| disk.volume.as_mut()) {
+    let mut remounted = data.clone();
+    if let Some(mount) = remounted.disk.as_mut().and_then(|disk| disk.volume.as_mut()) {
         mount.container_path = Some("deep/place".to_owned());
     }
     let command = format!(
@@ -53,35 +55,39 @@ pub(super) async fn kept_and_destroyed(cx: &mut Context) -> anyhow::Result<()> {
         cx.scratch("gate").display()
     );
     framework
-        .call(accept(&[&offer], vec![launch(vec![with_volume("reads", &command, &offer, elsewhere)])]))
+        .call(accept(&[&offer], vec![launch(vec![with_volume("reads", &command, &offer, remounted)])]))
         .await?;
-    anyhow::ensure!(cx.written("read").await?.trim() == "kept", "the volume lost its file");
-    framework.state("reads", TaskState::TaskRunning).await?;
+    anyhow::ensure!(cx.wait_for_file("read").await?.trim() == "kept", "the volume lost its file");
+    framework.wait_for_state("reads", TaskState::TaskRunning).await?;
     // A volume in use cannot be destroyed, and its persistence ID is unique.
     let id = agent_id(&agent);
-    let (status, text) = cx.outcome(&operator_destroy(&id, vec![data.clone()])).await?;
+    let (status, text) = cx.status_and_body(&operator_destroy(&id, vec![data.clone()])).await?;
     anyhow::ensure!(status == 409, "a volume in use: {status} {text}");
     let rest = framework.offer_of(&agent).await?;
-    framework.call(accept(&[&rest], vec![named("busy", destroy(vec![data.clone()]))])).await?;
-    let status = framework.operation("busy", 0).await?;
+    framework.call(accept(&[&rest], vec![with_id("busy", destroy(vec![data.clone()]))])).await?;
+    let status = framework.next_operation_update("busy", 0).await?;
     anyhow::ensure!(status.state() == OperationState::OperationError, "{status:?}");
-    let (status, text) = cx.outcome(&operator_create(&id, vec![data.clone()])).await?;
+    let (status, text) = cx.status_and_body(&operator_create(&id, vec![data.clone()])).await?;
     anyhow::ensure!(status == 409, "a duplicate persistence ID: {status} {text}");
     std::fs::write(cx.scratch("gate"), "")?;
-    framework.state("reads", TaskState::TaskFinished).await?;
-    anyhow::ensure!(folder.join("file").exists(), "{} was removed too early", folder.display());
+    framework.wait_for_state("reads", TaskState::TaskFinished).await?;
+    anyhow::ensure!(dir.join("file").exists(), "{} was removed too early", dir.display());
     let offer = framework
         .wait("an offer of the volume", |this| {
-            let shows = |offer: &v1::Offer| {
-                offer.agent_id.named() == agent && offer.resources.iter().any(|one| one.disk.is_some())
+            let has_volume = |offer: &v1::Offer| {
+                offer.agent_id.as_str() == agent
+                    && offer.resources.iter().any(|resource| resource.disk.is_some())
             };
-            let at = this.offers.iter().position(shows)?;
+            let at = this.offers.iter().position(has_volume)?;
             this.offers.remove(at)
         })
         .await?;
     let operations = vec![destroy(vec![data]), unreserve(vec![reserved("disk", 100.0, "web")])];
     framework.call(accept(&[&offer], operations)).await?;
-    cx.eventually("the volume to be removed", async || (!folder.exists()).then_some(())).await?;
-    anyhow::ensure!(made(&cx.total(&agent).await?).is_empty(), "reservations or volumes remain");
+    cx.eventually("the volume to be removed", async || (!dir.exists()).then_some(())).await?;
+    anyhow::ensure!(
+        dynamic_reservations(&cx.agent_resources(&agent).await?).is_empty(),
+        "reservations or volumes remain"
+    );
     framework.tear_down().await
 }

@@ -7,13 +7,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Timeout for each read from the connection.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A response that is read chunk by chunk.
 #[derive(Debug)]
-pub struct RawAnswer {
+pub struct RawResponse {
     connection: TcpStream,
-    unread: Vec<u8>,
+    buffer: Vec<u8>,
     /// Status line and headers as received.
     pub head: String,
 }
@@ -27,7 +27,7 @@ pub async fn post(
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> anyhow::Result<RawAnswer> {
+) -> anyhow::Result<RawResponse> {
     let mut connection = TcpStream::connect(address).await.context("connect")?;
     let mut request =
         format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {}\r\n", body.len());
@@ -37,13 +37,13 @@ pub async fn post(
     request.push_str("\r\n");
     connection.write_all(request.as_bytes()).await?;
     connection.write_all(body).await?;
-    let mut answer = RawAnswer { connection, unread: Vec::new(), head: String::new() };
-    let head = answer.until(b"\r\n\r\n").await.context("read the response head")?;
-    answer.head = String::from_utf8(head).context("the response head is not UTF-8")?;
-    Ok(answer)
+    let mut response = RawResponse { connection, buffer: Vec::new(), head: String::new() };
+    let head = response.read_until(b"\r\n\r\n").await.context("read the response head")?;
+    response.head = String::from_utf8(head).context("the response head is not UTF-8")?;
+    Ok(response)
 }
 
-impl RawAnswer {
+impl RawResponse {
     /// Returns the status code.
     pub fn status(&self) -> Option<u16> {
         self.head.split_whitespace().nth(1)?.parse().ok()
@@ -62,17 +62,17 @@ impl RawAnswer {
     /// # Errors
     /// If the connection closes early or the chunk is malformed.
     pub async fn chunk(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let line = self.until(b"\r\n").await.context("read a chunk's length")?;
+        let line = self.read_until(b"\r\n").await.context("read a chunk's length")?;
         let text = std::str::from_utf8(&line)?.trim();
         let length = usize::from_str_radix(text.split(';').next().unwrap_or_default(), 16)
             .with_context(|| format!("a chunk's length is {text:?}"))?;
         if length == 0 {
             return Ok(None);
         }
-        while self.unread.len() < length + 2 {
+        while self.buffer.len() < length + 2 {
             self.fill().await.context("read a chunk")?;
         }
-        let mut chunk: Vec<u8> = self.unread.drain(..length + 2).collect();
+        let mut chunk: Vec<u8> = self.buffer.drain(..length + 2).collect();
         anyhow::ensure!(chunk.ends_with(b"\r\n"), "a chunk does not match its declared length");
         chunk.truncate(length);
         Ok(Some(chunk))
@@ -82,38 +82,38 @@ impl RawAnswer {
     ///
     /// # Errors
     /// If more data arrives or the connection stays open.
-    pub async fn closed(&mut self) -> anyhow::Result<()> {
-        let end = self.until(b"\r\n").await.context("read the end of the chunks")?;
+    pub async fn wait_for_close(&mut self) -> anyhow::Result<()> {
+        let end = self.read_until(b"\r\n").await.context("read the end of the chunks")?;
         anyhow::ensure!(
-            end == b"\r\n" && self.unread.is_empty(),
+            end == b"\r\n" && self.buffer.is_empty(),
             "after the last chunk: {end:?} {:?}",
-            self.unread
+            self.buffer
         );
-        let mut piece = [0; 16];
-        let count = tokio::time::timeout(TIMEOUT, self.connection.read(&mut piece))
+        let mut buffer = [0; 16];
+        let count = tokio::time::timeout(READ_TIMEOUT, self.connection.read(&mut buffer))
             .await
-            .with_context(|| format!("open for {TIMEOUT:?} after the last chunk"))??;
-        anyhow::ensure!(count == 0, "after the last chunk: {:?}", &piece[..count]);
+            .with_context(|| format!("open for {READ_TIMEOUT:?} after the last chunk"))??;
+        anyhow::ensure!(count == 0, "after the last chunk: {:?}", &buffer[..count]);
         Ok(())
     }
 
     /// Reads up to and including `end`.
-    async fn until(&mut self, end: &[u8]) -> anyhow::Result<Vec<u8>> {
+    async fn read_until(&mut self, end: &[u8]) -> anyhow::Result<Vec<u8>> {
         loop {
-            if let Some(at) = self.unread.windows(end.len()).position(|window| window == end) {
-                return Ok(self.unread.drain(..at + end.len()).collect());
+            if let Some(at) = self.buffer.windows(end.len()).position(|window| window == end) {
+                return Ok(self.buffer.drain(..at + end.len()).collect());
             }
             self.fill().await?;
         }
     }
 
     async fn fill(&mut self) -> anyhow::Result<()> {
-        let mut piece = vec![0; 16 * 1024];
-        let count = tokio::time::timeout(TIMEOUT, self.connection.read(&mut piece))
+        let mut buffer = vec![0; 16 * 1024];
+        let count = tokio::time::timeout(READ_TIMEOUT, self.connection.read(&mut buffer))
             .await
-            .with_context(|| format!("no data for {TIMEOUT:?}"))??;
+            .with_context(|| format!("no data for {READ_TIMEOUT:?}"))??;
         anyhow::ensure!(count > 0, "the connection was closed");
-        self.unread.extend_from_slice(&piece[..count]);
+        self.buffer.extend_from_slice(&buffer[..count]);
         Ok(())
     }
 }

@@ -9,25 +9,25 @@ use tepui_proto::v1::TaskState;
 use tepui_proto::v1::executor::{Call, Event, call, event};
 use tepui_proto::v1::task_status::Source;
 
-use super::http::{Answer, Http};
+use super::http::{HttpClient, HttpResponse};
 use super::messages::{framework_id, task_id};
-use super::next_in_time;
-use super::stream::Stream;
-use crate::conformance::PATIENCE;
+use super::next_with_timeout;
+use super::stream::EventStream;
+use crate::conformance::WAIT_TIMEOUT;
 
 /// Path of the executor API.
-pub(crate) const EXECUTOR: &str = "/api/v1/executor";
+pub(crate) const EXECUTOR_PATH: &str = "/api/v1/executor";
 
 /// One executor of one framework on one agent.
 #[derive(Debug)]
 pub(crate) struct Executor {
-    http: Http,
+    http: HttpClient,
     /// `host:port` of the agent.
     pub(crate) agent: String,
     framework: String,
     id: String,
-    stream: Option<Stream>,
-    uuids: u8,
+    stream: Option<EventStream>,
+    uuid_counter: u8,
 }
 
 /// Returns `host:port` of an offer's agent.
@@ -37,9 +37,9 @@ pub(crate) fn agent_of(offer: &v1::Offer) -> String {
 }
 
 impl Executor {
-    pub(crate) fn new(http: &Http, agent: &str, framework: &str, id: &str) -> Self {
+    pub(crate) fn new(http: &HttpClient, agent: &str, framework: &str, id: &str) -> Self {
         let (agent, framework, id) = (agent.to_owned(), framework.to_owned(), id.to_owned());
-        Executor { http: http.clone(), agent, framework, id, stream: None, uuids: 0 }
+        Executor { http: http.clone(), agent, framework, id, stream: None, uuid_counter: 0 }
     }
 
     /// Builds a call with the framework and executor IDs but without its type-specific field.
@@ -52,8 +52,8 @@ impl Executor {
         }
     }
 
-    pub(crate) async fn post(&self, call: &Call) -> anyhow::Result<Answer> {
-        self.http.post(&self.agent, EXECUTOR, &[], call).await
+    pub(crate) async fn post(&self, call: &Call) -> anyhow::Result<HttpResponse> {
+        self.http.post(&self.agent, EXECUTOR_PATH, &[], call).await
     }
 
     /// Subscribes, retrying until the agent knows the executor, and returns the SUBSCRIBED event.
@@ -64,9 +64,9 @@ impl Executor {
 
     pub(crate) async fn open(&mut self, subscribe: call::Subscribe) -> anyhow::Result<()> {
         let call = Call { subscribe: Some(subscribe), ..self.call(call::Type::Subscribe) };
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            match self.http.open(&self.agent, EXECUTOR, &[], &call).await {
+            match self.http.open(&self.agent, EXECUTOR_PATH, &[], &call).await {
                 Ok(stream) => {
                     anyhow::ensure!(
                         stream.header("mesos-stream-id").is_none(),
@@ -75,7 +75,7 @@ impl Executor {
                     self.stream = Some(stream);
                     return Ok(());
                 }
-                Err(error) if Instant::now() > until => return Err(error),
+                Err(error) if Instant::now() > deadline => return Err(error),
                 Err(_not_yet) => tokio::time::sleep(std::time::Duration::from_millis(20)).await,
             }
         }
@@ -83,7 +83,7 @@ impl Executor {
 
     /// Returns the next event, or `None` at the end of the stream.
     pub(crate) async fn event(&mut self) -> anyhow::Result<Option<Event>> {
-        next_in_time(self.stream.as_mut().context("no stream")?).await
+        next_with_timeout(self.stream.as_mut().context("no stream")?).await
     }
 
     /// Returns the next event, which must be of this type.
@@ -95,12 +95,12 @@ impl Executor {
 
     /// Builds a valid status with a new UUID.
     pub(crate) fn status(&mut self, task: &str, state: TaskState) -> v1::TaskStatus {
-        self.uuids += 1;
+        self.uuid_counter += 1;
         v1::TaskStatus {
             task_id: Some(task_id(task)),
             state: Some(state as i32),
             source: Some(Source::Executor as i32),
-            uuid: Some(Bytes::copy_from_slice(&[self.uuids; 16])),
+            uuid: Some(Bytes::copy_from_slice(&[self.uuid_counter; 16])),
             ..Default::default()
         }
     }
@@ -112,7 +112,7 @@ impl Executor {
     /// Sends a status and waits until it is acknowledged.
     pub(crate) async fn send(&mut self, status: v1::TaskStatus) -> anyhow::Result<()> {
         let uuid = status.uuid.clone();
-        self.post(&self.update(status)).await?.expect(202)?.empty()?;
+        self.post(&self.update(status)).await?.expect(202)?.expect_empty()?;
         let acknowledged = self.next(event::Type::Acknowledged).await?.acknowledged.unwrap_or_default();
         anyhow::ensure!(acknowledged.uuid == uuid, "{acknowledged:?}");
         Ok(())

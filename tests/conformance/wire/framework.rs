@@ -9,13 +9,15 @@ use tepui_proto::v1;
 use tepui_proto::v1::TaskState;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
-use super::http::{Answer, Http};
-use super::messages::{Named, accept, acknowledge, amount, decline, filters, framework_id, kill, launch, of};
-use super::stream::Stream;
-use crate::conformance::PATIENCE;
+use super::http::{HttpClient, HttpResponse};
+use super::messages::{
+    OptionalId, accept, acknowledge, amount, bare_call, decline, filters, framework_id, kill, launch,
+};
+use super::stream::EventStream;
+use crate::conformance::WAIT_TIMEOUT;
 
 /// Path of the scheduler API.
-pub(crate) const SCHEDULER: &str = "/api/v1/scheduler";
+pub(crate) const SCHEDULER_PATH: &str = "/api/v1/scheduler";
 
 /// A subscribed framework.
 #[derive(Debug)]
@@ -29,83 +31,86 @@ pub(crate) struct Framework {
     /// All status updates, in order.
     pub(crate) updates: Vec<v1::TaskStatus>,
     /// All other events, in order.
-    pub(crate) heard: Vec<Event>,
+    pub(crate) events: Vec<Event>,
     /// Whether the stream has ended.
     pub(crate) ended: bool,
     /// Whether updates are acknowledged on arrival.
-    pub(crate) acknowledges: bool,
-    http: Http,
-    stream: Stream,
+    pub(crate) auto_acknowledge: bool,
+    http: HttpClient,
+    stream: EventStream,
 }
 
 impl Framework {
     /// Subscribes to the given master.
-    pub(crate) async fn subscribe(http: &Http, master: &str, call: &Call) -> anyhow::Result<Self> {
-        let mut stream = http.open(master, SCHEDULER, &[], call).await?;
+    pub(crate) async fn subscribe(http: &HttpClient, master: &str, call: &Call) -> anyhow::Result<Self> {
+        let mut stream = http.open(master, SCHEDULER_PATH, &[], call).await?;
         let stream_id = stream.header("mesos-stream-id").context("no stream id")?;
-        let first: Event = next_in_time(&mut stream).await?.context("the stream ended before SUBSCRIBED")?;
+        let first: Event =
+            next_with_timeout(&mut stream).await?.context("the stream ended before SUBSCRIBED")?;
         let subscribed = match first.r#type() {
             event::Type::Subscribed => first.subscribed.context("SUBSCRIBED without its field")?,
             _other => anyhow::bail!("{first:?} instead of SUBSCRIBED"),
         };
         Ok(Framework {
-            id: subscribed.framework_id.named().to_owned(),
+            id: subscribed.framework_id.as_str().to_owned(),
             stream_id,
             master: master.to_owned(),
             offers: VecDeque::new(),
             updates: Vec::new(),
-            heard: Vec::new(),
+            events: Vec::new(),
             ended: false,
-            acknowledges: true,
+            auto_acknowledge: true,
             http: http.clone(),
             stream,
         })
     }
 
     /// Sends a call unmodified and returns the response.
-    pub(crate) async fn post(&self, call: &Call) -> anyhow::Result<Answer> {
-        self.http.post(&self.master, SCHEDULER, &[("mesos-stream-id", &self.stream_id)], call).await
+    pub(crate) async fn post(&self, call: &Call) -> anyhow::Result<HttpResponse> {
+        self.http.post(&self.master, SCHEDULER_PATH, &[("mesos-stream-id", &self.stream_id)], call).await
     }
 
     /// Sends a call with this framework's ID and expects 202.
     pub(crate) async fn call(&self, call: Call) -> anyhow::Result<()> {
         let call = Call { framework_id: Some(framework_id(&self.id)), ..call };
-        self.post(&call).await?.expect(202)?.empty()?;
+        self.post(&call).await?.expect(202)?.expect_empty()?;
         Ok(())
     }
 
     /// Reads the next event. Returns `None` if the deadline passes or the stream has ended.
-    async fn read(&mut self, until: Instant) -> anyhow::Result<Option<Event>> {
+    async fn read(&mut self, deadline: Instant) -> anyhow::Result<Option<Event>> {
         if self.ended {
             return Ok(None);
         }
-        let left = until.saturating_duration_since(Instant::now());
-        let Ok(next) = tokio::time::timeout(left, self.stream.next::<Event>()).await else { return Ok(None) };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let Ok(next) = tokio::time::timeout(remaining, self.stream.next::<Event>()).await else {
+            return Ok(None);
+        };
         let Some(event) = next? else {
             self.ended = true;
             return Ok(None);
         };
-        self.note(event.clone()).await?;
+        self.record(event.clone()).await?;
         Ok(Some(event))
     }
 
-    async fn note(&mut self, event: Event) -> anyhow::Result<()> {
+    async fn record(&mut self, event: Event) -> anyhow::Result<()> {
         match event.r#type() {
             event::Type::Offers => self.offers.extend(event.offers.unwrap_or_default().offers),
             event::Type::Update => {
                 let status =
                     event.update.and_then(|update| update.status).context("UPDATE without a status")?;
                 self.updates.push(status.clone());
-                if self.acknowledges {
+                if self.auto_acknowledge {
                     self.acknowledge(&status).await?;
                 }
             }
             event::Type::Rescind => {
                 let id = event.rescind.as_ref().and_then(|rescind| rescind.offer_id.clone());
                 self.offers.retain(|offer| offer.id != id);
-                self.heard.push(event);
+                self.events.push(event);
             }
-            _other => self.heard.push(event),
+            _other => self.events.push(event),
         }
         Ok(())
     }
@@ -113,7 +118,7 @@ impl Framework {
     /// Acknowledges an update if it has a UUID.
     pub(crate) async fn acknowledge(&self, status: &v1::TaskStatus) -> anyhow::Result<()> {
         let Some(uuid) = status.uuid.clone() else { return Ok(()) };
-        let call = acknowledge(status.agent_id.named(), status.task_id.named(), uuid);
+        let call = acknowledge(status.agent_id.as_str(), status.task_id.as_str(), uuid);
         let call = Call { framework_id: Some(framework_id(&self.id)), ..call };
         // The status is ignored: the call is rejected if the stream was just replaced, which the scenario checks.
         self.post(&call).await?;
@@ -126,36 +131,36 @@ impl Framework {
         what: &str,
         mut found: impl FnMut(&mut Self) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(found) = found(self) {
                 return Ok(found);
             }
             anyhow::ensure!(!self.ended, "the stream ended before {what}; received {}", self.summary());
             anyhow::ensure!(
-                Instant::now() < until,
-                "timed out after {PATIENCE:?} waiting for {what}; received {}",
+                Instant::now() < deadline,
+                "timed out after {WAIT_TIMEOUT:?} waiting for {what}; received {}",
                 self.summary()
             );
-            self.read(until).await?;
+            self.read(deadline).await?;
         }
     }
 
     /// Reads events for this long, or until the stream ends.
-    pub(crate) async fn listen(&mut self, span: Duration) -> anyhow::Result<()> {
-        let until = Instant::now() + span;
-        while Instant::now() < until && !self.ended {
-            self.read(until).await?;
+    pub(crate) async fn read_for(&mut self, duration: Duration) -> anyhow::Result<()> {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline && !self.ended {
+            self.read(deadline).await?;
         }
         Ok(())
     }
 
     /// Reads until the stream ends.
-    pub(crate) async fn end(&mut self) -> anyhow::Result<()> {
-        let until = Instant::now() + PATIENCE;
+    pub(crate) async fn wait_for_end(&mut self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.ended {
-            anyhow::ensure!(Instant::now() < until, "the stream did not end; received {}", self.summary());
-            self.read(until).await?;
+            anyhow::ensure!(Instant::now() < deadline, "the stream did not end; received {}", self.summary());
+            self.read(deadline).await?;
         }
         Ok(())
     }
@@ -181,7 +186,7 @@ impl Framework {
     /// Takes the oldest offer of one agent.
     pub(crate) async fn offer_of(&mut self, agent: &str) -> anyhow::Result<v1::Offer> {
         self.wait("an offer of that agent", |this| {
-            let at = this.offers.iter().position(|offer| offer.agent_id.named() == agent)?;
+            let at = this.offers.iter().position(|offer| offer.agent_id.as_str() == agent)?;
             this.offers.remove(at)
         })
         .await
@@ -191,10 +196,10 @@ impl Framework {
     pub(crate) async fn offers_of_agents(&mut self, count: usize) -> anyhow::Result<Vec<v1::Offer>> {
         let mut taken: Vec<v1::Offer> = Vec::new();
         while taken.len() < count {
-            let known: Vec<String> = taken.iter().map(|offer| offer.agent_id.named().to_owned()).collect();
+            let known: Vec<String> = taken.iter().map(|offer| offer.agent_id.as_str().to_owned()).collect();
             let offer = self
                 .wait("an offer of another agent", |this| {
-                    let new = |offer: &v1::Offer| !known.iter().any(|known| known == offer.agent_id.named());
+                    let new = |offer: &v1::Offer| !known.iter().any(|known| known == offer.agent_id.as_str());
                     let at = this.offers.iter().position(new)?;
                     this.offers.remove(at)
                 })
@@ -206,34 +211,34 @@ impl Framework {
 
     /// Launches tasks on an offer and returns the unused resources without a filter.
     pub(crate) async fn launch_on(&self, offer: &v1::Offer, tasks: Vec<v1::TaskInfo>) -> anyhow::Result<()> {
-        self.call(launching(offer, tasks, None)).await
+        self.call(launch_call(offer, tasks, None)).await
     }
 
     /// Launches tasks on an offer and declines the unused resources for an hour.
-    pub(crate) async fn launch_apart(
+    pub(crate) async fn launch_and_filter(
         &self,
         offer: &v1::Offer,
         tasks: Vec<v1::TaskInfo>,
     ) -> anyhow::Result<()> {
-        self.call(launching(offer, tasks, Some(filters(3_600.0)))).await
+        self.call(launch_call(offer, tasks, Some(filters(3_600.0)))).await
     }
 
     /// Launches tasks on the next offer, declines the unused resources for an hour, and waits until all tasks are
     /// running. Returns the agent's ID.
     pub(crate) async fn run(&mut self, mut tasks: Vec<v1::TaskInfo>) -> anyhow::Result<String> {
         let offer = self.offer().await?;
-        let agent = offer.agent_id.named().to_owned();
+        let agent = offer.agent_id.as_str().to_owned();
         for task in &mut tasks {
             task.agent_id.clone_from(&offer.agent_id);
         }
-        let ids: Vec<String> = tasks.iter().map(|task| task.task_id.named().to_owned()).collect();
+        let ids: Vec<String> = tasks.iter().map(|task| task.task_id.as_str().to_owned()).collect();
         let mut call = accept(&[&offer], vec![launch(tasks)]);
         if let Some(accept) = &mut call.accept {
             accept.filters = Some(filters(3_600.0));
         }
         self.call(call).await?;
         for id in ids {
-            self.state(&id, TaskState::TaskRunning).await?;
+            self.wait_for_state(&id, TaskState::TaskRunning).await?;
         }
         Ok(agent)
     }
@@ -259,25 +264,29 @@ impl Framework {
 
     /// Tears down the framework and waits for the end of the stream.
     pub(crate) async fn tear_down(&mut self) -> anyhow::Result<()> {
-        self.call(of(v1::scheduler::call::Type::Teardown)).await?;
-        self.end().await
+        self.call(bare_call(v1::scheduler::call::Type::Teardown)).await?;
+        self.wait_for_end().await
     }
 
     /// Waits until a task is reported in this state and returns the update.
-    pub(crate) async fn state(&mut self, task: &str, state: TaskState) -> anyhow::Result<v1::TaskStatus> {
+    pub(crate) async fn wait_for_state(
+        &mut self,
+        task: &str,
+        state: TaskState,
+    ) -> anyhow::Result<v1::TaskStatus> {
         let what = format!("{} of {task}", state.as_str_name());
         self.wait(&what, |this| this.updates_of(task).find(|status| status.state() == state).cloned()).await
     }
 
-    /// Waits for the task's update that follows the first `known` ones.
-    pub(crate) async fn next_update(&mut self, task: &str, known: usize) -> anyhow::Result<v1::TaskStatus> {
-        self.wait(&format!("one more update of {task}"), |this| this.updates_of(task).nth(known).cloned())
+    /// Waits for the task's update that follows the first `seen` ones.
+    pub(crate) async fn next_update(&mut self, task: &str, seen: usize) -> anyhow::Result<v1::TaskStatus> {
+        self.wait(&format!("one more update of {task}"), |this| this.updates_of(task).nth(seen).cloned())
             .await
     }
 
     /// Returns all updates of one task.
     pub(crate) fn updates_of(&self, task: &str) -> impl Iterator<Item = &v1::TaskStatus> {
-        self.updates.iter().filter(move |status| status.task_id.named() == task)
+        self.updates.iter().filter(move |status| status.task_id.as_str() == task)
     }
 
     /// Returns the states of one task in the order of its updates.
@@ -287,41 +296,45 @@ impl Framework {
 
     /// Returns all status updates of one operation.
     pub(crate) fn operation_updates(&self, id: &str) -> Vec<v1::OperationStatus> {
-        let updates = self.heard.iter().filter_map(|event| event.update_operation_status.as_ref());
+        let updates = self.events.iter().filter_map(|event| event.update_operation_status.as_ref());
         let statuses = updates.filter_map(|update| update.status.clone());
-        let is_it = |status: &v1::OperationStatus| {
+        let is_match = |status: &v1::OperationStatus| {
             status.operation_id.as_ref().is_some_and(|operation| operation.value() == id)
         };
-        statuses.filter(is_it).collect()
+        statuses.filter(is_match).collect()
     }
 
-    /// Waits for the operation's status update that follows the first `known` ones.
-    pub(crate) async fn operation(&mut self, id: &str, known: usize) -> anyhow::Result<v1::OperationStatus> {
+    /// Waits for the operation's status update that follows the first `seen` ones.
+    pub(crate) async fn next_operation_update(
+        &mut self,
+        id: &str,
+        seen: usize,
+    ) -> anyhow::Result<v1::OperationStatus> {
         let what = format!("one more update of operation {id}");
-        self.wait(&what, |this| this.operation_updates(id).into_iter().nth(known)).await
+        self.wait(&what, |this| this.operation_updates(id).into_iter().nth(seen)).await
     }
 
     /// Waits for an ERROR and returns its message.
-    pub(crate) async fn error(&mut self) -> anyhow::Result<String> {
+    pub(crate) async fn wait_for_error(&mut self) -> anyhow::Result<String> {
         self.wait("ERROR", |this| {
-            this.heard.iter().find_map(|event| Some(event.error.as_ref()?.message().to_owned()))
+            this.events.iter().find_map(|event| Some(event.error.as_ref()?.message().to_owned()))
         })
         .await
     }
 
     /// Waits for a FAILURE of this agent.
-    pub(crate) async fn failure(&mut self, agent: &str) -> anyhow::Result<event::Failure> {
+    pub(crate) async fn wait_for_failure(&mut self, agent: &str) -> anyhow::Result<event::Failure> {
         self.wait("FAILURE", |this| {
-            let failures = this.heard.iter().filter_map(|event| event.failure.as_ref());
-            failures.into_iter().find(|failure| failure.agent_id.named() == agent).cloned()
+            let failures = this.events.iter().filter_map(|event| event.failure.as_ref());
+            failures.into_iter().find(|failure| failure.agent_id.as_str() == agent).cloned()
         })
         .await
     }
 
     /// Returns the IDs of the offers rescinded so far.
     pub(crate) fn rescinded(&self) -> Vec<String> {
-        let rescinds = self.heard.iter().filter_map(|event| event.rescind.as_ref());
-        rescinds.map(|rescind| rescind.offer_id.named().to_owned()).collect()
+        let rescinds = self.events.iter().filter_map(|event| event.rescind.as_ref());
+        rescinds.map(|rescind| rescind.offer_id.as_str().to_owned()).collect()
     }
 
     fn summary(&self) -> String {
@@ -329,25 +342,25 @@ impl Framework {
             .updates
             .iter()
             .map(|status| {
-                format!("{} {} {}", status.task_id.named(), status.state().as_str_name(), status.message())
+                format!("{} {} {}", status.task_id.as_str(), status.state().as_str_name(), status.message())
             })
             .collect();
-        let others: Vec<&str> = self.heard.iter().map(|event| event.r#type().as_str_name()).collect();
+        let others: Vec<&str> = self.events.iter().map(|event| event.r#type().as_str_name()).collect();
         let cpus: Vec<f64> = self.offers.iter().map(|offer| amount(&offer.resources, "cpus")).collect();
         format!("updates {updates:?}, offers of {cpus:?} CPUs, {others:?}")
     }
 }
 
 /// Reads the next message of a stream, with a timeout.
-pub(crate) async fn next_in_time<M: tepui_proto::wire::WireMessage>(
-    stream: &mut Stream,
+pub(crate) async fn next_with_timeout<M: tepui_proto::wire::WireMessage>(
+    stream: &mut EventStream,
 ) -> anyhow::Result<Option<M>> {
-    tokio::time::timeout(PATIENCE, stream.next())
+    tokio::time::timeout(WAIT_TIMEOUT, stream.next())
         .await
-        .with_context(|| format!("no event after {PATIENCE:?}"))?
+        .with_context(|| format!("no event after {WAIT_TIMEOUT:?}"))?
 }
 
-fn launching(offer: &v1::Offer, mut tasks: Vec<v1::TaskInfo>, filters: Option<v1::Filters>) -> Call {
+fn launch_call(offer: &v1::Offer, mut tasks: Vec<v1::TaskInfo>, filters: Option<v1::Filters>) -> Call {
     for task in &mut tasks {
         task.agent_id.clone_from(&offer.agent_id);
     }

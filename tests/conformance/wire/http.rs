@@ -9,32 +9,32 @@ use tepui_proto::MediaType;
 use tepui_proto::v1::master;
 use tepui_proto::wire::{self, WireMessage};
 
-use super::stream::Stream;
+use super::stream::EventStream;
 
 /// Timeout for a complete response. It also catches a stream that is returned instead of a single response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An HTTP client for one encoding.
 #[derive(Clone, Debug)]
-pub(crate) struct Http {
+pub(crate) struct HttpClient {
     client: reqwest::Client,
     pub(crate) media: MediaType,
 }
 
 /// A fully read response.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     /// Method and path of the request, for error messages.
-    asked: String,
+    request_line: String,
 }
 
 /// Headers of a request.
 pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 
-impl Http {
+impl HttpClient {
     pub(crate) fn new(media: MediaType) -> anyhow::Result<Self> {
         tepui_sdk::transport::install_crypto();
         let client = reqwest::Client::builder()
@@ -43,12 +43,12 @@ impl Http {
             .connect_timeout(Duration::from_secs(2))
             .build()
             .context("build an HTTP client")?;
-        Ok(Http { client, media })
+        Ok(HttpClient { client, media })
     }
 
     /// Returns the same client with the given encoding.
-    pub(crate) fn speaking(&self, media: MediaType) -> Self {
-        Http { client: self.client.clone(), media }
+    pub(crate) fn with_media(&self, media: MediaType) -> Self {
+        HttpClient { client: self.client.clone(), media }
     }
 
     /// Sends an arbitrary request.
@@ -59,20 +59,21 @@ impl Http {
         path: &str,
         headers: Headers<'_>,
         body: impl Into<reqwest::Body>,
-    ) -> anyhow::Result<Answer> {
-        let asked = format!("{method} {path}");
+    ) -> anyhow::Result<HttpResponse> {
+        let request_line = format!("{method} {path}");
         let exchange = async {
             let response = self.request(method, address, path, headers, body).await?;
             let (status, headers) = (response.status().as_u16(), response.headers().clone());
-            let body = response.bytes().await.with_context(|| format!("read the response to {asked}"))?;
-            Ok(Answer { status, headers, body, asked: asked.clone() })
+            let body =
+                response.bytes().await.with_context(|| format!("read the response to {request_line}"))?;
+            Ok(HttpResponse { status, headers, body, request_line: request_line.clone() })
         };
-        tokio::time::timeout(ANSWER_TIMEOUT, exchange)
+        tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
             .await
-            .with_context(|| format!("no complete response to {asked} within {ANSWER_TIMEOUT:?}"))?
+            .with_context(|| format!("no complete response to {request_line} within {RESPONSE_TIMEOUT:?}"))?
     }
 
-    pub(crate) async fn get(&self, address: &str, path: &str) -> anyhow::Result<Answer> {
+    pub(crate) async fn get(&self, address: &str, path: &str) -> anyhow::Result<HttpResponse> {
         self.send("GET", address, path, &[], Bytes::new()).await
     }
 
@@ -88,9 +89,9 @@ impl Http {
         path: &str,
         headers: Headers<'_>,
         message: &M,
-    ) -> anyhow::Result<Answer> {
-        let own = [("content-type", self.media.as_str()), ("accept", self.media.as_str())];
-        let headers: Vec<_> = own.into_iter().chain(headers.iter().copied()).collect();
+    ) -> anyhow::Result<HttpResponse> {
+        let defaults = [("content-type", self.media.as_str()), ("accept", self.media.as_str())];
+        let headers: Vec<_> = defaults.into_iter().chain(headers.iter().copied()).collect();
         self.send("POST", address, path, &headers, wire::encode(self.media, message)).await
     }
 
@@ -101,9 +102,9 @@ impl Http {
         path: &str,
         headers: Headers<'_>,
         message: &M,
-    ) -> anyhow::Result<Stream> {
-        let own = [("content-type", self.media.as_str()), ("accept", self.media.as_str())];
-        let headers: Vec<_> = own.into_iter().chain(headers.iter().copied()).collect();
+    ) -> anyhow::Result<EventStream> {
+        let defaults = [("content-type", self.media.as_str()), ("accept", self.media.as_str())];
+        let headers: Vec<_> = defaults.into_iter().chain(headers.iter().copied()).collect();
         self.open_raw(address, path, &headers, wire::encode(self.media, message), self.media).await
     }
 
@@ -115,11 +116,11 @@ impl Http {
         headers: Headers<'_>,
         body: impl Into<reqwest::Body>,
         media: MediaType,
-    ) -> anyhow::Result<Stream> {
+    ) -> anyhow::Result<EventStream> {
         let opening = self.request("POST", address, path, headers, body);
-        let response = tokio::time::timeout(ANSWER_TIMEOUT, opening)
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, opening)
             .await
-            .with_context(|| format!("no response head for POST {path} within {ANSWER_TIMEOUT:?}"))??;
+            .with_context(|| format!("no response head for POST {path} within {RESPONSE_TIMEOUT:?}"))??;
         if response.status() != 200 {
             let status = response.status();
             anyhow::bail!(
@@ -127,7 +128,7 @@ impl Http {
                 response.text().await.unwrap_or_default()
             );
         }
-        Stream::new(response, media)
+        EventStream::new(response, media)
     }
 
     async fn request(
@@ -159,7 +160,7 @@ impl Http {
     }
 
     /// Sends an operator call without parameters.
-    pub(crate) async fn ask(
+    pub(crate) async fn query(
         &self,
         address: &str,
         kind: master::call::Type,
@@ -171,13 +172,13 @@ impl Http {
     }
 }
 
-impl Answer {
+impl HttpResponse {
     /// Checks that the response has this status.
     pub(crate) fn expect(self, status: u16) -> anyhow::Result<Self> {
         anyhow::ensure!(
             self.status == status,
             "{}: {} instead of {status}: {}",
-            self.asked,
+            self.request_line,
             self.status,
             self.text().chars().take(300).collect::<String>()
         );
@@ -185,29 +186,37 @@ impl Answer {
     }
 
     /// Checks that the body contains `word`.
-    pub(crate) fn saying(self, word: &str) -> anyhow::Result<Self> {
+    pub(crate) fn containing(self, word: &str) -> anyhow::Result<Self> {
         anyhow::ensure!(
             self.text().contains(word),
             "{}: the reason does not name {word:?}: {}",
-            self.asked,
+            self.request_line,
             self.text().chars().take(300).collect::<String>()
         );
         Ok(self)
     }
 
     /// Checks that the response has this status and a plain-text reason rather than JSON.
-    pub(crate) fn refuses(self, status: u16) -> anyhow::Result<Self> {
-        let answer = self.expect(status)?;
-        let text = answer.text();
-        anyhow::ensure!(!text.trim().is_empty(), "{}: {status} without a reason", answer.asked);
-        anyhow::ensure!(!text.starts_with('{'), "{}: the reason is not plain text: {text}", answer.asked);
-        Ok(answer)
+    pub(crate) fn expect_error(self, status: u16) -> anyhow::Result<Self> {
+        let response = self.expect(status)?;
+        let text = response.text();
+        anyhow::ensure!(!text.trim().is_empty(), "{}: {status} without a reason", response.request_line);
+        anyhow::ensure!(
+            !text.starts_with('{'),
+            "{}: the reason is not plain text: {text}",
+            response.request_line
+        );
+        Ok(response)
     }
 
     /// Checks that the response has neither a body nor a content type, as some clients require.
-    pub(crate) fn empty(self) -> anyhow::Result<Self> {
-        anyhow::ensure!(self.body.is_empty(), "{}: unexpected body: {}", self.asked, self.text());
-        anyhow::ensure!(self.header("content-type").is_none(), "{}: empty response with a type", self.asked);
+    pub(crate) fn expect_empty(self) -> anyhow::Result<Self> {
+        anyhow::ensure!(self.body.is_empty(), "{}: unexpected body: {}", self.request_line, self.text());
+        anyhow::ensure!(
+            self.header("content-type").is_none(),
+            "{}: empty response with a type",
+            self.request_line
+        );
         Ok(self)
     }
 
@@ -221,7 +230,7 @@ impl Answer {
 
     pub(crate) fn json(&self) -> anyhow::Result<serde_json::Value> {
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("{}: not JSON: {}", self.asked, self.text()))
+            .with_context(|| format!("{}: not JSON: {}", self.request_line, self.text()))
     }
 
     /// Checks the content type and length of a non-streaming response, and decodes its body.
@@ -229,14 +238,14 @@ impl Answer {
         anyhow::ensure!(
             self.header("content-type") == Some(media.as_str()),
             "{}: type {:?} instead of {media}",
-            self.asked,
+            self.request_line,
             self.header("content-type")
         );
         anyhow::ensure!(
             self.header("content-length") == Some(&self.body.len().to_string()),
             "{}: wrong or missing Content-Length, by which some clients distinguish a response from a stream",
-            self.asked
+            self.request_line
         );
-        wire::decode(media, &self.body).with_context(|| format!("{}: {}", self.asked, self.text()))
+        wire::decode(media, &self.body).with_context(|| format!("{}: {}", self.request_line, self.text()))
     }
 }

@@ -27,12 +27,15 @@ pub(crate) fn info(name: &str) -> v1::FrameworkInfo {
 }
 
 /// Returns a checkpointing framework with a failover timeout of one hour.
-pub(crate) fn lasting(name: &str) -> v1::FrameworkInfo {
+pub(crate) fn durable(name: &str) -> v1::FrameworkInfo {
     v1::FrameworkInfo { failover_timeout: Some(3_600.0), checkpoint: Some(true), ..info(name) }
 }
 
 /// Adds capabilities.
-pub(crate) fn able(mut info: v1::FrameworkInfo, kinds: &[capability::Type]) -> v1::FrameworkInfo {
+pub(crate) fn with_capabilities(
+    mut info: v1::FrameworkInfo,
+    kinds: &[capability::Type],
+) -> v1::FrameworkInfo {
     info.capabilities.extend(kinds.iter().map(|kind| Capability { r#type: Some(*kind as i32) }));
     info
 }
@@ -40,7 +43,7 @@ pub(crate) fn able(mut info: v1::FrameworkInfo, kinds: &[capability::Type]) -> v
 /// Sets the framework's roles and adds the MULTI_ROLE capability.
 pub(crate) fn in_roles(info: v1::FrameworkInfo, roles: &[&str]) -> v1::FrameworkInfo {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    able(v1::FrameworkInfo { roles, ..info }, &[capability::Type::MultiRole])
+    with_capabilities(v1::FrameworkInfo { roles, ..info }, &[capability::Type::MultiRole])
 }
 
 /// Builds a SUBSCRIBE call. If `info` has an ID, the call carries it too.
@@ -54,7 +57,7 @@ pub(crate) fn subscribe(info: v1::FrameworkInfo) -> Call {
 }
 
 /// Builds a call with only its type set.
-pub(crate) fn of(kind: call::Type) -> Call {
+pub(crate) fn bare_call(kind: call::Type) -> Call {
     Call { r#type: Some(kind as i32), ..Default::default() }
 }
 
@@ -69,8 +72,8 @@ pub(crate) fn scalar(name: &str, amount: f64) -> v1::Resource {
 
 /// Returns the total amount of a scalar resource.
 pub(crate) fn amount(resources: &[v1::Resource], name: &str) -> f64 {
-    let named = resources.iter().filter(|one| one.name.as_deref() == Some(name));
-    named.filter_map(|one| one.scalar.as_ref()?.value).sum()
+    let matching = resources.iter().filter(|resource| resource.name.as_deref() == Some(name));
+    matching.filter_map(|resource| resource.scalar.as_ref()?.value).sum()
 }
 
 /// Returns the CPUs of several offers together, rounded to Mesos' three decimal places. Otherwise the sum would depend
@@ -129,18 +132,18 @@ pub(crate) fn accept(offers: &[&v1::Offer], operations: Vec<v1::offer::Operation
     let offer_ids = offers.iter().filter_map(|offer| offer.id.clone()).collect();
     Call {
         accept: Some(call::Accept { offer_ids, operations, filters: Some(filters(0.0)) }),
-        ..of(call::Type::Accept)
+        ..bare_call(call::Type::Accept)
     }
 }
 
 pub(crate) fn decline(offers: &[&v1::Offer], filters: Option<v1::Filters>) -> Call {
     let offer_ids = offers.iter().filter_map(|offer| offer.id.clone()).collect();
-    Call { decline: Some(call::Decline { offer_ids, filters }), ..of(call::Type::Decline) }
+    Call { decline: Some(call::Decline { offer_ids, filters }), ..bare_call(call::Type::Decline) }
 }
 
 pub(crate) fn kill(task: &str, agent: Option<&str>, kill_policy: Option<v1::KillPolicy>) -> Call {
     let (task_id, agent_id) = (Some(task_id(task)), agent.map(agent_id));
-    Call { kill: Some(call::Kill { task_id, agent_id, kill_policy }), ..of(call::Type::Kill) }
+    Call { kill: Some(call::Kill { task_id, agent_id, kill_policy }), ..bare_call(call::Type::Kill) }
 }
 
 pub(crate) fn executor_id(id: &str) -> v1::ExecutorId {
@@ -150,13 +153,13 @@ pub(crate) fn executor_id(id: &str) -> v1::ExecutorId {
 /// Builds a SHUTDOWN call for an executor.
 pub(crate) fn shutdown(executor: &str, agent: &str) -> Call {
     let (executor_id, agent_id) = (Some(executor_id(executor)), Some(agent_id(agent)));
-    Call { shutdown: Some(call::Shutdown { executor_id, agent_id }), ..of(call::Type::Shutdown) }
+    Call { shutdown: Some(call::Shutdown { executor_id, agent_id }), ..bare_call(call::Type::Shutdown) }
 }
 
 pub(crate) fn acknowledge(agent: &str, task: &str, uuid: Bytes) -> Call {
     let acknowledge =
         call::Acknowledge { agent_id: Some(agent_id(agent)), task_id: Some(task_id(task)), uuid: Some(uuid) };
-    Call { acknowledge: Some(acknowledge), ..of(call::Type::Acknowledge) }
+    Call { acknowledge: Some(acknowledge), ..bare_call(call::Type::Acknowledge) }
 }
 
 /// Builds a RECONCILE call for tasks and their presumed agents. An empty list requests implicit reconciliation.
@@ -165,17 +168,17 @@ pub(crate) fn reconcile(tasks: &[(&str, Option<&str>)]) -> Call {
         task_id: Some(task_id(task)),
         agent_id: agent.map(agent_id),
     });
-    Call { reconcile: Some(call::Reconcile { tasks: tasks.collect() }), ..of(call::Type::Reconcile) }
+    Call { reconcile: Some(call::Reconcile { tasks: tasks.collect() }), ..bare_call(call::Type::Reconcile) }
 }
 
 pub(crate) fn revive(roles: &[&str]) -> Call {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    Call { revive: Some(call::Revive { roles }), ..of(call::Type::Revive) }
+    Call { revive: Some(call::Revive { roles }), ..bare_call(call::Type::Revive) }
 }
 
 pub(crate) fn suppress(roles: &[&str]) -> Call {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    Call { suppress: Some(call::Suppress { roles }), ..of(call::Type::Suppress) }
+    Call { suppress: Some(call::Suppress { roles }), ..bare_call(call::Type::Suppress) }
 }
 
 fn operator(kind: v1::master::call::Type) -> v1::master::Call {
@@ -214,20 +217,20 @@ pub(crate) fn mark_gone(agent: &str) -> v1::master::Call {
 }
 
 /// Access to the string value of an optional ID field.
-pub(crate) trait Named {
-    fn named(&self) -> &str;
+pub(crate) trait OptionalId {
+    fn as_str(&self) -> &str;
 }
 
-macro_rules! named {
+macro_rules! impl_optional_id {
     ($($kind:ident),*) => {
-        $(impl Named for Option<v1::$kind> {
-            fn named(&self) -> &str {
+        $(impl OptionalId for Option<v1::$kind> {
+            fn as_str(&self) -> &str {
                 self.as_ref().and_then(|id| id.value.as_deref()).unwrap_or_default()
             }
         })*
     };
 }
-named!(TaskId, AgentId, FrameworkId, OfferId, ExecutorId);
+impl_optional_id!(TaskId, AgentId, FrameworkId, OfferId, ExecutorId);
 
 #[cfg(test)]
 mod tests {

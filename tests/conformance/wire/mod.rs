@@ -10,6 +10,6 @@ pub(crate) mod messages;
 pub(crate) mod operations;
 mod stream;
 
-pub(crate) use framework::{Framework, SCHEDULER, next_in_time};
-pub(crate) use http::{Answer, Http};
-pub(crate) use stream::{Stream, check};
+pub(crate) use framework::{Framework, SCHEDULER_PATH, next_with_timeout};
+pub(crate) use http::{HttpClient, HttpResponse};
+pub(crate) use stream::{EventStream, check_record};

@@ -9,7 +9,7 @@ use tepui_proto::v1::resource::{DiskInfo, ReservationInfo, reservation_info};
 use tepui_proto::v1::scheduler::{self, call};
 use tepui_proto::v1::{Resource, master};
 
-use super::messages::{of, scalar};
+use super::messages::{bare_call, scalar};
 
 /// Returns a scalar resource that is dynamically reserved for a role.
 pub(crate) fn reserved(name: &str, amount: f64, role: &str) -> Resource {
@@ -22,9 +22,9 @@ pub(crate) fn reserved(name: &str, amount: f64, role: &str) -> Resource {
 }
 
 /// Sets the principal of a resource's reservations.
-pub(crate) fn signed(mut resource: Resource, principal: &str) -> Resource {
-    for one in &mut resource.reservations {
-        one.principal = Some(principal.to_owned());
+pub(crate) fn with_principal(mut resource: Resource, principal: &str) -> Resource {
+    for reservation in &mut resource.reservations {
+        reservation.principal = Some(principal.to_owned());
     }
     resource
 }
@@ -68,7 +68,7 @@ pub(crate) fn operation_id(id: &str) -> v1::OperationId {
 }
 
 /// Gives an operation an ID, so that its status is reported.
-pub(crate) fn named(id: &str, operation: Operation) -> Operation {
+pub(crate) fn with_id(id: &str, operation: Operation) -> Operation {
     Operation { id: Some(operation_id(id)), ..operation }
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn acknowledge_operation(status: &v1::OperationStatus) -> scheduler::
     };
     scheduler::Call {
         acknowledge_operation_status: Some(acknowledgement),
-        ..of(call::Type::AcknowledgeOperationStatus)
+        ..bare_call(call::Type::AcknowledgeOperationStatus)
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn reconcile_operations(operations: &[(&str, &str)]) -> scheduler::Ca
     });
     scheduler::Call {
         reconcile_operations: Some(call::ReconcileOperations { operations: operations.collect() }),
-        ..of(call::Type::ReconcileOperations)
+        ..bare_call(call::Type::ReconcileOperations)
     }
 }
 
@@ -124,16 +124,16 @@ pub(crate) fn operator_destroy(agent: &v1::AgentId, volumes: Vec<Resource>) -> m
 }
 
 /// Returns the dynamically reserved resources, including volumes.
-pub(crate) fn made(total: &[Resource]) -> Vec<Resource> {
-    let dynamic = |one: &ReservationInfo| one.r#type == Some(reservation_info::Type::Dynamic as i32);
-    total.iter().filter(|one| one.reservations.iter().any(dynamic)).cloned().collect()
+pub(crate) fn dynamic_reservations(total: &[Resource]) -> Vec<Resource> {
+    let dynamic = |entry: &ReservationInfo| entry.r#type == Some(reservation_info::Type::Dynamic as i32);
+    total.iter().filter(|entry| entry.reservations.iter().any(dynamic)).cloned().collect()
 }
 
 /// Returns the next call that restores an agent's resources: first destroying volumes, then unreserving.
-pub(crate) fn undo(agent: &v1::AgentId, total: &[Resource]) -> Option<master::Call> {
-    let (volumes, reservations): (Vec<_>, Vec<_>) = made(total)
+pub(crate) fn cleanup_call(agent: &v1::AgentId, total: &[Resource]) -> Option<master::Call> {
+    let (volumes, reservations): (Vec<_>, Vec<_>) = dynamic_reservations(total)
         .into_iter()
-        .partition(|one| one.disk.as_ref().is_some_and(|disk| disk.persistence.is_some()));
+        .partition(|resource| resource.disk.as_ref().is_some_and(|disk| disk.persistence.is_some()));
     if !volumes.is_empty() {
         return Some(operator_destroy(agent, volumes));
     }

@@ -9,18 +9,18 @@ use tepui_proto::recordio::Decoder;
 use tepui_proto::wire::{self, WireMessage};
 
 /// Maximum size of a record.
-const LIMIT_BYTES: usize = 64 << 20;
+const MAX_RECORD_BYTES: usize = 64 << 20;
 
 /// An open stream.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct EventStream {
     response: reqwest::Response,
     decoder: Decoder,
     media: MediaType,
     pub(crate) headers: HeaderMap,
 }
 
-impl Stream {
+impl EventStream {
     /// Wraps a response after checking that it has the headers of a stream.
     pub(super) fn new(response: reqwest::Response, media: MediaType) -> anyhow::Result<Self> {
         let headers = response.headers().clone();
@@ -30,7 +30,7 @@ impl Stream {
         anyhow::ensure!(header("content-length").is_none(), "a stream with a length");
         let coding = header("transfer-encoding");
         anyhow::ensure!(coding == Some("chunked"), "a stream that is not chunked: {coding:?}");
-        Ok(Stream { response, decoder: Decoder::new(LIMIT_BYTES), media, headers })
+        Ok(EventStream { response, decoder: Decoder::new(MAX_RECORD_BYTES), media, headers })
     }
 
     /// Returns a response header.
@@ -45,7 +45,7 @@ impl Stream {
                 return Ok(Some(record));
             }
             match self.response.chunk().await {
-                Ok(Some(piece)) => self.decoder.push(&piece),
+                Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => {
                     self.decoder.finish().context("the stream ended")?;
                     return Ok(None);
@@ -59,29 +59,29 @@ impl Stream {
     /// Returns the next message, or `None` at the end of the stream.
     pub(crate) async fn next<M: WireMessage>(&mut self) -> anyhow::Result<Option<M>> {
         let Some(record) = self.record().await? else { return Ok(None) };
-        check(self.media, &record)?;
+        check_record(self.media, &record)?;
         let message: M = wire::decode(self.media, &record)
             .with_context(|| format!("record {}", String::from_utf8_lossy(&record)))?;
         if self.media == MediaType::Json {
             // Some clients reject a whole event if it has a field that the protocol does not define.
-            let again = wire::encode(self.media, &message);
-            let (told, known) = (value(&record)?, value(&again)?);
-            anyhow::ensure!(told == known, "the record {told} re-encodes as {known}");
+            let encoded = wire::encode(self.media, &message);
+            let (received, reencoded) = (parse_json(&record)?, parse_json(&encoded)?);
+            anyhow::ensure!(received == reencoded, "the record {received} re-encodes as {reencoded}");
         }
         Ok(Some(message))
     }
 }
 
 /// Checks that a JSON record is one line of ASCII, as clients that split lines and count characters require.
-pub(crate) fn check(media: MediaType, record: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn check_record(media: MediaType, record: &[u8]) -> anyhow::Result<()> {
     if media == MediaType::Json {
-        let shown = || String::from_utf8_lossy(record).into_owned();
-        anyhow::ensure!(record.is_ascii(), "a non-ASCII record: {}", shown());
-        anyhow::ensure!(!record.contains(&b'\n'), "a record of several lines: {}", shown());
+        let text = || String::from_utf8_lossy(record).into_owned();
+        anyhow::ensure!(record.is_ascii(), "a non-ASCII record: {}", text());
+        anyhow::ensure!(!record.contains(&b'\n'), "a record of several lines: {}", text());
     }
     Ok(())
 }
 
-fn value(text: &[u8]) -> anyhow::Result<serde_json::Value> {
+fn parse_json(text: &[u8]) -> anyhow::Result<serde_json::Value> {
     Ok(serde_json::from_slice(text)?)
 }

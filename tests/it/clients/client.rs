@@ -11,10 +11,10 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use tepui_tests::harness::PATIENCE;
+use tepui_tests::harness::WAIT_TIMEOUT;
 use tokio::sync::mpsc;
 
-use super::installation::{Runner, scripts};
+use super::installation::{Runner, scripts_dir};
 
 /// A running script that uses one client library.
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub(crate) struct Client {
     child: Child,
     commands: ChildStdin,
     lines: mpsc::UnboundedReceiver<Value>,
-    heard: Vec<(Instant, Value)>,
+    received: Vec<(Instant, Value)>,
     log: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Client {
@@ -34,14 +34,14 @@ impl Client {
     /// # Errors
     /// If the script cannot be started.
     pub(crate) fn start(runner: &Runner, script: &'static str, settings: &Value) -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new().prefix("tepui-client-").tempdir()?;
-        let log = folder.path().join("log");
+        let dir = tempfile::Builder::new().prefix("tepui-client-").tempdir()?;
+        let log = dir.path().join("log");
         let mut child = Command::new(&runner.program)
-            .arg(scripts().join(script))
+            .arg(scripts_dir().join(script))
             .arg(settings.to_string())
             .envs(runner.environment.iter().map(|(name, value)| (name, value)))
             .env("PYTHONDONTWRITEBYTECODE", "1")
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(&log)?)
@@ -55,23 +55,23 @@ impl Client {
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 // A library may print lines that are not events.
-                let told =
+                let event =
                     serde_json::from_str(&line).ok().filter(|value: &Value| value["event"].is_string());
-                if sender.send(told.unwrap_or(Value::String(line))).is_err() {
+                if sender.send(event.unwrap_or(Value::String(line))).is_err() {
                     return;
                 }
             }
         });
-        Ok(Client { script, child, commands, lines, heard: Vec::new(), log, _folder: folder })
+        Ok(Client { script, child, commands, lines, received: Vec::new(), log, _dir: dir })
     }
 
     /// Sends a command.
     ///
     /// # Errors
     /// If the script has exited.
-    pub(crate) fn tell(&mut self, command: &Value) -> anyhow::Result<()> {
+    pub(crate) fn send(&mut self, command: &Value) -> anyhow::Result<()> {
         writeln!(self.commands, "{command}")
-            .with_context(|| format!("{}: {command}\n{}", self.script, self.story()))
+            .with_context(|| format!("{}: {command}\n{}", self.script, self.diagnostics()))
     }
 
     /// Asks the script to launch a command task on the next offer.
@@ -79,13 +79,13 @@ impl Client {
     /// # Errors
     /// If the script has exited.
     pub(crate) fn launch(&mut self, id: &str, command: &str) -> anyhow::Result<()> {
-        self.tell(&json!({ "do": "launch", "id": id, "command": command }))
+        self.send(&json!({ "do": "launch", "id": id, "command": command }))
     }
 
     /// Returns the position after the last event received so far.
-    pub(crate) fn now(&mut self) -> usize {
-        self.take();
-        self.heard.len()
+    pub(crate) fn position(&mut self) -> usize {
+        self.drain_lines();
+        self.received.len()
     }
 
     /// Waits for an event at or after position `from` for which `pick` returns `Some`.
@@ -98,23 +98,23 @@ impl Client {
         what: &str,
         mut pick: impl FnMut(&Value) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut at = from;
         loop {
-            self.take();
-            if let Some(picked) = self.heard.iter().skip(at).find_map(|(_, event)| pick(event)) {
+            self.drain_lines();
+            if let Some(picked) = self.received.iter().skip(at).find_map(|(_, event)| pick(event)) {
                 return Ok(picked);
             }
-            at = at.max(self.heard.len());
-            let left = deadline.saturating_duration_since(Instant::now());
-            match tokio::time::timeout(left, self.lines.recv()).await {
-                Ok(Some(line)) => self.heard.push((Instant::now(), line)),
-                Ok(None) => anyhow::bail!("{} exited before {what}\n{}", self.script, self.story()),
-                Err(_late) => {
+            at = at.max(self.received.len());
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match tokio::time::timeout(remaining, self.lines.recv()).await {
+                Ok(Some(line)) => self.received.push((Instant::now(), line)),
+                Ok(None) => anyhow::bail!("{} exited before {what}\n{}", self.script, self.diagnostics()),
+                Err(_elapsed) => {
                     anyhow::bail!(
-                        "{}: timed out after {PATIENCE:?} waiting for {what}\n{}",
+                        "{}: timed out after {WAIT_TIMEOUT:?} waiting for {what}\n{}",
                         self.script,
-                        self.story()
+                        self.diagnostics()
                     )
                 }
             }
@@ -125,15 +125,15 @@ impl Client {
     ///
     /// # Errors
     /// If the wait times out.
-    pub(crate) async fn event(&mut self, name: &str) -> anyhow::Result<Value> {
-        self.event_from(0, name).await
+    pub(crate) async fn wait_event(&mut self, name: &str) -> anyhow::Result<Value> {
+        self.wait_event_from(0, name).await
     }
 
     /// Waits for an event with this name at or after position `from`.
     ///
     /// # Errors
     /// If the wait times out.
-    pub(crate) async fn event_from(&mut self, from: usize, name: &str) -> anyhow::Result<Value> {
+    pub(crate) async fn wait_event_from(&mut self, from: usize, name: &str) -> anyhow::Result<Value> {
         self.wait_from(from, name, |event| (event["event"] == name).then(|| event.clone())).await
     }
 
@@ -141,7 +141,7 @@ impl Client {
     ///
     /// # Errors
     /// If the wait times out.
-    pub(crate) async fn state(&mut self, task: &str, state: &str) -> anyhow::Result<Value> {
+    pub(crate) async fn wait_state(&mut self, task: &str, state: &str) -> anyhow::Result<Value> {
         self.wait_from(0, &format!("{state} of {task}"), |event| {
             (event["event"] == "update" && event["task"] == task && event["state"] == state)
                 .then(|| event["status"].clone())
@@ -150,9 +150,9 @@ impl Client {
     }
 
     /// Returns all events with this name received so far.
-    pub(crate) fn all(&mut self, name: &str) -> Vec<Value> {
-        self.take();
-        self.heard
+    pub(crate) fn events_named(&mut self, name: &str) -> Vec<Value> {
+        self.drain_lines();
+        self.received
             .iter()
             .filter(|(_, event)| event["event"] == name)
             .map(|(_, event)| event.clone())
@@ -161,15 +161,15 @@ impl Client {
 
     /// Returns the names of a task's states so far, in order.
     pub(crate) fn states(&mut self, task: &str) -> Vec<String> {
-        let updates = self.all("update");
+        let updates = self.events_named("update");
         let own = updates.iter().filter(|event| event["task"] == task);
         own.filter_map(|event| event["state"].as_str().map(str::to_owned)).collect()
     }
 
     /// Returns the time from `since` to the first event with this name at or after position `from`.
-    pub(crate) fn after(&self, from: usize, name: &str, since: Instant) -> Option<Duration> {
-        let heard = self.heard.iter().skip(from).find(|(_, event)| event["event"] == name);
-        heard.map(|(at, _)| at.saturating_duration_since(since))
+    pub(crate) fn time_to_event(&self, from: usize, name: &str, since: Instant) -> Option<Duration> {
+        let event_at = self.received.iter().skip(from).find(|(_, event)| event["event"] == name);
+        event_at.map(|(at, _)| at.saturating_duration_since(since))
     }
 
     /// Pauses the script with SIGSTOP.
@@ -186,28 +186,28 @@ impl Client {
         let _gone = killpg(Pid::from_raw(self.child.id().cast_signed()), signal);
     }
 
-    fn take(&mut self) {
+    fn drain_lines(&mut self) {
         while let Ok(line) = self.lines.try_recv() {
-            self.heard.push((Instant::now(), line));
+            self.received.push((Instant::now(), line));
         }
     }
 
     /// Returns the latest events and log lines, for error messages.
-    fn story(&self) -> String {
+    fn diagnostics(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let logged: Vec<&str> = log.lines().collect();
-        let mut story = String::new();
-        for (_, event) in self.heard.iter().skip(self.heard.len().saturating_sub(25)) {
+        let mut text = String::new();
+        for (_, event) in self.received.iter().skip(self.received.len().saturating_sub(25)) {
             let mut line = event.to_string();
             if let Some((end, _)) = line.char_indices().nth(300) {
                 line.truncate(end);
             }
-            story.push_str(&line);
-            story.push('\n');
+            text.push_str(&line);
+            text.push('\n');
         }
-        story.push_str("--- script log\n");
-        story.push_str(&logged[logged.len().saturating_sub(25)..].join("\n"));
-        story
+        text.push_str("--- script log\n");
+        text.push_str(&logged[logged.len().saturating_sub(25)..].join("\n"));
+        text
     }
 }
 

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use crate::TEPUI;
 
 /// Environment variable with the directory into which `.ci/clients` installed the libraries.
-const FOLDER: &str = "TEPUI_CLIENTS_DIR";
+const DIR_VARIABLE: &str = "TEPUI_CLIENTS_DIR";
 /// Environment variable that makes a missing library a failure, unless it is empty or `0`.
-const REQUIRED: &str = "TEPUI_CLIENTS_REQUIRED";
+const REQUIRED_VARIABLE: &str = "TEPUI_CLIENTS_REQUIRED";
 
 /// A client library, which also determines the interpreter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +29,14 @@ pub(crate) struct Runner {
 }
 
 /// Returns the directory of the scripts.
-pub(crate) fn scripts() -> PathBuf {
+pub(crate) fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("it/clients/scripts")
 }
 
 /// Returns the directory of the libraries: `clients` in the target directory, unless the environment overrides it.
-fn folder() -> PathBuf {
-    if let Some(named) = env::var_os(FOLDER).filter(|value| !value.is_empty()) {
-        return PathBuf::from(named);
+fn install_dir() -> PathBuf {
+    if let Some(configured) = env::var_os(DIR_VARIABLE).filter(|value| !value.is_empty()) {
+        return PathBuf::from(configured);
     }
     let target = Path::new(TEPUI).parent().and_then(Path::parent);
     target.map(|target| target.join("clients")).unwrap_or_default()
@@ -47,22 +47,22 @@ fn folder() -> PathBuf {
 ///
 /// # Errors
 /// If the library is missing and required.
-pub(crate) fn find(library: Library) -> anyhow::Result<Option<Runner>> {
-    let folder = folder();
+pub(crate) fn find_runner(library: Library) -> anyhow::Result<Option<Runner>> {
+    let dir = install_dir();
     let (runner, check) = match library {
         Library::Pymesos | Library::Mesoshttp => (
-            Runner { program: folder.join("python/bin/python"), environment: Vec::new() },
+            Runner { program: dir.join("python/bin/python"), environment: Vec::new() },
             ["-c", if library == Library::Pymesos { "import pymesos" } else { "import mesoshttp" }],
         ),
         Library::MesosFramework => (
             Runner {
                 program: PathBuf::from("node"),
-                environment: vec![("NODE_PATH", folder.join("node/node_modules"))],
+                environment: vec![("NODE_PATH", dir.join("node/node_modules"))],
             },
             ["-e", "require.resolve('mesos-framework')"],
         ),
     };
-    let found = Command::new(&runner.program)
+    let is_installed = Command::new(&runner.program)
         .args(check)
         .envs(runner.environment.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())
@@ -70,11 +70,11 @@ pub(crate) fn find(library: Library) -> anyhow::Result<Option<Runner>> {
         .stderr(Stdio::null())
         .status()
         .is_ok_and(|status| status.success());
-    if found {
+    if is_installed {
         return Ok(Some(runner));
     }
-    let reason = format!("{library:?} is not installed in {}; .ci/clients installs it", folder.display());
-    let required = env::var_os(REQUIRED).is_some_and(|value| !value.is_empty() && value != "0");
+    let reason = format!("{library:?} is not installed in {}; .ci/clients installs it", dir.display());
+    let required = env::var_os(REQUIRED_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
     anyhow::ensure!(!required, "{reason}");
     writeln!(std::io::stderr(), "skipped: {reason}")?;
     Ok(None)

@@ -6,11 +6,13 @@ use serde_json::{Value, json};
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskKilled, TaskRunning};
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use super::client::Client;
-use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
-use super::installation::{Library, Runner, find, scripts};
+use super::cluster::{
+    self, gated_command, kill_leader, leader_and_follower, open_gate, read_marks, wait_for_teardown,
+};
+use super::installation::{Library, Runner, find_runner, scripts_dir};
 
 const SCRIPT: &str = "mesos_framework.js";
 
@@ -20,14 +22,14 @@ async fn subscribe(runner: &Runner, master: &str, mut settings: Value) -> anyhow
     settings["host"] = Value::from(host);
     settings["port"] = Value::from(port.parse::<u16>()?);
     let mut client = Client::start(runner, SCRIPT, &settings)?;
-    let subscribed = client.event("subscribed").await?;
+    let subscribed = client.wait_event("subscribed").await?;
     let id = subscribed["framework"].as_str().unwrap_or_default().to_owned();
     anyhow::ensure!(!id.is_empty(), "{subscribed}");
     Ok((client, id))
 }
 
 /// Waits until `count` distinct tasks were reported in this state, and returns their IDs.
-async fn tasks_in(client: &mut Client, state: &str, count: usize) -> anyhow::Result<Vec<String>> {
+async fn wait_for_tasks(client: &mut Client, state: &str, count: usize) -> anyhow::Result<Vec<String>> {
     let mut tasks: Vec<String> = Vec::new();
     client
         .wait_from(0, &format!("{state} of {count} tasks"), |event| {
@@ -45,7 +47,7 @@ async fn tasks_in(client: &mut Client, state: &str, count: usize) -> anyhow::Res
 }
 
 /// Waits until `count` updates have been acknowledged.
-async fn acknowledged(client: &mut Client, count: usize) -> anyhow::Result<()> {
+async fn wait_for_acks(client: &mut Client, count: usize) -> anyhow::Result<()> {
     let mut sent = 0;
     client
         .wait_from(0, &format!("{count} acknowledgements"), |event| {
@@ -56,19 +58,23 @@ async fn acknowledged(client: &mut Client, count: usize) -> anyhow::Result<()> {
 }
 
 /// Returns the messages of all errors that the library reported.
-fn complaints(client: &mut Client) -> Vec<String> {
-    client.all("error").iter().filter_map(|error| error["message"].as_str().map(str::to_owned)).collect()
+fn reported_errors(client: &mut Client) -> Vec<String> {
+    client
+        .events_named("error")
+        .iter()
+        .filter_map(|error| error["message"].as_str().map(str::to_owned))
+        .collect()
 }
 
 async fn tear_down(test: &TestCluster, client: &mut Client, id: &str) -> anyhow::Result<()> {
-    client.tell(&json!({ "do": "tear_down" }))?;
-    client.event("sent_teardown").await?;
-    torn_down(test, id).await
+    client.send(&json!({ "do": "tear_down" }))?;
+    client.wait_event("sent_teardown").await?;
+    wait_for_teardown(test, id).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
     let leader = test.cluster.masters()[0].clone();
     let settings = json!({
@@ -77,17 +83,17 @@ async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<
         "restartStates": ["TASK_FAILED", "TASK_KILLED", "TASK_LOST", "TASK_ERROR", "TASK_FINISHED"],
     });
     let (mut client, id) = subscribe(&runner, &leader, settings).await?;
-    let finished = tasks_in(&mut client, "TASK_FINISHED", 2).await?;
-    let running = tasks_in(&mut client, "TASK_RUNNING", 3).await?;
+    let finished = wait_for_tasks(&mut client, "TASK_FINISHED", 2).await?;
+    let running = wait_for_tasks(&mut client, "TASK_RUNNING", 3).await?;
     assert_eq!(running[..2], finished, "each task ran before it finished");
-    let agent = client.state(&running[2], "TASK_RUNNING").await?["agent_id"]["value"].clone();
-    client.tell(&json!({ "do": "kill", "id": running[2], "agent": agent }))?;
-    client.event("sent_kill").await?;
-    tasks_in(&mut client, "TASK_RUNNING", 4).await?;
-    client.tell(&json!({ "do": "reconcile" }))?;
-    client.event("sent_reconcile").await?;
-    client.tell(&json!({ "do": "revive" }))?;
-    client.event("sent_revive").await?;
+    let agent = client.wait_state(&running[2], "TASK_RUNNING").await?["agent_id"]["value"].clone();
+    client.send(&json!({ "do": "kill", "id": running[2], "agent": agent }))?;
+    client.wait_event("sent_kill").await?;
+    wait_for_tasks(&mut client, "TASK_RUNNING", 4).await?;
+    client.send(&json!({ "do": "reconcile" }))?;
+    client.wait_event("sent_reconcile").await?;
+    client.send(&json!({ "do": "revive" }))?;
+    client.wait_event("sent_revive").await?;
     let tasks = test.operator()?.get_tasks().await?;
     let all: Vec<_> = tasks.tasks.iter().chain(&tasks.completed_tasks).collect();
     for task in all {
@@ -96,89 +102,93 @@ async fn nf_1_a_task_with_a_port_is_restarted_when_it_exits() -> anyhow::Result<
         assert_eq!(ranges, Some(1), "{task:?}");
     }
     // Check errors before the teardown: tasks keep finishing, and calls about them are correctly rejected during it.
-    assert_eq!(complaints(&mut client), Vec::<String>::new());
+    assert_eq!(reported_errors(&mut client), Vec::<String>::new());
     tear_down(&test, &mut client, &id).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_2_a_redirect_leads_to_the_new_leader_and_nothing_runs_twice() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let (former, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();
     let settings = json!({
         "name": "nf-2",
-        "tasks": { "long": { "command": marked(folder.path(), "long"), "instances": 2 } },
+        "tasks": { "long": { "command": gated_command(dir.path(), "long"), "instances": 2 } },
         "watch": 5_000,
     });
     let (mut client, id) = subscribe(&runner, &masters[follower], settings).await?;
-    let tasks = tasks_in(&mut client, "TASK_RUNNING", 2).await?;
-    let launches = client.all("sent_accept").len();
+    let tasks = wait_for_tasks(&mut client, "TASK_RUNNING", 2).await?;
+    let launches = client.events_named("sent_accept").len();
     // The leader is paused and resumed. It then ends its streams, and the library asks it for the new leader.
-    let before = client.now();
+    let before = client.position();
     test.cluster.pause_master(former);
     let leader = harness::eventually("another leader", || async {
         test.cluster.leader().await.filter(|leader| *leader != former)
     })
     .await?;
     test.cluster.resume_master(former);
-    let again = client.event_from(before, "subscribed").await?;
-    assert_eq!(again["framework"], Value::from(id.as_str()), "the same framework");
-    assert_eq!(again["master"], Value::from(masters[leader].as_str()), "at the new leader");
+    let resubscribed = client.wait_event_from(before, "subscribed").await?;
+    assert_eq!(resubscribed["framework"], Value::from(id.as_str()), "the same framework");
+    assert_eq!(resubscribed["master"], Value::from(masters[leader].as_str()), "at the new leader");
     test.wait_for_agents(1).await?;
     // The new leader is killed. The library does not notice; the script detects the missing heartbeats.
-    let before = client.now();
+    let before = client.position();
     let dead = kill_leader(&mut test).await?;
     test.cluster.start_master(dead)?;
-    let again = client.event_from(before, "subscribed").await?;
-    assert_eq!(again["framework"], Value::from(id.as_str()), "the same framework");
-    let leader = test.cluster.wait_for_leader(PATIENCE).await?;
-    assert_eq!(again["master"], Value::from(masters[leader].as_str()), "at the new leader");
-    open_gate(folder.path())?;
-    let mut finished = tasks_in(&mut client, "TASK_FINISHED", 2).await?;
+    let resubscribed = client.wait_event_from(before, "subscribed").await?;
+    assert_eq!(resubscribed["framework"], Value::from(id.as_str()), "the same framework");
+    let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
+    assert_eq!(resubscribed["master"], Value::from(masters[leader].as_str()), "at the new leader");
+    open_gate(dir.path())?;
+    let mut finished = wait_for_tasks(&mut client, "TASK_FINISHED", 2).await?;
     finished.sort();
     let mut tasks = tasks;
     tasks.sort();
     assert_eq!(finished, tasks, "the same tasks");
-    assert_eq!(marks(folder.path()), ["long", "long"], "each was started once");
-    assert_eq!(client.all("sent_accept").len(), launches, "nothing was launched after the first leader");
+    assert_eq!(read_marks(dir.path()), ["long", "long"], "each was started once");
+    assert_eq!(
+        client.events_named("sent_accept").len(),
+        launches,
+        "nothing was launched after the first leader"
+    );
     tear_down(&test, &mut client, &id).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nf_3_simultaneous_events_are_all_handled() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
     let test = cluster::start(1, 1).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let leader = test.cluster.masters()[0].clone();
     let count = 8;
     let settings = json!({
         "name": "nf-3",
-        "tasks": { "gated": { "command": marked(folder.path(), "gated"), "instances": count } },
+        "tasks": { "gated": { "command": gated_command(dir.path(), "gated"), "instances": count } },
     });
     let (mut client, id) = subscribe(&runner, &leader, settings).await?;
-    client.event("heartbeat").await?;
-    let tasks = tasks_in(&mut client, "TASK_RUNNING", count).await?;
+    client.wait_event("heartbeat").await?;
+    let tasks = wait_for_tasks(&mut client, "TASK_RUNNING", count).await?;
     // Each task has reported STARTING and RUNNING. An unacknowledged update would hold back the terminal one.
-    acknowledged(&mut client, 2 * count).await?;
+    wait_for_acks(&mut client, 2 * count).await?;
     // All tasks finish while the client is paused, so it finds all updates in its socket at once.
     client.pause();
-    open_gate(folder.path())?;
+    open_gate(dir.path())?;
     let operator = test.operator()?;
     harness::eventually("all tasks to finish", || async {
         let tasks = operator.get_tasks().await.ok()?;
-        let ended = tasks.tasks.iter().filter(|task| task.state().is_terminal()).count();
-        (ended == count).then_some(())
+        let terminal = tasks.tasks.iter().filter(|task| task.state().is_terminal()).count();
+        (terminal == count).then_some(())
     })
     .await?;
     client.resume();
-    let mut finished = tasks_in(&mut client, "TASK_FINISHED", count).await?;
+    let mut finished = wait_for_tasks(&mut client, "TASK_FINISHED", count).await?;
     finished.sort();
     let mut expected = tasks;
     expected.sort();
     assert_eq!(finished, expected);
-    assert_eq!(complaints(&mut client), Vec::<String>::new());
+    assert_eq!(reported_errors(&mut client), Vec::<String>::new());
     tear_down(&test, &mut client, &id).await
 }
 
@@ -190,7 +200,7 @@ fn executor_task(runner: &Runner, id: &str, data: &str) -> v1::TaskInfo {
         value: Some(value.display().to_string()),
         ..Default::default()
     });
-    let script = scripts().join("mesos_framework_executor.js");
+    let script = scripts_dir().join("mesos_framework_executor.js");
     let mut task = task(id, "");
     let executor = v1::ExecutorInfo {
         executor_id: Some(v1::ExecutorId { value: Some("node".to_owned()) }),
@@ -211,7 +221,7 @@ fn executor_task(runner: &Runner, id: &str, data: &str) -> v1::TaskInfo {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_executor_of_mesos_framework_runs_tasks_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::MesosFramework)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::MesosFramework)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "executes").await?;
     framework

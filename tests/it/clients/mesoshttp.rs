@@ -5,8 +5,10 @@
 use serde_json::{Value, json};
 
 use super::client::Client;
-use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, open_gate, torn_down};
-use super::installation::{Library, Runner, find};
+use super::cluster::{
+    self, gated_command, kill_leader, leader_and_follower, open_gate, read_marks, wait_for_teardown,
+};
+use super::installation::{Library, Runner, find_runner};
 
 const SCRIPT: &str = "mesoshttp_framework.py";
 
@@ -14,7 +16,7 @@ const SCRIPT: &str = "mesoshttp_framework.py";
 async fn subscribe(runner: &Runner, masters: &[String], name: &str) -> anyhow::Result<(Client, String)> {
     let urls: Vec<String> = masters.iter().map(|master| format!("http://{master}")).collect();
     let mut client = Client::start(runner, SCRIPT, &json!({ "masters": urls, "name": name }))?;
-    let subscribed = client.event("subscribed").await?;
+    let subscribed = client.wait_event("subscribed").await?;
     let id = subscribed["framework"].as_str().unwrap_or_default().to_owned();
     anyhow::ensure!(!id.is_empty(), "{subscribed}");
     Ok((client, id))
@@ -26,47 +28,47 @@ async fn tear_down(
     client: &mut Client,
     id: &str,
 ) -> anyhow::Result<()> {
-    client.tell(&json!({ "do": "tear_down" }))?;
-    torn_down(test, id).await?;
-    client.event("ended").await?;
+    client.send(&json!({ "do": "tear_down" }))?;
+    wait_for_teardown(test, id).await?;
+    client.wait_event("ended").await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mh_1_tasks_run_finish_and_are_killed_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Mesoshttp)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Mesoshttp)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let (mut client, id) = subscribe(&runner, &test.cluster.masters(), "mh-1").await?;
     client.launch("short", "true")?;
-    client.state("short", "TASK_RUNNING").await?;
-    client.state("short", "TASK_FINISHED").await?;
+    client.wait_state("short", "TASK_RUNNING").await?;
+    client.wait_state("short", "TASK_FINISHED").await?;
     for task in ["killed", "kept"] {
-        client.launch(task, &marked(folder.path(), task))?;
-        client.state(task, "TASK_RUNNING").await?;
+        client.launch(task, &gated_command(dir.path(), task))?;
+        client.wait_state(task, "TASK_RUNNING").await?;
     }
-    let before = client.now();
+    let before = client.position();
     kill_leader(&mut test).await?;
-    client.event_from(before, "disconnected").await?;
-    let again = client.event_from(before, "subscribed").await?;
-    assert_eq!(again["framework"], Value::from(id.as_str()), "the same framework");
-    client.event_from(before, "reconnected").await?;
+    client.wait_event_from(before, "disconnected").await?;
+    let resubscribed = client.wait_event_from(before, "subscribed").await?;
+    assert_eq!(resubscribed["framework"], Value::from(id.as_str()), "the same framework");
+    client.wait_event_from(before, "reconnected").await?;
     client.launch("after", "true")?;
-    client.state("after", "TASK_FINISHED").await?;
-    let agent = client.state("killed", "TASK_RUNNING").await?["agent_id"]["value"].clone();
-    client.tell(&json!({ "do": "kill", "id": "killed", "agent": agent }))?;
-    client.state("killed", "TASK_KILLED").await?;
-    open_gate(folder.path())?;
-    client.state("kept", "TASK_FINISHED").await?;
-    assert_eq!(marks(folder.path()), ["kept", "killed"], "each was started once");
+    client.wait_state("after", "TASK_FINISHED").await?;
+    let agent = client.wait_state("killed", "TASK_RUNNING").await?["agent_id"]["value"].clone();
+    client.send(&json!({ "do": "kill", "id": "killed", "agent": agent }))?;
+    client.wait_state("killed", "TASK_KILLED").await?;
+    open_gate(dir.path())?;
+    client.wait_state("kept", "TASK_FINISHED").await?;
+    assert_eq!(read_marks(dir.path()), ["kept", "killed"], "each was started once");
     tear_down(&test, &mut client, &id).await?;
-    assert_eq!(client.all("error"), Vec::<Value>::new());
+    assert_eq!(client.events_named("error"), Vec::<Value>::new());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mh_2_and_3_non_ascii_text_and_a_dead_master_listed_before_a_follower() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Mesoshttp)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Mesoshttp)? else { return Ok(()) };
     let test = cluster::start(3, 1).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let dead = format!("127.0.0.1:{}", tepui_testkit::reserve_port());
@@ -74,14 +76,17 @@ async fn mh_2_and_3_non_ascii_text_and_a_dead_master_listed_before_a_follower() 
     let name = "Überwachung 日本 🗻";
     let (mut client, id) = subscribe(&runner, &masters, name).await?;
     let frameworks = test.operator()?.get_frameworks().await?;
-    let names: Vec<_> =
-        frameworks.frameworks.iter().filter_map(|one| one.framework_info.as_ref()?.name.clone()).collect();
+    let names: Vec<_> = frameworks
+        .frameworks
+        .iter()
+        .filter_map(|framework| framework.framework_info.as_ref()?.name.clone())
+        .collect();
     assert_eq!(names, [name]);
     // Every update contains the non-ASCII task ID.
     client.launch("größe-日本-🗻", "true")?;
-    client.state("größe-日本-🗻", "TASK_RUNNING").await?;
-    client.state("größe-日本-🗻", "TASK_FINISHED").await?;
+    client.wait_state("größe-日本-🗻", "TASK_RUNNING").await?;
+    client.wait_state("größe-日本-🗻", "TASK_FINISHED").await?;
     tear_down(&test, &mut client, &id).await?;
-    assert_eq!(client.all("error"), Vec::<Value>::new());
+    assert_eq!(client.events_named("error"), Vec::<Value>::new());
     Ok(())
 }

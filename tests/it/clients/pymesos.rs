@@ -5,60 +5,63 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::v1::TaskState::TaskFinished;
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use super::client::Client;
-use super::cluster::{self, kill_leader, leader_and_follower, marked, marks, note, open_gate, torn_down};
-use super::installation::{Library, Runner, find, scripts};
+use super::cluster::{
+    self, gated_command, kill_leader, leader_and_follower, open_gate, print_timing, read_marks,
+    wait_for_teardown,
+};
+use super::installation::{Library, Runner, find_runner, scripts_dir};
 
-const SCHEDULER: &str = "pymesos_scheduler.py";
-const OPERATOR: &str = "pymesos_operator.py";
+const SCHEDULER_SCRIPT: &str = "pymesos_scheduler.py";
+const OPERATOR_SCRIPT: &str = "pymesos_operator.py";
 
 /// Registers with these settings, and returns the client and the framework ID.
 async fn register(runner: &Runner, settings: &Value) -> anyhow::Result<(Client, String)> {
-    let mut client = Client::start(runner, SCHEDULER, settings)?;
-    let registered = client.event("registered").await?;
+    let mut client = Client::start(runner, SCHEDULER_SCRIPT, settings)?;
+    let registered = client.wait_event("registered").await?;
     let id = registered["framework"].as_str().unwrap_or_default().to_owned();
     anyhow::ensure!(!id.is_empty(), "{registered}");
     Ok((client, id))
 }
 
 async fn stop(test: &TestCluster, client: &mut Client, id: &str) -> anyhow::Result<()> {
-    client.tell(&json!({ "do": "stop" }))?;
-    client.event("ended").await?;
-    torn_down(test, id).await
+    client.send(&json!({ "do": "stop" }))?;
+    client.wait_event("ended").await?;
+    wait_for_teardown(test, id).await
 }
 
 /// Returns the settings of a framework whose tasks run in the library's executor.
 fn with_executor(runner: &Runner, test: &TestCluster, master: usize, name: &str) -> Value {
     let executor =
-        format!("{} {}", runner.program.display(), scripts().join("pymesos_executor.py").display());
+        format!("{} {}", runner.program.display(), scripts_dir().join("pymesos_executor.py").display());
     let masters = test.cluster.masters();
     json!({ "master": masters[master], "masters": masters, "name": name, "executor": executor })
 }
 
 /// Launches a task in the library's executor.
 fn execute(client: &mut Client, id: &str, data: &str) -> anyhow::Result<()> {
-    client.tell(&json!({ "do": "execute", "id": id, "data": data }))
+    client.send(&json!({ "do": "execute", "id": id, "data": data }))
 }
 
 /// Waits for an executor message with this prefix, and returns the whole event.
-async fn message(client: &mut Client, beginning: &str) -> anyhow::Result<Value> {
+async fn wait_for_message(client: &mut Client, prefix: &str) -> anyhow::Result<Value> {
     client
-        .wait_from(0, &format!("message {beginning}"), |event| {
+        .wait_from(0, &format!("message {prefix}"), |event| {
             let text = event["text"].as_str().unwrap_or_default();
-            (event["event"] == "message" && text.starts_with(beginning)).then(|| event.clone())
+            (event["event"] == "message" && text.starts_with(prefix)).then(|| event.clone())
         })
         .await
 }
 
 /// Parses the PID at the end of an executor's message or status text.
-fn pid(text: &Value) -> anyhow::Result<i32> {
+fn parse_pid(text: &Value) -> anyhow::Result<i32> {
     Ok(text.as_str().unwrap_or_default().rsplit(' ').next().unwrap_or_default().parse()?)
 }
 
 /// Waits until a process has exited.
-async fn gone(pid: i32) -> anyhow::Result<()> {
+async fn wait_for_exit(pid: i32) -> anyhow::Result<()> {
     harness::eventually("the executor to exit", || async move {
         let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         (state.is_empty() || state.contains(") Z ")).then_some(())
@@ -68,71 +71,71 @@ async fn gone(pid: i32) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_1_scheduler_and_executor_work_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let (_, follower) = leader_and_follower(&test).await?;
     let (mut client, id) = register(&runner, &with_executor(&runner, &test, follower, "py-1")).await?;
-    client.tell(&json!({ "do": "watch" }))?;
+    client.send(&json!({ "do": "watch" }))?;
     for task in ["one", "two", "three"] {
         execute(&mut client, task, &format!("work of {task}"))?;
-        client.state(task, "TASK_FINISHED").await?;
-        message(&mut client, &format!("work of {task}")).await?;
+        client.wait_state(task, "TASK_FINISHED").await?;
+        wait_for_message(&mut client, &format!("work of {task}")).await?;
         assert_eq!(client.states(task), ["TASK_RUNNING", "TASK_FINISHED"], "only the executor's own updates");
     }
-    let registered = message(&mut client, "registered ").await?;
-    let executor = pid(&registered["text"])?;
-    client.tell(&json!({ "do": "message", "agent": registered["agent"], "text": "größe" }))?;
-    message(&mut client, "heard größe").await?;
+    let registered = wait_for_message(&mut client, "registered ").await?;
+    let executor = parse_pid(&registered["text"])?;
+    client.send(&json!({ "do": "message", "agent": registered["agent"], "text": "größe" }))?;
+    wait_for_message(&mut client, "heard größe").await?;
     // The same executor keeps working under the next leader.
-    let before = client.now();
+    let before = client.position();
     let dead = kill_leader(&mut test).await?;
-    let again = client.event_from(before, "reregistered").await?;
-    assert_eq!(again["framework"], Value::from(id.as_str()), "the same framework");
+    let reregistered = client.wait_event_from(before, "reregistered").await?;
+    assert_eq!(reregistered["framework"], Value::from(id.as_str()), "the same framework");
     test.cluster.start_master(dead)?;
     execute(&mut client, "four", "work of four")?;
-    let running = client.state("four", "TASK_RUNNING").await?;
-    assert_eq!(pid(&running["message"])?, executor, "the same executor");
-    client.state("four", "TASK_FINISHED").await?;
+    let running = client.wait_state("four", "TASK_RUNNING").await?;
+    assert_eq!(parse_pid(&running["message"])?, executor, "the same executor");
+    client.wait_state("four", "TASK_FINISHED").await?;
     execute(&mut client, "killed", "until never")?;
-    client.state("killed", "TASK_RUNNING").await?;
-    client.tell(&json!({ "do": "kill", "id": "killed" }))?;
-    client.state("killed", "TASK_KILLED").await?;
-    assert_eq!(client.all("executor_lost"), Vec::<Value>::new());
+    client.wait_state("killed", "TASK_RUNNING").await?;
+    client.send(&json!({ "do": "kill", "id": "killed" }))?;
+    client.wait_state("killed", "TASK_KILLED").await?;
+    assert_eq!(client.events_named("executor_lost"), Vec::<Value>::new());
     stop(&test, &mut client, &id).await?;
-    gone(executor).await
+    wait_for_exit(executor).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_4_an_executor_outlives_the_restart_of_its_agent() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
     // The library waits at least two seconds before it reconnects, which is the agent's default executor
     // re-registration timeout.
     let arguments = ["--executor-reregistration-timeout".to_owned(), "15secs".to_owned()];
     let mut test = cluster::start_with(1, 1, &[], &arguments).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let (mut client, id) = register(&runner, &with_executor(&runner, &test, 0, "py-4")).await?;
-    execute(&mut client, "long", &format!("until {}", folder.path().join("gate").display()))?;
-    let running = client.state("long", "TASK_RUNNING").await?;
-    let executor = pid(&running["message"])?;
+    execute(&mut client, "long", &format!("until {}", dir.path().join("gate").display()))?;
+    let running = client.wait_state("long", "TASK_RUNNING").await?;
+    let executor = parse_pid(&running["message"])?;
     test.cluster.kill_agent(0);
     test.cluster.start_agent(0)?;
-    let again = message(&mut client, "reregistered ").await?;
-    assert_eq!(pid(&again["text"])?, executor, "the same process");
-    open_gate(folder.path())?;
-    let finished = client.state("long", "TASK_FINISHED").await?;
-    assert_eq!(pid(&finished["message"])?, executor, "the same process");
+    let reregistered = wait_for_message(&mut client, "reregistered ").await?;
+    assert_eq!(parse_pid(&reregistered["text"])?, executor, "the same process");
+    open_gate(dir.path())?;
+    let finished = client.wait_state("long", "TASK_FINISHED").await?;
+    assert_eq!(parse_pid(&finished["message"])?, executor, "the same process");
     execute(&mut client, "next", "more work")?;
-    client.state("next", "TASK_FINISHED").await?;
-    assert_eq!(client.all("executor_lost"), Vec::<Value>::new());
+    client.wait_state("next", "TASK_FINISHED").await?;
+    assert_eq!(client.events_named("executor_lost"), Vec::<Value>::new());
     stop(&test, &mut client, &id).await?;
-    gone(executor).await
+    wait_for_exit(executor).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();
     // Both drivers start at a follower. One is notified of leader changes, as by the library's own detector; the other
@@ -140,33 +143,33 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
     let settings = |name| json!({ "master": masters[follower], "masters": masters, "name": name });
     let (mut watching, watching_id) = register(&runner, &settings("watching")).await?;
     let (mut plain, plain_id) = register(&runner, &settings("plain")).await?;
-    watching.tell(&json!({ "do": "watch" }))?;
+    watching.send(&json!({ "do": "watch" }))?;
     for (client, task) in [(&mut watching, "watched"), (&mut plain, "plain")] {
-        client.launch(task, &marked(folder.path(), task))?;
-        client.state(task, "TASK_RUNNING").await?;
+        client.launch(task, &gated_command(dir.path(), task))?;
+        client.wait_state(task, "TASK_RUNNING").await?;
     }
-    let (from, plain_from) = (watching.now(), plain.now());
+    let (from, plain_from) = (watching.position(), plain.position());
     let killed_at = test.cluster.kill_master(leader);
-    watching.event_from(from, "disconnected").await?;
-    let again = watching.event_from(from, "reregistered").await?;
-    assert_eq!(again["framework"], Value::from(watching_id.as_str()), "the same framework");
-    note("PY-2: disconnected", watching.after(from, "disconnected", killed_at));
-    note("PY-2: registered again", watching.after(from, "reregistered", killed_at));
+    watching.wait_event_from(from, "disconnected").await?;
+    let reregistered = watching.wait_event_from(from, "reregistered").await?;
+    assert_eq!(reregistered["framework"], Value::from(watching_id.as_str()), "the same framework");
+    print_timing("PY-2: disconnected", watching.time_to_event(from, "disconnected", killed_at));
+    print_timing("PY-2: registered again", watching.time_to_event(from, "reregistered", killed_at));
     // Restarted as a follower, the old leader redirects the other driver.
     test.cluster.start_master(leader)?;
-    plain.event_from(plain_from, "disconnected").await?;
-    let again = plain.event_from(plain_from, "reregistered").await?;
-    assert_eq!(again["framework"], Value::from(plain_id.as_str()), "the same framework");
+    plain.wait_event_from(plain_from, "disconnected").await?;
+    let reregistered = plain.wait_event_from(plain_from, "reregistered").await?;
+    assert_eq!(reregistered["framework"], Value::from(plain_id.as_str()), "the same framework");
     test.wait_for_agents(1).await?;
     watching.launch("after", "true")?;
-    watching.state("after", "TASK_FINISHED").await?;
+    watching.wait_state("after", "TASK_FINISHED").await?;
     plain.launch("killed", "sleep 1000")?;
-    plain.state("killed", "TASK_RUNNING").await?;
-    plain.tell(&json!({ "do": "kill", "id": "killed" }))?;
-    plain.state("killed", "TASK_KILLED").await?;
-    open_gate(folder.path())?;
+    plain.wait_state("killed", "TASK_RUNNING").await?;
+    plain.send(&json!({ "do": "kill", "id": "killed" }))?;
+    plain.wait_state("killed", "TASK_KILLED").await?;
+    open_gate(dir.path())?;
     for (client, task) in [(&mut watching, "watched"), (&mut plain, "plain")] {
-        client.state(task, "TASK_FINISHED").await?;
+        client.wait_state(task, "TASK_FINISHED").await?;
         let states = client.states(task);
         assert!(
             states
@@ -175,16 +178,16 @@ async fn py_2_drivers_find_the_new_leader_and_tasks_are_not_disturbed() -> anyho
             "{task}: {states:?}"
         );
     }
-    assert_eq!(marks(folder.path()), ["plain", "watched"], "each was started once");
+    assert_eq!(read_marks(dir.path()), ["plain", "watched"], "each was started once");
     stop(&test, &mut watching, &watching_id).await?;
     stop(&test, &mut plain, &plain_id).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_3_a_valid_secret_is_accepted_and_an_invalid_one_aborts_the_driver() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
-    let folder = tempfile::tempdir()?;
-    let credentials = folder.path().join("credentials");
+    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
+    let dir = tempfile::tempdir()?;
+    let credentials = dir.path().join("credentials");
     let listed = json!({ "credentials": [{ "principal": "alice", "secret": "right: with a colon" }] });
     std::fs::write(&credentials, listed.to_string())?;
     let arguments = [
@@ -197,45 +200,46 @@ async fn py_3_a_valid_secret_is_accepted_and_an_invalid_one_aborts_the_driver() 
     let master = &test.cluster.masters()[follower];
     let settings =
         |name, secret| json!({ "master": master, "name": name, "principal": "alice", "secret": secret });
-    let nobody = json!({ "master": master, "name": "nobody" });
-    for refused in [settings("wrong", "wrong"), nobody] {
-        let mut client = Client::start(&runner, SCHEDULER, &refused)?;
-        let aborted = client.event("aborted").await?;
+    let anonymous = json!({ "master": master, "name": "nobody" });
+    for rejected in [settings("wrong", "wrong"), anonymous] {
+        let mut client = Client::start(&runner, SCHEDULER_SCRIPT, &rejected)?;
+        let aborted = client.wait_event("aborted").await?;
         assert!(aborted["error"].as_str().is_some_and(|error| error.contains("HTTP 401")), "{aborted}");
-        assert_eq!(client.all("registered"), Vec::<Value>::new());
+        assert_eq!(client.events_named("registered"), Vec::<Value>::new());
     }
     let (mut client, id) = register(&runner, &settings("right", "right: with a colon")).await?;
     client.launch("t", "true")?;
-    client.state("t", "TASK_FINISHED").await?;
+    client.wait_state("t", "TASK_FINISHED").await?;
     let frameworks = test.operator()?.get_frameworks().await?;
-    let known: Vec<_> = frameworks.frameworks.iter().filter_map(|one| one.framework_info.as_ref()).collect();
-    assert_eq!(known.len(), 1, "{known:?}");
-    assert_eq!(known[0].principal.as_deref(), Some("alice"));
+    let infos: Vec<_> =
+        frameworks.frameworks.iter().filter_map(|framework| framework.framework_info.as_ref()).collect();
+    assert_eq!(infos.len(), 1, "{infos:?}");
+    assert_eq!(infos[0].principal.as_deref(), Some("alice"));
     stop(&test, &mut client, &id).await
 }
 
 /// Calls a method of the library's operator driver.
-async fn call(client: &mut Client, of: &str, method: &str, arguments: Value) -> anyhow::Result<Value> {
-    let from = client.now();
-    client.tell(&json!({ "do": "call", "method": method, "arguments": arguments, "of": of }))?;
-    let answer = client
+async fn call(client: &mut Client, server: &str, method: &str, arguments: Value) -> anyhow::Result<Value> {
+    let from = client.position();
+    client.send(&json!({ "do": "call", "method": method, "arguments": arguments, "of": server }))?;
+    let response = client
         .wait_from(from, method, |event| {
             (event["event"] == "answer" || event["event"] == "failed").then(|| event.clone())
         })
         .await?;
-    anyhow::ensure!(answer["event"] == "answer", "{method}: {answer}");
-    Ok(answer["answer"].clone())
+    anyhow::ensure!(response["event"] == "answer", "{method}: {response}");
+    Ok(response["answer"].clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failover() -> anyhow::Result<()> {
-    let Some(runner) = find(Library::Pymesos)? else { return Ok(()) };
+    let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
     let mut test = cluster::start(3, 1).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();
     let settings = json!({ "master": masters[follower], "agent": test.cluster.agents()[0] });
-    let mut client = Client::start(&runner, OPERATOR, &settings)?;
-    client.event("ready").await?;
+    let mut client = Client::start(&runner, OPERATOR_SCRIPT, &settings)?;
+    client.wait_event("ready").await?;
     // Each response has a field named after its call.
     let reads = [
         ("getHealth", "get_health", json!([])),
@@ -255,8 +259,8 @@ async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failov
         ("getMaintenanceSchedule", "get_maintenance_schedule", json!([])),
     ];
     for (method, member, arguments) in reads {
-        let answer = call(&mut client, "master", method, arguments).await?;
-        assert!(answer[member].is_object(), "{method}: {answer}");
+        let response = call(&mut client, "master", method, arguments).await?;
+        assert!(response[member].is_object(), "{method}: {response}");
     }
     let master = call(&mut client, "master", "getMaster", json!([])).await?;
     let port = masters[leader].split(':').nth(1).unwrap_or_default().parse::<u16>()?;
@@ -268,40 +272,40 @@ async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failov
         ("getTasks", "get_tasks", json!([])),
         ("getContainers", "get_containers", json!([])),
     ] {
-        let answer = call(&mut client, "agent", method, arguments).await?;
-        assert!(answer[member].is_object(), "{method} of an agent: {answer}");
+        let response = call(&mut client, "agent", method, arguments).await?;
+        assert!(response[member].is_object(), "{method} of an agent: {response}");
     }
-    changes(&mut client).await?;
-    client.tell(&json!({ "do": "subscribe" }))?;
-    client.event("subscribed").await?;
+    check_write_calls(&mut client).await?;
+    client.send(&json!({ "do": "subscribe" }))?;
+    client.wait_event("subscribed").await?;
     let mut framework = TestFramework::subscribe(masters.clone(), "watched").await?;
-    hears_of(&mut client, &mut framework, "first").await?;
-    client.event("framework_added").await?;
+    check_task_events(&mut client, &mut framework, "first").await?;
+    client.wait_event("framework_added").await?;
     // The stream breaks. The library reconnects to the address that it knows, which is now a follower's.
-    let from = client.now();
+    let from = client.position();
     test.cluster.kill_master(leader);
     test.wait_for_agents(1).await?;
     test.cluster.start_master(leader)?;
-    client.event_from(from, "subscribed").await?;
+    client.wait_event_from(from, "subscribed").await?;
     framework
         .wait("a new subscription", |event| {
             matches!(event, Event::Subscribed { again: true, .. }).then_some(())
         })
         .await?;
-    hears_of(&mut client, &mut framework, "second").await
+    check_task_events(&mut client, &mut framework, "second").await
 }
 
 /// Reserves resources, creates a volume and undoes both, then sets a weight and a quota. These calls have no response
 /// body, so their effects are read back.
-async fn changes(client: &mut Client) -> anyhow::Result<()> {
+async fn check_write_calls(client: &mut Client) -> anyhow::Result<()> {
     let agents = call(client, "master", "getAgents", json!([])).await?;
     let agent = agents["get_agents"]["agents"][0]["agent_info"]["id"]["value"].clone();
-    let disk = |further: Value| {
+    let disk = |disk_info: Value| {
         let mut disk = json!({
             "name": "disk", "type": "SCALAR", "scalar": { "value": 64 }, "role": "ops", "reservation": {},
         });
-        if further.is_object() {
-            disk["disk"] = further;
+        if disk_info.is_object() {
+            disk["disk"] = disk_info;
         }
         json!([agent, [disk]])
     };
@@ -310,13 +314,13 @@ async fn changes(client: &mut Client) -> anyhow::Result<()> {
         "volume": { "container_path": "data", "mode": "RW" },
     });
     call(client, "master", "reserveResources", disk(Value::Null)).await?;
-    seen(client, "a reservation", |text| text.contains("\"ops\"")).await?;
+    wait_for_resources(client, "a reservation", |text| text.contains("\"ops\"")).await?;
     call(client, "master", "createVolumes", disk(volume.clone())).await?;
-    seen(client, "a volume", |text| text.contains("\"keep\"")).await?;
+    wait_for_resources(client, "a volume", |text| text.contains("\"keep\"")).await?;
     call(client, "master", "destroyVolumes", disk(volume)).await?;
-    seen(client, "no volume", |text| !text.contains("\"keep\"")).await?;
+    wait_for_resources(client, "no volume", |text| !text.contains("\"keep\"")).await?;
     call(client, "master", "unreserveResources", disk(Value::Null)).await?;
-    seen(client, "no reservation", |text| !text.contains("\"ops\"")).await?;
+    wait_for_resources(client, "no reservation", |text| !text.contains("\"ops\"")).await?;
     call(client, "master", "updateWeights", json!([[{ "role": "ops", "weight": 2.5 }]])).await?;
     let weights = call(client, "master", "getWeights", json!([])).await?;
     assert_eq!(weights["get_weights"]["weight_infos"], json!([{ "role": "ops", "weight": 2.5 }]));
@@ -328,13 +332,17 @@ async fn changes(client: &mut Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the JSON text of the agent's resources satisfies `fits`.
-async fn seen(client: &mut Client, what: &str, fits: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until the JSON text of the agent's resources satisfies `condition`.
+async fn wait_for_resources(
+    client: &mut Client,
+    what: &str,
+    condition: impl Fn(&str) -> bool,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let agents = call(client, "master", "getAgents", json!([])).await?;
         let resources = agents["get_agents"]["agents"][0]["total_resources"].to_string();
-        if fits(&resources) {
+        if condition(&resources) {
             return Ok(());
         }
         anyhow::ensure!(Instant::now() < deadline, "timed out waiting for {what}: {resources}");
@@ -343,7 +351,11 @@ async fn seen(client: &mut Client, what: &str, fits: impl Fn(&str) -> bool) -> a
 }
 
 /// Runs a task and waits until the operator driver has received its launch and its terminal state.
-async fn hears_of(client: &mut Client, framework: &mut TestFramework, id: &str) -> anyhow::Result<()> {
+async fn check_task_events(
+    client: &mut Client,
+    framework: &mut TestFramework,
+    id: &str,
+) -> anyhow::Result<()> {
     framework.launch(vec![task(id, "true")]).await?;
     framework.wait_state(id, TaskFinished).await?;
     client

@@ -11,20 +11,20 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
 /// File with which a master reserves disk space. It is recreated at every start, and would be most of a fixture.
-const RESERVE: &str = "reserve";
+const RESERVE_FILE: &str = "reserve";
 
 /// Archives the regular files in these `parts` of a directory.
 pub(crate) fn pack(dir: &Path, parts: &[&str]) -> anyhow::Result<Vec<u8>> {
     let mut out = GzEncoder::new(Vec::new(), Compression::best());
-    let mut open: Vec<PathBuf> = parts.iter().map(|part| dir.join(part)).collect();
-    while let Some(path) = open.pop() {
+    let mut pending: Vec<PathBuf> = parts.iter().map(|part| dir.join(part)).collect();
+    while let Some(path) = pending.pop() {
         let kind = fs::symlink_metadata(&path)?.file_type();
         if kind.is_dir() {
-            let mut inner: Vec<PathBuf> =
+            let mut children: Vec<PathBuf> =
                 fs::read_dir(&path)?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<_>>()?;
-            inner.sort();
-            open.extend(inner);
-        } else if kind.is_file() && path.file_name().is_some_and(|name| name != RESERVE) {
+            children.sort();
+            pending.extend(children);
+        } else if kind.is_file() && path.file_name().is_some_and(|name| name != RESERVE_FILE) {
             let (name, bytes) = (path.strip_prefix(dir)?.display().to_string(), fs::read(&path)?);
             out.write_all(&(name.len() as u64).to_le_bytes())?;
             out.write_all(name.as_bytes())?;
@@ -35,9 +35,9 @@ pub(crate) fn pack(dir: &Path, parts: &[&str]) -> anyhow::Result<Vec<u8>> {
     Ok(out.finish()?)
 }
 
-pub(crate) fn unpack(packed: &Path, dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn unpack(archive: &Path, dir: &Path) -> anyhow::Result<()> {
     let mut bytes = Vec::new();
-    GzDecoder::new(fs::File::open(packed)?).read_to_end(&mut bytes)?;
+    GzDecoder::new(fs::File::open(archive)?).read_to_end(&mut bytes)?;
     let mut rest = bytes.as_slice();
     let mut next = |what| -> anyhow::Result<Option<&[u8]>> {
         let Some((length, after)) = rest.split_first_chunk::<8>() else { return Ok(None) };

@@ -12,7 +12,7 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning, TaskStaging, TaskStarting, TaskUnreachable};
 use tepui_sdk::v1::master::Call;
 use tepui_sdk::v1::master::call::{ReserveResources, Type};
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, task};
+use tepui_tests::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT, task};
 
 use super::archive::{pack, unpack};
 use super::{fixtures, previous_build};
@@ -30,8 +30,8 @@ fn options(executable: &str) -> tepui::cluster::Options {
     options
 }
 
-fn spec(folder: &Path) -> operator::DriverSpec {
-    let command = format!("env > {0}/part && mv {0}/part {0}/env; exec sleep 1000", folder.display());
+fn spec(dir: &Path) -> operator::DriverSpec {
+    let command = format!("env > {0}/part && mv {0}/part {0}/env; exec sleep 1000", dir.display());
     operator::DriverSpec {
         name: Some(DRIVER.to_owned()),
         command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
@@ -41,7 +41,7 @@ fn spec(folder: &Path) -> operator::DriverSpec {
     }
 }
 
-fn reserved() -> v1::Resource {
+fn reserved_cpus() -> v1::Resource {
     let mut cpus = task("any", "").resources.remove(0);
     cpus.scalar = Some(v1::value::Scalar { value: Some(0.5) });
     cpus.reservations = vec![v1::resource::ReservationInfo {
@@ -69,17 +69,20 @@ fn info(id: Option<v1::FrameworkId>) -> v1::FrameworkInfo {
 async fn record() -> anyhow::Result<()> {
     let executable = previous_build();
     let mut test = harness::start(options(&executable)).await?;
-    let (operator, folder) = (test.operator()?, tempfile::tempdir()?);
+    let (operator, dir) = (test.operator()?, tempfile::tempdir()?);
     let agent = operator.get_agents().await?.agents.remove(0).agent_info.context("an agent")?;
-    let reserve = ReserveResources { agent_id: agent.id, resources: vec![reserved()], ..Default::default() };
+    let reserve =
+        ReserveResources { agent_id: agent.id, resources: vec![reserved_cpus()], ..Default::default() };
     let reserve_resources = Some(reserve);
     operator
         .call(&Call { r#type: Some(Type::ReserveResources as i32), reserve_resources, ..Call::default() })
         .await?;
-    operator.submit_driver(spec(folder.path())).await?;
-    let environment = folder.path().join("env");
-    let told = harness::eventually("the driver", || async { fs::read_to_string(&environment).ok() }).await?;
-    let token = told.lines().find_map(|line| line.strip_prefix("TEPUI_DRIVER_TOKEN=")).unwrap_or_default();
+    operator.submit_driver(spec(dir.path())).await?;
+    let environment = dir.path().join("env");
+    let variables =
+        harness::eventually("the driver", || async { fs::read_to_string(&environment).ok() }).await?;
+    let token =
+        variables.lines().find_map(|line| line.strip_prefix("TEPUI_DRIVER_TOKEN=")).unwrap_or_default();
     let register = RegisterClient::new(operator, DRIVER, 1, token);
     assert_eq!(register.cas("position", 0, Bytes::from_static(b"10")).await?, Cas::Ok(1));
     let mut framework = TestFramework::subscribe_as(test.cluster.masters(), info(None), None).await?;
@@ -105,30 +108,30 @@ async fn record() -> anyhow::Result<()> {
     })
     .await?;
     // Stop the master first, so that it never learns that the agent's tasks were killed.
-    test.cluster.stop_master(0, PATIENCE).await?;
+    test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
     test.cluster.kill_agent_host(0);
-    let packed = pack(test.cluster.dir(), &["master-1/raft", "agent-1/meta"])?;
-    fs::write(super::recording_dir()?.join(FIXTURE), packed)?;
+    let archive = pack(test.cluster.dir(), &["master-1/raft", "agent-1/meta"])?;
+    fs::write(super::recording_dir()?.join(FIXTURE), archive)?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn work_directories_of_every_earlier_build_open() -> anyhow::Result<()> {
-    for packed in fixtures(FIXTURE)? {
+    for archive in fixtures(FIXTURE)? {
         let mut test = harness::prepare(options(TEPUI))?;
-        unpack(&packed, test.cluster.dir())?;
+        unpack(&archive, test.cluster.dir())?;
         test.cluster.start_master(0)?;
-        let went_on = goes_on(&mut test).await;
-        went_on.with_context(|| format!("{}\n{}", packed.display(), test.cluster.log_tails()))?;
+        let result = check_recovered(&mut test).await;
+        result.with_context(|| format!("{}\n{}", archive.display(), test.cluster.log_tails()))?;
     }
     Ok(())
 }
 
-async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
-    test.cluster.wait_for_leader(PATIENCE).await?;
+async fn check_recovered(test: &mut TestCluster) -> anyhow::Result<()> {
+    test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let operator = test.operator()?;
-    let awaited = operator.get_agents().await?.recovered_agents;
-    let known = awaited.first().and_then(|agent| agent.id.clone()).context("the agent")?;
+    let recovered = operator.get_agents().await?.recovered_agents;
+    let agent_id = recovered.first().and_then(|agent| agent.id.clone()).context("the agent")?;
     let tasks = operator.get_tasks().await?.tasks;
     let long = tasks.iter().find(|task| task.name() == "long").context("the task")?;
     // The last status updates may not have been committed when that build was stopped.
@@ -143,8 +146,9 @@ async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
     let agents = operator.get_agents().await?.agents;
     assert_eq!(agents.len(), 1, "{agents:?}");
     let agent = &agents[0];
-    assert_eq!(agent.agent_info.as_ref().and_then(|info| info.id.clone()), Some(known));
-    let kept = agent.total_resources.iter().any(|one| one.reservations == reserved().reservations);
+    assert_eq!(agent.agent_info.as_ref().and_then(|info| info.id.clone()), Some(agent_id));
+    let kept =
+        agent.total_resources.iter().any(|resource| resource.reservations == reserved_cpus().reservations);
     assert!(kept, "{:?}", agent.total_resources);
     let mut framework =
         TestFramework::subscribe_as(test.cluster.masters(), info(framework_id.clone()), None).await?;
@@ -153,9 +157,9 @@ async fn goes_on(test: &mut TestCluster) -> anyhow::Result<()> {
         .wait("the task's terminal state", |event| match event {
             tepui_sdk::scheduler::Event::Update(update) => {
                 let ours = update.task_id.as_ref().is_some_and(|id| id.value() == "long");
-                let over =
+                let is_terminal =
                     !matches!(update.state(), TaskStarting | TaskRunning | TaskStaging | TaskUnreachable);
-                (ours && over).then_some(update.state())
+                (ours && is_terminal).then_some(update.state())
             }
             _other => None,
         })

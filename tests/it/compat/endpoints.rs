@@ -8,12 +8,14 @@ use anyhow::Context;
 use serde_json::Value;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_streaming::Job;
-use tepui_tests::harness::{self, PATIENCE, TestCluster, TestFramework, doors, eventually, task};
+use tepui_tests::harness::{
+    self, TestCluster, TestFramework, WAIT_TIMEOUT, eventually, receiver_addresses, task,
+};
 
 use super::interface::Interface;
 use super::previous_build;
 use crate::TEPUI;
-use crate::jobs::Submitted;
+use crate::jobs::SubmittedJob;
 
 const FIXTURE: &str = "endpoints.txt";
 
@@ -84,7 +86,7 @@ impl Probe {
         let http = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            .timeout(PATIENCE)
+            .timeout(WAIT_TIMEOUT)
             .build()?;
         let dir = tempfile::tempdir()?;
         let root = dir.path().display();
@@ -105,10 +107,10 @@ impl Probe {
         );
         std::fs::write(dir.path().join("job.toml"), &text)?;
         let job = Job::from_toml_str(&text)?;
-        let stream = Submitted::new(&test, job.clone(), &[]).await?;
+        let stream = SubmittedJob::new(&test, job.clone(), &[]).await?;
         for (sent, time) in [(1, 1), (2, 100)] {
             stream.send(None, &format!("{{\"time\":{time}}}\n")).await?;
-            stream.until("the record", |register| register.totals.records >= sent).await?;
+            stream.wait_until("the record", |register| register.totals.records >= sent).await?;
         }
         let mut probe = Self { test, job, http, dir, framework: None };
         // Before the framework subscribes: it holds on to its offers, so `tepui run` would get none.
@@ -148,7 +150,8 @@ impl Probe {
 
     async fn observe_once(&self, interface: &mut Interface) -> anyhow::Result<()> {
         let cluster = &self.test.cluster;
-        let (_, receiver) = eventually("a receiver", || async { doors(&self.job).pop() }).await?;
+        let (_, receiver) =
+            eventually("a receiver", || async { receiver_addresses(&self.job).pop() }).await?;
         for (server, address, routes) in [
             ("master", &cluster.masters()[0], MASTER_ROUTES),
             ("agent", &cluster.agents()[0], AGENT_ROUTES),
@@ -202,10 +205,11 @@ impl Probe {
             .replace("DIR", &self.dir.path().display().to_string())
             .replace("FRAMEWORK", self.framework.as_ref().map_or("", |framework| framework.id.value()))
             .replace("NO_MASTER", &format!("127.0.0.1:{}", *UNUSED_PORT));
-        let (own, command) =
-            expanded.split_once(" -- ").map_or((&*expanded, None), |(own, rest)| (own, Some(rest)));
+        let (arguments, command) = expanded
+            .split_once(" -- ")
+            .map_or((&*expanded, None), |(arguments, rest)| (arguments, Some(rest)));
         let output = tokio::process::Command::new(self.test.cluster.executable())
-            .args(own.split(' '))
+            .args(arguments.split(' '))
             .args(flags)
             .args(command.into_iter().flat_map(|command| ["--", command]))
             .env("TEPUI_MASTERS", self.test.cluster.masters().join(","))
@@ -246,7 +250,7 @@ static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_te
 async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
     let (released, mut interface) = (Interface::released(FIXTURE)?, Interface::default());
     let mut probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     // Some keys appear only once a status update is committed or a sample is taken.
     loop {
         Box::pin(probe.observe(&mut interface)).await?;

@@ -26,12 +26,12 @@ fn fixture_root() -> PathBuf {
 
 /// Returns the fixture with this name of every build that has one.
 fn fixtures(name: &str) -> anyhow::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for build in fs::read_dir(fixture_root())? {
-        found.extend(Some(build?.path().join(name)).filter(|path| path.exists()));
+        paths.extend(Some(build?.path().join(name)).filter(|path| path.exists()));
     }
-    anyhow::ensure!(!found.is_empty(), "no build has the fixture {name}");
-    Ok(found)
+    anyhow::ensure!(!paths.is_empty(), "no build has the fixture {name}");
+    Ok(paths)
 }
 
 /// Returns the executable to record or upgrade from: `TEPUI_PREVIOUS_BUILD`, or else this build.

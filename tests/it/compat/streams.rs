@@ -19,12 +19,14 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use tepui_sdk::tepui::operator::DriverState;
 use tepui_streaming::Job;
-use tepui_tests::harness::{self, PATIENCE, TestCluster, doors, eventually, stream_processes};
+use tepui_tests::harness::{
+    self, TestCluster, WAIT_TIMEOUT, eventually, receiver_addresses, stream_processes,
+};
 
 use super::archive::{pack, unpack};
 use super::{fixtures, previous_build, recording_dir};
 use crate::TEPUI;
-use crate::jobs::{DRIVER, signal, state};
+use crate::jobs::{DRIVER, process_state, signal};
 
 const FIXTURE: &str = "streams.gz";
 /// Depth of a sandbox below the cluster's directory.
@@ -121,7 +123,7 @@ async fn submit(test: &TestCluster, job: &str, flags: &[&str]) -> anyhow::Result
 }
 
 /// Waits until a job has committed at least this many records, and returns how many.
-async fn committed(test: &TestCluster, job: &str, at_least: u64) -> anyhow::Result<u64> {
+async fn wait_for_records(test: &TestCluster, job: &str, at_least: u64) -> anyhow::Result<u64> {
     let operator = test.operator()?;
     eventually(&format!("{at_least} records of {job}"), || async {
         let register: Value =
@@ -134,7 +136,7 @@ async fn committed(test: &TestCluster, job: &str, at_least: u64) -> anyhow::Resu
 /// Sends the record `number` as request `number`, until a receiver acknowledges it.
 async fn send(test: &TestCluster, number: u64) -> anyhow::Result<()> {
     let job = Job::from_toml_str(&events_job(&test.cluster.dir().join("data").display().to_string()))?;
-    let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
+    let http = reqwest::Client::builder().no_proxy().timeout(WAIT_TIMEOUT).build()?;
     eventually(&format!("acknowledgement of request {number}"), || async {
         for address in current_receivers(test, &job) {
             let request =
@@ -153,7 +155,7 @@ async fn send(test: &TestCluster, number: u64) -> anyhow::Result<()> {
 /// test may be using them.
 fn current_receivers(test: &TestCluster, job: &Job) -> Vec<String> {
     let stale = fs::read_to_string(test.cluster.dir().join(STALE_RECEIVERS)).unwrap_or_default();
-    let addresses = doors(job).into_iter().map(|(_agent, address)| address);
+    let addresses = receiver_addresses(job).into_iter().map(|(_agent, address)| address);
     addresses.filter(|address| !stale.lines().any(|line| line == address)).collect()
 }
 
@@ -198,7 +200,7 @@ async fn assert_exact_sums(test: &TestCluster, jobs: &[&str]) -> anyhow::Result<
 
 /// Checks that the requests in the write-ahead logs are processed, and that a repeated one is recognized.
 async fn assert_exact_events(test: &TestCluster) -> anyhow::Result<()> {
-    committed(test, "events", ACKNOWLEDGED_REQUESTS).await?;
+    wait_for_records(test, "events", ACKNOWLEDGED_REQUESTS).await?;
     let last = ACKNOWLEDGED_REQUESTS + 2;
     for number in ACKNOWLEDGED_REQUESTS..=last {
         send(test, number).await?;
@@ -207,7 +209,7 @@ async fn assert_exact_events(test: &TestCluster) -> anyhow::Result<()> {
         output(test, &["events"]).ok().filter(|lines| lines.contains(&last.to_string()))
     });
     lines.await?;
-    committed(test, "events", last).await?;
+    wait_for_records(test, "events", last).await?;
     run(test, &["stream", "stop", "events"]).await?;
     let mut numbers =
         output(test, &["events"])?.iter().map(|line| line.parse()).collect::<Result<Vec<u64>, _>>()?;
@@ -282,30 +284,30 @@ async fn record() -> anyhow::Result<()> {
     let mid_run = ROWS_PER_FILE + 200;
     write_input(&dir.join("data/input"))?;
     submit(&test, &sums_job("saved"), &[]).await?;
-    committed(&test, "saved", mid_run).await?;
+    wait_for_records(&test, "saved", mid_run).await?;
     run(&test, &["stream", "stop", "saved", "--savepoint", &format!("{data}/savepoint")]).await?;
 
     submit(&test, &events_job(&data), &[]).await?;
     for number in 1..=COMMITTED_REQUESTS {
         send(&test, number).await?;
     }
-    committed(&test, "events", COMMITTED_REQUESTS).await?;
+    wait_for_records(&test, "events", COMMITTED_REQUESTS).await?;
     submit(&test, &sums_job("sums"), &[]).await?;
-    committed(&test, "sums", mid_run).await?;
+    wait_for_records(&test, "sums", mid_run).await?;
     let drivers = stream_processes(&dir, DRIVER);
     signal(&drivers, Signal::SIGSTOP);
     eventually("stopped drivers", || async {
-        drivers.iter().all(|pid| state(*pid) == Some('T')).then_some(())
+        drivers.iter().all(|pid| process_state(*pid) == Some('T')).then_some(())
     })
     .await?;
     for number in COMMITTED_REQUESTS + 1..=ACKNOWLEDGED_REQUESTS {
         send(&test, number).await?;
     }
     for job in ["saved", "sums"] {
-        assert!(committed(&test, job, 0).await? < 2 * ROWS_PER_FILE, "{job} is past its second file");
+        assert!(wait_for_records(&test, job, 0).await? < 2 * ROWS_PER_FILE, "{job} is past its second file");
         assert_eq!(output(&test, &[job])?.len() as u64, KEYS, "{job} has published one window");
     }
-    assert_eq!(committed(&test, "events", 0).await?, COMMITTED_REQUESTS);
+    assert_eq!(wait_for_records(&test, "events", 0).await?, COMMITTED_REQUESTS);
     run(&test, &["raft", "backup", &format!("{data}/backup")]).await?;
 
     let receivers =

@@ -6,16 +6,16 @@ use std::path::Path;
 
 use tepui_streaming::Job;
 use tepui_testkit::recount;
-use tepui_tests::harness::{self, PATIENCE, eventually};
+use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually};
 
 use super::previous_build;
 use crate::TEPUI;
-use crate::drivers::tepui;
-use crate::jobs::{DRIVER, EXECUTOR, Submitted, each_once};
-use crate::rolling::{order, restart};
+use crate::drivers::run_tepui;
+use crate::jobs::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once};
+use crate::rolling::{restart_master, restart_order};
 
-fn runs(pid: i32, executable: &Path) -> bool {
-    fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|found| found == executable)
+fn is_running(pid: i32, executable: &Path) -> bool {
+    fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path == executable)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,38 +34,40 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
         checkpoint.path = '{root}/state'
         batch.interval_ms = 200"
     ))?;
-    let stream = Submitted::new(&test, job.clone(), &[]).await?;
-    stream.goes_on().await?;
+    let stream = SubmittedJob::new(&test, job.clone(), &[]).await?;
+    stream.wait_for_progress().await?;
     let (old, new) = (test.cluster.executable().to_owned(), fs::canonicalize(TEPUI)?);
-    assert!(stream.processes(DRIVER).await?.iter().all(|pid| runs(*pid, &old)));
+    assert!(stream.processes(DRIVER).await?.iter().all(|pid| is_running(*pid, &old)));
 
     test.cluster.set_executable(new.clone());
-    for master in order(&test).await? {
-        restart(&mut test, master, |_| {}).await?;
-        stream.goes_on().await?;
+    for master in restart_order(&test).await? {
+        restart_master(&mut test, master, |_| {}).await?;
+        stream.wait_for_progress().await?;
     }
     for agent in 0..2 {
-        test.cluster.stop_agent(agent, PATIENCE).await?;
+        test.cluster.stop_agent(agent, WAIT_TIMEOUT).await?;
         test.cluster.start_agent(agent)?;
         test.wait_for_agents(2).await?;
-        stream.goes_on().await?;
+        stream.wait_for_progress().await?;
     }
     assert_eq!(stream.register().await?.generation, 1, "the driver survives the upgrade of the servers");
 
     // The new driver takes over the old one's executors, which are then replaced as well.
-    tepui(&test.cluster.masters(), &["restart-driver", &job.name]).await?;
-    stream.until("the next driver", |register| register.generation > 1).await?;
-    stream.goes_on().await?;
-    assert!(stream.processes(DRIVER).await?.iter().all(|pid| runs(*pid, &new)));
+    run_tepui(&test.cluster.masters(), &["restart-driver", &job.name]).await?;
+    stream.wait_until("the next driver", |register| register.generation > 1).await?;
+    stream.wait_for_progress().await?;
+    assert!(stream.processes(DRIVER).await?.iter().all(|pid| is_running(*pid, &new)));
     let executors = stream.processes(EXECUTOR).await?;
     crate::jobs::signal(&executors, nix::sys::signal::Signal::SIGKILL);
     eventually("new executors", || async {
         let now = stream.processes(EXECUTOR).await.ok()?;
-        now.iter().all(|pid| !executors.contains(pid) && runs(*pid, &new)).then_some(())
+        now.iter().all(|pid| !executors.contains(pid) && is_running(*pid, &new)).then_some(())
     })
     .await?;
-    let records = stream.goes_on().await?.totals.records;
-    stream.until("the open windows to close", |register| register.totals.records > records + 800).await?;
+    let records = stream.wait_for_progress().await?.totals.records;
+    stream
+        .wait_until("the open windows to close", |register| register.totals.records > records + 800)
+        .await?;
     stream.stop().await?;
 
     // The windows that are still open have no rows yet.
@@ -74,5 +76,5 @@ async fn a_rolling_upgrade_under_a_running_stream_counts_each_record_once() -> a
         closed += fs::read_to_string(file)?.lines().skip(1).count() as u64;
     }
     assert!(closed >= records, "{closed} rows were published of at least {records}");
-    each_once(recount("sums", &job.sink.path, 1, closed))
+    ensure_exactly_once(recount("sums", &job.sink.path, 1, closed))
 }

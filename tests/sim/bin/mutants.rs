@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use tepui_sim::mutants::{all, hunt};
+use tepui_sim::mutants::{all, run_mutant};
 
 #[derive(Parser)]
 #[command(about = "Enables known bugs in the cores and the Raft store, and checks that each one is detected")]
@@ -25,17 +25,17 @@ fn main() -> ExitCode {
     let (mut caught, mut survivors) = (0, 0);
     for mutant in all().filter(|mutant| mutant.name.contains(&arguments.name)) {
         if arguments.list {
-            println!("{:36} {}", mutant.name, mutant.breaks);
+            println!("{:36} {}", mutant.name, mutant.description);
             continue;
         }
-        let verdict = hunt(mutant);
-        let Some((seed, law)) = verdict.caught else {
-            println!("{:36} SURVIVES {} seeds: {}", mutant.name, verdict.seeds, mutant.breaks);
+        let verdict = run_mutant(mutant);
+        let Some((seed, invariant)) = verdict.caught else {
+            println!("{:36} SURVIVES {} seeds: {}", mutant.name, verdict.seeds, mutant.description);
             survivors += 1;
             continue;
         };
-        let law: String = law.lines().next().unwrap_or_default().chars().take(140).collect();
-        println!("{:36} seed {seed:>3} ({:.1} s): {law}", mutant.name, verdict.seconds);
+        let invariant: String = invariant.lines().next().unwrap_or_default().chars().take(140).collect();
+        println!("{:36} seed {seed:>3} ({:.1} s): {invariant}", mutant.name, verdict.seconds);
         caught += 1;
     }
     if arguments.list {

@@ -41,7 +41,7 @@ const MUST_HAPPEN: [&str; 27] = [
 fn run(seed: u64, settings: &Settings) -> sim::Report {
     match sim::run(seed, settings) {
         Ok(report) => report,
-        Err(violation) => panic!("{violation}\nreproduce with: {}", sim::reproduction(seed, settings)),
+        Err(violation) => panic!("{violation}\nreproduce with: {}", sim::repro_command(seed, settings)),
     }
 }
 
@@ -51,7 +51,7 @@ fn a_cluster_survives_every_seed() {
     let plan = Plan { stop_at_failure: true, ..Plan::exactly(1, FIXED_SEEDS) };
     let outcome = sim::campaign(&plan, &settings, &|_| {});
     if let Some(violation) = outcome.violations.first() {
-        panic!("{violation}\nreproduce with: {}", sim::reproduction(violation.seed, &settings));
+        panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
     }
     let reports = outcome.reports;
     let sum = |count: fn(&sim::Report) -> u64| reports.iter().map(count).sum::<u64>();
@@ -63,10 +63,10 @@ fn a_cluster_survives_every_seed() {
          {} agents gone, {} machine downtimes, {} inverse offers, {} executors, {} groups",
         outcome.cpu.as_secs(),
         sum(|r| r.faults),
-        sum(|r| r.operator_answers),
+        sum(|r| r.operator_responses),
         sum(|r| r.drains),
         sum(|r| r.gone_agents),
-        sum(|r| r.times_down),
+        sum(|r| r.downtimes),
         sum(|r| r.inverse_offers),
         sum(|r| r.executors),
         sum(|r| r.groups)
@@ -76,8 +76,8 @@ fn a_cluster_survives_every_seed() {
     for name in MUST_HAPPEN {
         assert!(counts.contains_key(name), "'{name}' never happened in {count} seeds");
     }
-    let fleet = [sum(|r| r.drains), sum(|r| r.gone_agents), sum(|r| r.times_down), sum(|r| r.inverse_offers)];
-    assert!(fleet.iter().all(|one| *one > 0), "an operator action never happened: {fleet:?}");
+    let fleet = [sum(|r| r.drains), sum(|r| r.gone_agents), sum(|r| r.downtimes), sum(|r| r.inverse_offers)];
+    assert!(fleet.iter().all(|total| *total > 0), "an operator action never happened: {fleet:?}");
     assert!(conversions > count, "nothing was reserved");
     assert!(count >= FIXED_SEEDS && starts > count && writes > count, "the runs did too little work");
     assert!(fenced > 0, "no write was ever fenced: the faults do not exercise fencing");
@@ -107,16 +107,16 @@ fn a_lost_task_that_returns_is_eventually_killed() {
 fn the_same_seed_gives_the_same_run() {
     let settings = Settings::short();
     for seed in [3, 77] {
-        let (one, other) = (run(seed, &settings), run(seed, &settings));
-        assert_eq!(one.trace, other.trace, "seed {seed}");
-        assert_eq!(one.entries, other.entries, "seed {seed}");
+        let (first, second) = (run(seed, &settings), run(seed, &settings));
+        assert_eq!(first.trace, second.trace, "seed {seed}");
+        assert_eq!(first.entries, second.entries, "seed {seed}");
         let threads = sim::campaign(&Plan::exactly(seed - 1, 3), &settings, &|_| {});
         let again = threads.reports.iter().find(|report| report.seed == seed).map(|report| report.trace);
-        assert_eq!(again, Some(one.trace), "seed {seed} on another thread");
+        assert_eq!(again, Some(first.trace), "seed {seed} on another thread");
         let command =
             Command::new(env!("CARGO_BIN_EXE_simulate")).args(["--seed", &seed.to_string()]).output();
         let output = command.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-        let line = format!("trace {:016x}", one.trace);
+        let line = format!("trace {:016x}", first.trace);
         assert!(output.as_ref().is_ok_and(|text| text.contains(&line)), "seed {seed}: {line} in {output:?}");
     }
     assert_ne!(run(3, &settings).trace, run(4, &settings).trace, "two seeds gave the same trace");
