@@ -4,8 +4,8 @@
 //! relabeled `optional`, because prost would silently use a default for a missing required field. Generated code checks
 //! the required fields instead.
 
-mod impls;
-mod table;
+mod codegen;
+mod schema;
 
 use std::error::Error;
 use std::io::{Write, stdout};
@@ -31,8 +31,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut descriptors = protox::compile(&files, [&root])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let schema = table::Schema::new(&descriptors);
-    fs::write(out.join("impls.rs"), impls::generate(&schema)?)?;
+    let schema = schema::Schema::new(&descriptors);
+    fs::write(out.join("impls.rs"), codegen::generate(&schema)?)?;
     relabel(&mut descriptors);
     let mut config = prost_build::Config::new();
     config.bytes(["."]).btree_map(["."]);

@@ -33,6 +33,10 @@ pub fn is_final(labels: &[Label], message: &str) -> bool {
     lists.flat_map(|list| list.split(',')).any(|item| item.trim().parse::<u8>() == Ok(code))
 }
 
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `is_final`")]
+pub use is_final as is_told;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -33,10 +33,14 @@ pub mod resources;
 pub mod restarts;
 pub mod role;
 pub mod routes;
-pub mod standing;
+pub mod state_digest;
 mod task_state;
 pub mod wire;
 
 pub use generated::{google, mesos, tepui};
 pub use media_type::MediaType;
 pub use mesos::v1;
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `state_digest`")]
+pub use state_digest as standing;

@@ -49,6 +49,12 @@ impl TaskState {
     pub fn for_framework(self, partition_aware: bool) -> Self {
         if !partition_aware && self.needs_partition_awareness() { Self::TaskLost } else { self }
     }
+
+    /// Former name of [`Self::for_framework`].
+    #[deprecated(note = "renamed to `for_framework`")]
+    pub fn as_told(self, partition_aware: bool) -> Self {
+        self.for_framework(partition_aware)
+    }
 }
 
 #[cfg(test)]

@@ -11,23 +11,27 @@
 mod amount;
 mod collection;
 mod convert;
+mod dynamic;
 mod endpoint;
 mod error;
 mod identity;
-mod made;
 mod millis;
 #[cfg(test)]
-mod properties;
+mod property_tests;
 mod ranges;
 mod text;
 
 pub use amount::Amount;
 pub use collection::Resources;
 pub use convert::ReservationFormat;
+pub use dynamic::{apply_dynamic, base, without_volume};
 pub use endpoint::{both_forms, one_form};
 pub use error::{Problem, ResourceError, TextError};
 pub use identity::{Identity, Reservation, ReservationKind, ValueKind};
-pub use made::{apply_dynamic, base, without_volume};
 pub use millis::Millis;
 pub use ranges::Ranges;
 pub use text::parse_attributes;
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `apply_dynamic`")]
+pub use dynamic::apply_dynamic as apply_made;

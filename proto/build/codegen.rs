@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{Error, Write};
 
-use crate::table::{Field, Kind, Message, Schema, Shape};
+use crate::schema::{Field, Kind, Message, Schema, Shape};
 
 /// Messages that also accept a string form, such as `"10mins"`.
 const TEXT_FORMS: [&str; 2] = ["mesos.v1.DurationInfo", "google.protobuf.Duration"];

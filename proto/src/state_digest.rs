@@ -88,6 +88,10 @@ impl StateDigest {
     }
 }
 
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `StateDigest`")]
+pub use StateDigest as Standing;
+
 #[cfg(test)]
 mod tests {
     use super::*;
