@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::config::{NodeId, Peer};
-use crate::seat::MemberRecord;
+use crate::membership::record::MemberRecord;
 use crate::types::{
     Command, LeaderId, LogId, Membership, Payload, RaftEntry, StoredMembership, Vote, log_id,
 };
@@ -287,7 +287,7 @@ mod tests {
 
     fn entries() -> Vec<RaftEntry> {
         let peer = |n: u64| Peer { peer_addr: format!("h{n}:1"), api_addr: format!("h{n}:2") };
-        let incarnation = |n: u64| (n > 2).then(crate::seat::Incarnation::generate);
+        let incarnation = |n: u64| (n > 2).then(crate::membership::record::Incarnation::generate);
         let member = |n: u64| MemberRecord { peer: peer(n), incarnation: incarnation(n), max_node_id: 9 };
         let nodes: BTreeMap<u64, MemberRecord> = (1..=4).map(|n| (n, member(n))).collect();
         let joint = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])];

@@ -5,6 +5,10 @@
 //! demote a leader that lost its quorum; this module does. Every interruption ends the current [`Lead`], and the next
 //! one has a higher serial.
 
+pub(crate) mod candidacy;
+pub(crate) mod heartbeat_suppression;
+pub(crate) mod transfer;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,12 +20,12 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{NodeId, Peer, Timing};
+use crate::disk::health::DiskHealth;
 use crate::fatal::FatalReporter;
-use crate::health::DiskHealth;
+use crate::leadership::candidacy::CandidacyPolicy;
+use crate::leadership::heartbeat_suppression::HeartbeatSuppression;
+use crate::membership::view::MembershipView;
 use crate::mutants::{self, Mutant};
-use crate::roster::MembershipView;
-use crate::silence::HeartbeatSuppression;
-use crate::standing::CandidacyPolicy;
 use crate::status::{Lead, Leadership};
 use crate::types::{Metrics, Raft};
 

@@ -7,58 +7,51 @@
 #![warn(missing_docs)]
 
 mod backup;
-mod blocking;
-mod card;
-mod caretaker;
-mod chance;
-mod cluster;
 mod codec;
 mod config;
+mod disk;
+mod env;
 mod error;
 mod fatal;
-mod handover;
-mod health;
-mod join;
-mod keeper;
 mod leadership;
-mod levels;
 mod log;
 mod machine;
+mod machine_adapter;
 mod membership;
-mod meter;
 mod mutants;
 mod network;
 mod node;
-mod priority;
 mod propose;
 mod read;
 mod recovery;
-mod roster;
-mod runtime;
-mod seat;
-mod silence;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod snapshot;
-mod space;
-mod standing;
-mod state;
 mod status;
 mod store;
-mod surroundings;
 #[cfg(test)]
 mod testing;
 mod types;
 
 pub use backup::{Backup, BackupInfo, Position, read_backup};
 pub use config::{Config, DiskLimits, Join, NodeId, Peer, Timing};
+pub use disk::space::DiskLevel;
 pub use error::{
     AskError, BootstrapError, HandOverError, JoinError, MembershipError, OpenError, ProposeError, ReadError,
     SnapshotError,
 };
 pub use machine::{Entry, StateMachine};
+pub use membership::view::{Expelled, Member, Members};
 pub use recovery::{NewCluster, OfflineReplica, bootstrap_from_state, read_offline};
-pub use roster::{Expelled, Member, Members};
-pub use space::DiskLevel;
 pub use status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};
 pub use store::RaftStore;
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `NewCluster`")]
+pub use recovery::NewCluster as Founding;
+#[deprecated(note = "renamed to `OfflineReplica`")]
+pub use recovery::OfflineReplica as Survivor;
+#[deprecated(note = "renamed to `bootstrap_from_state`")]
+pub use recovery::bootstrap_from_state as found;
+#[deprecated(note = "renamed to `read_offline`")]
+pub use recovery::read_offline as survive;

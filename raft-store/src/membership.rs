@@ -4,6 +4,14 @@
 //! Every change is conditional on the membership that it was planned against. A change is rejected if the reachable
 //! voters would not form a majority afterwards. `reconciler.rs` completes changes that a former leader left unfinished.
 
+pub(crate) mod cluster_identity;
+pub(crate) mod feature_levels;
+pub(crate) mod join;
+pub(crate) mod node_identity;
+pub(crate) mod reconciler;
+pub(crate) mod record;
+pub(crate) mod view;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +23,8 @@ use openraft::{ChangeMembers, ServerState};
 
 use crate::config::{NodeId, Peer};
 use crate::error::{BootstrapError, MembershipError};
-use crate::roster::MembershipView;
-use crate::seat::{self, Incarnation, MemberRecord};
+use crate::membership::record::{Incarnation, MemberRecord};
+use crate::membership::view::MembershipView;
 use crate::types::{LogId, Membership, Metrics, Raft, TypeConfig};
 
 /// More voters slow down every commit without a practical gain.
@@ -124,7 +132,7 @@ impl MembershipChanger {
         {
             return Ok(*id);
         }
-        let max_id = seat::max_node_id(&latest.membership);
+        let max_id = record::max_node_id(&latest.membership);
         let id = match requested_id {
             None => max_id + 1,
             Some(id) if id > max_id => id,
@@ -136,7 +144,7 @@ impl MembershipChanger {
             }
         };
         validate_address(&records, None, &peer)?;
-        if seat::all_legacy(records.values()) {
+        if record::all_legacy(records.values()) {
             let unreported: Vec<String> =
                 self.view.unreported(records.keys()).map(ToString::to_string).collect();
             return Err(MembershipError::Busy(match unreported.as_slice() {
@@ -210,7 +218,7 @@ impl MembershipChanger {
         let _guard = self.lock().await?;
         let latest = self.latest_membership()?;
         if latest.membership.get_node(&id).is_none() {
-            let known = id <= seat::max_node_id(&latest.membership);
+            let known = id <= record::max_node_id(&latest.membership);
             let past = if known { " any more" } else { "" };
             return reject(format!("replica {id} is not a member{past}"));
         }
@@ -264,7 +272,7 @@ impl MembershipChanger {
         if bind.is_empty() {
             return Ok(());
         }
-        let max_id = seat::max_node_id(&latest.membership);
+        let max_id = record::max_node_id(&latest.membership);
         let mut records = latest.records();
         for (id, record) in &mut records {
             record.max_node_id = max_id;

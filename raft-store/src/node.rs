@@ -15,30 +15,30 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::caretaker::StorageMonitor;
-use crate::cluster::ClusterIdentity;
 use crate::config::Config;
+use crate::disk::monitor::StorageMonitor;
+use crate::disk::snapshot_policy::SnapshotTrigger;
+use crate::disk::space::{DiskLevel, SpaceFloor};
+use crate::env::environment::{Environment, RealEnvironment, ServeFn};
+use crate::env::priority;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
-use crate::join::{self, JoinHandler};
-use crate::keeper::MembershipReconciler;
 use crate::leadership::{self, LeadershipGate};
 use crate::log::LogStore;
 use crate::log::faults::FaultInjector;
-use crate::log::pace::LatencyTracker;
+use crate::log::latency::LatencyTracker;
 use crate::machine::DynStateMachine;
+use crate::machine_adapter::StateMachineAdapter;
 use crate::membership::MembershipChanger;
-use crate::meter::SnapshotTrigger;
+use crate::membership::cluster_identity::ClusterIdentity;
+use crate::membership::join::{self, JoinHandler};
+use crate::membership::reconciler::MembershipReconciler;
+use crate::membership::view::MembershipView;
 use crate::network::{Network, PeerServer, QueryClient};
-use crate::priority;
 use crate::propose::Proposer;
 use crate::read::StalenessTracker;
-use crate::roster::MembershipView;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
-use crate::space::{DiskLevel, SpaceFloor};
-use crate::state::StateMachineAdapter;
 use crate::status::Storage;
-use crate::surroundings::{Environment, RealEnvironment, ServeFn};
 use crate::types::{LogId, Raft};
 
 const WORKER_THREADS: usize = 2;
@@ -209,7 +209,7 @@ async fn start_with_log(
     let dir = snapshot_dir.clone();
     let floor =
         SpaceFloor::new(&dir, &config.disk, FaultInjector::from_control_file(config.faults.as_deref()));
-    let snapshots = crate::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
+    let snapshots = crate::env::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
         .await
         .unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))?;
     check_log_and_snapshot(&snapshot_dir, &log, &snapshots, &cluster)?;

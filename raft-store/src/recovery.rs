@@ -14,15 +14,15 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use crate::backup::{Position, list_members};
-use crate::card::NodeIdentity;
-use crate::cluster::ClusterIdentity;
 use crate::config::{NodeId, Peer};
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
 use crate::log::{self, LogIdentity, LogStore};
 use crate::machine::{Entry, StateMachine};
+use crate::membership::cluster_identity::ClusterIdentity;
+use crate::membership::node_identity::NodeIdentity;
+use crate::membership::record::MemberRecord;
 use crate::node::check_log_and_snapshot;
-use crate::seat::MemberRecord;
 use crate::snapshot::{SnapshotHeader, SnapshotStore};
 use crate::types::{LogId, Membership, RaftEntry, StoredMembership, Vote, log_id};
 
@@ -264,7 +264,7 @@ async fn write_initial_files(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, OpenError> + Send + 'static,
 ) -> Result<T, OpenError> {
-    crate::blocking::run(work).await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))
+    crate::env::blocking::run(work).await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::config::{NodeId, Peer};
-use crate::space::DiskLevel;
+use crate::disk::space::DiskLevel;
 
 /// Leadership state of this replica, as the application may rely on it.
 #[derive(Clone, Debug, PartialEq)]

@@ -21,16 +21,18 @@ use crate::error::{
     SnapshotError,
 };
 use crate::leadership::quorum_contact_age;
+use crate::leadership::transfer;
 use crate::machine::StateMachine;
 use crate::membership::MembershipChanger;
+use crate::membership::record::MemberRecord;
+use crate::membership::view::{Expelled, Members};
+use crate::membership::{self, join};
 use crate::mutants::{self, Mutant};
-use crate::network::joining::JoinClient;
+use crate::network::join::JoinClient;
 use crate::node::Node;
-use crate::roster::{Expelled, Members};
-use crate::seat::MemberRecord;
+use crate::read;
 use crate::status::{Applied, Lead, Leadership, SnapshotTaken, Status, Storage};
 use crate::types::Metrics;
-use crate::{handover, join, membership, read};
 
 /// Timeout for a triggered snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,7 +61,7 @@ impl RaftStore {
     /// Opens a replica on the caller's runtime, with a simulated disk and network.
     #[cfg(any(test, feature = "simulation"))]
     pub(crate) async fn open_in<S: StateMachine>(
-        env: &dyn crate::surroundings::Environment,
+        env: &dyn crate::env::environment::Environment,
         config: Config,
         state_machine: S,
     ) -> Result<RaftStore, OpenError> {
@@ -90,7 +92,7 @@ impl RaftStore {
         let client = client.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         let work = async move {
             // Hello requests use real sockets, which a simulated replica does not have.
-            if !crate::chance::is_simulated() {
+            if !crate::env::rng::is_simulated() {
                 ensure_no_other_cluster(&client, me, cluster.id(), &members).await?;
             }
             let cluster_id = cluster.create_id().await?;
@@ -196,7 +198,7 @@ impl RaftStore {
         let (raft, gate, me) = (node.raft.clone(), Arc::clone(&node.gate), node.config.node_id);
         let liveness_timeout = node.config.liveness_timeout();
         let work = async move {
-            handover::transfer_leadership(&raft, &gate, me, to, liveness_timeout, timeout).await
+            transfer::transfer_leadership(&raft, &gate, me, to, liveness_timeout, timeout).await
         };
         node.run(work).await.unwrap_or_else(|| Err(HandOverError::Failed(closed_message())))
     }
@@ -294,6 +296,12 @@ impl RaftStore {
             (node.raft.clone(), node.network.clone(), node.config.contact_timeout());
         let work = async move { read::await_read_index(&raft, &network, timeout).await };
         node.run(work).await.unwrap_or(Err(ReadError::Closed))
+    }
+
+    /// Former name of [`Self::await_read_index`].
+    #[deprecated(note = "renamed to `await_read_index`")]
+    pub async fn settle(&self) -> Result<u64, ReadError> {
+        self.await_read_index().await
     }
 
     /// Returns the staleness of the local state: the time since it was last known to contain every committed entry, or
@@ -540,8 +548,11 @@ mod tests {
         let stored = |index, lists: &[&[NodeId]]| {
             let lists: Vec<BTreeSet<NodeId>> =
                 lists.iter().map(|list| list.iter().copied().collect()).collect();
-            let records: BTreeMap<NodeId, _> =
-                lists.iter().flatten().map(|id| (*id, crate::seat::MemberRecord::default())).collect();
+            let records: BTreeMap<NodeId, _> = lists
+                .iter()
+                .flatten()
+                .map(|id| (*id, crate::membership::record::MemberRecord::default()))
+                .collect();
             Arc::new(StoredMembership::new(
                 Some(log_id(1, 1, index)),
                 Membership::new(lists, records).unwrap(),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::alias;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::seat::MemberRecord;
+use crate::membership::record::MemberRecord;
 
 openraft::declare_raft_types!(
     /// Openraft's type configuration for this crate.
@@ -18,7 +18,7 @@ openraft::declare_raft_types!(
         R = ApplyResult,
         NodeId = u64,
         Node = MemberRecord,
-        AsyncRuntime = crate::runtime::Runtime,
+        AsyncRuntime = crate::env::runtime::Runtime,
 );
 
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
@@ -30,7 +30,7 @@ pub(crate) type Membership = openraft::Membership<u64, MemberRecord>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::snapshot::SnapshotFile>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state::StateMachineAdapter>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::machine_adapter::StateMachineAdapter>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 /// Builds a log ID from its term, node ID and index.

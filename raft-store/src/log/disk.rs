@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::pace::LatencyTracker;
+use super::latency::LatencyTracker;
 use crate::codec::{LogIdRecord, VoteRecord};
 use crate::types::RaftEntry;
 

@@ -5,16 +5,12 @@
 //! change to the writer thread, and reads older entries from disk on blocking threads. Votes and entries go through one
 //! queue, so changes reach the disk in request order.
 
-#[cfg(test)]
-mod crash_tests;
 mod disk;
-#[cfg(test)]
-mod exhaustive_tests;
 pub(crate) mod faults;
 mod guard;
+pub(crate) mod latency;
 mod memory;
 mod open;
-pub(crate) mod pace;
 mod redb_disk;
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) mod simulated;
@@ -36,9 +32,9 @@ use tokio::sync::oneshot;
 
 pub(crate) use self::disk::LogIdentity;
 use self::disk::{LogChange, LogDisk, RecoveredLog};
+use self::latency::LatencyTracker;
 use self::memory::LogMemory;
 pub(crate) use self::open::{open, open_existing};
-use self::pace::LatencyTracker;
 use self::writer::{Completion, WriteRequest, WriterJob};
 use crate::codec::LogIdRecord;
 use crate::fatal::FatalReporter;
@@ -205,7 +201,7 @@ impl LogStore {
             let wanted = range.start..range.end.min(first_cached);
             let disk = Arc::clone(&self.disk);
             let disk_range = wanted.clone();
-            let read = crate::blocking::run(move || disk.read(disk_range, max_bytes)).await;
+            let read = crate::env::blocking::run(move || disk.read(disk_range, max_bytes)).await;
             let result = read.unwrap_or_else(|e| Err(io::Error::other(e.to_string())));
             let memory = self.memory();
             if memory.truncations != truncations || memory.start() > range.start {

@@ -20,7 +20,7 @@ use redb::{
 use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog};
 use super::faults::FaultInjector;
 use super::guard::GuardFile;
-use super::pace::LatencyTracker;
+use super::latency::LatencyTracker;
 use crate::codec::{self, LogIdRecord};
 use crate::types::RaftEntry;
 

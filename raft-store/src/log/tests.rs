@@ -1,5 +1,8 @@
 //! Tests of the log store: openraft's storage test suite, restarts, and rejection of corrupt or foreign files.
 
+mod crash;
+mod exhaustive;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -12,11 +15,11 @@ use tempfile::TempDir;
 use super::faults::FaultInjector;
 use super::open::{GUARD_FILE, LOG_FILE};
 use super::*;
-use crate::cluster::ClusterIdentity;
+use crate::disk::snapshot_policy::SnapshotTrigger;
 use crate::error::OpenError;
-use crate::meter::SnapshotTrigger;
+use crate::machine_adapter::StateMachineAdapter;
+use crate::membership::cluster_identity::ClusterIdentity;
 use crate::snapshot::SnapshotStore;
-use crate::state::StateMachineAdapter;
 use crate::testing::ListMachine;
 use crate::types::{Command, LeaderId, log_id};
 
@@ -53,7 +56,11 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, TempDir> for OnDisk
             Box::new(ListMachine::default()),
             snapshots,
             cluster,
-            crate::roster::MembershipView::new(1, crate::seat::Incarnation::generate(), FatalReporter::new()),
+            crate::membership::view::MembershipView::new(
+                1,
+                crate::membership::record::Incarnation::generate(),
+                FatalReporter::new(),
+            ),
             snapshot_trigger,
             FatalReporter::new(),
         )

@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 use super::disk::{Commit, LogChange, LogDisk, LogTail};
 use super::memory::LogMemory;
 use crate::codec::{LogIdRecord, entry_weight};
+use crate::env::priority;
 use crate::fatal::FatalReporter;
-use crate::priority;
 use crate::types::TypeConfig;
 
 /// Maximum number of changes in one commit.

@@ -19,15 +19,15 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::carrier::{Lane, PeerRequest, RequestBody, Transport, TransportError};
-use super::joining::{self, HelloResponse};
+use super::join::{self, HelloResponse};
+use super::transport::{Lane, PeerRequest, RequestBody, Transport, TransportError};
 use super::wire::{Message, SnapshotHead, SnapshotId, SnapshotProgress, SnapshotProgressRequest};
 use super::{header, path};
-use crate::cluster::{ClusterIdentity, PeerHeaders};
 use crate::config::{Config, NodeId};
 use crate::leadership::LeadershipGate;
-use crate::roster::{Expelled, MembershipView};
-use crate::seat::{Incarnation, MemberRecord};
+use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders};
+use crate::membership::record::{Incarnation, MemberRecord};
+use crate::membership::view::{Expelled, MembershipView};
 use crate::snapshot::SnapshotFile;
 use crate::types::{Snapshot, TypeConfig, Vote};
 
@@ -165,7 +165,7 @@ impl ResponseHead {
         ResponseHead {
             status: response.status(),
             incarnation: text(header::INCARNATION).and_then(|text| text.parse().ok()),
-            expelled: text(header::EXPELLED).and_then(joining::parse_expelled),
+            expelled: text(header::EXPELLED).and_then(join::parse_expelled),
             level: text(header::LEVEL).and_then(|level| level.parse().ok()),
         }
     }
@@ -328,7 +328,7 @@ fn snapshot_body(
     let first = Bytes::from(head.encode());
     let (start, state) = (tokio::time::Instant::now(), (file.raw_reader(head.offset), progress));
     let chunks = futures::stream::try_unfold(state, move |(mut input, progress)| async move {
-        let read = crate::blocking::run(move || {
+        let read = crate::env::blocking::run(move || {
             let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
             let length = input.read(&mut chunk)?;
             chunk.truncate(length);

@@ -3,20 +3,20 @@
 //! This file defines the paths, header names and size limits shared by client and server. Entries, heartbeats and
 //! votes, and snapshots use three separate connections, so that none delays another.
 
-mod ask;
-mod carrier;
 mod client;
-pub(crate) mod joining;
-mod receiver;
+pub(crate) mod join;
+mod query;
 mod server;
+mod snapshot_receiver;
+mod transport;
 pub(crate) mod wire;
 
-pub(crate) use self::ask::{QueryClient, QueryHandler};
-pub(crate) use self::carrier::{HttpTransport, Transport};
-#[cfg(any(test, feature = "simulation"))]
-pub(crate) use self::carrier::{PeerRequest, RequestBody, TransportError};
 pub(crate) use self::client::Network;
+pub(crate) use self::query::{QueryClient, QueryHandler};
 pub(crate) use self::server::{PeerServer, serve};
+pub(crate) use self::transport::{HttpTransport, Transport};
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) use self::transport::{PeerRequest, RequestBody, TransportError};
 
 /// Request paths.
 mod path {

@@ -23,19 +23,19 @@ use openraft::raft::{
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::ask::{MAX_QUERY_BYTES, QueryHandler};
-use super::joining::{self, HelloResponse, JoinRequest};
-use super::receiver::SnapshotReceiver;
+use super::join::{self, HelloResponse, JoinRequest};
+use super::query::{MAX_QUERY_BYTES, QueryHandler};
+use super::snapshot_receiver::SnapshotReceiver;
 use super::wire::{Message, RequestMessage, SnapshotProgress, SnapshotProgressRequest};
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
-use crate::cluster::{ClusterIdentity, PeerHeaders, PeerRejection};
 use crate::config::{Config, NodeId};
-use crate::join::JoinHandler;
+use crate::disk::space::{DiskLevel, is_full};
 use crate::leadership::LeadershipGate;
+use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders, PeerRejection};
+use crate::membership::join::JoinHandler;
+use crate::membership::view::{Expelled, MembershipView};
 use crate::read::{self, StalenessTracker};
-use crate::roster::{Expelled, MembershipView};
 use crate::snapshot::{SnapshotFile, SnapshotStore};
-use crate::space::{DiskLevel, is_full};
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// State of the peer RPC server.
@@ -195,7 +195,7 @@ impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let mut response = (self.status, self.text).into_response();
         if let Some(reason) = self.expelled {
-            let value = HeaderValue::from_static(joining::format_expelled(reason));
+            let value = HeaderValue::from_static(join::format_expelled(reason));
             response.headers_mut().insert(header::EXPELLED, value);
         }
         response
@@ -345,7 +345,7 @@ async fn snapshot(State(server): State<PeerServer>, request: Request) -> Handler
 pub(super) async fn run_disk_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ErrorResponse> {
-    let done = crate::blocking::run(work).await.map_err(unavailable)?;
+    let done = crate::env::blocking::run(work).await.map_err(unavailable)?;
     done.map_err(|error| match is_full(&error) {
         true => ErrorResponse::new(StatusCode::INSUFFICIENT_STORAGE, error),
         false => unavailable(error),

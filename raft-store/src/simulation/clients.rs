@@ -7,9 +7,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::dice::Rng;
 use super::machine::{Command, Operation, State, lock};
 use super::replica::Process;
+use super::rng::Rng;
 use crate::error::ProposeError;
 use crate::status::{Applied, Lead};
 

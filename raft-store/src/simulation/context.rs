@@ -4,7 +4,7 @@
 
 use std::cell::RefCell;
 
-use super::dice::Rng;
+use super::rng::Rng;
 use crate::mutants::Mutant;
 
 struct Context {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 
-use super::dice::Rng;
 use super::machine::{Command, lock};
+use super::rng::Rng;
 use crate::codec::{self, LogIdRecord, VoteRecord};
 use crate::log::simulated::{
     Commit, Corruption, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog, SimulatedDisk,

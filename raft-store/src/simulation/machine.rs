@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::checks::InvariantChecker;
+use super::invariants::InvariantChecker;
 use super::trace::fnv1a;
 use crate::codec;
 use crate::machine::{Entry, StateMachine};

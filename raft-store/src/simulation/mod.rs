@@ -12,27 +12,27 @@
 //!
 //! A run uses no real time, threads or sockets. The `simulation` feature is for tests and is off in production builds.
 
-mod agenda;
-mod checks;
 mod clients;
 mod context;
-mod dice;
 mod disk;
 #[cfg(test)]
 mod failover;
+mod faults;
+mod invariants;
 mod machine;
 mod network;
-mod orders;
+mod operator;
 mod replica;
-mod scenes;
+mod rng;
+mod scenarios;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod world;
 
-pub use self::checks::Violation;
 pub(crate) use self::context::{is_simulated, mutant, next_random};
-pub use self::scenes::staged;
+pub use self::invariants::Violation;
+pub use self::scenarios::staged;
 use self::world::World;
 pub use crate::mutants::Mutant;
 

@@ -17,11 +17,11 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tower::ServiceExt;
 
-use super::dice::Rng;
 use super::machine::lock;
+use super::rng::Rng;
 use super::trace::{Trace, fnv1a};
+use crate::env::environment::ServeFn;
 use crate::network::{PeerRequest, RequestBody, Transport, TransportError};
-use crate::surroundings::ServeFn;
 
 /// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.
 const KEEP_ALIVE_MS: u64 = 3_000;

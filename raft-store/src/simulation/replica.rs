@@ -14,16 +14,16 @@ use tokio::runtime::{Builder, Runtime};
 use super::disk::SimDisk;
 use super::machine::{SharedChecker, SimStateMachine, State};
 use super::network::Socket;
-use crate::card::{self, NodeIdentity};
 use crate::config::{Config, DiskLimits, Peer, Timing};
+use crate::env::environment::{Environment, ServeFn};
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
 use crate::log::LogStore;
 use crate::log::simulated::{self, LogDisk};
+use crate::membership::node_identity::{self, NodeIdentity};
+use crate::membership::record::Incarnation;
 use crate::network::Transport;
-use crate::seat::Incarnation;
 use crate::store::RaftStore;
-use crate::surroundings::{Environment, ServeFn};
 
 /// Log cache size in bytes, small enough that some reads go to the disk.
 const CACHE_BYTES: usize = 8 << 10;
@@ -71,7 +71,7 @@ impl Environment for SimEnvironment {
                 file: dir.clone(),
                 reason: corruption.0,
             };
-            card::create_data_dir(&dir)?;
+            node_identity::create_data_dir(&dir)?;
             let mut recovered = disk.recover(CACHE_BYTES).map_err(corrupt)?;
             if recovered.identity.is_none() {
                 recovered = simulated::write_first_commit(&disk, node_id)

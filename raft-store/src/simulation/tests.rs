@@ -1,6 +1,6 @@
 //! Simulation tests: seeds pass, runs are deterministic, and injected bugs are detected.
 
-use super::{Mutant, Settings, run, scenes, staged};
+use super::{Mutant, Settings, run, scenarios, staged};
 
 /// Returns the seeds to run: one with `TEPUI_RAFT_SEED=17`, many with `TEPUI_RAFT_SEEDS=100`.
 fn seeds() -> std::ops::Range<u64> {
@@ -52,7 +52,7 @@ fn an_injected_bug_is_detected() {
 /// Asserts that the scenario passes without the mutant, and that with it some seed reports a violation containing
 /// `expected`.
 fn assert_detected(mutant: Mutant, expected: &str) {
-    assert_eq!(scenes::run_scenario(scenes::scenario_for(mutant).unwrap(), 4, None), Ok(()));
+    assert_eq!(scenarios::run_scenario(scenarios::scenario_for(mutant).unwrap(), 4, None), Ok(()));
     let message = staged(mutant).unwrap().what;
     assert!(message.contains(expected), "{message}");
 }

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use super::agenda::{self, Fault, FaultTargets};
-use super::checks::{InvariantChecker, Violation};
 use super::clients::{Clients, Outcome};
-use super::dice::Rng;
+use super::faults::{self, Fault, FaultTargets};
+use super::invariants::{InvariantChecker, Violation};
 use super::machine::{SharedChecker, lock};
 use super::network::Network;
-use super::orders::OperatorStats;
+use super::operator::OperatorStats;
 use super::replica::{DISK_LIMITS, LogRetention, Replica, peer};
+use super::rng::Rng;
 use super::trace::Trace;
 use super::{Report, Settings};
 use crate::error::OpenError;
@@ -427,7 +427,7 @@ impl World {
             voters: self.voters.len(),
             up,
         };
-        if let Some((fault, duration_ms)) = agenda::draw_fault(&mut self.rng, &targets) {
+        if let Some((fault, duration_ms)) = faults::draw_fault(&mut self.rng, &targets) {
             self.start_fault(fault, duration_ms);
         }
     }

@@ -266,7 +266,7 @@ mod tests {
 
     use super::*;
     use crate::config::Peer;
-    use crate::seat::MemberRecord;
+    use crate::membership::record::MemberRecord;
     use crate::types::{Membership, StoredMembership, log_id};
 
     /// Returns a header with one member. `max_node_id` is the highest node ID ever assigned.

@@ -5,10 +5,10 @@
 //! been purged.
 
 mod format;
-mod paced;
+mod operations;
 #[cfg(test)]
 mod tests;
-mod works;
+mod throttle;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read};
@@ -20,12 +20,12 @@ use tokio::sync::watch;
 
 pub(crate) use self::format::SnapshotHeader;
 use self::format::{SnapshotReader, SnapshotWriter};
-use self::paced::ThrottledWriter;
-use self::works::OperationTracker;
+use self::operations::OperationTracker;
+use self::throttle::ThrottledWriter;
 use crate::codec::LogIdRecord;
+use crate::disk::space::{SpaceFloor, is_full};
 use crate::error::OpenError;
 use crate::machine::Frozen;
-use crate::space::{SpaceFloor, is_full};
 use crate::types::{LogId, SnapshotMeta, StoredMembership};
 
 const RETAINED_SNAPSHOTS: usize = 2;

@@ -1,23 +1,23 @@
 //! Integration tests that run whole clusters in one process, over loopback, through the public API only.
 
 #[cfg(test)]
-mod damage;
+mod authentication;
+#[cfg(test)]
+mod corruption;
 #[cfg(test)]
 mod disk;
 #[cfg(test)]
 mod faults;
 #[cfg(test)]
-mod greeting;
+mod feature_levels;
 #[cfg(test)]
 mod harness;
-#[cfg(test)]
-mod levels;
-#[cfg(test)]
-mod life;
 #[cfg(test)]
 mod machine;
 #[cfg(test)]
 mod members;
+#[cfg(test)]
+mod normal_operation;
 #[cfg(test)]
 mod recovery;
 #[cfg(test)]

@@ -11,13 +11,13 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::config::Config;
+use crate::disk::snapshot_policy::SnapshotTrigger;
+use crate::disk::space::{DiskLevel, SpaceMonitor};
 use crate::error::HandOverError;
-use crate::handover;
 use crate::leadership::LeadershipGate;
+use crate::leadership::transfer;
 use crate::log::LogStore;
 use crate::log::faults::FaultInjector;
-use crate::meter::SnapshotTrigger;
-use crate::space::{DiskLevel, SpaceMonitor};
 use crate::status::Leadership;
 use crate::types::Raft;
 
@@ -96,7 +96,7 @@ impl StorageMonitor {
 
     async fn check_space(&mut self) {
         let Some(mut space) = self.space.take() else { return };
-        let measuring = crate::blocking::run(move || {
+        let measuring = crate::env::blocking::run(move || {
             let measured = space.measure();
             (space, measured)
         });
@@ -170,10 +170,10 @@ impl StorageMonitor {
             return;
         }
         let liveness_timeout = Duration::from_millis(2 * self.config.timing.election_max_ms);
-        if !handover::has_fit_successor(&self.raft, &self.gate, self.config.node_id, liveness_timeout) {
+        if !transfer::has_fit_successor(&self.raft, &self.gate, self.config.node_id, liveness_timeout) {
             return;
         }
-        let result = handover::transfer_leadership(
+        let result = transfer::transfer_leadership(
             &self.raft,
             &self.gate,
             self.config.node_id,

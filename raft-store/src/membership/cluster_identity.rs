@@ -11,10 +11,10 @@ use tokio::sync::Mutex;
 
 use crate::config::NodeId;
 use crate::error::BootstrapError;
-use crate::levels::FeatureLevels;
 use crate::log::{LogIdentity, LogStore};
-use crate::roster::{Expelled, MembershipView};
-use crate::seat::Incarnation;
+use crate::membership::feature_levels::FeatureLevels;
+use crate::membership::record::Incarnation;
+use crate::membership::view::{Expelled, MembershipView};
 
 /// Identifying headers of a peer request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl ClusterIdentity {
         if let Some(cluster_id) = self.id() {
             return Ok(cluster_id);
         }
-        let cluster_id = crate::chance::random_uuid();
+        let cluster_id = crate::env::rng::random_uuid();
         self.assign_id(&cluster_id, true).await.map_err(|e| BootstrapError::Failed(e.to_string()))?;
         Ok(cluster_id)
     }

@@ -10,15 +10,15 @@ use axum::Router;
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
-use crate::blocking;
-use crate::card::{self, NodeIdentity};
 use crate::config::Config;
+use crate::env::blocking;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
 use crate::log::faults::FaultInjector;
 use crate::log::{self, LogStore};
+use crate::membership::node_identity::{self, NodeIdentity};
+use crate::membership::record::Incarnation;
 use crate::network::{HttpTransport, Transport, serve};
-use crate::seat::Incarnation;
 
 /// Serves a router to peers until it is dropped or fails.
 pub(crate) type ServeFn = Box<dyn FnOnce(Router) -> BoxFuture<'static, std::io::Result<()>> + Send>;
@@ -51,7 +51,7 @@ impl Environment for RealEnvironment {
         let (dir, node_id) = (config.dir.clone(), config.node_id);
         let faults = FaultInjector::from_control_file(config.faults.as_deref());
         let work = move || {
-            card::create_data_dir(&dir)?;
+            node_identity::create_data_dir(&dir)?;
             NodeIdentity::validate_dir(&dir, node_id)?;
             let log = log::open(&dir, node_id, faults, fatal)?;
             let incarnation = NodeIdentity::assign_node_id(&dir, node_id)?;

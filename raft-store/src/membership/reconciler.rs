@@ -13,8 +13,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::config::NodeId;
 use crate::leadership::LeadershipGate;
 use crate::membership::MembershipChanger;
+use crate::membership::view::MembershipView;
 use crate::network::Network;
-use crate::roster::MembershipView;
 use crate::status::Leadership;
 use crate::types::Raft;
 

@@ -7,11 +7,11 @@ use std::sync::{Mutex, PoisonError};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::crash_tests::{CrashingDisk, DiskState, DiskWrite, LogModel, WriteLoss, recover_model};
-use super::disk::{Commit, LogChange, LogDisk, LogTail};
-use super::open::check_guard;
-use super::redb_disk::RedbDisk;
+use super::crash::{CrashingDisk, DiskState, DiskWrite, LogModel, WriteLoss, recover_model};
 use crate::codec::LogIdRecord;
+use crate::log::disk::{Commit, LogChange, LogDisk, LogTail};
+use crate::log::open::check_guard;
+use crate::log::redb_disk::RedbDisk;
 
 /// The acknowledged state, and the state that was being committed when the disk failed.
 struct RunOutcome {
@@ -214,7 +214,7 @@ fn the_file_does_not_grow_while_the_log_length_is_constant() {
     let mut baseline = 0;
     for round in 0..120u64 {
         let begin = round * 20;
-        let entries = (begin..begin + 20).map(super::crash_tests::entry_of_2_kib).collect();
+        let entries = (begin..begin + 20).map(super::crash::entry_of_2_kib).collect();
         let mut changes = vec![LogChange::Append(entries)];
         if let Some(through) = begin.checked_sub(60) {
             changes.push(LogChange::PurgeThrough(LogIdRecord { term: 1, node: 1, index: through }));

@@ -18,8 +18,8 @@ use super::MAX_SNAPSHOT_BYTES;
 use super::server::{ErrorResponse, bad_request, run_disk_io, unavailable};
 use super::wire::{Message, SnapshotHead, SnapshotId};
 use crate::config::NodeId;
+use crate::disk::space::SpaceFloor;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
-use crate::space::SpaceFloor;
 use crate::types::Vote;
 
 /// Bytes between syncs. One large sync at the end would delay the log's syncs.

@@ -12,8 +12,8 @@ use super::wire::{Message, decode_versioned, encode_versioned};
 use super::{header, path};
 use crate::codec::CodecError;
 use crate::config::{NodeId, Peer};
-use crate::roster::Expelled;
-use crate::seat::Incarnation;
+use crate::membership::record::Incarnation;
+use crate::membership::view::Expelled;
 
 /// Responses are truncated to this many bytes before decoding.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;

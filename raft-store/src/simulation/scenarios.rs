@@ -2,7 +2,7 @@
 //!
 //! Each scenario does something specific to the leader, and is checked by the same invariants as every other run.
 
-use super::agenda::Fault;
+use super::faults::Fault;
 use super::machine::{Command, Operation, lock};
 use super::world::World;
 use super::{Mutant, Settings, Violation, context};

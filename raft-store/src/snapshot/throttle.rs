@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::works::OperationTracker;
-use crate::space::SpaceFloor;
+use super::operations::OperationTracker;
+use crate::disk::space::SpaceFloor;
 
 /// Bytes between syncs.
 const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
@@ -82,8 +82,8 @@ impl Write for ThrottledWriter {
 mod tests {
     use super::*;
     use crate::config::DiskLimits;
+    use crate::disk::space::is_full;
     use crate::log::faults::FaultInjector;
-    use crate::space::is_full;
 
     #[test]
     fn writing_fails_as_soon_as_free_space_is_too_low() {

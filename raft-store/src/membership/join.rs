@@ -8,15 +8,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::card::NodeIdentity;
-use crate::cluster::ClusterIdentity;
 use crate::config::{Join, NodeId, Peer};
 use crate::error::{JoinError, MembershipError};
 use crate::fatal::FatalReporter;
 use crate::leadership::LeadershipGate;
 use crate::membership::MembershipChanger;
-use crate::network::joining::{JoinClient, JoinRequest, JoinResponse};
-use crate::roster::MembershipView;
+use crate::membership::cluster_identity::ClusterIdentity;
+use crate::membership::node_identity::NodeIdentity;
+use crate::membership::view::MembershipView;
+use crate::network::join::{JoinClient, JoinRequest, JoinResponse};
 
 /// Time the leader spends on one request before it asks the client to retry.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -83,7 +83,7 @@ pub(crate) async fn claim_node_id(
     timeout: Duration,
 ) -> Result<NodeId, JoinError> {
     let owned_dir = dir.to_owned();
-    let identity = crate::blocking::run(move || NodeIdentity::read_or_create(&owned_dir)).await;
+    let identity = crate::env::blocking::run(move || NodeIdentity::read_or_create(&owned_dir)).await;
     let identity = identity.map_err(|e| JoinError::Refused(e.to_string()))??;
     if let Some(id) = identity.node_id {
         return Ok(id);

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::{NodeId, Peer};
 use crate::fatal::FatalReporter;
-use crate::seat::{self, Incarnation, MemberRecord};
+use crate::membership::record::{self, Incarnation, MemberRecord};
 use crate::types::{Membership, StoredMembership};
 
 /// One member of the cluster.
@@ -106,7 +106,7 @@ impl MembershipView {
         let next = Members {
             index: stored.log_id().as_ref().map(|id| id.index),
             list: membership.nodes().map(|(id, record)| member(*id, record)).collect(),
-            newest: seat::max_node_id(membership),
+            newest: record::max_node_id(membership),
             bound: membership.nodes().all(|(_, record)| record.incarnation.is_some()),
         };
         let me = self.shared.node_id;
@@ -165,7 +165,7 @@ impl MembershipView {
     /// format and a member has not reported its incarnation, because that member may run a build that cannot read the
     /// new format.
     pub(crate) fn pending_bindings(&self, membership: &Membership) -> BTreeMap<NodeId, Incarnation> {
-        let legacy = seat::all_legacy(membership.nodes().map(|(_, record)| record));
+        let legacy = record::all_legacy(membership.nodes().map(|(_, record)| record));
         if legacy && self.unreported(membership.nodes().map(|(id, _)| id)).next().is_some() {
             return BTreeMap::new();
         }

@@ -21,7 +21,7 @@ pub(crate) struct Incarnation(u128);
 
 impl Incarnation {
     pub(crate) fn generate() -> Incarnation {
-        Incarnation(crate::chance::unique_u128())
+        Incarnation(crate::env::rng::unique_u128())
     }
 }
 

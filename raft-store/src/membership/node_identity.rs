@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::config::NodeId;
 use crate::error::OpenError;
-use crate::seat::Incarnation;
+use crate::membership::record::Incarnation;
 
 const IDENTITY_FILE: &str = "incarnation";
 const CHECKSUM_SEED: u64 = 0x696e_6361_726e;

@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redb::StorageBackend;
 
-use super::disk::{Commit, LogChange, LogDisk, LogTail};
-use super::redb_disk::RedbDisk;
 use crate::codec::{LogIdRecord, VoteRecord};
+use crate::log::disk::{Commit, LogChange, LogDisk, LogTail};
+use crate::log::redb_disk::RedbDisk;
 use crate::types::{Command, RaftEntry, log_id};
 
 /// Which unsynced writes a crash loses.

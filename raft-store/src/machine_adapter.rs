@@ -13,15 +13,15 @@ use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use crate::cluster::ClusterIdentity;
+use crate::disk::snapshot_policy::{AppliedCounts, SnapshotTrigger};
+use crate::env::priority;
 use crate::error::OpenError;
 use crate::fatal::FatalReporter;
 use crate::machine::{DynStateMachine, Entry, Frozen};
-use crate::meter::{AppliedCounts, SnapshotTrigger};
+use crate::membership::cluster_identity::ClusterIdentity;
+use crate::membership::view::MembershipView;
 use crate::mutants::{self, Mutant};
 use crate::network::QueryHandler;
-use crate::priority;
-use crate::roster::MembershipView;
 use crate::snapshot::{SnapshotFile, SnapshotHeader, SnapshotStore};
 use crate::types::{ApplyResult, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -91,7 +91,7 @@ impl StateMachineAdapter {
                 Err(_) => Err(io::Error::other("the state machine panicked")),
             }
         };
-        crate::blocking::run(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
+        crate::env::blocking::run(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
     fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
@@ -227,7 +227,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         self.report_if_error("a received snapshot could not be installed", loaded)?;
         self.snapshot_trigger.record_snapshot_size(snapshot.size());
         let snapshots = self.snapshots.clone();
-        let persisted = crate::blocking::run(move || snapshots.persist(snapshot)).await;
+        let persisted = crate::env::blocking::run(move || snapshots.persist(snapshot)).await;
         self.report_if_error(
             "a received snapshot could not be stored",
             persisted.unwrap_or_else(|e| Err(io::Error::other(e))),
@@ -315,7 +315,7 @@ mod tests {
             Box::new(list),
             snapshots,
             cluster,
-            MembershipView::new(1, crate::seat::Incarnation::generate(), FatalReporter::new()),
+            MembershipView::new(1, crate::membership::record::Incarnation::generate(), FatalReporter::new()),
             snapshot_trigger,
             FatalReporter::new(),
         )

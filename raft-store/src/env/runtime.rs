@@ -15,7 +15,7 @@ use openraft::impls::TokioRuntime;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use tokio::sync::{Notify, watch};
 
-use crate::chance;
+use crate::env::rng;
 
 type SeededRuntime = DeterministicRng<TokioRuntime>;
 
@@ -70,7 +70,7 @@ impl AsyncRuntime for Runtime {
     fn thread_rng() -> Self::ThreadLocalRng {
         // Called a few times per second. The generator's type cannot be named here, so openraft builds it from our
         // seed.
-        let seed = chance::random_u64();
+        let seed = rng::random_u64();
         let seeded = SeededRuntime::scope(seed, async { SeededRuntime::thread_rng() }).now_or_never();
         seeded.expect("an async block without an await is ready immediately")
     }
@@ -88,7 +88,7 @@ impl AsyncRuntime for Runtime {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        crate::blocking::run(work).await.map_err(io::Error::other)
+        crate::env::blocking::run(work).await.map_err(io::Error::other)
     }
 }
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{header, path};
-use crate::cluster::ClusterIdentity;
 use crate::config::{NodeId, Peer};
 use crate::error::AskError;
 use crate::machine::DynStateMachine;
-use crate::roster::MembershipView;
+use crate::membership::cluster_identity::ClusterIdentity;
+use crate::membership::view::MembershipView;
 
 /// Maximum size of a query and of its response, in bytes.
 pub(crate) const MAX_QUERY_BYTES: usize = 1 << 20;
@@ -90,6 +90,6 @@ impl QueryHandler {
     pub(crate) async fn handle(&self, query: Bytes) -> Option<Bytes> {
         let machine = Arc::clone(&self.0);
         let work = move || machine.lock().unwrap_or_else(PoisonError::into_inner).handle_query(&query);
-        crate::blocking::run(work).await.ok()
+        crate::env::blocking::run(work).await.ok()
     }
 }

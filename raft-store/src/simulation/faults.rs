@@ -3,8 +3,8 @@
 //!
 //! The current leader is observed only in order to target it.
 
-use super::dice::Rng;
 use super::replica::DISK_LIMITS;
+use super::rng::Rng;
 
 /// A temporary fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

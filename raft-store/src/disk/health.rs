@@ -8,8 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::config::NodeId;
+use crate::disk::space::DiskLevel;
 use crate::error::ProposeError;
-use crate::space::DiskLevel;
 
 /// Latest disk health values, shared between tasks.
 #[derive(Debug, Default)]

@@ -1,0 +1,7 @@
+//! Execution environment of a replica: I/O, threads, the async runtime and randomness. The simulation replaces them.
+
+pub(crate) mod blocking;
+pub(crate) mod environment;
+pub(crate) mod priority;
+pub(crate) mod rng;
+pub(crate) mod runtime;
