@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::lots;
+use super::random_sorter;
 use crate::ids::AgentId;
 
 /// The allocation stage that a step belongs to.
@@ -47,7 +47,7 @@ pub(crate) struct AllocationCycle {
 
 impl AllocationCycle {
     pub(crate) fn new(seed: u64) -> AllocationCycle {
-        let sorter_seed = lots::mix(!seed);
+        let sorter_seed = random_sorter::mix(!seed);
         AllocationCycle {
             seed,
             sorter_seed,
@@ -115,7 +115,7 @@ impl AllocationCycle {
 
     /// Returns the remaining steps of this cycle.
     pub(crate) fn steps(&self) -> impl Iterator<Item = Step<'_>> {
-        let cycle = lots::mix(self.sorter_seed ^ self.cycles_started);
+        let cycle = random_sorter::mix(self.sorter_seed ^ self.cycles_started);
         self.order.iter().enumerate().skip(self.completed).map(move |(nth, agent_id)| {
             let stage = if nth < self.guarantee_steps { Stage::Guarantees } else { Stage::All };
             Step { stage, agent_id, sorter_seed: cycle ^ nth as u64 }
@@ -141,7 +141,7 @@ impl AllocationCycle {
 
     /// Returns the next splitmix64 value. The generator is small and well mixed, and need not be unpredictable.
     fn next_random(&mut self) -> u64 {
-        let value = lots::mix(self.seed);
+        let value = random_sorter::mix(self.seed);
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         value
     }

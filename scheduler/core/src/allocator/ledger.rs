@@ -11,17 +11,17 @@
 //!
 //! The allocation of a role is the sum over its subtree. The ledger is independent of agents, offers and filters.
 
-mod aside;
-mod chances;
-mod checks;
-mod copies;
-mod visits;
+mod invariants;
+mod parked;
+mod probabilities;
+mod shared_volumes;
+mod traversal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::copies::VolumeRefCounts;
-pub(crate) use self::copies::{SharedAmount, SharedVolume};
+use self::shared_volumes::VolumeRefCounts;
+pub(crate) use self::shared_volumes::{SharedAmount, SharedVolume};
 use super::constraints::RoleConstraints;
 use super::filters::ClientKey;
 use super::quantities::{ChargedAmounts, Quantities};

@@ -20,24 +20,19 @@ mod explain;
 mod filter_counts;
 mod filters;
 mod frameworks;
+mod headroom;
 mod ledger;
-mod lots;
 mod options;
 mod planner;
 mod quantities;
 mod quota;
-mod room;
+mod random_sorter;
 mod settings;
 mod share;
 mod state;
 mod supply;
-
 #[cfg(test)]
-mod laws;
-#[cfg(test)]
-mod rules;
-#[cfg(test)]
-mod scenarios;
+mod tests;
 
 use std::sync::Arc;
 

@@ -17,9 +17,9 @@ use super::cycle::{Stage, Step};
 use super::explain::NoOfferReason;
 use super::filters::{AgentFilters, ClientKey};
 use super::ledger::{Client, ClientPosition, ClientProperties, Ledger, RoleNode};
-use super::lots;
 use super::options::Sorter;
 use super::quantities::{GPUS_INDEX, MAX_KINDS, Quantities};
+use super::random_sorter;
 use super::state::{Agent, Allocator};
 use super::supply::{self, Eligibility};
 use super::{Allocation, Demand};
@@ -271,8 +271,8 @@ impl<'a> Planner<'a> {
             let grant = match self.allocator.options.framework_sorter {
                 Sorter::Drf => node.queue().find_map(&mut try_grant),
                 Sorter::Random => {
-                    let seed = lots::mix(self.sorter_seed ^ lots::mix(index as u64));
-                    lots::uniform_order(seed, node.queue()).into_iter().find_map(&mut try_grant)
+                    let seed = random_sorter::mix(self.sorter_seed ^ random_sorter::mix(index as u64));
+                    random_sorter::uniform_order(seed, node.queue()).into_iter().find_map(&mut try_grant)
                 }
             };
             if let Some(grant) = grant {
@@ -305,7 +305,7 @@ impl<'a> Planner<'a> {
     /// Draws the role order for the current agent, if the role sorter is random and the order has not been drawn yet.
     fn draw_roles(&mut self) {
         if self.allocator.options.role_sorter == Sorter::Random && self.role_order.is_none() {
-            self.role_order = Some(lots::weighted_order(self.sorter_seed, &self.probabilities));
+            self.role_order = Some(random_sorter::weighted_order(self.sorter_seed, &self.probabilities));
             self.cost = self.cost.saturating_add(self.probabilities.len() * CHECK_COST);
         }
     }

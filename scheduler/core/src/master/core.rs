@@ -7,28 +7,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 
-use super::agent_news::OperationIndex;
-use super::agents::AgentSession;
-use super::attach::Reregistrations;
+use super::agents::display_state::OperationIndex;
+use super::agents::reregistration::Reregistrations;
+use super::agents::session::AgentSession;
 use super::config::Config;
 use super::drivers::Supervisor;
 use super::effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};
 use super::fleet::Fleet;
-use super::frameworks::FrameworkSession;
-use super::holdings::UsageTracker;
+use super::frameworks::session::FrameworkSession;
+use super::frameworks::warnings::Warnings;
+use super::id_generator::IdGenerator;
 use super::input::{ConnectionId, Input, MasterIdentity, Now, RequestId};
-use super::leadership::Phase;
+use super::leadership::election::Phase;
+use super::leadership::standby::Warmup;
 use super::local_view::LocalView;
-use super::mint::IdGenerator;
-use super::numbers::AllocationRun;
-use super::offers::OfferTable;
-use super::pipeline::ProposalTable;
-use super::reconcile::ReconcileQueue;
-use super::reports::ReportBatcher;
-use super::settings::AppliedSettings;
+use super::metrics::AllocationRun;
+use super::offers::lifecycle::OfferTable;
+use super::offers::usage::UsageTracker;
+use super::operator::settings::AppliedSettings;
+use super::proposals::ProposalTable;
+use super::tasks::reconcile::ReconcileQueue;
+use super::tasks::reports::ReportBatcher;
 use super::timers::{Timer, Timers};
-use super::warm::Warmup;
-use super::warnings::Warnings;
 use crate::allocator::Allocator;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{OperationKey, Registry};
@@ -38,7 +38,7 @@ const MAX_TIMERS_PER_TURN: usize = 512;
 
 /// The client at the other end of an event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Peer {
+pub(crate) enum Peer {
     Framework(FrameworkId),
     Agent(AgentId),
 }

@@ -17,11 +17,11 @@
 //! `Master` owns one `Supervisor`, passes it a `Context` on each call and performs the resulting `Request`s in order.
 
 mod calls;
-mod fate;
 mod launch;
 mod lease;
 mod policy;
-mod review;
+mod reconcile;
+mod run_state;
 mod view;
 
 #[cfg(test)]
@@ -41,8 +41,8 @@ pub use view::{get_drivers, next_launch_in_ms, restarts};
 use self::lease::Leases;
 use super::Config;
 use super::effect::{LogEvent, Reply};
+use super::id_generator::IdGenerator;
 use super::input::{Now, RequestId};
-use super::mint::IdGenerator;
 use crate::allocator::Demand;
 use crate::digest::sha256;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
@@ -229,7 +229,7 @@ impl Supervisor {
         let driver = task.task.as_str().rsplit_once(".g").and_then(|(name, _)| cx.registry.driver(name));
         let Some(driver) = driver.filter(|driver| driver.task_key().as_ref() == Some(task)) else { return };
         if status.state().is_terminal() && !driver.has_ended() {
-            self.terminal_updates.insert(task.clone(), (status.state(), fate::message_of(status)));
+            self.terminal_updates.insert(task.clone(), (status.state(), run_state::message_of(status)));
         }
         let driver = driver.clone();
         let started = matches!(status.state(), v1::TaskState::TaskRunning | v1::TaskState::TaskKilling);

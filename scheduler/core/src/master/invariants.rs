@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tepui_proto::resources::Resources;
 
 use super::core::{Master, Peer};
-use super::leadership::Phase;
+use super::leadership::election::Phase;
 use crate::registry::{InvariantChecker, unallocated};
 
 impl Master {

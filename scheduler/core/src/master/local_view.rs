@@ -7,7 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use tepui_proto::v1;
 
 use super::fleet::FleetCounters;
-use super::numbers::LeaderMetrics;
+use super::metrics::LeaderMetrics;
 use crate::ids::{AgentId, FrameworkId, OfferId};
 
 /// Connections and offers of this leadership.

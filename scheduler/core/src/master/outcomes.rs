@@ -3,7 +3,7 @@
 use super::core::Master;
 use super::effect::LogLevel;
 use super::input::ProposalId;
-use super::pipeline::Pending;
+use super::proposals::Pending;
 use super::timers::Timer;
 use crate::registry::Outcome;
 

@@ -12,7 +12,7 @@ use crate::registry::OperationKey;
 
 /// The action to take when a timer fires.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
+pub(crate) enum Timer {
     /// Sends the next heartbeat on a framework's stream.
     Heartbeat(ConnectionId),
     /// Sends the next ping on an agent's stream.
@@ -63,7 +63,7 @@ impl Timer {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Timers {
+pub(crate) struct Timers {
     due: BTreeSet<(u64, Timer)>,
     /// Due times of the timers that are armed at most once, so that they can be rescheduled and canceled.
     unique: BTreeMap<Timer, u64>,

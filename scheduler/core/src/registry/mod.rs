@@ -4,12 +4,13 @@
 //! [`Registry::apply`] of committed envelopes, which is total and deterministic: any decodable envelope gives the same
 //! result on every replica. Connections, offers and timers are not part of the registry.
 
+mod agent_digest;
 mod agent_index;
 mod amounts;
 mod apply;
-mod audit;
 mod charges;
 mod codec;
+mod consistency_check;
 mod fields;
 mod fleet;
 mod invariants;
@@ -20,7 +21,6 @@ mod outcome;
 mod records;
 mod settings;
 mod shared;
-mod standing;
 mod state_hash;
 mod supervision;
 mod tables;
@@ -37,9 +37,9 @@ pub use apply::{
     drivers::MAX_ATTEMPTS, drivers::MAX_DRIVERS, frameworks::failover_timeout_ms, state_store::MAX_KEY_BYTES,
     state_store::MAX_REGISTER_BYTES, state_store::MAX_REGISTERS,
 };
-pub use audit::{ConsistencyCheck, ConsistencyVerdict, HashReport};
 pub use charges::{AgentCharges, Client, role_of};
 pub use codec::{CodecError, decode_envelope, encode_envelope};
+pub use consistency_check::{ConsistencyCheck, ConsistencyVerdict, HashReport};
 pub use fleet::*;
 pub use invariants::InvariantChecker;
 pub use levels::{BOOTSTRAP_LEVEL, CONSISTENCY_CHECK_LEVEL, FAST_REREGISTER_LEVEL, FEATURE_LEVEL};

@@ -8,7 +8,7 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::OfferConstraints;
 
-use super::audit::ConsistencyCheck;
+use super::consistency_check::ConsistencyCheck;
 use super::lineage::{Bootstrap, RaiseLevel};
 use super::settings::{SetQuotas, SetWeights};
 use super::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, StateCas, SubmitDriver};

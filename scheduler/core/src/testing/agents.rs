@@ -1,7 +1,7 @@
 //! Fake agent for master tests.
 
 use bytes::Bytes;
-use tepui_proto::standing::{AgentFacts, StateDigest, TaskFacts};
+use tepui_proto::state_digest::{AgentFacts, StateDigest, TaskFacts};
 use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask, Call, Event, call, event};
 use tepui_proto::v1::{self, TaskState};
 

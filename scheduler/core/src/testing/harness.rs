@@ -7,7 +7,7 @@ use prost::Message;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
-use super::shown::DisplayTracker;
+use super::display_state::DisplayTracker;
 use crate::master::{
     Config, ConnectionId, Effect, Input, LogEvent, Master, MasterIdentity, Now, OperatorCall, ProposalId,
     Reply, RequestId,

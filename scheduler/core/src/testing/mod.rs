@@ -6,19 +6,19 @@
 
 mod agents;
 mod builders;
+mod display_state;
 mod frameworks;
 mod harness;
 mod operations;
-mod shown;
 
 pub use agents::AgentPeer;
 pub use builders::{
     agent_info, driver_spec, equals_resources, executor_task, framework_info, launch, launch_group,
     resources, task, uuid,
 };
+pub use display_state::AgentDisplayState;
 pub use frameworks::FrameworkPeer;
 pub use harness::{Harness, MAX_ENTRY_BYTES};
 pub use operations::{
     create, destroy, grow, operation, reserve, reserved, shared, shrink, unreserve, volume, with_id,
 };
-pub use shown::AgentDisplayState;

@@ -51,7 +51,7 @@ pub fn validate_driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
     let role = spec.role.get_or_insert_with(|| "*".to_owned());
     check_role("spec.role", role)?;
     let command = spec.command.clone().unwrap_or_default();
-    super::checks::validate_command("spec.command", &command)?;
+    super::common::validate_command("spec.command", &command)?;
     check_resources(&spec)?;
     spec.supervise = Some(check_supervise(spec.supervise.take().unwrap_or_default())?);
     let failover_ms = *spec.failover_timeout_ms.get_or_insert(DEFAULT_FAILOVER_MS);

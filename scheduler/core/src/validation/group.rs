@@ -10,7 +10,7 @@ use tepui_proto::v1::{self, ExecutorInfo, TaskInfo, executor_info};
 use tepui_proto::wire::WireMessage;
 
 use super::task::{self, CheckedTask, TaskContext};
-use super::{Rejection, checks};
+use super::{Rejection, common};
 use crate::abridged::is_same_executor;
 
 /// The state that a task group is validated against.
@@ -76,7 +76,7 @@ pub fn validate_task_group(
 
 /// Checks that either all tasks of one executor share its cgroups or none does.
 fn check_share_cgroups(tasks: &[TaskInfo], before: Option<bool>) -> Result<(), Rejection> {
-    let shares = |task: &TaskInfo| checks::share_cgroups(task.container.as_ref()).unwrap_or(true);
+    let shares = |task: &TaskInfo| common::share_cgroups(task.container.as_ref()).unwrap_or(true);
     let mut all = before.into_iter().chain(tasks.iter().map(shares));
     let first = all.next();
     if all.all(|shared| Some(shared) == first) {
@@ -143,14 +143,14 @@ fn check_member(
         return Err(Rejection::new("'resources' is empty"));
     }
     task::check_limits(&info, &own)?;
-    if !info.limits.is_empty() && checks::share_cgroups(info.container.as_ref()) != Some(false) {
+    if !info.limits.is_empty() && common::share_cgroups(info.container.as_ref()) != Some(false) {
         return Err(Rejection::new(
             "'limits' need 'container.linux_info.share_cgroups' to be false in a task group",
         ));
     }
     task::check_options(&mut info)?;
     if let Some(command) = &info.command {
-        checks::validate_command_parts("command", command)?;
+        common::validate_command_parts("command", command)?;
     }
     if let Some(container) = &info.container {
         if is_docker(container) {

@@ -5,7 +5,7 @@
 
 mod agents;
 mod calls;
-mod checks;
+mod common;
 mod disks;
 mod driver;
 mod framework;
@@ -13,8 +13,8 @@ mod group;
 mod machines;
 mod operations;
 mod principal;
-mod register;
 mod roles;
+mod state_cas;
 mod task;
 
 use std::fmt;
@@ -29,8 +29,8 @@ pub(crate) use machines::name as machine_name;
 pub use machines::{validate_machines, validate_schedule};
 pub use operations::{CheckedOperation, Requester, validate_agent_resources, validate_operation};
 pub use principal::validate_principal;
-pub use register::{MAX_VALUE_BYTES, validate_state_cas};
 pub use roles::{validate_quota_request, validate_quotas, validate_weights};
+pub use state_cas::{MAX_VALUE_BYTES, validate_state_cas};
 pub use task::{CheckedTask, TaskContext, is_below_minimum, validate_task};
 
 /// A call rejected because of a client error.

@@ -10,7 +10,7 @@ use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_proto::v1::{self, ExecutorInfo, TaskInfo, executor_info};
 use tepui_proto::wire::WireMessage;
 
-use super::{Rejection, checks};
+use super::{Rejection, common};
 use crate::abridged::is_same_executor;
 use crate::ids::AgentId;
 use crate::registry::FrameworkRecord;
@@ -65,9 +65,9 @@ pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<Check
         (Some(command), None) => {
             // An image may supply the command.
             if info.container.is_some() {
-                checks::validate_command_parts("command", command)?;
+                common::validate_command_parts("command", command)?;
             } else {
-                checks::validate_command("command", command)?;
+                common::validate_command("command", command)?;
             }
         }
         (None, Some(given)) => {
@@ -82,7 +82,7 @@ pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<Check
             }
         }
     }
-    if checks::share_cgroups(info.container.as_ref()) == Some(false) {
+    if common::share_cgroups(info.container.as_ref()) == Some(false) {
         return Err(Rejection::new("'container.linux_info.share_cgroups' can be false in a task group only"));
     }
     if !context.remaining.covers(&required) {
@@ -112,19 +112,19 @@ pub(super) fn check_ids(info: &TaskInfo, context: &TaskContext<'_>) -> Result<()
 
 pub(super) fn check_options(info: &mut TaskInfo) -> Result<(), Rejection> {
     let grace = info.kill_policy.as_ref().and_then(|policy| policy.grace_period.as_ref());
-    checks::validate_duration("kill_policy.grace_period", grace)?;
-    checks::validate_duration("max_completion_time", info.max_completion_time.as_ref())?;
+    common::validate_duration("kill_policy.grace_period", grace)?;
+    common::validate_duration("max_completion_time", info.max_completion_time.as_ref())?;
     if let Some(container) = &info.container {
-        checks::validate_container("container", container)?;
+        common::validate_container("container", container)?;
     }
     if let Some(check) = &info.check {
-        checks::validate_check("check", check)?;
+        common::validate_check("check", check)?;
     }
     if let Some(health) = &mut info.health_check {
-        if let Some(inferred) = checks::inferred_type(health) {
+        if let Some(inferred) = common::inferred_type(health) {
             health.r#type = Some(inferred as i32);
         }
-        checks::validate_health_check("health_check", health)?;
+        common::validate_health_check("health_check", health)?;
     }
     Ok(())
 }
@@ -234,9 +234,9 @@ pub(super) fn check_executor(
             let command = executor.command.as_ref();
             let command = command.ok_or_else(|| Rejection::new("'executor.command' is not set"))?;
             if executor.container.is_some() {
-                checks::validate_command_parts("executor.command", command)?;
+                common::validate_command_parts("executor.command", command)?;
             } else {
-                checks::validate_command("executor.command", command)?;
+                common::validate_command("executor.command", command)?;
             }
         }
         Type::Default if executor.command.is_some() => {
@@ -246,12 +246,12 @@ pub(super) fn check_executor(
         Type::Unknown => return Err(Rejection::new("'executor.type' is not DEFAULT or CUSTOM")),
     }
     if let Some(container) = &executor.container {
-        checks::validate_container("executor.container", container)?;
+        common::validate_container("executor.container", container)?;
     }
-    if checks::share_cgroups(executor.container.as_ref()) == Some(true) {
+    if common::share_cgroups(executor.container.as_ref()) == Some(true) {
         return Err(Rejection::new("'executor.container.linux_info.share_cgroups' must not be true"));
     }
-    checks::validate_duration("executor.shutdown_grace_period", executor.shutdown_grace_period.as_ref())?;
+    common::validate_duration("executor.shutdown_grace_period", executor.shutdown_grace_period.as_ref())?;
     set_allocation_role("executor.resources", &mut executor.resources, context.role)?;
     let needs = parse_resources("executor.resources", &executor.resources)?;
     if needs.iter().any(|(identity, _)| identity.is_shared()) {

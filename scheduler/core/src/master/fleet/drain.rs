@@ -6,7 +6,7 @@ use tepui_proto::v1::{DurationInfo, KillPolicy, TaskState, TaskStatus, task_stat
 use super::super::core::Master;
 use super::super::effect::{LocalChange, LogLevel};
 use super::super::input::RequestId;
-use super::super::pipeline::Pending;
+use super::super::proposals::Pending;
 use super::FleetPending;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{

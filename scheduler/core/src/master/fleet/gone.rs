@@ -3,7 +3,7 @@
 use super::super::core::Master;
 use super::super::effect::{LogLevel, Reply};
 use super::super::input::RequestId;
-use super::super::pipeline::Pending;
+use super::super::proposals::Pending;
 use super::FleetPending;
 use crate::ids::AgentId;
 use crate::registry::{MarkGone, Operation, Outcome};

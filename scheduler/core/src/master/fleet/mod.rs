@@ -11,12 +11,12 @@
 //!
 //! This module holds the leader-local state. Durable state is in the registry.
 
-mod collect;
 mod drain;
 mod gone;
-mod inverse;
-mod machines;
-mod removals;
+mod inverse_offers;
+mod maintenance;
+mod registry_gc;
+mod removal_limiter;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,14 +24,14 @@ use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1;
 
 pub(super) use drain::rewrite_drain_status;
-use inverse::InverseOfferTable;
-use removals::RemovalLimiter;
+use inverse_offers::InverseOfferTable;
+use removal_limiter::RemovalLimiter;
 
 use super::core::Master;
 use super::effect::Reply;
 use super::input::RequestId;
 use super::outcomes::RETRY_DELAY_MS;
-use super::pipeline::Pending;
+use super::proposals::Pending;
 use super::timers::Timer;
 use crate::ids::{AgentId, OfferId};
 use crate::registry::{Operation, Outcome};
@@ -80,7 +80,7 @@ pub struct FleetCounters {
 
 /// Timers of fleet management.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FleetTimer {
+pub(crate) enum FleetTimer {
     /// Marks the next queued agent unreachable.
     Removal,
     /// Runs registry garbage collection.
@@ -96,7 +96,7 @@ pub(super) enum FleetTimer {
 
 /// The purpose of a fleet proposal. A `request` gets its response when the outcome is known.
 #[derive(Debug)]
-pub(super) enum FleetPending {
+pub(crate) enum FleetPending {
     Drain { agent: AgentId, request: RequestId },
     Activation { agent: AgentId, request: RequestId },
     Drained { agent: AgentId },
@@ -107,7 +107,7 @@ pub(super) enum FleetPending {
 
 /// Leader-local fleet state.
 #[derive(Debug, Default)]
-pub(super) struct Fleet {
+pub(crate) struct Fleet {
     /// Draining agents that are not empty yet.
     draining: BTreeSet<AgentId>,
     /// Draining agents whose drain completion has been proposed.

@@ -5,7 +5,7 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, TaskState};
 
-use super::machines::{schedule, start, stop};
+use super::maintenance::{schedule, start, stop};
 use super::{launched, running};
 use crate::testing::{Harness, task};
 

@@ -15,20 +15,20 @@
 //! covered every tracked situation. To rerun one walk, set `TEPUI_WALK_SEED=17`.
 
 mod accepts;
-mod account;
+mod accounting;
 mod agents;
-mod chance;
+mod convergence;
 mod frameworks;
-mod laws;
+mod invariants;
 mod operators;
-mod peace;
+mod rng;
 mod step;
 mod world;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use chance::Rng;
+use rng::Rng;
 use step::Step;
 use world::World;
 

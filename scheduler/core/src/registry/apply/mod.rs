@@ -8,10 +8,10 @@
 //! hash. They must stay byte for byte the same, or old and new masters diverge during a rolling upgrade.
 
 mod agents;
-mod attach;
 pub(super) mod conversions;
 pub(super) mod drivers;
 mod executors;
+mod fast_reregistration;
 mod fleet;
 pub(super) mod frameworks;
 mod lineage;

@@ -1,6 +1,7 @@
 //! Registry tests: every operation on its own and in random sequences. This file has the shared fixture.
 
 mod agents;
+mod bootstrap;
 mod codec;
 mod conversions;
 mod drivers;
@@ -8,7 +9,6 @@ mod executors;
 mod fleet;
 mod frameworks;
 mod leadership;
-mod lineage;
 mod observe;
 mod replicas;
 mod settings;

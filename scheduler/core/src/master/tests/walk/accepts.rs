@@ -9,8 +9,8 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::value::Scalar;
 use tepui_proto::v1::{self, Resource};
 
-use super::chance::Rng;
 use super::frameworks::{ReceivedOffer, call_of, filters};
+use super::rng::Rng;
 use super::world::World;
 use crate::conversion::{upgrade_format, volume_name, without_volume};
 use crate::testing::{

@@ -10,7 +10,7 @@ use tepui_proto::tepui::agent_link::event::Type as AgentEventType;
 use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask, Call, Event, call, event};
 use tepui_proto::v1::{self, TaskState};
 
-use super::chance::Rng;
+use super::rng::Rng;
 use super::step::AgentAction;
 use super::world::{AGENTS, World};
 use crate::ids::{AgentId, FrameworkId};

@@ -8,7 +8,7 @@ use tepui_proto::v1::scheduler::event::Type as EventType;
 use tepui_proto::v1::scheduler::{Call, Event, call};
 use tepui_proto::v1::{self, Filters};
 
-use super::chance::Rng;
+use super::rng::Rng;
 use super::step::FrameworkAction;
 use super::world::{FRAMEWORKS, World};
 use crate::ids::AgentId;

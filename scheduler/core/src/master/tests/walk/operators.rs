@@ -7,7 +7,7 @@ use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::{self, quota};
 
 use super::agents::Agent;
-use super::chance::Rng;
+use super::rng::Rng;
 use super::step::OperatorAction;
 use super::world::World;
 use crate::conversion::{converted_part, volume_name, without_volume};
@@ -90,7 +90,7 @@ impl World {
             (3, _) => reserve(reserved("disk:50", &[&role])),
             (4, _) => {
                 let below = *rng.choose(&["a/x", "b/y"]).unwrap();
-                reserve(reserved("cpus:1", &[super::account::top_level_role(below), below]))
+                reserve(reserved("cpus:1", &[super::accounting::top_level_role(below), below]))
             }
             _ => reserve(reserved("cpus:1;mem:64", &[&role])),
         };

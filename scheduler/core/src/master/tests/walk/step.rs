@@ -1,6 +1,6 @@
 //! Step types of the random walk and their probabilities.
 
-use super::chance::Rng;
+use super::rng::Rng;
 use super::world::{AGENTS, FRAMEWORKS};
 
 /// One step of a walk. Its details follow from `seed` and the current state, so shrinking can remove any step.

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::resources::Resources;
 
-use super::account::Consumption;
+use super::accounting::Consumption;
 use super::agents::Agent;
-use super::chance::Rng;
 use super::frameworks::Framework;
+use super::rng::Rng;
 use super::step::Step;
 use crate::ids::{AgentId, FrameworkId};
 use crate::master::{Config, ProposalId};

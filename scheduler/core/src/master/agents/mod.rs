@@ -1,0 +1,8 @@
+//! Agents on the leader: registration, re-registration, sessions and calls.
+
+pub(super) mod calls;
+pub(super) mod display_state;
+pub(super) mod registration;
+pub(super) mod registration_split;
+pub(super) mod reregistration;
+pub(super) mod session;

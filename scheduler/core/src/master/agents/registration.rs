@@ -1,0 +1,508 @@
+//! Agent registration (the REGISTER call): admits a new agent, or re-registers a known one and reconciles its tasks.
+
+use std::sync::Arc;
+
+use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, event};
+use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
+
+use super::registration_split;
+use super::session::AgentSession;
+use crate::ids::{self, AgentId, FrameworkId, TaskKey};
+use crate::master::core::{Master, Peer};
+use crate::master::effect::{LocalChange, LogLevel};
+use crate::master::input::ConnectionId;
+use crate::master::proposals::Pending;
+use crate::master::timers::Timer;
+use crate::registry::{
+    AdmitAgent, AgentRecord, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord, TaskRow,
+};
+use crate::validation;
+
+impl Master {
+    pub(crate) fn on_agent_register(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
+        if !self.is_serving() {
+            self.close(connection);
+            return;
+        }
+        let id: AgentId = ids::from_wire(call.agent_id.as_ref());
+        if let Err(reason) = self.register(connection, stream_id, call) {
+            self.log(
+                LogLevel::Warn,
+                "agent registration rejected",
+                vec![("agent_id", id.to_string()), ("reason", reason)],
+            );
+            self.close(connection);
+        }
+    }
+
+    fn register(&mut self, connection: ConnectionId, stream_id: String, call: Call) -> Result<(), String> {
+        validation::validate_agent_call(&call).map_err(|rejection| rejection.reason)?;
+        let accepted_launch_seq = call.accepted_launch_seq.unwrap_or_default();
+        let request = call.register.unwrap_or_default();
+        self.validate_cluster(request.cluster_id(), request.epoch())?;
+        self.validate_domain(request.agent_info.as_ref().and_then(|info| info.domain.as_ref()))?;
+        let given: AgentId = ids::from_wire(call.agent_id.as_ref());
+        let boot = request.boot_id();
+        let known = self.pending_boot_ids.get(boot).or_else(|| {
+            let known = self.registry.agent_by_boot_id(boot);
+            known.filter(|_| !boot.is_empty())
+        });
+        let id = match known {
+            // The agent was admitted earlier but missed the response.
+            Some(known) if given.as_str().is_empty() => known.clone(),
+            _ => given,
+        };
+        let hostname = request.agent_info.as_ref().map_or("", |info| info.hostname());
+        if self.shut_down_if_barred(&id, hostname, request.ip(), connection) {
+            return Ok(());
+        }
+        let is_new = id.as_str().is_empty();
+        let id = if is_new { self.generate_agent_id() } else { id };
+        self.connections.insert(connection, Peer::Agent(id.clone()));
+        let session = AgentSession::new(connection, stream_id);
+        if !request.boot_id().is_empty() {
+            self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
+        }
+        if let Some(old) = self.agents.insert(id.clone(), session) {
+            // The agent has abandoned its previous stream.
+            self.close(old.connection);
+        }
+        self.propose_registration(&id, connection, is_new, accepted_launch_seq, request);
+        Ok(())
+    }
+
+    /// Handles the full state (TELL) of an agent that connected with ATTACH.
+    pub(crate) fn on_agent_full_state(&mut self, id: &AgentId, call: Call) {
+        let Some(session) = self.agents.get_mut(id) else { return };
+        session.awaits_full_state = false;
+        let connection = session.connection;
+        let accepted = call.accepted_launch_seq.unwrap_or_default();
+        let request = call.register.unwrap_or_default();
+        if !request.boot_id().is_empty() {
+            self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
+        }
+        self.propose_registration(id, connection, false, accepted, request);
+    }
+
+    /// Checks that the agent belongs to this cluster and has not seen a newer epoch than this leader's.
+    pub(crate) fn validate_cluster(&self, cluster: &str, epoch: u64) -> Result<(), String> {
+        if !cluster.is_empty() && !self.registry.is_or_succeeds(cluster) {
+            return Err(format!("agent belongs to cluster {cluster}"));
+        }
+        if epoch > self.registry.epoch {
+            return Err(format!("agent has seen epoch {epoch}"));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn validate_domain(&self, domain: Option<&DomainInfo>) -> Result<(), String> {
+        if domain.is_some() && self.identity.domain.is_none() {
+            return Err("agent has a domain, but the master has none".to_owned());
+        }
+        if domain.is_none() && self.config.require_agent_domain {
+            return Err("agent has no domain, and the master requires one".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Sends SHUTDOWN to an agent that is gone or whose machine is down. Returns whether it did.
+    pub(crate) fn shut_down_if_barred(
+        &mut self,
+        id: &AgentId,
+        hostname: &str,
+        ip: &str,
+        connection: ConnectionId,
+    ) -> bool {
+        if self.registry.is_gone(id) && !mutant!("gone-agent-taken-back") {
+            self.shut_down_agent(connection, "the agent was removed from the cluster");
+            return true;
+        }
+        let down = self.registry.machine_at(hostname, ip).is_some_and(|machine| machine.down);
+        if down && !mutant!("machine-down-and-agent-taken") {
+            self.shut_down_agent(connection, "the agent's machine is down for maintenance");
+            return true;
+        }
+        false
+    }
+
+    fn propose_registration(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        is_new: bool,
+        accepted: u64,
+        mut request: Register,
+    ) {
+        request.tasks.retain(|task| !self.is_completed(task));
+        let unacknowledged = request.tasks.iter().filter(|task| task.unacknowledged.is_some());
+        self.reconcile_queue.expect_resends(id, unacknowledged.map(task_key).collect());
+        if !request.tasks.is_empty() {
+            self.lost_kill_agents().insert(id.clone());
+        }
+        let operations = match self.build_registration(id, is_new, accepted, request) {
+            Ok(operations) => operations,
+            Err(reason) => {
+                self.log(
+                    LogLevel::Warn,
+                    "agent registration rejected",
+                    vec![("agent_id", id.to_string()), ("reason", reason)],
+                );
+                self.on_registration_failed(id, connection);
+                return;
+            }
+        };
+        let count = operations.len();
+        for (number, operation) in (1..).zip(operations) {
+            let last = number == count;
+            self.propose(operation, Pending::Registration { agent: id.clone(), connection, last });
+        }
+    }
+
+    /// Returns whether the framework has acknowledged the terminal update of a task that an agent still reports,
+    /// because the acknowledgement did not reach the agent.
+    ///
+    /// The registry would adopt such a task, and list it as completed a second time. It needs no record: the agent
+    /// retries the update, and the framework's next acknowledgement is forwarded.
+    fn is_completed(&self, task: &AgentTask) -> bool {
+        let terminal = task.latest_status.as_ref().filter(|status| status.state().is_terminal());
+        let Some(uuid) = terminal.and_then(|status| status.uuid.as_ref()).filter(|uuid| !uuid.is_empty())
+        else {
+            return false;
+        };
+        let key = task_key(task);
+        if self.registry.tasks.contains_key(&key) {
+            return self.reports.is_acknowledged(uuid);
+        }
+        let mut history = self.registry.history.get(&key.framework).into_iter().flatten().rev();
+        history.any(|row| row.key == key && *row.status_uuid() == **uuid)
+    }
+
+    fn build_registration(
+        &self,
+        id: &AgentId,
+        is_new: bool,
+        accepted: u64,
+        request: Register,
+    ) -> Result<Vec<Operation>, String> {
+        let mut info = request.agent_info.unwrap_or_default();
+        info.id = Some(id.to_proto());
+        let (info, version) = (Some(info), request.version.unwrap_or_default());
+        let (boot_id, ip) = (request.boot_id.unwrap_or_default(), request.ip.unwrap_or_default());
+        if is_new && request.tasks.is_empty() && request.executors.is_empty() && accepted == 0 {
+            return Ok(vec![Operation::AdmitAgent(AdmitAgent { info, version, boot_id, ip })]);
+        }
+        registration_split::split(ReregisterAgent {
+            info,
+            version,
+            boot_id,
+            ip,
+            accepted_launch_seq: accepted,
+            tasks: request.tasks,
+            executors: request.executors,
+            frameworks: request.frameworks,
+            framework_grace_ms: self.config.framework_grace_ms,
+            resources: request.resources,
+            resources_version: request.resources_version.unwrap_or_default(),
+            orphaned_volumes: request.orphaned_volumes,
+            ..Default::default()
+        })
+    }
+
+    fn generate_agent_id(&mut self) -> AgentId {
+        let id = format!("{}-S{}", self.identity.master_id, self.next_agent_id);
+        self.next_agent_id += 1;
+        AgentId::from(id)
+    }
+
+    pub(crate) fn shut_down_agent(&mut self, connection: ConnectionId, message: &str) {
+        let event = Event {
+            r#type: Some(event::Type::Shutdown as i32),
+            shutdown: Some(event::Shutdown { message: Some(message.to_owned()) }),
+            ..Default::default()
+        };
+        self.send_on_agent_stream(connection, event);
+        self.close(connection);
+    }
+
+    /// Handles a committed part of a multi-part registration, other than the last, which completes it.
+    pub(crate) fn on_registration_part_applied(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+    ) {
+        let Outcome::Reregistered(difference) = outcome else {
+            return self.on_registration_applied(id, connection, outcome);
+        };
+        self.usage.mark_dirty(id);
+        for key in &difference.returned {
+            self.send_returned_task_status(key);
+        }
+        if let Some(session) = self.agents.get_mut(id).filter(|session| session.connection == connection) {
+            session.difference.missing.extend(difference.missing);
+            session.difference.foreign.extend(difference.foreign);
+        }
+    }
+
+    pub(crate) fn on_registration_applied(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+    ) {
+        self.complete_registration(id, connection, outcome, false);
+    }
+
+    /// Completes the re-registration of an agent whose state digest was confirmed. The allocator state that this master
+    /// prepared as a standby is still valid.
+    pub(crate) fn complete_reregistration(&mut self, id: &AgentId, connection: ConnectionId) {
+        let is_ready =
+            !self.has_unknown_outcome && self.usage.has_agent(id) && !self.warmup.agents.contains(id);
+        self.complete_registration(id, connection, Outcome::Reregistered(Reregistered::default()), is_ready);
+    }
+
+    fn complete_registration(
+        &mut self,
+        id: &AgentId,
+        connection: ConnectionId,
+        outcome: Outcome,
+        is_ready: bool,
+    ) {
+        let current = self.agents.get(id).is_some_and(|session| session.connection == connection);
+        if let Outcome::Rejected(rejection) = &outcome {
+            self.log(LogLevel::Warn, "agent registration rejected", vec![("reason", rejection.to_string())]);
+            self.on_registration_failed(id, connection);
+            return;
+        }
+        self.remove_pending_boot_id(id);
+        self.refresh_machine_of(id);
+        if !is_ready {
+            // The agent's report may have changed its usage, even if it has disconnected since.
+            self.usage.mark_dirty(id);
+        }
+        if let Outcome::Reregistered(difference) = &outcome {
+            // This is the only chance to report them: a later registration does not see these tasks as returned.
+            for key in &difference.returned {
+                self.send_returned_task_status(key);
+            }
+        }
+        self.arm_framework_deadlines_on(id);
+        if !current {
+            // The stream has closed. If there is a newer one, its registration is in flight.
+            if !self.agents.contains_key(id) {
+                self.disconnect_agent(id);
+            }
+            return;
+        }
+        let mut earlier = Reregistered::default();
+        if let Some(session) = self.agents.get_mut(id) {
+            session.registered = true;
+            earlier = std::mem::take(&mut session.difference);
+        }
+        self.timers.cancel(&Timer::Agent(id.clone()));
+        self.cancel_removal(id);
+        match &outcome {
+            Outcome::Reregistered(_) => self.view.counters.reregistrations += 1,
+            _ => self.view.counters.registrations += 1,
+        }
+        self.reregistrations.connected.insert(id.clone());
+        self.rescind_offers_on(id);
+        let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
+        if is_ready && self.registry.agents.get(id).is_some_and(is_offered) {
+            self.allocator.activate_agent(id);
+        } else {
+            self.sync_allocator_agent(id);
+        }
+        self.log(LogLevel::Info, "agent registered", vec![("agent_id", id.to_string())]);
+        self.notify_changed(LocalChange::Agent(id.clone()));
+        let former = self.registry.former_clusters.iter();
+        let registered = event::Registered {
+            agent_id: Some(id.to_proto()),
+            cluster_id: Some(self.registry.cluster_id.to_string()),
+            former_cluster_ids: former.map(|former| former.cluster_id.clone()).collect(),
+            ping_interval_ms: Some(self.config.agent_ping_interval_ms),
+            ping_timeouts: Some(self.config.agent_ping_timeouts),
+            masters: self.reregistrations.masters.clone(),
+            calls_together: Some(validation::MAX_AGENT_BATCH_CALLS),
+        };
+        self.send_to_agent(
+            id,
+            Event {
+                r#type: Some(event::Type::Registered as i32),
+                registered: Some(registered),
+                ..Default::default()
+            },
+        );
+        self.send_resources(id);
+        self.log_orphaned_volumes(id);
+        self.arm_ping(connection);
+        if matches!(outcome, Outcome::Reregistered(_)) {
+            self.send_display_state(id);
+        }
+        if let Outcome::Reregistered(mut difference) = outcome {
+            difference.missing.extend(earlier.missing);
+            difference.foreign.extend(earlier.foreign);
+            self.reconcile_agent_tasks(id, difference);
+            self.kill_drained_tasks(id);
+        }
+        self.queue_inverse_offers(id);
+        self.release_reconcile_requests(id);
+    }
+
+    /// Arms the failover deadline of disconnected frameworks with tasks on this agent, including frameworks that only
+    /// the agent knew, so that they are eventually removed.
+    fn arm_framework_deadlines_on(&mut self, id: &AgentId) {
+        let keys = self.registry.tasks_by_agent.get(id).into_iter().flat_map(|rows| rows.keys());
+        let mut frameworks: Vec<FrameworkId> = keys.map(|key| key.framework.clone()).collect();
+        // The keys are sorted.
+        frameworks.dedup();
+        for framework in frameworks {
+            let live = self.frameworks.get(&framework).is_some_and(|session| session.stream.is_some());
+            if !live {
+                self.arm_framework_deadline(&framework);
+            }
+        }
+    }
+
+    pub(crate) fn on_registration_failed(&mut self, id: &AgentId, connection: ConnectionId) {
+        if let Some(session) = self.agents.get(id) {
+            if session.connection != connection {
+                // The agent has reconnected since.
+                return;
+            }
+            self.agents.remove(id);
+            self.close(connection);
+        }
+        if let Some(record) = self.registry.agents.get(id)
+            && self.registry.is_agent_connected(record)
+        {
+            self.disconnect_agent(id);
+        } else {
+            // The previous deadline may have fired while the agent had a session, even if it has disconnected since.
+            self.arm_agent_deadline(id);
+        }
+    }
+
+    /// Reconciles the tasks of a re-registered agent with the registry.
+    fn reconcile_agent_tasks(&mut self, id: &AgentId, difference: Reregistered) {
+        let mut missing: Vec<_> =
+            difference.missing.iter().filter_map(|key| self.registry.task(key)).collect();
+        // Resend in launch order: the agent rejects sequence numbers below the last one it accepted.
+        missing.sort_by_key(|record| record.launch_seq);
+        for record in missing {
+            self.reconcile_missing_task(id, &record);
+        }
+        for key in difference.foreign {
+            self.send_to_agent(id, kill_event(&key, None));
+        }
+        let mut gone = std::collections::BTreeSet::<FrameworkId>::new();
+        let mut to_kill = Vec::new();
+        for row in self.registry.rows_on(id) {
+            if self.registry.is_orphan(&row.key) {
+                gone.insert(row.key.framework.clone());
+            } else if !row.undelivered && !row.state().is_terminal() && row.kill_requested {
+                to_kill.push(row.clone());
+            }
+        }
+        for row in to_kill {
+            if let Some(marker) = row.decode().kill {
+                self.send_to_agent(id, kill_event(&row.key, marker.kill_policy));
+            }
+        }
+        self.resend_lost_kills(id);
+        let executors = self.registry.executors_on(id).map(|(key, _)| &key.framework);
+        gone.extend(executors.filter(|id| !self.registry.frameworks.contains_key(*id)).cloned());
+        for framework in gone {
+            self.send_shutdown_framework(id, &framework);
+        }
+    }
+
+    /// Handles a task that the agent did not report: resends the launch if it never arrived, and otherwise asks the
+    /// agent to reconcile it.
+    fn reconcile_missing_task(&mut self, id: &AgentId, record: &TaskRecord) {
+        let key = record.key();
+        let accepted = self.registry.agents.get(id).map_or(0, |agent| agent.accepted_launch_seq);
+        let info = record.info.as_deref().cloned().or_else(|| self.large_tasks.get(&key).cloned());
+        let undelivered = record.launch_seq > accepted && !self.registry.is_orphan(&key);
+        match info.filter(|_| undelivered && record.unreachable_wall_ms.is_none()) {
+            Some(_) if self.is_killed_with_its_group(record) => {
+                self.report_killed_before_launch(&key, record.agent_id())
+            }
+            Some(_) if self.registry.agents.get(id).is_some_and(|agent| agent.is_draining()) => {
+                let message = "the agent is being drained";
+                self.drop_undelivered(&key, id.clone(), Reason::AgentDraining, message);
+            }
+            Some(_) if self.registry.is_overcommitted(id) => {
+                let message = "the agent re-registered with fewer resources";
+                self.drop_undelivered(&key, id.clone(), Reason::ResourcesUnknown, message);
+            }
+            Some(_) if mutant!("launch-not-repeated") => {}
+            Some(info) => self.send_launch(id, &key, info, record.launch_seq),
+            None => {
+                let reconcile = event::Reconcile {
+                    framework_id: Some(key.framework.to_proto()),
+                    task_id: Some(key.task.to_proto()),
+                    launch_seq: Some(record.launch_seq),
+                };
+                self.send_to_agent(
+                    id,
+                    Event {
+                        r#type: Some(event::Type::Reconcile as i32),
+                        reconcile: Some(reconcile),
+                        ..Default::default()
+                    },
+                );
+            }
+        }
+    }
+
+    fn is_killed_with_its_group(&self, record: &TaskRecord) -> bool {
+        let (framework, agent) = (record.key().framework, record.agent_id());
+        let mut group = self.registry.tasks_between(&framework, &agent);
+        let same = |other: &TaskRow| record.group_seq != 0 && other.group_seq == record.group_seq;
+        record.kill.is_some() || group.any(|other| same(other) && other.kill_requested)
+    }
+
+    /// Sends the actual state of a task that was previously reported lost or unreachable.
+    fn send_returned_task_status(&mut self, key: &TaskKey) {
+        let Some(record) = self.registry.task(key) else { return };
+        let state = record.state();
+        // A terminal update comes from the agent itself, with a UUID to acknowledge.
+        if state.is_terminal() || state == TaskState::TaskStaging {
+            return;
+        }
+        let agent = Some(record.agent_id().to_proto());
+        let mut status =
+            self.build_status(key, agent, state, Reason::AgentReregistered, "agent re-registered");
+        // Copy health, check and container status from the last status with this state.
+        let known =
+            record.task.iter().flat_map(|task| &task.statuses).rfind(|earlier| earlier.state() == state);
+        if let Some(known) = known {
+            status.healthy = known.healthy;
+            status.check_status = known.check_status;
+            status.container_status = known.container_status.clone();
+        }
+        self.send_update(&key.framework, status, state);
+    }
+}
+
+fn task_key(task: &AgentTask) -> TaskKey {
+    TaskKey {
+        framework: ids::from_wire(task.framework_id.as_ref()),
+        task: ids::from_wire(task.task.as_ref().and_then(|info| info.task_id.as_ref())),
+    }
+}
+
+/// Builds a KILL_TASK event for an agent.
+pub(crate) fn kill_event(key: &TaskKey, kill_policy: Option<tepui_proto::v1::KillPolicy>) -> Event {
+    Event {
+        r#type: Some(event::Type::KillTask as i32),
+        kill_task: Some(event::KillTask {
+            framework_id: Some(key.framework.to_proto()),
+            task_id: Some(key.task.to_proto()),
+            kill_policy,
+            max_grace_ms: None,
+        }),
+        ..Default::default()
+    }
+}

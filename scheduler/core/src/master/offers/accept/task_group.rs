@@ -1,0 +1,111 @@
+//! Handler of the LAUNCH_GROUP operation: launches a task group atomically on one executor.
+
+use tepui_proto::v1;
+use tepui_proto::v1::offer::operation::LaunchGroup;
+use tepui_proto::v1::task_status::Reason;
+
+use super::AcceptState;
+use crate::ids::{self, ExecutorId, TaskKey};
+use crate::master::core::Master;
+use crate::master::offers::accept_split::AcceptStep;
+use crate::master::tasks::launch_split;
+use crate::validation::{self, GroupContext, TaskContext};
+
+impl Master {
+    pub(super) fn process_task_group(&mut self, state: &mut AcceptState, launch: LaunchGroup) {
+        let mut tasks = launch.task_group.unwrap_or_default().tasks;
+        for task in &mut tasks {
+            if task.executor.is_none() {
+                task.executor = launch.executor.clone();
+            }
+        }
+        let keys: Vec<TaskKey> = tasks
+            .iter()
+            .map(|task| TaskKey {
+                framework: state.framework.clone(),
+                task: ids::from_wire(task.task_id.as_ref()),
+            })
+            .collect();
+        let in_use = |key: &TaskKey| {
+            self.proposals.has_task(key)
+                || self.registry.tasks.contains_key(key)
+                || state.tasks.iter().any(|earlier| earlier.key == *key)
+        };
+        let id_in_use: Vec<bool> = keys.iter().map(in_use).collect();
+        let live_executor = tasks.first().and_then(|task| self.live_executor(state, task));
+        let context = GroupContext {
+            task: TaskContext {
+                framework: &state.record,
+                agent_id: &state.agent,
+                role: &state.role,
+                remaining: &state.remaining,
+                id_in_use: false,
+                live_executor: live_executor.as_ref(),
+            },
+            executor: launch.executor.as_ref(),
+            id_in_use: &id_in_use,
+            share_cgroups: self.shares_cgroups(state, tasks.first()),
+        };
+        match validation::validate_task_group(&tasks, &context) {
+            Ok(checked) => {
+                // The number distinguishes adjacent task groups within one ACCEPT.
+                let group = state.tasks.last().map_or(1, |earlier| earlier.group + 1);
+                if let Some(first) = checked.first().filter(|_| live_executor.is_none()) {
+                    state.add_new_executor(first);
+                }
+                for task in checked {
+                    self.add_checked_task(state, task, group);
+                }
+                self.trim_task_group(state, &tasks);
+            }
+            Err(rejection) => {
+                for task in &tasks {
+                    self.send_task_error(state, task, Reason::TaskGroupInvalid, &rejection.reason);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the existing tasks of this task's executor share its cgroups, or `None` if it has no tasks on
+    /// the agent.
+    fn shares_cgroups(&self, state: &AcceptState, task: Option<&v1::TaskInfo>) -> Option<bool> {
+        let executor_id = task?.executor.as_ref()?.executor_id.as_ref()?;
+        let shares = |container: Option<&v1::ContainerInfo>| {
+            container.and_then(|container| container.linux_info.as_ref()?.share_cgroups).unwrap_or(true)
+        };
+        let launches =
+            self.proposals.launches_on(&state.agent).filter(|entry| entry.framework == state.framework);
+        let mut pending =
+            launches.flat_map(|launch| &launch.tasks).chain(&state.tasks).map(|entry| &entry.info);
+        let uses_executor = |info: &&v1::TaskInfo| {
+            info.executor.as_ref().is_some_and(|entry| entry.executor_id.as_ref() == Some(executor_id))
+        };
+        if let Some(info) = pending.find(uses_executor) {
+            return Some(shares(info.container.as_ref()));
+        }
+        let mut committed = self.registry.tasks_between(&state.framework, &state.agent);
+        let is_executor = |id: &ExecutorId| id.as_str() == executor_id.value();
+        let committed = committed
+            .find(|row| row.executor.as_ref().is_some_and(is_executor))
+            .and_then(|row| row.decode().task);
+        committed.map(|task| shares(task.container.as_ref()))
+    }
+
+    /// Omits the `TaskInfo`s of a task group from the log if the group is too large. A group must be committed in a
+    /// single entry.
+    fn trim_task_group(&mut self, state: &mut AcceptState, tasks: &[v1::TaskInfo]) {
+        let first = state.entries.len().saturating_sub(tasks.len());
+        let Some(entries) = state.entries.get_mut(first..) else { return };
+        if entries.iter().map(AcceptStep::bytes).sum::<usize>() <= launch_split::MAX_PART_BYTES {
+            return;
+        }
+        for (entry, task) in entries.iter_mut().zip(state.tasks.iter().skip(state.tasks.len() - tasks.len()))
+        {
+            if let AcceptStep::Launch(item) = entry
+                && launch_split::omit_large_info(item, 0)
+            {
+                self.large_tasks.insert(task.key.clone(), task.info.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Resource offers: their life cycle, the operations of an ACCEPT, suppression and per-agent resource accounting.
+
+pub(super) mod accept;
+pub(super) mod accept_split;
+pub(super) mod lifecycle;
+pub(super) mod operations;
+pub(super) mod suppression;
+pub(super) mod usage;

@@ -1,0 +1,73 @@
+//! Dispatch of operator calls that change state. Driver calls are passed to the supervisor.
+
+use crate::ids::FrameworkId;
+use crate::master::core::Master;
+use crate::master::input::{OperatorCall, RequestId};
+
+impl Master {
+    pub(crate) fn on_operator(
+        &mut self,
+        request: RequestId,
+        call: OperatorCall,
+        principal: Option<&str>,
+        token: Option<&str>,
+    ) {
+        if !self.is_serving() {
+            self.reject(request, 503, "this master is not the leader");
+            return;
+        }
+        self.pending_requests.insert(request);
+        if let Some(call) = self.defer(request, call) {
+            self.dispatch_operator_call(request, call, principal, token);
+        }
+    }
+
+    pub(crate) fn dispatch_operator_call(
+        &mut self,
+        request: RequestId,
+        call: OperatorCall,
+        principal: Option<&str>,
+        token: Option<&str>,
+    ) {
+        match call {
+            OperatorCall::Teardown(id) => self.on_operator_teardown(request, &id),
+            OperatorCall::Operate { agent, operation } => {
+                self.on_operate(request, &agent, &operation, principal);
+            }
+            OperatorCall::SubmitDriver(spec) => {
+                self.with_supervisor(|supervisor, cx| supervisor.submit(cx, request, spec));
+            }
+            OperatorCall::KillDriver(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.kill(cx, request, call));
+            }
+            OperatorCall::UpdateDriver(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.update(cx, request, call));
+            }
+            OperatorCall::RestartDriver(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.restart(cx, request, call));
+            }
+            OperatorCall::StateCas(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.state_cas(cx, request, call, token));
+            }
+            OperatorCall::Fleet(call) => self.on_fleet_call(request, call),
+            OperatorCall::UpdateWeights(infos) => self.on_update_weights(request, &infos),
+            OperatorCall::UpdateQuota { force, configs } => self.on_update_quota(request, force, &configs),
+            OperatorCall::SetQuota(quota) => self.on_set_quota(request, &quota),
+            OperatorCall::RemoveQuota(role) => self.on_remove_quota(request, &role),
+            OperatorCall::ExplainOffers(id) => self.on_explain_offers(request, &id),
+            OperatorCall::RenewLease(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));
+            }
+        }
+    }
+
+    fn on_operator_teardown(&mut self, request: RequestId, id: &FrameworkId) {
+        match self.registry.frameworks.get(id) {
+            None => self.reject(request, 400, format!("framework {id} cannot be found")),
+            Some(record) if record.internal => {
+                self.reject(request, 400, format!("framework {id} belongs to the masters"));
+            }
+            Some(_) => self.propose_framework_removal(id, "teardown by an operator", Some(request)),
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Operator calls: dispatch, reservations and volumes, weights and quotas, and offer diagnostics.
+
+pub(super) mod dispatch;
+pub(super) mod explain;
+pub(super) mod resources;
+pub(super) mod settings;

@@ -1,0 +1,81 @@
+//! Handler of the ACKNOWLEDGE call: forwards a framework's acknowledgement so that the agent stops retrying the status
+//! update.
+
+use bytes::Bytes;
+use tepui_proto::v1::TaskState;
+use tepui_proto::v1::scheduler::call;
+
+use super::reports::Acknowledgement;
+use crate::ids::{self, AgentId, FrameworkId, TaskKey};
+use crate::master::agents::session::AgentSession;
+use crate::master::core::Master;
+use crate::master::input::ConnectionId;
+
+impl Master {
+    pub(crate) fn on_acknowledge(&mut self, id: &FrameworkId, call: call::Acknowledge) {
+        let agent: AgentId = ids::from_wire(call.agent_id.as_ref());
+        let key = TaskKey { framework: id.clone(), task: ids::from_wire(call.task_id.as_ref()) };
+        let uuid = call.uuid.unwrap_or_default();
+        let forwarded = self.acknowledge(&agent, &key, uuid.clone());
+        let stream = forwarded.as_ref().ok().copied();
+        if let Some(session) = self.frameworks.get_mut(id)
+            && session.deduplicator.record_ack(self.now.cluster_ms, &key.task, &uuid, stream)
+        {
+            self.cancel_expected_resend(&agent, &key);
+        }
+        if let Err(reason) = forwarded {
+            self.warn(format!("'acknowledge' of task '{}' is dropped: {reason}", key.task));
+        }
+    }
+
+    /// Forwards an acknowledgement to the agent and returns the agent stream that carries it.
+    ///
+    /// The acknowledgement of a terminal update is held until the registry has the terminal state. Until then the agent
+    /// must keep the task, because it may have the only record of that state.
+    ///
+    /// # Errors
+    /// Returns the reason why the acknowledgement is dropped.
+    pub(crate) fn acknowledge(
+        &mut self,
+        agent: &AgentId,
+        key: &TaskKey,
+        uuid: Bytes,
+    ) -> Result<ConnectionId, String> {
+        let Some(stream) = self.agents.get(agent).and_then(AgentSession::registered) else {
+            // The agent retries the update after it re-registers.
+            return Err(format!("'agent_id' names '{agent}', which is not registered now"));
+        };
+        let acknowledgement = Acknowledgement { agent: agent.clone(), task: key.clone(), uuid: uuid.clone() };
+        let known = self.registry.tasks.get(key);
+        if let Some(record) = known
+            && record.agent_id() != *agent
+        {
+            return Err(format!("'agent_id' is '{agent}' but the task is on agent '{}'", record.agent_id()));
+        }
+        let is_last = self.last_uuid(key).is_some_and(|is_last| is_last == uuid);
+        if known.is_some() && !is_last {
+            if self.last_sent_state(key).is_none() {
+                return Err("no update of the task was forwarded by this master".to_owned());
+            }
+            if self.latest_state(key).is_some_and(TaskState::is_terminal) {
+                // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
+                // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
+                return Err("'uuid' is not that of the last update that was forwarded".to_owned());
+            }
+        }
+        if is_last && known.is_some() && self.last_sent_state(key).is_some_and(TaskState::is_terminal) {
+            self.report_acknowledgement(acknowledgement);
+        } else {
+            self.forward_ack(acknowledgement);
+        }
+        Ok(stream)
+    }
+
+    /// Returns the latest state that the agent reported, whether or not the framework has received it yet.
+    fn latest_state(&self, key: &TaskKey) -> Option<TaskState> {
+        match self.reports.pending(key) {
+            Some(report) => Some(report.latest),
+            None => self.registry.tasks.get(key).map(|record| record.state()),
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Task life cycle on the leader: launches, status updates, acknowledgements, kills and reconciliation.
+
+pub(super) mod acknowledge;
+pub(super) mod deduplicator;
+pub(super) mod kill;
+pub(super) mod launch;
+pub(super) mod launch_split;
+pub(super) mod reconcile;
+pub(super) mod reports;
+pub(super) mod updates;
