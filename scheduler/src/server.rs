@@ -25,22 +25,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{Config, ConfigError};
-use crate::http::flow::ChunkedBodies;
 use crate::http::metrics::Metrics;
+use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{self, App, ProcessInfo};
-use crate::runtime::audit;
-use crate::runtime::board::{AppliedState, ChangeFeed};
+use crate::runtime::announcer::{EncodedLeaderUpdate, LeaderAnnouncer};
+use crate::runtime::applied_state::{AppliedState, ChangeFeed};
+use crate::runtime::consistency_check;
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{self, EventLoop};
 use crate::runtime::handle::EventLoopHandle;
-use crate::runtime::masters::{EncodedLeaderUpdate, LeaderAnnouncer};
 use crate::runtime::operator_events::{self, OperatorEvents};
 use crate::runtime::registrar::Registrar;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
-use crate::runtime::{events, levels, regions, timers, whitelist};
+use crate::runtime::{events, feature_level, regions, timers, whitelist};
 use crate::settings;
 use crate::stats::{Stats, TransitionCounter};
 use crate::view::master::MESOS_VERSION;
@@ -263,7 +263,7 @@ impl Server {
 /// Components that are created before the log is opened.
 struct Assembly {
     applied_state: Arc<AppliedState>,
-    check_results: Arc<audit::CheckResults>,
+    check_results: Arc<consistency_check::CheckResults>,
     event_feed: Arc<ChangeFeed>,
     operator_feed: Arc<ChangeFeed>,
     stats_feed: Arc<ChangeFeed>,
@@ -345,12 +345,12 @@ fn assemble(
         verbosity: verbosity.clone(),
         secret: config.secret.clone(),
         authentication: config.authentication.clone(),
-        rate_limiter: http::rate::CallLimiter::new(&config.rate_limits),
+        rate_limiter: http::middleware::rate_limit::CallLimiter::new(&config.rate_limits),
         limits: limits.clone(),
         chunked_bodies: ChunkedBodies::new(MAX_RENDERERS, limits.large_responses, stop.clone()),
         render_permits: Arc::new(Semaphore::new(MAX_RENDERERS)),
-        backup_permits: Arc::new(Semaphore::new(http::backup::MAX_CONCURRENT)),
-        proxy_permits: Arc::new(Semaphore::new(http::sandbox::MAX_CONCURRENT)),
+        backup_permits: Arc::new(Semaphore::new(http::api::backup::MAX_CONCURRENT)),
+        proxy_permits: Arc::new(Semaphore::new(http::api::sandbox::MAX_CONCURRENT)),
         stop: stop.clone(),
     });
 
@@ -360,7 +360,7 @@ fn assemble(
     if let (Some(path), Some(hosts)) = (config.whitelist.clone(), whitelist) {
         tracker.spawn(whitelist::watch(path, hosts, handle.clone(), stop.clone()));
     }
-    let coordinator = audit::CheckCoordinator {
+    let coordinator = consistency_check::CheckCoordinator {
         node_id: config.node_id,
         applied_state: applied_state.clone(),
         replica: app.replica.clone(),
@@ -369,7 +369,7 @@ fn assemble(
         role: role.clone(),
         interval: config.timers.consistency_check_interval,
     };
-    tracker.spawn(audit::coordinate(coordinator, stop.clone()));
+    tracker.spawn(consistency_check::coordinate(coordinator, stop.clone()));
     let announcer = LeaderAnnouncer {
         api_address: addresses.advertised.clone(),
         applied_state: applied_state.clone(),
@@ -390,7 +390,7 @@ fn assemble(
         stop.clone(),
     ));
     let level_watcher =
-        levels::watch(applied_state.clone(), app.replica.clone(), handle.clone(), stop.clone());
+        feature_level::watch(applied_state.clone(), app.replica.clone(), handle.clone(), stop.clone());
     tracker.spawn(level_watcher);
     tracker.spawn(verbosity.run(stop.clone()));
     let hub_stop = stop.clone();

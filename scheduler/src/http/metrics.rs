@@ -2,6 +2,10 @@
 //!
 //! Counters are kept here and in `stats/`. Gauges that derive from the registry are computed on each request.
 
+pub(super) mod exposition;
+pub(super) mod storage;
+pub(super) mod streams;
+
 use bytes::Bytes;
 use hyper::StatusCode;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -12,9 +16,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-use crate::http::storage_metrics::StorageMetrics;
-use crate::http::{App, exposition, legacy, stream_metrics};
-use crate::runtime::reads::ReadView;
+use crate::http::metrics::storage::StorageMetrics;
+use crate::http::{App, legacy};
+use crate::runtime::read_view::ReadView;
 use crate::runtime::timers::wall_ms;
 use crate::view::counts;
 
@@ -146,7 +150,7 @@ impl Metrics {
         self.sample(app, view);
         let mut text = String::new();
         let written = encode_registry(&mut text, &self.registry).and_then(|()| {
-            text.push_str(&stream_metrics::render(&view.registry, to_gauge(wall_ms())));
+            text.push_str(&streams::render(&view.registry, to_gauge(wall_ms())));
             text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
             encode_eof(&mut text)
         });

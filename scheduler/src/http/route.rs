@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
-use crate::http::auth::Realm;
-use crate::http::fleet::MachineEndpoint;
+use crate::http::api::maintenance::MachineEndpoint;
+use crate::http::middleware::auth::Realm;
 
 /// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,14 +8,17 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use hyper::{Method, StatusCode};
 
-use crate::http::error::{HttpError, empty};
-use crate::http::fleet::MachineEndpoint;
-use crate::http::route::{self, LegacyRead, Route};
-use crate::http::{
-    App, agent_link, answer, apart, auth, backup, dashboard, events, files, fleet, gzip, legacy, masters,
-    metrics, operator_api, process, redirect, resources, sandbox, scheduler_api, teardown, tepui_api,
-    together,
+use crate::http::api::maintenance::MachineEndpoint;
+use crate::http::api::{
+    agent_link, backup, batch_api, diagnostics, events, files, maintenance, masters, operator_api, resources,
+    sandbox, scheduler_api, tepui_api,
 };
+use crate::http::legacy::{self, teardown};
+use crate::http::middleware::{auth, gzip, redirect};
+use crate::http::response::error::{HttpError, empty};
+use crate::http::response::{render, respond};
+use crate::http::route::{self, LegacyRead, Route};
+use crate::http::{App, dashboard, metrics};
 
 /// Returns the whole public API as one service.
 pub(crate) fn router(app: Arc<App>) -> Router {
@@ -41,7 +44,7 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
     // Large handler futures are boxed; otherwise every request's future would be as big as the largest.
     match route {
         Route::Scheduler => Box::pin(scheduler_api::handle(app, request, principal)).await,
-        Route::SchedulerBatch => Box::pin(together::handle(app, request, principal)).await,
+        Route::SchedulerBatch => Box::pin(batch_api::handle(app, request, principal)).await,
         Route::Operator => Box::pin(operator_api::handle(app, request, principal)).await,
         Route::AgentLink => Box::pin(agent_link::handle(app, request)).await,
         Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, principal)).await,
@@ -55,15 +58,15 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
         Route::Version => Ok(legacy::handle_version(app, &request)),
         Route::Redirect => Ok(redirect::handle(&app.role.borrow(), &app.info.api_address)),
         Route::Metrics => {
-            let (text, _) = apart::to_bytes(app, |app, view| app.metrics.render(app, view)).await?;
-            Ok(answer::body(metrics::CONTENT_TYPE, text))
+            let (text, _) = render::to_bytes(app, |app, view| app.metrics.render(app, view)).await?;
+            Ok(respond::body(metrics::CONTENT_TYPE, text))
         }
         Route::MetricsSnapshot => legacy::handle_metrics(app, request).await,
         Route::Machines(MachineEndpoint::Schedule) if request.method() == Method::GET => {
             legacy::handle(app, LegacyRead::MaintenanceSchedule, request).await
         }
-        Route::Machines(endpoint) => Box::pin(fleet::handle(app, endpoint, request, principal)).await,
-        Route::Diagnostics(endpoint) => process::handle(app, endpoint, request).await,
+        Route::Machines(endpoint) => Box::pin(maintenance::handle(app, endpoint, request, principal)).await,
+        Route::Diagnostics(endpoint) => diagnostics::handle(app, endpoint, request).await,
         Route::Files(files) => files::handle(app, files, request).await,
         Route::Legacy(endpoint) => legacy::handle(app, endpoint, request).await,
         Route::Setting(setting) => Box::pin(legacy::settings::handle(app, setting, request, principal)).await,

@@ -4,7 +4,7 @@
 //! Restore and recovery bootstrap a new cluster from the old state, with a new cluster ID and an epoch far above the
 //! former cluster's, so that agents switch over and never go back. The Raft store handles the on-disk layout.
 
-pub(crate) mod state;
+pub(crate) mod replay;
 
 use std::fs;
 use std::io::Read;
@@ -16,7 +16,7 @@ use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, OpenError
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 
-use self::state::Replay;
+use self::replay::Replay;
 use crate::runtime::timers;
 
 /// Subdirectory of a master's working directory that holds the Raft store.
@@ -99,7 +99,7 @@ pub fn verify_backup(path: &Path) -> Result<BackupReport, OfflineError> {
 }
 
 fn read_backup(path: &Path) -> Result<(BackupInfo, Registry), OfflineError> {
-    Ok(tepui_raft_store::read_backup(path, |input| state::read_registry(input, FEATURE_LEVEL))?)
+    Ok(tepui_raft_store::read_backup(path, |input| replay::read_registry(input, FEATURE_LEVEL))?)
 }
 
 fn last_position(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {

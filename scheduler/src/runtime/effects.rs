@@ -21,7 +21,7 @@ use tepui_scheduler_core::{Change, Effect, ProposalId, Reply, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::runtime::board::AppliedState;
+use crate::runtime::applied_state::AppliedState;
 use crate::runtime::replica::Replica;
 use crate::runtime::streams::{ConnectionId, StreamTable};
 use crate::runtime::timers::Clock;

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::metrics::Metrics;
-use crate::runtime::board::AppliedState;
+use crate::runtime::applied_state::AppliedState;
 use crate::runtime::effects::{EffectRunner, FailedProposal};
 use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::replica::Replica;

@@ -3,16 +3,16 @@
 //!
 //! Everything that waits or reads a clock is here. Decisions about the cluster are made in the core.
 
-pub(crate) mod audit;
-pub(crate) mod board;
+pub(crate) mod announcer;
+pub(crate) mod applied_state;
+pub(crate) mod consistency_check;
 pub(crate) mod effects;
 pub(crate) mod event_loop;
 pub(crate) mod events;
+pub(crate) mod feature_level;
 pub(crate) mod handle;
-pub(crate) mod levels;
-pub(crate) mod masters;
 pub(crate) mod operator_events;
-pub(crate) mod reads;
+pub(crate) mod read_view;
 pub(crate) mod regions;
 pub(crate) mod registrar;
 pub(crate) mod replica;

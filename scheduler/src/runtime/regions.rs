@@ -12,7 +12,7 @@ use tepui_raft_store::Status;
 use tepui_scheduler_core::Registry;
 use tokio_util::sync::CancellationToken;
 
-use crate::runtime::board::AppliedState;
+use crate::runtime::applied_state::AppliedState;
 use crate::runtime::replica::Replica;
 
 /// Poll interval for the leader's region.

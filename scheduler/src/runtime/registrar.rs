@@ -12,9 +12,9 @@ use tepui_raft_store::{Entry, NodeId, StateMachine};
 use tepui_scheduler_core::registry::decode_envelope;
 use tepui_scheduler_core::{Operation, Outcome, Registry};
 
-use crate::offline::state::{self, check_level};
-use crate::runtime::audit::{CheckResults, ConsistencyChecker};
-use crate::runtime::board::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::offline::replay::{self, check_level};
+use crate::runtime::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::runtime::consistency_check::{CheckResults, ConsistencyChecker};
 
 /// Applies entries for one replica.
 pub(crate) struct Registrar {
@@ -142,7 +142,7 @@ impl StateMachine for Registrar {
     }
 
     fn install(&mut self, input: &mut dyn Read, last_index: u64) -> Result<(), anyhow::Error> {
-        self.registry = state::read_registry(input, self.level)?;
+        self.registry = replay::read_registry(input, self.level)?;
         self.checker.reset(&self.registry);
         self.applied_state.reset(self.published(last_index));
         Ok(())

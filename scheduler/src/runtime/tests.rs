@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::metrics::Metrics;
-use crate::runtime::board::AppliedState;
+use crate::runtime::applied_state::AppliedState;
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{EventLoop, Parts};
 use crate::runtime::handle::{EventLoopHandle, Unavailable};

@@ -12,7 +12,7 @@ mod changes;
 mod frameworks;
 mod names;
 mod principals;
-mod size;
+mod registry_size;
 mod system;
 mod window;
 
@@ -28,7 +28,7 @@ pub(crate) use changes::TransitionCounter;
 pub(crate) use frameworks::{FrameworkStats, metric_prefix};
 pub(crate) use names::Counter;
 pub(crate) use principals::PrincipalStats;
-use size::RegistrySize;
+use registry_size::RegistrySize;
 pub(crate) use system::system_metrics;
 use window::SampleWindow;
 

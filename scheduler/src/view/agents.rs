@@ -12,8 +12,8 @@ use tepui_proto::v1::{self, Resource};
 use tepui_scheduler_core::registry::AgentRecord;
 use tepui_scheduler_core::{LocalView, Registry};
 
+use crate::view::read_filter::ReadFilter;
 use crate::view::time_info;
-use crate::view::wanted::ReadFilter;
 
 /// An agent's connection state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::view::agents::in_role;
 use crate::view::amounts::are_plain_scalars;
+use crate::view::read_filter::ReadFilter;
 use crate::view::time_info;
-use crate::view::wanted::ReadFilter;
 
 /// Builds GET_FRAMEWORKS.
 pub(crate) fn get_frameworks(registry: &Registry, local: Option<&LocalView>) -> GetFrameworks {

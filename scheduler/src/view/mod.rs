@@ -1,6 +1,6 @@
 //! The read model: converts the registry, plus the leader-only state on the leader, to operator API messages.
 //!
-//! These are pure functions of a [`ReadView`](crate::runtime::reads::ReadView)'s fields. They decide which list an
+//! These are pure functions of a [`ReadView`](crate::runtime::read_view::ReadView)'s fields. They decide which list an
 //! object appears in (a recovered agent, an unreachable task), and never change state.
 
 pub(crate) mod agents;
@@ -10,11 +10,11 @@ pub(crate) mod frameworks;
 pub(crate) mod maintenance;
 pub(crate) mod master;
 pub(crate) mod operations;
+pub(crate) mod read_filter;
 pub(crate) mod registry;
 pub(crate) mod roles;
 pub(crate) mod settings;
 pub(crate) mod tasks;
-pub(crate) mod wanted;
 
 use tepui_proto::v1::master::response;
 use tepui_scheduler_core::{LocalView, Registry};
@@ -23,7 +23,7 @@ use tepui_scheduler_core::{LocalView, Registry};
 pub(crate) fn get_state(registry: &Registry, local: Option<&LocalView>) -> response::GetState {
     response::GetState {
         get_tasks: Some(tasks::get_tasks(registry)),
-        get_executors: Some(tasks::get_executors(registry, &wanted::ReadFilter::default())),
+        get_executors: Some(tasks::get_executors(registry, &read_filter::ReadFilter::default())),
         get_frameworks: Some(frameworks::get_frameworks(registry, local)),
         get_agents: Some(agents::get_agents(registry, local)),
     }

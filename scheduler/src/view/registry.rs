@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tepui_proto::v1::{MachineId, TimeInfo};
 use tepui_scheduler_core::Registry;
 
-use crate::runtime::reads::ReadView;
+use crate::runtime::read_view::ReadView;
 use crate::view::{maintenance, master, settings, time_info};
 
 /// Renders the parts that the Mesos registry has. Tepui's also holds frameworks, tasks and operations, which other

@@ -9,7 +9,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::ids::TaskKey;
 use tepui_scheduler_core::registry::{TaskRow, without_data};
 
-use crate::view::wanted::ReadFilter;
+use crate::view::read_filter::ReadFilter;
 
 /// Builds GET_TASKS.
 pub(crate) fn get_tasks(registry: &Registry) -> GetTasks {

@@ -2,10 +2,10 @@
 //! only once.
 
 #[cfg(test)]
-mod audit;
+mod consistency_check;
 #[cfg(test)]
-mod single;
+mod single_master;
 #[cfg(test)]
 mod support;
 #[cfg(test)]
-mod three;
+mod three_masters;

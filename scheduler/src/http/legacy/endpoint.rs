@@ -14,17 +14,20 @@ use tepui_proto::{duration, json};
 use tepui_scheduler_core::registry::TaskRow;
 
 use super::{metrics_snapshot, records, roles, state, summary};
-use crate::http::apart::ResponseFormat;
-use crate::http::each::LazySeq;
-use crate::http::error::HttpError;
-use crate::http::flow::BodySink;
-use crate::http::plain::to_json;
+use crate::http::App;
+use crate::http::legacy::codec;
+use crate::http::legacy::codec::to_json;
+use crate::http::middleware::{admission, redirect};
+use crate::http::response::chunked_body::BodySink;
+use crate::http::response::error::HttpError;
+use crate::http::response::lazy_seq::LazySeq;
+use crate::http::response::read_options::ReadOptions;
+use crate::http::response::render::ResponseFormat;
+use crate::http::response::{render, respond};
 use crate::http::route::LegacyRead;
-use crate::http::terms::ReadOptions;
-use crate::http::{App, admission, answer, apart, plain, redirect};
-use crate::runtime::reads::ReadView;
+use crate::runtime::read_view::ReadView;
 use crate::view::master::{MESOS_VERSION, PRODUCT_VERSION};
-use crate::view::wanted::ReadFilter;
+use crate::view::read_filter::ReadFilter;
 
 /// Default page size of `/tasks`.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -41,7 +44,7 @@ pub(crate) fn handle_version(app: &App, request: &Request) -> Response {
     if let Some(object) = version.as_object_mut() {
         app.info.origin.add_to(object);
     }
-    plain::json_response(request.uri().query(), to_json(&version))
+    codec::json_response(request.uri().query(), to_json(&version))
 }
 
 /// Handles `/metrics/snapshot`, which every master serves. The response is small at any cluster size, and is not
@@ -58,8 +61,8 @@ pub(crate) async fn handle_metrics(app: &Arc<App>, request: Request) -> Result<R
         let metrics = metrics_snapshot(app, view).into_iter().map(|(name, number)| (name, json!(number)));
         to_json(&metrics.collect::<Map<String, Value>>())
     };
-    let (bytes, view) = apart::to_bytes(app, render).await?;
-    Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view))
+    let (bytes, view) = render::to_bytes(app, render).await?;
+    Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view))
 }
 
 /// Handles an endpoint that renders the state.
@@ -80,7 +83,7 @@ pub(crate) async fn handle(
     let options = ReadOptions::from_request(&request);
     drop(request);
     let (params, format) = (ReadQuery::from(query.as_deref()), ResponseFormat::json(query.as_deref()));
-    apart::to_response(app, &options, format, move |app, view, sink| {
+    render::to_response(app, &options, format, move |app, view, sink| {
         write_response(app, view, endpoint, &params, sink)
     })
     .await

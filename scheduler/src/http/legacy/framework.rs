@@ -16,8 +16,8 @@ use tepui_scheduler_core::registry::{FrameworkRecord, TaskRow};
 
 use super::records::{self, ResourceSummary, or_empty};
 use crate::view::frameworks::AllocationIndex;
+use crate::view::read_filter::ReadFilter;
 use crate::view::tasks;
-use crate::view::wanted::ReadFilter;
 
 /// Lookup tables that are built once and shared by all frameworks of a response.
 pub(super) struct FrameworkLookups<'a> {

@@ -2,15 +2,17 @@
 //!
 //! Their field names are those of Mesos and differ from the v1 messages.
 
+pub(crate) mod codec;
 mod endpoint;
 mod framework;
-mod full;
+mod full_resources;
+mod metrics;
 mod records;
 mod roles;
 pub(crate) mod settings;
-mod snapshot;
 mod state;
 mod summary;
+pub(crate) mod teardown;
 
 pub(crate) use endpoint::{handle, handle_metrics, handle_version};
-pub(crate) use snapshot::metrics_snapshot;
+pub(crate) use metrics::metrics_snapshot;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::records::ResourceSummary;
-use crate::runtime::reads::ReadView;
+use crate::runtime::read_view::ReadView;
 use crate::view;
 
 #[derive(Serialize)]

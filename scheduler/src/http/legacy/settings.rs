@@ -11,11 +11,14 @@ use tepui_proto::MediaType;
 use tepui_proto::v1::{WeightInfo, quota::QuotaRequest};
 use tepui_scheduler_core::OperatorCall;
 
-use crate::http::auth::Principal;
-use crate::http::error::HttpError;
+use crate::http::App;
+use crate::http::legacy::codec;
+use crate::http::middleware::auth::Principal;
+use crate::http::middleware::{admission, redirect};
+use crate::http::response::error::HttpError;
+use crate::http::response::read_options::ReadOptions;
+use crate::http::response::respond;
 use crate::http::route::SettingEndpoint;
-use crate::http::terms::ReadOptions;
-use crate::http::{App, admission, answer, plain, redirect};
 use crate::view::settings;
 
 /// Handles one request.
@@ -37,23 +40,23 @@ pub(crate) async fn handle(
         }
         let view = app.read_view();
         let bytes = match setting {
-            SettingEndpoint::Weights => plain::to_json(&settings::get_weights(&view.registry).weight_infos),
-            SettingEndpoint::Quota => plain::to_json(&settings::quota_status(&view.registry)),
+            SettingEndpoint::Weights => codec::to_json(&settings::get_weights(&view.registry).weight_infos),
+            SettingEndpoint::Quota => codec::to_json(&settings::quota_status(&view.registry)),
         };
-        return Ok(answer::with_freshness(plain::json_response(query.as_deref(), bytes), &view));
+        return Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view));
     }
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let allowed: &[(Method, &'static str)] = match setting {
         SettingEndpoint::Weights => &[(Method::PUT, "GET, PUT")],
         SettingEndpoint::Quota => &[(Method::POST, "GET, POST, DELETE"), (Method::DELETE, "")],
     };
-    let body = plain::read_body(request, allowed, app.limits.body_bytes).await?;
+    let body = codec::read_body(request, allowed, app.limits.body_bytes).await?;
     let change = match setting {
         SettingEndpoint::Weights => OperatorCall::UpdateWeights(parse_json::<Vec<WeightInfo>>(&body)?),
         SettingEndpoint::Quota if method == Method::DELETE => OperatorCall::RemoveQuota(parse_role(&path)?),
         SettingEndpoint::Quota => OperatorCall::SetQuota(parse_json::<QuotaRequest>(&body)?),
     };
-    answer::from_reply(MediaType::Json, app.handle.operator(change, principal, None).await)
+    respond::from_reply(MediaType::Json, app.handle.operator(change, principal, None).await)
 }
 
 fn parse_json<T: DeserializeOwned>(body: &Bytes) -> Result<T, HttpError> {

@@ -10,15 +10,15 @@ use tepui_scheduler_core::registry::AgentRecord;
 
 use super::endpoint::flags;
 use super::framework::{Framework, FrameworkLookups, to_seconds};
-use super::full::FullResources;
+use super::full_resources::FullResources;
 use super::records::{ResourceSummary, or_empty};
 use crate::http::App;
-use crate::http::each::LazySeq;
-use crate::runtime::reads::ReadView;
+use crate::http::response::lazy_seq::LazySeq;
+use crate::runtime::read_view::ReadView;
 use crate::view::agents::{ConnectionState, allocated, capabilities, connection_state, held, offered, pid};
 use crate::view::frameworks::{self, AllocationIndex, reserved_role};
 use crate::view::master::{self, MESOS_VERSION, PRODUCT_VERSION, master_info};
-use crate::view::wanted::ReadFilter;
+use crate::view::read_filter::ReadFilter;
 
 /// The response of `/state`.
 #[derive(Serialize)]

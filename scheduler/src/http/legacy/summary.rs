@@ -10,9 +10,9 @@ use tepui_scheduler_core::registry::TaskRow;
 use super::framework::{Framework, FrameworkHead};
 use super::state;
 use crate::http::App;
-use crate::runtime::reads::ReadView;
+use crate::runtime::read_view::ReadView;
+use crate::view::read_filter::ReadFilter;
 use crate::view::tasks;
-use crate::view::wanted::ReadFilter;
 
 /// The task states that are counted.
 const STATES: [TaskState; 14] = [

@@ -11,8 +11,8 @@ use tepui_proto::wire;
 
 use super::contract_tables::{CALLS, SUBSCRIPTIONS};
 use super::contract_values::VALUES;
+use super::core_fixture::{CoreFixture, encodings};
 use super::fixture::{Fixture, serving, text};
-use super::world::{CoreFixture, encodings};
 use crate::config::Authentication;
 
 const PATH: &str = "/api/v1/scheduler";

@@ -10,8 +10,8 @@ use tepui_proto::v1::master;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_proto::wire;
 
+use super::core_fixture::{CoreFixture, encodings};
 use super::fixture::{Fixture, json, text};
-use super::world::{CoreFixture, encodings};
 
 const PATH: &str = "/api/v1/scheduler";
 

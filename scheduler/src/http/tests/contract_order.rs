@@ -7,8 +7,8 @@ use tepui_proto::MediaType;
 use tepui_proto::basic::{Credentials, authorization};
 use tepui_proto::v1::scheduler::Call;
 
+use super::core_fixture::{CoreFixture, encodings};
 use super::fixture::{BODY_LIMIT, Fixture, serving, text};
-use super::world::{CoreFixture, encodings};
 use crate::config::Authentication;
 use crate::runtime::role::Role;
 

@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::config::{Authentication, Limits};
-use crate::http::flow::ChunkedBodies;
 use crate::http::metrics::Metrics;
-use crate::http::rate::CallLimiter;
+use crate::http::middleware::rate_limit::CallLimiter;
+use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{App, ProcessInfo, router};
-use crate::runtime::board::{AppliedState, ChangeFeed, PublishedRegistry};
+use crate::runtime::announcer::EncodedLeaderUpdate;
+use crate::runtime::applied_state::{AppliedState, ChangeFeed, PublishedRegistry};
 use crate::runtime::events::{self, EventHub};
 use crate::runtime::handle::{EventLoopHandle, Message};
-use crate::runtime::masters::EncodedLeaderUpdate;
 use crate::runtime::operator_events::{self, OperatorEvents};
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;

@@ -14,7 +14,7 @@ use tepui_scheduler_core::{Change, Registry};
 use tokio_util::task::TaskTracker;
 
 use super::fixture::{Fixture, json, serving, text};
-use crate::runtime::board::PublishedRegistry;
+use crate::runtime::applied_state::PublishedRegistry;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -14,8 +14,8 @@ use tokio_stream::wrappers::BroadcastStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{objects, render};
-use crate::runtime::board::{AppliedState, ChangeFeed};
-use crate::runtime::reads::ReadView;
+use crate::runtime::applied_state::{AppliedState, ChangeFeed};
+use crate::runtime::read_view::ReadView;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::view;

@@ -17,7 +17,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::diff;
-use crate::runtime::board::{AppliedState, ChangeFeed};
+use crate::runtime::applied_state::{AppliedState, ChangeFeed};
 use crate::runtime::handle::Unavailable;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{ConnectionId, StreamReceiver, StreamTable};

@@ -1,0 +1,144 @@
+//! Batch scheduler API, `POST /tepui/v1/scheduler`: a Tepui extension that carries several Mesos calls of one
+//! subscribed framework in one request.
+//!
+//! The body has one RecordIO record per call. The calls pass the checks of `scheduler_api.rs` in order, as if each had
+//! been sent alone. The response lists an outcome for each call that was rejected or caused a warning.
+
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::StatusCode;
+use tepui_proto::MediaType;
+use tepui_proto::recordio::{Decoder, RecordError};
+use tepui_proto::tepui::scheduler::Answer;
+use tepui_proto::tepui::scheduler::answer::Outcome;
+use tepui_proto::v1::scheduler::Call;
+use tepui_proto::v1::scheduler::call::Type;
+use tepui_scheduler_core::Reply;
+
+use crate::http::App;
+use crate::http::api::scheduler_api;
+use crate::http::middleware::auth::Principal;
+use crate::http::middleware::{admission, redirect};
+use crate::http::response::error::{HttpError, empty};
+use crate::http::response::respond;
+use crate::runtime::handle::MAX_BATCH_CALLS;
+
+/// Bookkeeping for a call that was admitted to the core.
+struct AdmittedCall {
+    index: u32,
+    kind: Type,
+    /// The principal that the call is counted for.
+    counted: Option<String>,
+}
+
+/// Handles one batch from an authenticated principal.
+pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(request.uri()));
+    }
+    let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
+    let headers = &admitted.parts.headers;
+    let media = admission::negotiate_accept(headers)?;
+    let stream_id = admission::header(headers, scheduler_api::STREAM_ID_HEADER);
+
+    let (mut calls, mut admitted_calls, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rate_limited: Option<HttpError> = None;
+    for (index, record) in (0..).zip(split_records(&admitted.body)?) {
+        let result = match &rate_limited {
+            // The client will retry the rate-limited call, so later calls must not overtake it.
+            Some(error) => Err(error.clone()),
+            None => admit_record(app, admitted.parse_content_type, &record, &principal),
+        };
+        match result {
+            Ok((call, kind, counted)) => {
+                calls.push(call);
+                admitted_calls.push(AdmittedCall { index, kind, counted });
+            }
+            Err(error) => {
+                outcomes.push(rejected_outcome(index, &error));
+                if error.status() == StatusCode::TOO_MANY_REQUESTS {
+                    rate_limited = Some(error);
+                }
+            }
+        }
+    }
+    if !calls.is_empty() {
+        let replies = app.handle.call_batch(calls, stream_id, principal).await;
+        for principal in admitted_calls.iter().filter_map(|entry| entry.counted.as_deref()) {
+            app.stats.principals.count_processed(principal);
+        }
+        let replies = replies.map_err(|_| respond::unavailable())?;
+        for (AdmittedCall { index, kind, .. }, reply) in admitted_calls.into_iter().zip(replies) {
+            app.stats.count_reply(kind, &reply);
+            outcomes.extend(reply_outcome(index, reply));
+        }
+        outcomes.sort_by_key(|outcome| outcome.index);
+    }
+    let mut response = match outcomes.is_empty() {
+        true => empty(StatusCode::ACCEPTED),
+        false => respond::message(media, &Answer { outcomes }),
+    };
+    if let Some((name, value)) = rate_limited.as_ref().and_then(HttpError::header) {
+        response.headers_mut().insert(name, value.clone());
+    }
+    Ok(response)
+}
+
+/// Splits the body into one record per call.
+fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
+    let malformed =
+        |error: RecordError| HttpError::bad_request(format!("expecting a record for each call: {error}"));
+    let mut decoder = Decoder::new(body.len());
+    decoder.push(body);
+    let mut records = Vec::new();
+    while let Some(record) = decoder.next_record().map_err(malformed)? {
+        if records.len() == MAX_BATCH_CALLS as usize {
+            return Err(HttpError::bad_request(format!("expecting at most {MAX_BATCH_CALLS} calls")));
+        }
+        records.push(record);
+    }
+    decoder.finish().map_err(malformed)?;
+    match records.is_empty() {
+        true => Err(HttpError::bad_request("expecting a record for each call, but the body is empty")),
+        false => Ok(records),
+    }
+}
+
+/// Decodes, validates and rate-limits one call.
+fn admit_record(
+    app: &App,
+    media: MediaType,
+    record: &[u8],
+    principal: &Principal,
+) -> Result<(Call, Type, Option<String>), HttpError> {
+    let (call, kind) = scheduler_api::parse_call(media, record, principal)?;
+    if matches!(kind, Type::Subscribe | Type::UpdateFramework) {
+        let kind = kind.as_str_name();
+        return Err(HttpError::bad_request(format!("{kind} needs its own response and must be sent alone")));
+    }
+    let counted = scheduler_api::admit_call(app, &call, kind, principal)?;
+    Ok((call, kind, counted))
+}
+
+fn rejected_outcome(index: u32, error: &HttpError) -> Outcome {
+    Outcome {
+        index: Some(index),
+        status: Some(error.status().as_u16().into()),
+        reason: Some(error.reason().to_owned()),
+    }
+}
+
+/// Converts the core's reply to an outcome. Returns `None` if the call was accepted without a warning.
+fn reply_outcome(index: u32, reply: Reply) -> Option<Outcome> {
+    match reply {
+        Reply::Accepted | Reply::Ok | Reply::Operator(_) => None,
+        Reply::AcceptedWithWarning(text) => {
+            let status = Some(StatusCode::ACCEPTED.as_u16().into());
+            Some(Outcome { index: Some(index), status, reason: Some(text) })
+        }
+        Reply::Rejected { status, reason } => {
+            Some(rejected_outcome(index, &HttpError::from_core(status, reason)))
+        }
+    }
+}

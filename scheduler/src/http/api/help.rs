@@ -1,0 +1,112 @@
+//! The `/help` endpoint: a one-line description of each endpoint. A test keeps the table in sync with the routes.
+
+use axum::response::Response;
+use hyper::StatusCode;
+use tepui_proto::process::{self, Page};
+
+use crate::http::response::error::HttpError;
+use crate::http::response::respond;
+
+const TEXT_PLAIN: &str = "text/plain";
+
+/// Endpoints of `master` are also served without that prefix.
+const PAGES: &[Page] = &[
+    ("files", "browse", "lists the directory ?path="),
+    ("files", "debug", "returns the mapping from virtual paths to files"),
+    ("files", "download", "downloads the file ?path="),
+    ("files", "read", "reads ?length= bytes of the file ?path=, starting at ?offset="),
+    (
+        "hierarchical-allocator(1)",
+        "offer_constraints_debug",
+        "lists each framework's suppressed roles, and the agents its offer constraints exclude, by role",
+    ),
+    ("logging", "toggle", "returns the log verbosity, or sets it to ?level= for ?duration="),
+    ("master", "api/v1", "POST: the operator API"),
+    ("master", "api/v1/scheduler", "POST: the scheduler API"),
+    ("master", "create-volumes", "POST: creates persistent volumes on reserved disk"),
+    ("master", "destroy-volumes", "POST: destroys persistent volumes"),
+    ("master", "flags", "returns the flags of this master"),
+    ("master", "frameworks", "lists frameworks, optionally filtered by ?framework_id="),
+    ("master", "health", "returns 200 while this master is running"),
+    ("master", "machine/down", "POST: brings machines down for maintenance"),
+    ("master", "machine/up", "POST: brings machines back up after maintenance"),
+    ("master", "maintenance/schedule", "GET or POST: the maintenance schedule"),
+    ("master", "maintenance/status", "lists the machines that are draining or down"),
+    ("master", "quota", "GET, POST, or DELETE /quota/ROLE: quotas"),
+    ("master", "redirect", "redirects to the leading master"),
+    ("master", "reserve", "POST: reserves resources of an agent"),
+    ("master", "roles", "lists roles with their weights and resources"),
+    ("master", "slaves", "lists agents, optionally filtered by ?slave_id="),
+    ("master", "state", "returns the full state of agents, frameworks and tasks"),
+    ("master", "state-summary", "returns the state with task counts instead of tasks"),
+    ("master", "tasks", "lists up to ?limit= tasks, starting at ?offset=, in ?order=asc or des"),
+    ("master", "teardown", "POST: tears down the framework given by the form field frameworkId"),
+    ("master", "unreserve", "POST: unreserves resources of an agent"),
+    ("master", "weights", "GET or PUT: weights of roles"),
+    ("metrics", "", "returns the metrics in Prometheus text format"),
+    ("metrics", "snapshot", "returns the metrics under their Mesos names"),
+    ("registrar(1)", "registry", "returns the replicated state in the format of the Mesos registry"),
+    ("system", "stats.json", "returns the load, CPU count and memory of the host"),
+    ("tepui", "v1/backup", "GET: a copy of the replicated state, for tepui raft restore"),
+    ("tepui", "v1/events", "streams the events that the dashboard displays"),
+    ("tepui", "v1/masters", "streams changes of the leader and the list of masters"),
+    ("tepui", "v1/operator", "POST: Tepui's extensions to the operator API"),
+    ("tepui", "v1/sandbox", "reads part of a file in a task's sandbox, through its agent"),
+    ("tepui", "v1/scheduler", "POST: a batch of scheduler calls in one request"),
+    ("version", "", "returns version information"),
+];
+
+/// Returns a page under `/help`: all endpoints, those of one process, or a single endpoint.
+pub(crate) fn page(path: &str) -> Result<Response, HttpError> {
+    let text = process::help(PAGES, "master", path)
+        .map_err(|name| HttpError::new(StatusCode::NOT_FOUND, format!("there is no help for '{name}'")))?;
+    Ok(respond::body(TEXT_PLAIN, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::route;
+
+    #[test]
+    fn every_page_has_a_route_and_every_route_has_a_page() {
+        for page in PAGES {
+            let path = process::url(page);
+            assert!(route::find(&path).is_some(), "{path}");
+        }
+        let pages: Vec<String> = PAGES.iter().map(process::url).collect();
+        for path in route::paths() {
+            // Exempt: legacy aliases, the agent link, the dashboard's assets, and help itself.
+            let plain =
+                path.strip_suffix(".json").filter(|plain| route::paths().any(|other| other == *plain));
+            if plain.is_some() || path.starts_with("tepui/assets") {
+                continue;
+            }
+            if matches!(path, "" | "help" | "stats.json" | "tepui/v1/agent" | "system/stats") {
+                continue;
+            }
+            let found = pages.iter().any(|page| {
+                page.trim_start_matches('/') == path || page.strip_prefix("/master/") == Some(path)
+            });
+            assert!(found || path.starts_with("allocator"), "{path} has no page");
+        }
+    }
+
+    #[test]
+    fn pages_are_found_by_process_and_by_endpoint() {
+        for (path, status) in [
+            ("/help", 200),
+            ("/help/", 200),
+            ("/help/master", 200),
+            ("/help/master/state", 200),
+            ("/help/master/api/v1/scheduler", 200),
+            ("/help/registrar%281%29/registry", 200),
+            ("/help/system/stats.json", 200),
+            ("/help/nothing", 404),
+            ("/help/master/nothing", 404),
+        ] {
+            let actual = page(path).map_or(404, |response| response.status().as_u16());
+            assert_eq!(actual, status, "{path}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Raft administration calls of Tepui's operator API: membership changes (RAFT_ADD, RAFT_REMOVE, RAFT_MOVE), leadership
+//! transfer (RAFT_TRANSFER) and on-demand snapshots (RAFT_SNAPSHOT).
+//!
+//! The Raft store executes them. Its errors map to 409 if the call is invalid in the current state, 503 if it can be
+//! retried, and 500 if the outcome is unknown.
+
+use std::time::Duration;
+
+use hyper::{StatusCode, Uri};
+use tepui_proto::tepui::operator::call::Type;
+use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
+use tepui_proto::tepui::operator::{Call, Response as Message};
+use tepui_raft_store::{HandOverError, Leadership, MembershipError, Peer, RaftStore};
+
+use crate::http::App;
+use crate::http::middleware::redirect::{self, NotServing};
+use crate::http::response::error::HttpError;
+use crate::http::response::respond;
+use crate::runtime::role::Role;
+use axum::response::Response;
+use tepui_proto::MediaType;
+
+/// How long one call waits for a change. A client that wants to wait longer repeats the call.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handles a Raft administration call. Returns `None` for other call types.
+pub(crate) async fn handle(
+    app: &App,
+    kind: Type,
+    call: &Call,
+    media: MediaType,
+    uri: &Uri,
+) -> Option<Result<Response, HttpError>> {
+    let is_raft_call = matches!(
+        kind,
+        Type::RaftAdd | Type::RaftRemove | Type::RaftMove | Type::RaftTransfer | Type::RaftSnapshot
+    );
+    if !is_raft_call {
+        return None;
+    }
+    let Some(store) = app.replica.store() else {
+        return Some(Err(HttpError::not_implemented(kind.as_str_name())));
+    };
+    if kind != Type::RaftSnapshot
+        && let Some(not_serving) = redirect_target(&store, &app.role.borrow())
+    {
+        return Some(Ok(not_serving.response(uri)));
+    }
+    Some(execute(&store, kind, call).await.map(|message| respond::message(media, &message)))
+}
+
+/// Returns where to redirect the call, or `None` on the Raft leader. A leader that is not serving yet may still change
+/// the membership, because that may be what unblocks it.
+fn redirect_target(store: &RaftStore, role: &Role) -> Option<NotServing> {
+    match &*store.leadership().borrow() {
+        Leadership::Leading(_) => None,
+        Leadership::Following { .. } => redirect::ensure_leader(role)
+            .err()
+            .or(Some(NotServing::Unavailable("the leading master is transferring leadership"))),
+    }
+}
+
+async fn execute(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, HttpError> {
+    let node = |id: Option<u64>, name: &str| {
+        id.ok_or_else(|| HttpError::bad_request(format!("expecting '{name}.node_id' to be present")))
+    };
+    match kind {
+        Type::RaftAdd => {
+            let id = node(call.raft_add.as_ref().and_then(|add| add.node_id), "raft_add")?;
+            store.promote_member(id, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftAdd))
+        }
+        Type::RaftRemove => {
+            let id = node(call.raft_remove.as_ref().and_then(|remove| remove.node_id), "raft_remove")?;
+            store.remove_member(id, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftRemove))
+        }
+        Type::RaftMove => {
+            let to = call.raft_move.clone().unwrap_or_default();
+            let id = node(to.node_id, "raft_move")?;
+            let address = |text: Option<String>, name: &str| match text {
+                Some(text)
+                    if text.rsplit_once(':').is_some_and(|(host, port)| {
+                        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+                    }) =>
+                {
+                    Ok(text)
+                }
+                _ => Err(HttpError::bad_request(format!("'raft_move.{name}' must be host:port"))),
+            };
+            let peer = Peer {
+                peer_addr: address(to.peer_addr, "peer_addr")?,
+                api_addr: address(to.api_addr, "api_addr")?,
+            };
+            store.relocate_member(id, peer, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            Ok(typed_response(ResponseType::RaftMove))
+        }
+        Type::RaftTransfer => {
+            let transferred = match call.raft_transfer.as_ref().and_then(|transfer| transfer.node_id) {
+                Some(id) => store.hand_over_to(id, CHANGE_TIMEOUT).await,
+                None => store.hand_over(CHANGE_TIMEOUT).await,
+            };
+            let node_id = transferred.map_err(transfer_error)?;
+            let raft_transfer = Some(response::RaftTransfer { node_id: Some(node_id) });
+            Ok(Message { raft_transfer, ..typed_response(ResponseType::RaftTransfer) })
+        }
+        _ => {
+            let snapshot = store.trigger_snapshot().await;
+            let snapshot = snapshot
+                .map_err(|error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+            let raft_snapshot = Some(response::RaftSnapshot {
+                node_id: Some(store.status().node_id),
+                index: Some(snapshot.index),
+                bytes: Some(snapshot.bytes),
+            });
+            Ok(Message { raft_snapshot, ..typed_response(ResponseType::RaftSnapshot) })
+        }
+    }
+}
+
+fn membership_error(error: MembershipError) -> HttpError {
+    match error {
+        MembershipError::Refused(text) => HttpError::new(StatusCode::CONFLICT, text),
+        MembershipError::Busy(_) | MembershipError::NotLeading { .. } => {
+            HttpError::unavailable(error.to_string())
+        }
+        other => HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
+    }
+}
+
+fn transfer_error(error: HandOverError) -> HttpError {
+    match error {
+        HandOverError::Unfit { .. } | HandOverError::NoCandidate => {
+            HttpError::new(StatusCode::CONFLICT, error.to_string())
+        }
+        HandOverError::NotLeading { .. } => HttpError::unavailable(error.to_string()),
+        other => HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, other.to_string()),
+    }
+}
+
+fn typed_response(kind: ResponseType) -> Message {
+    Message { r#type: Some(kind as i32), ..Default::default() }
+}

@@ -1,0 +1,108 @@
+//! Mesos v1 scheduler API, `POST /api/v1/scheduler`: admits and validates framework calls, then passes them to the
+//! core.
+
+use axum::extract::Request;
+use axum::response::Response;
+use hyper::header::{HeaderName, HeaderValue};
+use tepui_proto::MediaType;
+use tepui_proto::v1::scheduler::Call;
+use tepui_proto::v1::scheduler::call::Type;
+use tepui_proto::wire;
+use tepui_scheduler_core::validation;
+
+use crate::http::App;
+use crate::http::middleware::auth::Principal;
+use crate::http::middleware::rate_limit::Caller;
+use crate::http::middleware::{admission, redirect};
+use crate::http::response::error::HttpError;
+use crate::http::response::respond;
+
+pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
+const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
+
+/// Handles one call from an authenticated principal. The checks run in the admission order, so the first one that fails
+/// determines the response.
+pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+    if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+        return Ok(not_serving.response(request.uri()));
+    }
+    let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
+    let (call, kind) = parse_call(admitted.parse_content_type, &admitted.body, &principal)?;
+    let headers = &admitted.parts.headers;
+    let stream_id = admission::header(headers, STREAM_ID_HEADER);
+    let media = match kind {
+        Type::Subscribe | Type::ReconcileOperations => admission::negotiate_accept(headers)?,
+        _ => admitted.parse_content_type,
+    };
+    match kind {
+        Type::Subscribe => {
+            app.stats.count_call(&call, kind);
+            if headers.contains_key(STREAM_ID_HEADER) {
+                return Err(HttpError::bad_request(
+                    "subscribe calls should not include the 'Mesos-Stream-Id' header",
+                ));
+            }
+            let token = admission::header(headers, DRIVER_TOKEN_HEADER);
+            let opened = app
+                .handle
+                .subscribe(call, principal, token, media)
+                .await
+                .map_err(|_| respond::unavailable())?;
+            let mut response = respond::stream(media, opened.receiver);
+            let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
+            response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
+            Ok(response)
+        }
+        _ => {
+            let counted = admit_call(app, &call, kind, &principal)?;
+            let reply = app.handle.call(call, stream_id, principal).await;
+            if let Some(principal) = &counted {
+                app.stats.principals.count_processed(principal);
+            }
+            respond::from_reply(media, reply.inspect(|reply| app.stats.count_reply(kind, reply)))
+        }
+    }
+}
+
+/// Decodes a call and runs the stateless validation.
+///
+/// # Errors
+/// 400 for an invalid call, 501 for a known but unimplemented type.
+pub(crate) fn parse_call(
+    media: MediaType,
+    body: &[u8],
+    principal: &Principal,
+) -> Result<(Call, Type), HttpError> {
+    let call: Call = wire::decode(media, body)?;
+    if call.r#type.is_none()
+        && let Some(reason) = wire::unknown_type(media, body)
+    {
+        return Err(HttpError::bad_request(reason));
+    }
+    validation::validate_call(&call)?;
+    validation::validate_principal(&call, principal.as_deref())?;
+    let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
+    Ok((call, kind))
+}
+
+/// Rate-limits and counts a call other than SUBSCRIBE. Returns the principal that the call is counted for, but only if
+/// the framework is known, which keeps the number of counted principals bounded.
+///
+/// # Errors
+/// 429 if the principal exceeds its rate limit.
+pub(crate) fn admit_call(
+    app: &App,
+    call: &Call,
+    kind: Type,
+    principal: &Principal,
+) -> Result<Option<String>, HttpError> {
+    let latest = app.applied_state.latest();
+    let caller = Caller::identify(call, principal, &latest.registry);
+    if let (true, Some(name)) = (caller.registered, &caller.principal) {
+        app.stats.principals.count_received(name, &latest.registry);
+    }
+    app.rate_limiter.admit(&caller)?;
+    app.stats.count_call(call, kind);
+    let Caller { principal, registered } = caller;
+    Ok(principal.filter(|_| registered))
+}

@@ -1,0 +1,7 @@
+//! Steps shared by many endpoints: authentication, leader redirection, admission, rate limiting and compression.
+
+pub(crate) mod admission;
+pub(crate) mod auth;
+pub(crate) mod gzip;
+pub(crate) mod rate_limit;
+pub(crate) mod redirect;

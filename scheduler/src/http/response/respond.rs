@@ -1,0 +1,80 @@
+//! Builders for successful HTTP responses: their encoding, and the headers that report how fresh the data is.
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use tepui_proto::MediaType;
+use tepui_proto::wire::{self, WireMessage};
+use tepui_scheduler_core::Reply;
+
+use crate::http::response::error::{HttpError, empty};
+use crate::http::response::record_body::RecordBody;
+use crate::runtime::handle::Unavailable;
+use crate::runtime::read_view::ReadView;
+use crate::runtime::streams::StreamReceiver;
+
+/// Returns 200 with a body of the given content type.
+pub(crate) fn body(content_type: &'static str, bytes: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(Body::from(bytes.into()));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Returns 200 with an encoded message.
+pub(crate) fn message<T: WireMessage>(media: MediaType, message: &T) -> Response {
+    body(media.as_str(), wire::encode(media, message))
+}
+
+/// Returns 200 with a stream of records.
+pub(crate) fn stream(media: MediaType, inlet: StreamReceiver) -> Response {
+    let mut response = Response::new(RecordBody::new(inlet).into_body());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media.as_str()));
+    response
+}
+
+/// Converts the core's reply to a response in the given encoding.
+///
+/// # Errors
+/// The core's rejection, or 503 if the core is unavailable.
+pub(crate) fn from_reply(media: MediaType, reply: Result<Reply, Unavailable>) -> Result<Response, HttpError> {
+    match reply {
+        Ok(Reply::Accepted) => Ok(empty(StatusCode::ACCEPTED)),
+        Ok(Reply::AcceptedWithWarning(text)) => Ok(accepted_with_warning(&text)),
+        Ok(Reply::Ok) => Ok(empty(StatusCode::OK)),
+        Ok(Reply::Operator(response)) => Ok(message(media, &response)),
+        Ok(Reply::Rejected { status, reason }) => Err(HttpError::from_core(status, reason)),
+        Err(Unavailable) => Err(unavailable()),
+    }
+}
+
+/// Returns 202 with a `Tepui-Warning` header: the call was accepted, but part of it has no effect.
+fn accepted_with_warning(text: &str) -> Response {
+    let mut response = empty(StatusCode::ACCEPTED);
+    let visible: String =
+        text.chars().map(|ch| if ch.is_ascii_graphic() || ch == ' ' { ch } else { '?' }).collect();
+    if let Ok(value) = HeaderValue::from_str(&visible) {
+        response.headers_mut().insert(HeaderName::from_static("tepui-warning"), value);
+    }
+    response
+}
+
+/// Returns the 503 for a request that was in flight when this master lost leadership.
+pub(crate) fn unavailable() -> HttpError {
+    HttpError::unavailable("this master is temporarily unavailable")
+}
+
+/// Adds the headers that report how fresh the response is, and which leader-only data is missing from it.
+pub(crate) fn with_freshness(mut response: Response, view: &ReadView) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(HeaderName::from_static("tepui-applied-index"), HeaderValue::from(view.applied_index));
+    if let Some(age) = view.age_ms() {
+        headers.insert(HeaderName::from_static("tepui-applied-age-ms"), HeaderValue::from(age));
+    }
+    if view.local.is_none() {
+        headers
+            .insert(HeaderName::from_static("tepui-absent"), HeaderValue::from_static("offers, connections"));
+    }
+    response
+}

@@ -1,0 +1,82 @@
+//! Feature level watcher: reports the lowest feature level among the voters to the core whenever it exceeds the
+//! cluster's.
+//!
+//! An unresponsive voter blocks the raise, because it may come back running a different build.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tepui_raft_store::Status;
+use tokio_util::sync::CancellationToken;
+
+use crate::runtime::applied_state::AppliedState;
+use crate::runtime::handle::EventLoopHandle;
+use crate::runtime::replica::Replica;
+
+/// Poll interval. Raising the level is not urgent, but tests wait for it.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Polls until `stop` is cancelled.
+pub(crate) async fn watch(
+    applied_state: Arc<AppliedState>,
+    replica: Arc<dyn Replica>,
+    handle: EventLoopHandle,
+    stop: CancellationToken,
+) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            _ = ticks.tick() => {}
+        }
+        // Only the leading master has a local view.
+        if applied_state.local().is_none() {
+            continue;
+        }
+        let lowest = lowest_voter_level(&replica.status()).unwrap_or_default();
+        if lowest > applied_state.latest().registry.feature_level
+            && handle.set_voter_level(lowest).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Returns the lowest feature level among the voters, or `None` if any voter is unresponsive or its level is unknown.
+fn lowest_voter_level(status: &Status) -> Option<u32> {
+    let voters = status.members.iter().filter(|(_, (_, votes))| *votes);
+    let level = |id: &u64| status.levels.get(id).copied().filter(|_| !status.silent.contains(id));
+    voters.map(|(id, _)| level(id)).min().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use tepui_raft_store::Peer;
+
+    use super::*;
+
+    #[test]
+    fn the_lowest_level_considers_all_voters_and_only_voters() {
+        let status = |voters: &[u64], levels: &[(u64, u32)]| Status {
+            members: (1..=3).map(|id| (id, (Peer::default(), voters.contains(&id)))).collect(),
+            levels: levels.iter().copied().collect(),
+            ..Status::default()
+        };
+        for (voters, levels, expected) in [
+            (&[1, 2, 3][..], &[(1, 2), (2, 3), (3, 2)][..], Some(2)),
+            (&[1, 2, 3], &[(1, 2), (2, 3)], None),
+            (&[1, 2], &[(1, 2), (2, 3)], Some(2)),
+            (&[1, 2], &[(1, 2), (2, 3), (3, 0)], Some(2)),
+            (&[1, 2, 3], &[(1, 2), (2, 3), (3, 0)], Some(0)),
+            (&[], &[(1, 2)], None),
+        ] {
+            assert_eq!(lowest_voter_level(&status(voters, levels)), expected, "{voters:?} {levels:?}");
+        }
+        // An unresponsive voter's last reported level may not apply to the build that comes back.
+        let levels = [(1, 2), (2, 2), (3, 2)];
+        for (voters, expected) in [(&[1, 2, 3][..], None), (&[1, 2], Some(2))] {
+            let unresponsive = Status { silent: vec![3], ..status(voters, &levels) };
+            assert_eq!(lowest_voter_level(&unresponsive), expected, "{voters:?}");
+        }
+    }
+}

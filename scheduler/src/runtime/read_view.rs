@@ -1,0 +1,63 @@
+//! Read view: a snapshot of this replica's registry, paired with the leader-only state on the leader, and its
+//! staleness.
+//!
+//! Taking a view never waits for the event loop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tepui_scheduler_core::{LocalView, Registry};
+
+use crate::http::ProcessInfo;
+use crate::runtime::applied_state::AppliedState;
+use crate::runtime::replica::Replica;
+
+/// A consistent snapshot of the state, for serving a read.
+#[derive(Clone)]
+pub(crate) struct ReadView {
+    pub(crate) registry: Registry,
+    /// Offers and connections; only the leading master has them.
+    pub(crate) local: Option<Arc<LocalView>>,
+    /// Version of `local`.
+    local_version: u64,
+    /// Index of the last applied log entry.
+    pub(crate) applied_index: u64,
+    /// Time since this replica was last known to have every committed entry; `None` if it never was.
+    age: Option<Duration>,
+}
+
+impl ReadView {
+    /// Takes a view of the latest state.
+    pub(crate) fn latest(applied_state: &AppliedState) -> ReadView {
+        // Load the local view first: it must not refer to an offer or connection of an object that the registry does
+        // not have yet.
+        let local = applied_state.local();
+        let latest = applied_state.latest();
+        ReadView {
+            registry: latest.registry.clone(),
+            local_version: local.as_ref().map_or(0, |local| local.version),
+            local: local.map(|local| local.view),
+            applied_index: latest.applied_index,
+            age: None,
+        }
+    }
+
+    /// Takes a view of the latest state, with its staleness.
+    pub(crate) fn with_age(applied_state: &AppliedState, replica: &dyn Replica) -> ReadView {
+        // Get the age first: a view taken afterwards can only be newer.
+        let age = replica.age();
+        ReadView { age, ..ReadView::latest(applied_state) }
+    }
+
+    /// Returns the view's ETag. Two views of this process with the same tag have the same content. The tag is weak
+    /// because the bytes are not guaranteed to be identical.
+    pub(crate) fn etag(&self, info: &ProcessInfo) -> String {
+        let (process, local) = (info.started_wall_ms, self.local_version);
+        format!("W/\"{}-{process:x}-{:x}-{local:x}\"", info.node_id, self.applied_index)
+    }
+
+    /// Returns an upper bound on the view's staleness in milliseconds, or `None` if it is unknown.
+    pub(crate) fn age_ms(&self) -> Option<u64> {
+        self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
+}
