@@ -12,13 +12,13 @@ use crate::checkpoint::{Drain, Kind, Record, Resources, State};
 use crate::executors::{Executor, UnsentMessages};
 use crate::history::History;
 use crate::ids::IdGenerator;
-use crate::kills::ShutdownState;
 use crate::link::Link;
-use crate::news::Operations;
-use crate::outbox::Outbox;
-use crate::probes::CheckState;
-use crate::task::{Phase, Task};
+use crate::link::reported_status::Operations;
+use crate::tasks::checks::CheckState;
+use crate::tasks::kill::ShutdownState;
+use crate::tasks::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
+use crate::updates::outbox::Outbox;
 use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey, VolumeName};
 
 /// The agent's state and decision logic.

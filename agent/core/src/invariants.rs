@@ -1,7 +1,7 @@
 //! Invariants of the agent state. Tests and the simulator check them after every input.
 
 use crate::agent::Agent;
-use crate::task::Phase;
+use crate::tasks::task::Phase;
 
 impl Agent {
     /// Panics if an invariant is violated.

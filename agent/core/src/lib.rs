@@ -29,52 +29,38 @@ macro_rules! mutant {
 }
 
 mod agent;
-mod allowance;
-mod attach;
 pub mod checkpoint;
-mod checks;
 mod config;
 mod effect;
-mod executor_key;
 mod executors;
-mod exits;
 mod frameworks;
 mod history;
 mod ids;
 mod input;
 mod invariants;
-mod kills;
-mod launches;
+mod limits;
 mod link;
-mod news;
-mod outbox;
-mod probes;
-mod reconciliation;
 mod reconfiguration;
-mod recovery;
 mod resources;
-mod status;
-mod task;
-mod task_key;
+mod tasks;
 mod timers;
-mod told;
 mod updates;
 mod view;
 
 pub use agent::Agent;
-pub use allowance::{ResourceLimits, UNLIMITED, has_own_limits};
-pub use checks::validate_features;
 pub use config::Config;
 pub use effect::{Effect, ExposeVolumes, Launch, LaunchExecutor, LogEvent, VolumeName};
-pub use executor_key::ExecutorKey;
+pub use executors::key::ExecutorKey;
 pub use executors::{SubscriptionState, validate_call};
-pub use exits::terminal_status;
 pub use input::{ExceededLimit, Exit, Input, LimitedResource, Now, RecoveredProcess};
-pub use probes::{CheckKind, CheckResult, CheckState, CheckVerdict, Probe, ProbeKind};
+pub use limits::{ResourceLimits, UNLIMITED, has_own_limits};
 pub use reconfiguration::ReconfigurationPolicy;
 pub use resources::{is_volume, volume_of};
-pub use task::KillReason;
-pub use task_key::TaskKey;
+pub use tasks::checks::{CheckKind, CheckResult, CheckState, CheckVerdict, Probe, ProbeKind};
+pub use tasks::exit::terminal_status;
+pub use tasks::key::TaskKey;
+pub use tasks::task::KillReason;
+pub use tasks::validation::validate_features;
 pub use view::{CompletedExecutor, CompletedTask, ExecutorView, TaskView};
 
 /// Version of the agent-master protocol that this agent implements.

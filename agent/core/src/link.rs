@@ -8,6 +8,10 @@
 //! An agent that is shutting down does not re-register. Events are rejected if their epoch is below the highest seen,
 //! if they have another format version, if they come from another cluster, or if the link is down.
 
+pub(crate) mod registration;
+pub(crate) mod reported_status;
+pub(crate) mod reregistration;
+
 use tepui_proto::tepui::agent_link::{Call, Event, call, event};
 
 use crate::agent::{Agent, Turn};
@@ -15,7 +19,7 @@ use crate::checkpoint::Kind;
 use crate::checkpoint::Registered;
 use crate::reconfiguration::stable_info;
 use crate::timers::Timer;
-use crate::{Effect, ExecutorKey, LINK_FORMAT, LogEvent, told};
+use crate::{Effect, ExecutorKey, LINK_FORMAT, LogEvent};
 
 /// Delay between REGISTERED and the start of tasks that a previous agent run accepted but did not start.
 const RECOVERED_START_DELAY_MS: u64 = 500;
@@ -277,10 +281,10 @@ impl Agent {
         call::Register {
             boot_id: Some(self.config.boot_id.clone()),
             agent_info: Some(agent_info),
-            tasks: told::task_entries(self.tasks.values(), self.durable_record),
+            tasks: registration::task_entries(self.tasks.values(), self.durable_record),
             version: Some(self.config.version.clone()),
             frameworks: self.frameworks.values().cloned().collect(),
-            executors: self.executors.values().map(told::executor_entry).collect(),
+            executors: self.executors.values().map(registration::executor_entry).collect(),
             cluster_id: Some(self.cluster_id.clone()),
             epoch: Some(self.epoch),
             ip: Some(self.config.ip.clone()),

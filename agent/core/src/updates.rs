@@ -3,6 +3,10 @@
 //! Updates are checkpointed, sent one at a time per task, and resent until acknowledged. A task is forgotten once its
 //! terminal update is acknowledged.
 
+pub(crate) mod outbox;
+pub(crate) mod reconciliation;
+pub(crate) mod status;
+
 use std::iter;
 
 use tepui_proto::tepui::agent_link::{Call, call, event};
@@ -11,9 +15,9 @@ use tepui_proto::v1;
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Acknowledged, Forgotten, Kind, Updated};
 use crate::link::LinkState;
-use crate::status::{StatusDetails, build_task_status};
-use crate::task::Phase;
+use crate::tasks::task::Phase;
 use crate::timers::Timer;
+use crate::updates::status::{StatusDetails, build_task_status};
 use crate::view::CompletedTask;
 use crate::{Effect, LogEvent, TaskKey};
 

@@ -8,7 +8,7 @@ use crate::agent::Agent;
 use crate::checkpoint::Drain;
 use crate::executors;
 use crate::link::LinkState;
-use crate::task::Phase;
+use crate::tasks::task::Phase;
 use crate::{Config, ExecutorKey, TaskKey};
 
 /// Read-only view of a task.

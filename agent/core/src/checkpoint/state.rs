@@ -11,7 +11,7 @@ use super::record::{
     Accepted, Acknowledged, Drain, ExecutorExited, ExecutorLaunched, Kind, Masters, Record, Registered,
     Resources, SeenUpdates, Updated,
 };
-use crate::task::MAX_SEEN_UPDATES;
+use crate::tasks::task::MAX_SEEN_UPDATES;
 use crate::{ExecutorKey, TaskKey};
 
 /// The state that an agent recovers at startup.

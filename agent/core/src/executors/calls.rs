@@ -11,8 +11,8 @@ use v1::task_status::{Reason, Source};
 use super::subscribe::new_event;
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Kind, Updated};
-use crate::status::{StatusDetails, build_container_status};
-use crate::task::Phase;
+use crate::tasks::task::Phase;
+use crate::updates::status::{StatusDetails, build_container_status};
 use crate::{ExecutorKey, LogEvent, TaskKey};
 
 impl Agent {
@@ -139,7 +139,7 @@ impl Agent {
 
     /// Kills an undelivered task together with the rest of its task group.
     fn kill_undelivered(&mut self, turn: &mut Turn<'_>, task_key: &TaskKey, group: Option<u64>) {
-        let is_affected = |task: &crate::task::Task| {
+        let is_affected = |task: &crate::tasks::task::Task| {
             let undelivered = matches!(task.phase, Phase::Accepting | Phase::Queued);
             undelivered && (task.key == *task_key || (group.is_some() && task.group == group))
         };

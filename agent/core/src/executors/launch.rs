@@ -9,10 +9,10 @@ use v1::task_status::Reason;
 use super::{Executor, Phase, ShutdownCause};
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Accepted, AcceptedGroup, ExecutorLaunched, Kind};
-use crate::checks::{Rejection, validate_task};
-use crate::status::StatusDetails;
-use crate::task;
+use crate::tasks::task;
+use crate::tasks::validation::{Rejection, validate_task};
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, LaunchExecutor, LogEvent, ResourceLimits, TaskKey};
 
 /// A task about to be accepted.

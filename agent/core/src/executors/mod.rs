@@ -10,19 +10,20 @@
 //! agent's task table, and terminate with the executor at the latest.
 
 mod calls;
-mod check;
-mod ends;
+pub(crate) mod key;
 mod launch;
 mod messages;
 mod recovery;
 mod subscribe;
+mod termination;
+mod validation;
 mod volumes;
 
 use tepui_proto::v1;
 
-pub use check::validate_call;
 pub(crate) use launch::NewTask;
 pub(crate) use messages::UnsentMessages;
+pub use validation::validate_call;
 
 use crate::{Config, ExecutorKey, ResourceLimits};
 

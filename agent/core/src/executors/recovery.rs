@@ -5,8 +5,8 @@
 use super::{Executor, Phase, ShutdownCause};
 use crate::agent::{Agent, Turn};
 use crate::checkpoint::{ExecutorRecord, State};
-use crate::executors::ends::Termination;
-use crate::task;
+use crate::executors::termination::Termination;
+use crate::tasks::task;
 use crate::timers::Timer;
 use crate::{ExecutorKey, Exit, RecoveredProcess, ResourceLimits, TaskKey};
 

@@ -8,9 +8,9 @@ use v1::task_status::Reason;
 
 use super::{Phase, ShutdownCause};
 use crate::agent::{Agent, Turn};
-use crate::status::StatusDetails;
-use crate::task;
+use crate::tasks::task;
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, LogEvent, TaskKey};
 
 impl Agent {

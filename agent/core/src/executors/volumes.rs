@@ -8,8 +8,8 @@ use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
 use crate::resources::is_volume;
-use crate::status::StatusDetails;
-use crate::task::{Phase, VolumeState};
+use crate::tasks::task::{Phase, VolumeState};
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, ExposeVolumes, TaskKey};
 
 impl Agent {

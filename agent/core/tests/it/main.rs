@@ -2,12 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail by panicking")]
 
-mod attach;
+mod checks;
 mod executors;
 mod messages;
-mod news;
-mod probes;
 mod random;
+mod reported_status;
+mod reregistration;
 mod resources;
 mod rig;
 mod scenarios;

@@ -10,12 +10,12 @@ use v1::task_status::Reason;
 
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{Kind, Moved};
-use crate::launches::max_completion_ms;
 use crate::link::LinkState;
-use crate::probes::milliseconds;
-use crate::status::StatusDetails;
-use crate::task::{Kill, KillReason, Phase};
+use crate::tasks::checks::milliseconds;
+use crate::tasks::launch::max_completion_ms;
+use crate::tasks::task::{Kill, KillReason, Phase};
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, Exit, RecoveredProcess, TaskKey};
 
 /// Allowed delay between the runtime inspecting a task's process and the core receiving the result.

@@ -8,7 +8,8 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::v1;
 
 use crate::agent::{Agent, Turn};
-use crate::{Effect, ExecutorKey, executors, task};
+use crate::tasks::task;
+use crate::{Effect, ExecutorKey, executors};
 
 /// Marks a limit as unlimited, which a task may request.
 pub const UNLIMITED: u64 = u64::MAX;

@@ -18,8 +18,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use tepui_proto::v1;
 
-use crate::outbox::Outbox;
-use crate::probes::CheckState;
+use crate::tasks::checks::CheckState;
+use crate::updates::outbox::Outbox;
 use crate::{Config, ExecutorKey, ResourceLimits, TaskKey};
 
 /// Number of executor update UUIDs kept per task for duplicate detection.

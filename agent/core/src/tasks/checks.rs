@@ -10,9 +10,9 @@ use tepui_proto::v1;
 use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
-use crate::status::StatusDetails;
-use crate::task::{KillReason, Phase, Task};
+use crate::tasks::task::{KillReason, Phase, Task};
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, TaskKey};
 
 /// Whether a probe belongs to a check or a health check.
@@ -303,7 +303,7 @@ fn exit_code(status: i32) -> i32 {
 fn failure_message(check: &v1::HealthCheck, result: &CheckResult) -> Option<String> {
     match result {
         CheckResult::Exited(0) | CheckResult::Connected(true) => None,
-        CheckResult::Exited(status) => Some(crate::exits::describe_exit("health check", *status)),
+        CheckResult::Exited(status) => Some(crate::tasks::exit::describe_exit("health check", *status)),
         CheckResult::Connected(false) => Some("health check: TCP connection failed".to_owned()),
         CheckResult::HttpStatus(status) => {
             let expected = check.http.as_ref().map(|http| http.statuses.as_slice()).unwrap_or_default();

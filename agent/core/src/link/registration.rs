@@ -10,7 +10,7 @@ use tepui_proto::tepui::agent_link::{AgentExecutor, AgentTask};
 use tepui_proto::v1;
 
 use crate::executors::Executor;
-use crate::task::Task;
+use crate::tasks::task::Task;
 
 /// Beyond this total size, tasks are reported with their essential fields only. Masters accept up to 80 MiB.
 const MAX_DETAILS_BYTES: usize = 32 << 20;
@@ -97,7 +97,7 @@ pub(crate) fn executor_entry(executor: &Executor) -> AgentExecutor {
 mod tests {
     use super::*;
     use crate::TaskKey;
-    use crate::task::Phase;
+    use crate::tasks::task::Phase;
 
     #[test]
     fn a_registration_stays_within_the_size_limit() {

@@ -3,7 +3,7 @@
 use tepui_proto::v1;
 use v1::task_status::{Reason, Source};
 
-use crate::task::Task;
+use crate::tasks::task::Task;
 use crate::{Config, ExceededLimit, LimitedResource, Now, TaskKey};
 
 /// The fields that vary between status updates.

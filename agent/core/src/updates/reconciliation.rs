@@ -9,9 +9,9 @@ use v1::task_status::Reason;
 
 use crate::TaskKey;
 use crate::agent::{Agent, Turn};
-use crate::outbox::Outbox;
-use crate::status::{StatusDetails, build_status};
 use crate::timers::Timer;
+use crate::updates::outbox::Outbox;
+use crate::updates::status::{StatusDetails, build_status};
 
 impl Agent {
     pub(crate) fn on_reconcile(&mut self, turn: &mut Turn<'_>, reconcile: event::Reconcile) {

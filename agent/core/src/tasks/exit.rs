@@ -4,8 +4,8 @@ use tepui_proto::v1;
 use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
-use crate::status::StatusDetails;
-use crate::task::{KillReason, Phase};
+use crate::tasks::task::{KillReason, Phase};
+use crate::updates::status::StatusDetails;
 use crate::{Exit, TaskKey};
 
 impl Agent {

@@ -8,9 +8,9 @@ use v1::task_status::Reason;
 
 use crate::agent::{Agent, Turn};
 use crate::executors::NewTask;
-use crate::status::StatusDetails;
-use crate::task::Phase;
+use crate::tasks::task::Phase;
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, Launch, LogEvent, TaskKey};
 
 impl Agent {

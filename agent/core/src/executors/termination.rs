@@ -11,11 +11,11 @@ use super::subscribe::new_event;
 use super::{Executor, Phase, ShutdownCause};
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::{ExecutorExited, Kind};
-use crate::exits::describe_exit;
 use crate::link::LinkState;
-use crate::status::StatusDetails;
-use crate::task::{self, Task};
+use crate::tasks::exit::describe_exit;
+use crate::tasks::task::{self, Task};
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::view::CompletedExecutor;
 use crate::{Effect, ExecutorKey, Exit, LogEvent, TaskKey};
 

@@ -10,9 +10,9 @@ use v1::task_status::Reason;
 use crate::agent::{Agent, DeferredAction, Turn};
 use crate::checkpoint::Kind;
 use crate::executors::ShutdownCause;
-use crate::status::StatusDetails;
-use crate::task::{Kill, KillReason, Phase, grace_ms};
+use crate::tasks::task::{Kill, KillReason, Phase, grace_ms};
 use crate::timers::Timer;
+use crate::updates::status::StatusDetails;
 use crate::{Effect, ExecutorKey, LogEvent, TaskKey};
 
 /// State of an agent that has been ordered to kill everything and shut down.
@@ -138,7 +138,8 @@ impl Agent {
     }
 
     pub(crate) fn finish_shutdown_if_idle(&mut self, turn: &mut Turn<'_>) {
-        let is_busy = self.tasks.values().any(crate::task::Task::is_live) || !self.executors.is_empty();
+        let is_busy =
+            self.tasks.values().any(crate::tasks::task::Task::is_live) || !self.executors.is_empty();
         if self.shutdown.is_some() && !is_busy {
             self.finish_shutdown(turn);
         }

@@ -4,7 +4,7 @@
 //! (TELL_ALL). This module decides when the digest is sufficient, and also checkpoints the masters' addresses.
 
 use bytes::Bytes;
-use tepui_proto::standing::{AgentFacts, StateDigest, TaskFacts};
+use tepui_proto::state_digest::{AgentFacts, StateDigest, TaskFacts};
 use tepui_proto::tepui::agent_link::{Call, call};
 
 use crate::agent::{Agent, Turn};
