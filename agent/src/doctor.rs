@@ -13,7 +13,7 @@ use tepui_proto::resources::Resources;
 
 use crate::containerizer::{CgroupOptions, Cgroups};
 use crate::resources;
-use crate::supervise::view;
+use crate::shim::namespaces;
 
 /// Identifies the check of the work directory in JSON output.
 pub const WORK_DIR_CHECK: &str = "work folder"; // released
@@ -151,7 +151,7 @@ fn check_open_files() -> Finding {
 
 fn check_mounts() -> Finding {
     let name = "mounts";
-    if view::can_unshare() {
+    if namespaces::can_unshare() {
         return Finding::passed(name, "mount namespaces");
     }
     let advice = "images, host volumes, filesystem/linux and namespaces/pid are unavailable: \

@@ -3,7 +3,7 @@
 
 use crate::Error;
 use crate::containerizer::CgroupOptions;
-use crate::supervise::confinement::{capability, known_capabilities};
+use crate::shim::confinement::{capability, known_capabilities};
 
 /// Default process limit: enough for any well-behaved program, and far below what a host can handle.
 const DEFAULT_MAX_PIDS: u64 = 8192;

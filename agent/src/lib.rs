@@ -27,7 +27,7 @@ mod master_link;
 mod resources;
 mod runtime;
 mod server;
-mod supervise;
+mod shim;
 mod volumes;
 
 pub use config::{Config, LogLevelSetter, Secret, Timers};
@@ -38,7 +38,7 @@ pub use fail_point::FAIL_POINTS;
 pub use group_task::GroupTask;
 pub use isolation::{CgroupMode, Isolation};
 pub use server::Server;
-pub use supervise::shim_main;
+pub use shim::shim_main;
 pub use tepui_agent_core::ReconfigurationPolicy;
 
 /// The version reported to Mesos clients, some of which require a plain dotted number.

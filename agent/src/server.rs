@@ -31,7 +31,7 @@ use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full, write_atomically};
 use crate::master_link::MasterLink;
 use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
-use crate::supervise::view;
+use crate::shim::namespaces;
 use crate::{Error, PRODUCT_VERSION, fail_point, flags, gc, http, resources, volumes};
 
 /// A running agent.
@@ -74,7 +74,7 @@ impl Server {
             return Err(Error::Config(reason.to_owned()));
         }
         let (layout, lock) = Layout::open(&config.work_dir)?;
-        if (config.isolation.private_tmp || config.isolation.pid_namespace) && !view::can_unshare() {
+        if (config.isolation.private_tmp || config.isolation.pid_namespace) && !namespaces::can_unshare() {
             let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
             return Err(Error::Config(reason.to_owned()));
         }
@@ -366,7 +366,7 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     let timers = &config.timers;
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
     core.version = PRODUCT_VERSION.to_owned();
-    core.has_namespaces = view::can_unshare();
+    core.has_namespaces = namespaces::can_unshare();
     core.boot_id = uuid::Uuid::new_v4().to_string();
     core.default_grace_ms = milliseconds(timers.kill_grace);
     core.update_retry_min_ms = milliseconds(timers.update_retry_min);

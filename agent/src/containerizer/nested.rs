@@ -6,6 +6,10 @@
 //! its parent's limits, user and namespaces, and has its sandbox inside the parent's. It can instead request its own
 //! limits (within the parent's) or an image.
 
+pub(super) mod id_path;
+pub(super) mod layout;
+pub(super) mod rootfs;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs;
@@ -22,19 +26,20 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::id_path::ContainerIdPath;
+use self::layout::{NestedLayout, container_exists, container_path, create_runtime_dir, nested_sandbox};
 use super::cgroups::{self, Cgroups};
-use super::inner::{NestedLayout, container_exists, container_path, create_runtime_dir, nested_sandbox};
 use super::isolators::ROOTFS_DIR;
-use super::lineage::{self, ContainerIdPath};
+use super::launch::launcher;
+use super::launch::request::requested_image;
 use super::session::{OutputChunk, Session, SessionStreams};
-use super::start::requested_image;
-use super::{ContainerizerSettings, launcher, probes, signal_container, watch};
+use super::{ContainerizerSettings, checks, cleanup, signal_container};
 use crate::fetcher::Fetcher;
 use crate::images::{self, Image, ImageStore};
-use crate::supervise::processes;
-use crate::supervise::records::{self, ContainerSpec};
-use crate::supervise::streams::StdioMode;
-use crate::supervise::view;
+use crate::shim::namespaces;
+use crate::shim::processes;
+use crate::shim::records::{self, ContainerSpec};
+use crate::shim::streams::StdioMode;
 
 /// Time that a session has to exit by itself after its output has ended.
 const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -191,7 +196,7 @@ impl NestedContainers {
             match self.state(id).await {
                 NestedState::Unknown => return None,
                 NestedState::Exited(exit) => return Some(exit),
-                NestedState::Running => tokio::time::sleep(watch::POLL_INTERVAL).await,
+                NestedState::Running => tokio::time::sleep(cleanup::POLL_INTERVAL).await,
             }
         }
     }
@@ -260,7 +265,7 @@ impl NestedContainers {
         let id = v1::ContainerId { value: Some(top_level.to_owned()), parent: None };
         let (mut running, mut pending) = (Vec::new(), Vec::from_iter(ContainerIdPath::new(&id)));
         while let Some(parent) = pending.pop() {
-            for dir in lineage::child_dirs(&parent.runtime_dir(&self.settings.layout)) {
+            for dir in id_path::child_dirs(&parent.runtime_dir(&self.settings.layout)) {
                 let Some(name) = dir.file_name().and_then(|name| name.to_str()) else { continue };
                 if let Ok(Some(started)) = records::read_started(&dir)
                     && processes::is_alive(started)
@@ -291,7 +296,7 @@ impl NestedContainers {
                 vacant.insert(cancel.clone());
                 break;
             }
-            tokio::time::sleep(watch::POLL_INTERVAL).await;
+            tokio::time::sleep(cleanup::POLL_INTERVAL).await;
         }
         LaunchClaim { launching: &self.launching, dir, cancel }
     }
@@ -304,7 +309,7 @@ impl NestedContainers {
     ) -> Result<Option<Image>, String> {
         let Some(name) = requested_image(request.container.as_ref()) else { return Ok(None) };
         let images = self.images.as_ref().ok_or(images::NO_IMAGE_DIR)?;
-        if !self.run_blocking(view::can_unshare).await.ok_or(STOPPING)? {
+        if !self.run_blocking(namespaces::can_unshare).await.ok_or(STOPPING)? {
             return Err("images require an agent that runs as root and is allowed to mount".to_owned());
         }
         tokio::select! {
@@ -367,7 +372,7 @@ impl NestedContainers {
         // The program may never run in a container that is frozen or out of memory.
         let timeout = self.settings.timers.launch_timeout;
         let argv = argv.join(" ");
-        match tokio::time::timeout(timeout, probes::run_command(&command, &dir, enter)).await {
+        match tokio::time::timeout(timeout, checks::run_command(&command, &dir, enter)).await {
             Ok(Ok(CheckResult::Exited(0))) => Ok(()),
             Ok(result) => Err(format!("{argv}: {result:?}")),
             Err(_) => Err(format!("{argv}: timed out after {timeout:?}")),
@@ -425,7 +430,7 @@ impl NestedContainers {
     async fn discard(&self, id: &ContainerIdPath, reason: &str) {
         let (dir, name, reason) = (id.runtime_dir(&self.settings.layout), id.to_string(), reason.to_owned());
         self.run_blocking(move || {
-            watch::finalize(&dir, &name, &reason);
+            cleanup::finalize(&dir, &name, &reason);
             remove_task_cgroups(&dir);
             fs::remove_dir_all(dir)
         })
@@ -468,7 +473,7 @@ fn read_state(dir: &Path, name: &str) -> NestedState {
         Ok(locked) => locked,
         Err(error) => return NestedState::Exited(Exit::Unknown { message: error.to_string() }),
     };
-    let exit = watch::finalize(dir, name, "the shim exited without writing an exit record");
+    let exit = cleanup::finalize(dir, name, "the shim exited without writing an exit record");
     let _none = fs::remove_dir_all(dir.join(ROOTFS_DIR));
     remove_task_cgroups(dir);
     drop(locked);

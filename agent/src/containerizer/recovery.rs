@@ -12,12 +12,12 @@ use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
 use tepui_agent_core::{ExecutorKey, RecoveredProcess, TaskKey};
 
-use super::start::ContainerOwner;
-use super::watch::{self, exit_of};
+use super::cleanup::{self, exit_of};
+use super::launch::request::ContainerOwner;
 use crate::Error;
 use crate::layout::{Layout, is_disk_full, write_atomically};
-use crate::supervise::processes;
-use crate::supervise::records::{self, ExitRecord, StartRecord};
+use crate::shim::processes;
+use crate::shim::records::{self, ExitRecord, StartRecord};
 
 /// Maximum time from a shim taking its lock to writing its first record.
 const START_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,7 +123,7 @@ fn recover_container(
     }
     let lock = records::try_lock(dir)?;
     if lock.is_some() && !rebooted {
-        watch::finalize_nested(dir);
+        cleanup::finalize_nested(dir);
     }
     // The shim writes the exit record last, so the command is gone even if the shim has not exited yet. The record may
     // be torn after a power loss.
@@ -150,9 +150,9 @@ fn recover_container(
     }
     let message = if rebooted { "the host was restarted" } else { "its shim is gone" };
     if !rebooted {
-        watch::kill_leftovers(dir, container_id, started);
+        cleanup::kill_leftovers(dir, container_id, started);
     }
-    watch::touch_sandbox(dir);
+    cleanup::touch_sandbox(dir);
     write_exit_record(dir, &ExitRecord::Unobserved { message: message.to_owned() })?;
     Ok((RecoveredProcess::Lost { message: message.to_owned() }, None))
 }
@@ -188,16 +188,16 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
             tracing::warn!(container_id, "killing an orphan container");
             let started = await_started(&dir)?;
             processes::signal(started.pid, Signal::SIGKILL);
-            watch::kill_leftovers(&dir, container_id, Some(started));
-            watch::touch_sandbox(&dir);
+            cleanup::kill_leftovers(&dir, container_id, Some(started));
+            cleanup::touch_sandbox(&dir);
         } else if !rebooted && !matches!(records::read_exit(&dir), Ok(Some(_))) {
             // Its shim is gone and did not record an exit.
             let started = records::read_started(&dir).ok().flatten();
-            watch::kill_leftovers(&dir, container_id, started);
-            watch::touch_sandbox(&dir);
+            cleanup::kill_leftovers(&dir, container_id, started);
+            cleanup::touch_sandbox(&dir);
         }
         if !rebooted {
-            watch::finalize_nested(&dir);
+            cleanup::finalize_nested(&dir);
         }
         records::remove(&dir)?;
     }

@@ -20,8 +20,8 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::supervise::streams::PIPES;
-use crate::supervise::terminal::{self, MAX_INPUT_BYTES, TerminalFrame, TerminalSize};
+use crate::shim::streams::PIPES;
+use crate::shim::terminal::{self, MAX_INPUT_BYTES, TerminalFrame, TerminalSize};
 
 /// Maximum number of chunks queued for an attached reader. A reader that falls further behind is disconnected.
 const READER_QUEUE_CHUNKS: usize = 256;
@@ -37,7 +37,7 @@ pub(crate) enum OutputChunk {
 }
 
 /// The agent's end of a session's streams, before the command has opened the other end.
-pub(super) struct SessionStreams {
+pub(crate) struct SessionStreams {
     input: InputSink,
     output: BoxStream<'static, OutputChunk>,
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
-use crate::supervise::{processes, records};
+use crate::shim::{processes, records};
 
 /// Signals the processes of the container with this runtime directory. Returns their number. Blocking.
 pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {

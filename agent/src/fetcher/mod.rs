@@ -17,9 +17,9 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
-use crate::supervise::confinement::Confinement;
-use crate::supervise::fetch::{FetchItem, FetchJob, TOO_LARGE};
-use crate::supervise::records::ContainerSpec;
+use crate::shim::confinement::Confinement;
+use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
+use crate::shim::records::ContainerSpec;
 
 /// Maximum length of the error message read from the fetch helper.
 const MAX_REASON_BYTES: u64 = 4096;

@@ -37,9 +37,9 @@ use crate::containerizer::{
     Checker, NESTED_SANDBOXES_DIR, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
 };
 use crate::fetcher::Fetcher;
-use crate::supervise::confinement::Confinement;
-use crate::supervise::records::{self, ContainerSpec};
-use crate::supervise::streams::StdioMode;
+use crate::shim::confinement::Confinement;
+use crate::shim::records::{self, ContainerSpec};
+use crate::shim::streams::StdioMode;
 
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use tepui_proto::wire::DecodeError;
 
 /// An error response.
 #[derive(Debug)]
-pub(super) struct HttpError {
+pub(crate) struct HttpError {
     status: StatusCode,
     reason: String,
     header: Option<(HeaderName, HeaderValue)>,

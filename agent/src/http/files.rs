@@ -2,6 +2,11 @@
 //! (`/frameworks/<framework>/executors/<executor>/runs/<container or latest>/…`) or by the directory shown in `/state`,
 //! and the agent's log as `/slave/log`.
 
+pub(super) mod follow;
+pub(super) mod sandbox_api;
+pub(super) mod sandbox_fs;
+pub(super) mod virtual_path;
+
 use std::fs::Metadata;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Arc;
@@ -13,12 +18,12 @@ use serde_json::{Map, Value, json};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
 
+use self::sandbox_fs::{DirListing, FileKind};
 use super::error::HttpError;
 use super::query::Query;
-use super::within::{self, DirListing, FileKind};
-use super::{AppState, json, known, places};
+use super::{AppState, json, snapshot};
 
-pub(super) use super::within::{DirEntry, FileRange};
+pub(super) use self::sandbox_fs::{DirEntry, FileRange};
 
 /// Maximum length of one read: 16 pages, as in Mesos.
 pub(super) const MAX_READ_BYTES: u64 = 64 << 10;
@@ -72,8 +77,8 @@ pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Respons
 }
 
 pub(super) async fn download(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let target = places::resolve(app, query.required("path")?).await?;
-    let opened = run_blocking(move || within::open(&target, FileKind::File)).await?;
+    let target = virtual_path::resolve(app, query.required("path")?).await?;
+    let opened = run_blocking(move || sandbox_fs::open(&target, FileKind::File)).await?;
     let name = opened.path.file_name().and_then(|name| name.to_str()).unwrap_or("file");
     let name: String = name.chars().filter(|c| c.is_ascii_graphic() && !"\"\\".contains(*c)).collect();
     // Send only this length: the file may grow, and `Content-Length` is already fixed.
@@ -91,7 +96,7 @@ pub(super) async fn download(app: &Arc<AppState>, query: &Query) -> Result<Respo
 
 /// Handles `/files/debug`: the map of virtual paths to real paths.
 pub(super) async fn debug(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let snapshot = known::take(app).await?;
+    let snapshot = snapshot::take(app).await?;
     let mut paths = Map::new();
     if let Some(path) = &app.settings.log_file {
         paths.insert(LOG_PATH.to_owned(), json!(path.display().to_string()));
@@ -114,8 +119,8 @@ pub(super) async fn read_range(
     offset: u64,
     length: u64,
 ) -> Result<FileRange, HttpError> {
-    let target = places::resolve(app, path).await?;
-    run_blocking(move || within::read(&target, offset, length)).await
+    let target = virtual_path::resolve(app, path).await?;
+    run_blocking(move || sandbox_fs::read(&target, offset, length)).await
 }
 
 /// Lists a directory. Entry paths start with the path that the client gave.
@@ -124,9 +129,9 @@ pub(super) async fn list(app: &Arc<AppState>, path: &str) -> Result<Vec<DirEntry
 }
 
 async fn list_dir(app: &Arc<AppState>, path: &str) -> Result<DirListing, HttpError> {
-    let target = places::resolve(app, path).await?;
+    let target = virtual_path::resolve(app, path).await?;
     let name = path.to_owned();
-    run_blocking(move || within::list(&target, &name)).await
+    run_blocking(move || sandbox_fs::list(&target, &name)).await
 }
 
 /// Runs disk I/O on a blocking thread.

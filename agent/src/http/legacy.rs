@@ -8,9 +8,11 @@ use serde_json::{Map, Value, json};
 use tepui_proto::v1;
 
 use super::error::HttpError;
-use super::known::{self, AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot, TaskStage};
 use super::query::Query;
-use super::values::{add_field, allocation_role, attributes, resources, split_by_reservation, task};
+use super::snapshot::legacy_json::{
+    add_field, allocation_role, attributes, resources, split_by_reservation, task,
+};
+use super::snapshot::{self, AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot, TaskStage};
 use super::{AppState, json};
 use crate::{MESOS_VERSION, PRODUCT_VERSION};
 
@@ -41,7 +43,7 @@ fn flag_object(app: &AppState) -> Map<String, Value> {
 }
 
 pub(super) async fn state(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let snapshot = known::take(app).await?;
+    let snapshot = snapshot::take(app).await?;
     Ok(json(&render(app, &snapshot), query))
 }
 

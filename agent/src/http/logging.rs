@@ -13,7 +13,7 @@ use super::{AppState, empty};
 use crate::LogLevelSetter;
 
 /// The current log level and the task that reverts it.
-pub(super) struct LogLevelControl {
+pub(crate) struct LogLevelControl {
     setter: Option<LogLevelSetter>,
     state: Mutex<State>,
 }

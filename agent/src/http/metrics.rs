@@ -11,8 +11,8 @@ use tepui_agent_core::Agent;
 use tepui_proto::v1;
 
 use super::error::HttpError;
-use super::known::{self, AgentSnapshot, ExecutorPhase, scalar_sum};
 use super::query::Query;
+use super::snapshot::{self, AgentSnapshot, ExecutorPhase, scalar_sum};
 use super::{AppState, json, ok_response};
 use crate::runtime::Counter;
 
@@ -100,7 +100,7 @@ pub(super) async fn snapshot(app: &Arc<AppState>, query: &Query) -> Result<Respo
 
 /// Returns all metrics under their Mesos names.
 pub(super) async fn mesos_metrics(app: &Arc<AppState>) -> Result<BTreeMap<String, f64>, HttpError> {
-    let agent = known::take(app).await?;
+    let agent = snapshot::take(app).await?;
     let mut metrics = BTreeMap::new();
     let mut put = |name: &str, number: f64| metrics.insert(format!("slave/{name}"), number);
     put("registered", f64::from(agent.registered));

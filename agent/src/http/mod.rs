@@ -13,31 +13,19 @@
 //! This module dispatches requests, rejects most of them during recovery, and applies compression. It makes no
 //! decisions about tasks.
 
-mod admission;
-mod bodies;
-mod container_calls;
-mod containers;
-mod copy;
+mod api;
+mod body_reader;
 mod error;
-mod executor_api;
-mod executor_auth;
 mod files;
-mod follow;
 mod gzip;
-mod known;
 mod legacy;
 mod listener;
 mod logging;
 mod metrics;
-mod operator_api;
-mod places;
 mod process;
 mod query;
 mod route;
-mod sandbox_api;
-mod tasks;
-mod values;
-mod within;
+mod snapshot;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -56,7 +44,7 @@ use tepui_proto::plain;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::bodies::BodyReader;
+use self::body_reader::BodyReader;
 use self::error::HttpError;
 use self::logging::LogLevelControl;
 use self::route::Route;
@@ -167,7 +155,7 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     // recovering.
     let claims = match route {
         Route::Executor => {
-            executor_auth::authenticate(app.settings.executor_tokens.as_ref(), request.headers())?
+            api::executor_auth::authenticate(app.settings.executor_tokens.as_ref(), request.headers())?
         }
         _ => None,
     };
@@ -179,19 +167,19 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     }
     match route {
         Route::Health | Route::Version => Err(HttpError::unavailable()),
-        Route::Operator => Box::pin(operator_api::handle(app, request)).await,
-        Route::Executor => Box::pin(executor_api::handle(app, request, claims)).await,
+        Route::Operator => Box::pin(api::operator::handle(app, request)).await,
+        Route::Executor => Box::pin(api::executor::handle(app, request, claims)).await,
         Route::State => legacy::state(app, &query).await,
         Route::Flags => Ok(legacy::flags(app, &query)),
-        Route::Containers => containers::list(app, &query).await,
-        Route::Statistics => containers::monitor(app, &query).await,
+        Route::Containers => api::containers::list(app, &query).await,
+        Route::Statistics => api::containers::monitor(app, &query).await,
         Route::Metrics => metrics::prometheus(app).await,
         Route::Snapshot => metrics::snapshot(app, &query).await,
         Route::Browse => files::browse(app, &query).await,
         Route::Read => files::read(app, &query).await,
         Route::Download => files::download(app, &query).await,
         Route::Debug => files::debug(app, &query).await,
-        Route::Sandbox => sandbox_api::read(app, &query).await,
+        Route::Sandbox => files::sandbox_api::read(app, &query).await,
         Route::System => Ok(process::system(&query)),
         Route::Toggle => process::toggle(app, &query),
         Route::Help => process::help(&path),

@@ -5,7 +5,7 @@ use tepui_proto::plain;
 
 use super::error::HttpError;
 
-pub(super) struct Query {
+pub(crate) struct Query {
     pairs: Vec<(String, String)>,
     /// The JSONP callback, if any.
     pub(super) callback: Option<String>,

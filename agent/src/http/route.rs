@@ -5,7 +5,7 @@ use tepui_proto::routes::{self, Table, Tail, trimmed};
 
 /// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(crate) enum Route {
     Operator,
     Executor,
     Health,

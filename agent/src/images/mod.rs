@@ -9,8 +9,8 @@
 //!                         config    the image's runtime configuration
 //! ```
 
-mod content;
 mod layers;
+mod source;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,8 +27,8 @@ use tokio::sync::Mutex;
 use crate::containerizer::with_descendants;
 use crate::gc;
 use crate::layout::Layout;
-use crate::supervise::records;
-use content::ImageSource;
+use crate::shim::records;
+use source::ImageSource;
 
 /// Error message for an agent without an image directory.
 pub(crate) const NO_IMAGE_DIR: &str = "this agent has no image directory; start it with --image-dir";

@@ -9,7 +9,7 @@
 //! whether to stay with a master, and leaves by closing the call queue.
 
 mod candidates;
-mod leaders;
+mod detector;
 mod session;
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::candidates::MasterCandidates;
-use self::leaders::{Leader, LeaderDetector, LeaderView};
+use self::detector::{Leader, LeaderDetector, LeaderView};
 use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
 use crate::runtime::{AgentStats, LoopHandle};

@@ -14,7 +14,7 @@ use tepui_proto::wire;
 use tokio::sync::{mpsc, watch};
 
 use super::candidates::{MasterCandidates, address_of};
-use super::leaders::{Leader, LeaderView};
+use super::detector::{Leader, LeaderView};
 use crate::Secret;
 use crate::config::Timers;
 use crate::runtime::{AgentStats, LinkEvent, LoopHandle, OutgoingCall};

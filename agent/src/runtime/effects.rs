@@ -6,7 +6,7 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use super::EventLoop;
 use super::handle::OutgoingCall;
-use super::observed::Counter;
+use super::stats::Counter;
 use crate::containerizer::ContainerOwner;
 use crate::fail_point;
 

@@ -5,11 +5,11 @@ mod effects;
 mod event_loop;
 mod executor_streams;
 mod handle;
-mod notes;
-mod observed;
+mod logger;
+mod stats;
 
 pub(crate) use clock::milliseconds;
 pub(crate) use event_loop::{EventLoop, EventLoopParts};
 pub(crate) use executor_streams::ExecutorStreams;
 pub(crate) use handle::{LinkEvent, LoopHandle, LoopReceivers, OutgoingCall};
-pub(crate) use observed::{AgentStats, Counter};
+pub(crate) use stats::{AgentStats, Counter};

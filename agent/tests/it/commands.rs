@@ -8,8 +8,8 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::task_status::Reason;
 
-use crate::master::{Master, TEST_TIMEOUT, shell};
-use crate::rig::{TestAgent, wait_for};
+use crate::fixture::{TestAgent, wait_for};
+use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 #[tokio::test]
 async fn a_command_runs_in_its_sandbox_and_its_exit_is_reported() {

@@ -10,9 +10,9 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::executor::{call, event};
 
-use crate::executor::{MockExecutor, task};
-use crate::master::{Master, TEST_TIMEOUT};
-use crate::rig::TestAgent;
+use crate::fixture::TestAgent;
+use crate::mock_executor::{MockExecutor, task};
+use crate::mock_master::{Master, TEST_TIMEOUT};
 
 const HEALTH_REQUEST: &[u8] = b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n";
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 use serde_json::json;
 use tepui_proto::v1::TaskState as State;
 
-use crate::master::{Master, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_master::{Master, shell};
 
 /// Starts an agent with one task that has printed `hello` and keeps running.
 async fn with_task() -> (Master, TestAgent) {

@@ -10,9 +10,9 @@ use v1::TaskState as State;
 use v1::executor::{call, event};
 use v1::task_status::{Reason, Source};
 
-use crate::executor::{MockExecutor, task};
-use crate::master::{Master, framework};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_executor::{MockExecutor, task};
+use crate::mock_master::{Master, framework};
 
 /// Runs until the file `go` exists or it is killed.
 const WAIT_SCRIPT: &str =
@@ -223,7 +223,8 @@ async fn calls_are_validated_in_the_order_of_the_protocol() {
 
     // A second subscription closes the first stream.
     executor.subscribe(call::Subscribe::default()).await;
-    let rest = tokio::time::timeout(crate::master::TEST_TIMEOUT, response.text()).await.unwrap().unwrap();
+    let rest =
+        tokio::time::timeout(crate::mock_master::TEST_TIMEOUT, response.text()).await.unwrap().unwrap();
     assert!(rest.contains("\"type\":\"LAUNCH\""), "{rest}");
     // Some clients compare IDs field by field with their own.
     let mut decoder = tepui_proto::recordio::Decoder::new(1 << 20);

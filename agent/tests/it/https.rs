@@ -13,10 +13,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tepui_proto::v1::TaskState as State;
 
-use crate::fetching::{RAW_RESPONSE, uri, with_uris};
+use crate::fetcher::{RAW_RESPONSE, uri, with_uris};
+use crate::fixture::{TestAgent, wait_for_lines, wrap_shim_command};
 use crate::isolation::skipped;
-use crate::master::{Master, shell};
-use crate::rig::{TestAgent, wait_for_lines, wrap_shim_command};
+use crate::mock_master::{Master, shell};
 
 /// Returns a key and a self-signed certificate for this IP address, as PEM.
 fn identity(name: &str, ip: &str) -> Option<Vec<u8>> {

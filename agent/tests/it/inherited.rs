@@ -6,8 +6,8 @@ use std::process::Command;
 use tepui_proto::v1;
 use v1::TaskState as State;
 
-use crate::master::{Master, shell};
-use crate::rig::TestAgent;
+use crate::fixture::TestAgent;
+use crate::mock_master::{Master, shell};
 
 /// Set in the re-executed process, which has the environment under test.
 const REEXEC_VARIABLE: &str = "TEPUI_TEST_INSIDE";

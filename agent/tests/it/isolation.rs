@@ -15,9 +15,9 @@ use v1::TaskState as State;
 use v1::r_limit_info::{RLimit, r_limit::Type as RLimitType};
 use v1::task_status::Reason;
 
-use crate::master::{Master, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
-use crate::trouble::is_running;
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::host_failures::is_running;
+use crate::mock_master::{Master, shell};
 
 /// Returns the directory under which agents create the cgroups of one controller, in either cgroup version. `limits` is
 /// the name of the `tepui doctor` check.
@@ -365,14 +365,14 @@ async fn a_task_that_listens_on_an_unallocated_port_is_killed() {
         v1::TaskInfo { resources: resources.to_proto(), ..task }
     };
     master.run(with(allocated, shell("good", &listen(allocated))), 1).await;
-    master.run(with(of_task, crate::executor::task("served", "fair", &listen(of_task))), 2).await;
+    master.run(with(of_task, crate::mock_executor::task("served", "fair", &listen(of_task))), 2).await;
     for sandbox in ["good", "fair"] {
         let stdout = agent.sandbox(sandbox).join("stdout");
         wait_for("a listener", || fs::read_to_string(&stdout).ok().filter(|text| text.contains('1'))).await;
     }
     let bad = [
         (shell("bad", &listen(foreign)), foreign),
-        (crate::executor::task("worse", "e", &listen(executor_foreign)), executor_foreign),
+        (crate::mock_executor::task("worse", "e", &listen(executor_foreign)), executor_foreign),
     ];
     for ((task, port), launch_seq) in bad.into_iter().zip(3..) {
         let id = task.task_id.clone().unwrap();

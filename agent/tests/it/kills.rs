@@ -3,8 +3,8 @@
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState as State;
 
-use crate::master::{Master, framework, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_master::{Master, framework, shell};
 
 #[tokio::test]
 async fn a_command_can_handle_sigterm_within_the_grace_period() {

@@ -2,30 +2,30 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail by panicking")]
 
-mod checked;
+mod checks;
 mod commands;
 mod connections;
+mod drain_and_operations;
 mod endpoints;
-mod executor;
+mod executor_state;
 mod executors;
-mod fetching;
-mod grouped;
-mod hostile;
+mod fetcher;
+mod fixture;
+mod host_failures;
 mod https;
 mod inherited;
 mod isolation;
 mod kills;
-mod links;
-mod master;
+mod malicious_clients;
+mod master_link;
+mod mock_executor;
+mod mock_master;
+mod namespaces;
 mod nested;
-mod news;
+mod no_checkpointing;
 mod operator;
 mod restarts;
-mod rig;
 mod sdk_executor;
-mod shown;
-mod spares;
+mod task_groups;
 mod tokens;
-mod trouble;
-mod unchecked;
-mod views;
+mod warm_pool;

@@ -9,8 +9,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tepui_proto::v1::{self, TaskState as State};
 
-use crate::master::{Master, TEST_TIMEOUT, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 /// Sends the operator call whose payload field is `field`. Returns the status and the body.
 pub(crate) async fn call(agent: &TestAgent, field: &str, value: Value) -> (u16, Value) {

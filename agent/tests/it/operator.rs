@@ -10,8 +10,8 @@ use tepui_proto::v1::TaskState as State;
 use tepui_proto::v1::agent::{Response, call::Type};
 use tepui_proto::{MediaType, recordio, wire};
 
-use crate::master::{Master, TEST_TIMEOUT, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 /// Posts a call with these headers. Returns the status and the body.
 async fn post(agent: &TestAgent, headers: &[(&str, &str)], body: impl Into<reqwest::Body>) -> (u16, Vec<u8>) {
@@ -108,7 +108,7 @@ async fn every_read_call_responds_in_both_encodings() {
 
 #[tokio::test]
 async fn a_container_with_its_own_network_namespace_reports_its_traffic() {
-    if !crate::views::is_root() {
+    if !crate::namespaces::is_root() {
         return;
     }
     let master = Master::start().await;

@@ -7,8 +7,8 @@ use nix::unistd::Pid;
 use tepui_proto::v1::TaskState as State;
 use tepui_proto::v1::task_status::Reason;
 
-use crate::master::{Master, TEST_TIMEOUT, shell};
-use crate::rig::{TestAgent, wait_for, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for, wait_for_lines};
+use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 /// Until recovery has finished, the other endpoints return 503.
 #[tokio::test]

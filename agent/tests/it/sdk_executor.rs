@@ -8,9 +8,9 @@ use tepui_proto::tepui::agent_link::{call as link_call, event as link_event};
 use tepui_sdk::executor::{Driver, Event, Events, ExecutorEnvironment};
 use tepui_sdk::v1::{self, TaskState as State};
 
-use crate::executor::task;
-use crate::master::{Master, TEST_TIMEOUT, framework};
-use crate::rig::{TestAgent, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for_lines};
+use crate::mock_executor::task;
+use crate::mock_master::{Master, TEST_TIMEOUT, framework};
 
 const WAIT_SCRIPT: &str =
     "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 0";

@@ -14,9 +14,9 @@ use tepui_proto::v1;
 use v1::TaskState as State;
 use v1::executor::{Call, call, event};
 
-use crate::executor::{MockExecutor, task};
-use crate::master::{Master, shell};
-use crate::rig::{TestAgent, wait_for_lines};
+use crate::fixture::{TestAgent, wait_for_lines};
+use crate::mock_executor::{MockExecutor, task};
+use crate::mock_master::{Master, shell};
 
 const WAIT_SCRIPT: &str =
     "env > env.txt; echo started > started; until [ -e go ]; do sleep 0.02; done; exit 3";
@@ -125,7 +125,7 @@ async fn a_token_is_valid_only_for_its_executor_and_survives_a_restart() {
     fs::write(agent.sandbox("e").join("go"), "").unwrap();
     master.call(link_call::Type::ExecutorExited).await;
     master.run(task("t3", "e", "sleep 1000"), 3).await;
-    let deadline = tokio::time::Instant::now() + crate::master::TEST_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + crate::mock_master::TEST_TIMEOUT;
     while again.post(&again.call(call::Type::Subscribe)).await != 403 {
         assert!(tokio::time::Instant::now() < deadline, "the agent never learned of the new executor");
         tokio::time::sleep(Duration::from_millis(5)).await;

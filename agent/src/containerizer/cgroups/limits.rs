@@ -7,7 +7,7 @@ use std::path::Path;
 
 use tepui_agent_core::{ResourceLimits, UNLIMITED};
 
-use super::places::CgroupVersion;
+use super::hierarchy::CgroupVersion;
 
 /// Minimum memory limit, as in Mesos. A program does not even start with less.
 const MIN_MEMORY_BYTES: u64 = 32 << 20;

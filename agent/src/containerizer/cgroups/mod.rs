@@ -10,9 +10,9 @@
 //! it survives an OOM kill. No cgroup crate is used: they pull in 70 others and do not use the unified hierarchy
 //! alongside v1.
 
-mod inside;
+mod hierarchy;
 mod limits;
-mod places;
+mod nested;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,12 +23,12 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use tepui_agent_core::ResourceLimits;
 
-pub(crate) use inside::remove_nested;
+use hierarchy::{CgroupVersion, Hierarchies, Hierarchy};
 pub use limits::CgroupOptions;
 pub(crate) use limits::{read_number, read_small_file};
-use places::{CgroupVersion, Hierarchies, Hierarchy};
+pub(crate) use nested::remove_nested;
 
-use crate::supervise::records::{CgroupPaths, MemoryCgroup};
+use crate::shim::records::{CgroupPaths, MemoryCgroup};
 
 /// Name of the parent of all cgroups that agents create.
 const ROOT: &str = "tepui";
@@ -245,7 +245,7 @@ impl Cgroups {
                     tracing::debug!(dir = %dir.display(), %error, "cgroup not removed until the agent restarts");
                 }
                 Err(_) => {
-                    inside::remove_children(&dir);
+                    nested::remove_children(&dir);
                     std::thread::sleep(REMOVAL_RETRY_DELAY);
                 }
             }

@@ -1,25 +1,25 @@
 //! Isolators, which confine a container. Each one prepares before the command starts and cleans up after it has
 //! terminated. This module defines the order of preparation.
 
-mod groups;
+mod cgroup;
+mod filesystem;
 mod posix;
-mod rights;
-mod views;
+mod privileges;
 mod volumes;
 
 use std::io;
 
-pub(crate) use rights::{look_up_user, rlimits};
+pub(super) use filesystem::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
+pub(crate) use privileges::{look_up_user, rlimits};
 use tepui_agent_core::ResourceLimits;
-pub(super) use views::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
 
 use super::cgroups::Cgroups;
 use crate::Error;
-use crate::containerizer::start::LaunchRequest;
+use crate::containerizer::launch::request::LaunchRequest;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
-use crate::supervise::records::ContainerSpec;
-use crate::supervise::view;
+use crate::shim::namespaces;
+use crate::shim::records::ContainerSpec;
 
 /// One kind of confinement.
 pub(crate) trait Isolator: Send + Sync {
@@ -56,18 +56,19 @@ pub(crate) fn create_all(
     isolation: &Isolation,
     cgroups: Option<Cgroups>,
 ) -> Result<Vec<Box<dyn Isolator>>, Error> {
-    let privileges = rights::PrivilegesIsolator {
+    let privileges = privileges::PrivilegesIsolator {
         switch_user: isolation.switch_user,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
     let (private_tmp, pid_namespace) = (isolation.private_tmp, isolation.pid_namespace);
-    let namespaces = views::FilesystemIsolator { private_tmp, pid_namespace, can_mount: view::can_unshare() };
+    let namespaces =
+        filesystem::FilesystemIsolator { private_tmp, pid_namespace, can_mount: namespaces::can_unshare() };
     let mut isolators: Vec<Box<dyn Isolator>> = vec![
         Box::new(posix::PosixIsolator),
         Box::new(volumes::VolumesIsolator),
         Box::new(privileges),
         Box::new(namespaces),
     ];
-    isolators.extend(cgroups.map(|cgroups| Box::new(groups::CgroupsIsolator(cgroups)) as Box<dyn Isolator>));
+    isolators.extend(cgroups.map(|cgroups| Box::new(cgroup::CgroupsIsolator(cgroups)) as Box<dyn Isolator>));
     Ok(isolators)
 }

@@ -6,9 +6,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use super::Isolator;
-use crate::containerizer::start::LaunchRequest;
+use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::supervise::records::ContainerSpec;
+use crate::shim::records::ContainerSpec;
 
 pub(super) struct PosixIsolator;
 

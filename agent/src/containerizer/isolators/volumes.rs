@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 
 use super::Isolator;
-use crate::containerizer::start::LaunchRequest;
+use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::supervise::records::ContainerSpec;
+use crate::shim::records::ContainerSpec;
 use crate::volumes;
 
 pub(super) struct VolumesIsolator;

@@ -1,0 +1,127 @@
+//! Runs the command, HTTP and TCP probes of task checks and health checks. The core interprets the results.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use std::os::unix::process::ExitStatusExt;
+use tepui_agent_core::{CheckKind, CheckResult};
+use tepui_proto::v1;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::process::Command;
+
+use super::launch::launcher::command_line;
+use super::pidfd::PidFd;
+use crate::Error;
+use crate::shim::enter::EnterRequest;
+
+/// State shared by all probes.
+pub(crate) struct Checker {
+    client: reqwest::Client,
+}
+
+/// Process group of a check command; killed on drop.
+struct ProcessGroup(Option<Pid>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0 {
+            let _gone = killpg(pid, Signal::SIGKILL);
+        }
+    }
+}
+
+impl Checker {
+    pub(crate) fn new() -> Result<Self, Error> {
+        // Fails only if a provider is already installed.
+        drop(rustls::crypto::ring::default_provider().install_default());
+        // As in Mesos, any certificate is accepted from a local service. Connections are not pooled, because an open
+        // one would hide that the service has stopped listening.
+        let client =
+            reqwest::Client::builder().danger_accept_invalid_certs(true).no_proxy().pool_max_idle_per_host(0);
+        Ok(Self { client: client.build()? })
+    }
+
+    /// Runs one probe within its timeout. `enter` builds the helper command that joins the container.
+    pub(crate) async fn check(
+        &self,
+        kind: &CheckKind,
+        timeout_ms: Option<u64>,
+        dir: &Path,
+        enter: impl Fn() -> Command,
+    ) -> CheckResult {
+        let check = async {
+            match kind {
+                CheckKind::Command(command) => run_command(command, dir, enter()).await,
+                CheckKind::Http { scheme, port, path, ipv6 } => {
+                    self.check_http(scheme, *port, path, *ipv6).await
+                }
+                CheckKind::Tcp { port, ipv6 } => {
+                    let port = u16::try_from(*port).unwrap_or_default();
+                    Ok(CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok()))
+                }
+            }
+        };
+        let result = match timeout_ms {
+            None => check.await,
+            Some(timeout_ms) => match tokio::time::timeout(Duration::from_millis(timeout_ms), check).await {
+                Ok(result) => result,
+                Err(_) => Err(format!("no result within {timeout_ms} ms")),
+            },
+        };
+        result.unwrap_or_else(|message| CheckResult::Failed { message })
+    }
+
+    async fn check_http(
+        &self,
+        scheme: &str,
+        port: u32,
+        path: &str,
+        ipv6: bool,
+    ) -> Result<CheckResult, String> {
+        let host = if ipv6 { "[::1]" } else { "127.0.0.1" };
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        let response = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await;
+        response
+            .map(|response| CheckResult::HttpStatus(response.status().as_u16()))
+            .map_err(|error| error.to_string())
+    }
+}
+
+fn loopback_host(ipv6: bool) -> &'static str {
+    if ipv6 { "::1" } else { "127.0.0.1" }
+}
+
+/// Runs a command in a container through the helper `enter`. Dropping the future kills the command's process group.
+pub(super) async fn run_command(
+    command: &v1::CommandInfo,
+    dir: &Path,
+    mut enter: Command,
+) -> Result<CheckResult, String> {
+    let (program, name, arguments) = command_line(command);
+    let variables = command.environment.iter().flat_map(|environment| &environment.variables);
+    let environment =
+        variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned())).collect();
+    let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment });
+    let request = request.map_err(|error| error.to_string())?;
+    enter.arg("enter").arg(dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut child = enter.process_group(0).kill_on_drop(true).spawn().map_err(|error| error.to_string())?;
+    let mut group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
+    if let Some(mut input) = child.stdin.take() {
+        input.write_all(&request).await.map_err(|error| error.to_string())?;
+    }
+    // Kill its background processes too. Do so before reaping it: until then its PID, and so its process group ID,
+    // cannot be reused.
+    if let Some(pid) = group.0
+        && let Ok(pidfd) = PidFd::open(pid.as_raw())
+    {
+        pidfd.exited().await;
+        let _gone = killpg(pid, Signal::SIGKILL);
+    }
+    let status = child.wait().await.map_err(|error| error.to_string())?;
+    group.0 = None;
+    Ok(CheckResult::Exited(status.into_raw()))
+}

@@ -1,0 +1,39 @@
+//! Cgroups isolator: limits CPU, memory and the number of processes.
+
+use std::io;
+
+use tepui_agent_core::ResourceLimits;
+
+use super::Isolator;
+use crate::containerizer::cgroups::Cgroups;
+use crate::containerizer::launch::request::LaunchRequest;
+use crate::layout::Layout;
+use crate::shim::records::ContainerSpec;
+
+pub(super) struct CgroupsIsolator(pub(super) Cgroups);
+
+impl Isolator for CgroupsIsolator {
+    fn prepare(&self, _: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
+        let paths = &mut spec.confinement.cgroups;
+        *paths = match request.reuses_isolation {
+            true => self.0.paths(&request.container_id),
+            false => self.0.create(&request.container_id, &request.limits)?,
+        };
+        if request.limits.has_nested_limits {
+            self.0.prepare_for_children(&request.container_id, paths)?;
+        }
+        Ok(())
+    }
+
+    fn resize(&self, container_id: &str, limits: &ResourceLimits) -> io::Result<()> {
+        self.0.resize(container_id, limits)
+    }
+
+    fn transfer(&self, _: &Layout, from: &str, to: &str) -> bool {
+        self.0.transfer(from, to)
+    }
+
+    fn clean_up(&self, _: &Layout, container_id: &str) {
+        self.0.remove(container_id);
+    }
+}

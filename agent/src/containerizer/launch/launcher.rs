@@ -1,0 +1,194 @@
+//! Launcher: prepares a container's runtime directory and starts its shim. Once the command is running, the container
+//! is only monitored.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tepui_proto::v1;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+use super::environment::{inherited, marker_variables, variables};
+use super::request::{ContainerOwner, LaunchRequest};
+use crate::containerizer::ContainerizerSettings;
+use crate::containerizer::isolators::Isolator;
+use crate::containerizer::nested::id_path::has_nested;
+use crate::fail_point;
+use crate::images::Image;
+use crate::layout::Layout;
+use crate::shim::confinement::Confinement;
+use crate::shim::records::{self, ContainerSpec};
+use crate::shim::streams::StdioMode;
+
+/// Maximum length of the single status line that a shim writes.
+const MAX_LINE_BYTES: u64 = 4096;
+
+/// Creates the sandbox and the container's runtime directory. Blocking.
+///
+/// # Errors
+/// Preparation failed; nothing was started.
+pub(crate) fn prepare(
+    settings: &ContainerizerSettings,
+    isolators: &[Box<dyn Isolator>],
+    request: &LaunchRequest,
+) -> io::Result<ContainerSpec> {
+    let (program, name, arguments) = match &request.owner {
+        ContainerOwner::Executor(_) if request.is_built_in => default_executor_command(settings),
+        _ => match &request.image {
+            Some(image) => image_command_line(image, &request.command)?,
+            None => command_line(&request.command),
+        },
+    };
+    let mut spec = ContainerSpec {
+        container_id: request.container_id.clone(),
+        sandbox: String::new(),
+        program,
+        name,
+        arguments,
+        environment: Vec::new(),
+        grace_ms: request.grace_ms,
+        ends_with_agent: request.exits_with_agent(),
+        confinement: Confinement::default(),
+        disk_bytes: request.limits.disk_bytes,
+        namespaces: None,
+        streams: StdioMode::for_task(request.container.as_ref()),
+        parent_dir: None,
+        reuse_shim: false,
+    };
+    for isolator in isolators {
+        isolator.prepare(&settings.layout, request, &mut spec)?;
+    }
+    spec.reuse_shim = request.should_pool && spec.is_plain();
+    let visible_sandbox = spec.namespaces.as_ref().map(|namespaces| namespaces.container_path(&spec.sandbox));
+    let container_variables =
+        variables(settings, request, visible_sandbox.as_deref().unwrap_or(&spec.sandbox));
+    let image_variables = request.image.iter().flat_map(|image| image.runtime.variables());
+    spec.environment = image_variables.chain(container_variables).collect();
+    let dir = settings.layout.container(&request.container_id);
+    fs::create_dir_all(&dir)?;
+    records::write_spec(&dir, &spec)?;
+    Ok(spec)
+}
+
+/// Transfers the runtime directory and cgroups of a terminated container to one that is about to start. Returns whether
+/// its shim can be reused too. Removes whatever cannot be transferred. Blocking.
+pub(crate) fn reuse(
+    settings: &ContainerizerSettings,
+    isolators: &[Box<dyn Isolator>],
+    from: &str,
+    request: &mut LaunchRequest,
+) -> bool {
+    let (layout, to) = (&settings.layout, request.container_id.as_str());
+    let dir = layout.container(to);
+    // Check after the rename: under the old name, a nested container may be starting concurrently.
+    if records::transfer(&layout.container(from), &dir).is_err() || has_nested(&dir) {
+        remove(layout, isolators, from);
+        remove(layout, isolators, to);
+        return false;
+    }
+    fail_point::hit("spare-half-taken");
+    let failures = isolators.iter().rev().filter(|isolator| !isolator.transfer(layout, from, to)).count();
+    request.reuses_isolation = failures == 0;
+    true
+}
+
+/// Removes all state of a container except its sandbox. Blocking.
+pub(crate) fn remove(layout: &Layout, isolators: &[Box<dyn Isolator>], container_id: &str) {
+    for isolator in isolators.iter().rev() {
+        isolator.clean_up(layout, container_id);
+    }
+    if let Err(error) = records::remove(&layout.container(container_id)) {
+        tracing::warn!(container_id, %error, "failed to remove a container's runtime directory");
+    }
+}
+
+/// Returns the command line of the default executor, which is a subcommand of this executable.
+fn default_executor_command(settings: &ContainerizerSettings) -> (String, Option<String>, Vec<String>) {
+    (settings.executable.clone(), None, vec!["executor".to_owned()])
+}
+
+/// Returns a command's program, its `argv[0]` if one is given, and its arguments.
+pub(crate) fn command_line(command: &v1::CommandInfo) -> (String, Option<String>, Vec<String>) {
+    let value = command.value().to_owned();
+    if command.shell() {
+        return ("/bin/sh".to_owned(), None, vec!["-c".to_owned(), value]);
+    }
+    // As in Mesos, `arguments` is the whole argv, including `argv[0]`.
+    let mut arguments = command.arguments.iter().cloned();
+    (value, arguments.next(), arguments.collect())
+}
+
+/// Like `command_line`, for a command in an image. As in Mesos, the image's entrypoint and cmd supply what the command
+/// omits.
+pub(crate) fn image_command_line(
+    image: &Image,
+    command: &v1::CommandInfo,
+) -> io::Result<(String, Option<String>, Vec<String>)> {
+    if command.shell() || !command.value().is_empty() {
+        return Ok(command_line(command));
+    }
+    let or_empty = |argv: &Option<Vec<String>>| argv.clone().unwrap_or_default();
+    let mut argv = or_empty(&image.runtime.entrypoint);
+    if argv.is_empty() && !command.arguments.is_empty() {
+        argv.extend(or_empty(&image.runtime.cmd).into_iter().next());
+    }
+    argv.extend(if command.arguments.is_empty() {
+        or_empty(&image.runtime.cmd)
+    } else {
+        command.arguments.clone()
+    });
+    let mut argv = argv.into_iter();
+    let program =
+        argv.next().ok_or_else(|| io::Error::other("neither the task nor its image has a command"))?;
+    Ok((program, None, argv.collect()))
+}
+
+/// Spawns a shim and waits until it has started the container's command. A `exits_with_caller` shim kills the command as soon as its
+/// stdin is closed; the caller keeps that pipe open, and the kernel closes it when the caller exits.
+///
+/// # Errors
+/// Returns the reason why the command did not start, and the shim process if it may still have to be killed.
+pub(crate) async fn spawn_shim(
+    mut command: Command,
+    exits_with_caller: bool,
+    timeout: Duration,
+) -> Result<Child, (String, Option<Child>)> {
+    // The shim starts its own session. It is not killed when the agent exits, but it can detect that through its stdin.
+    command
+        .stdin(if exits_with_caller { Stdio::piped() } else { Stdio::null() })
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .kill_on_drop(false);
+    let mut child = command.spawn().map_err(|error| (format!("failed to start the shim: {error}"), None))?;
+    let Some(stdout) = child.stdout.take() else {
+        return Err(("failed to capture the shim's stdout".to_owned(), Some(child)));
+    };
+    let mut line = String::new();
+    let mut reader = BufReader::new(stdout.take(MAX_LINE_BYTES));
+    match tokio::time::timeout(timeout, reader.read_line(&mut line)).await {
+        Err(_) => Err((format!("the command was not started within {timeout:?}"), Some(child))),
+        Ok(Err(error)) => Err((format!("failed to read from the shim: {error}"), Some(child))),
+        Ok(Ok(_)) => match line.trim_end().split_once(' ') {
+            Some(("started", _)) => Ok(child),
+            Some(("failed", reason)) => Err((reason.to_owned(), Some(child))),
+            _ => Err(("the shim exited before starting the command".to_owned(), Some(child))),
+        },
+    }
+}
+
+/// Returns the base command for a helper process of a container. The caller adds the arguments.
+pub(crate) fn helper_command(settings: &ContainerizerSettings, container_id: &str) -> Command {
+    let empty = OsString::new();
+    let (program, arguments) = settings.shim_command.split_first().unwrap_or((&empty, &[]));
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .env_clear()
+        .envs(inherited(std::env::vars_os()))
+        .envs(marker_variables(settings, container_id))
+        .current_dir(settings.layout.work_dir());
+    command
+}

@@ -1,0 +1,556 @@
+//! The containerizer: launches, monitors and kills the containers of tasks and executors, and orders these steps.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use tepui_agent_core::{
+    CheckResult, ExecutorKey, Exit, ExposeVolumes, Input, Probe, ResourceLimits, VolumeName,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::isolators::{self, Isolator};
+use super::launch::launcher;
+use super::launch::request::{ContainerOwner, LaunchRequest, requested_image};
+use super::launch::warm_pool::{self, PoolKey, PooledContainer, WarmPool};
+use super::launch::zygote::{RunningShim, ShimOutcome, SpawnError, Zygote};
+use super::monitor::deleted_files::DeletedFiles;
+use super::monitor::output;
+use super::monitor::ports::{ListeningSockets, PortAllocations};
+use super::pidfd::PidFd;
+use super::recovery::AdoptedContainer;
+use super::running::RunningContainer;
+use super::{Cgroups, checks, cleanup};
+use crate::Error;
+use crate::config::Timers;
+use crate::executor_tokens::TokenSigner;
+use crate::fail_point;
+use crate::fetcher::Fetcher;
+use crate::images::{self, ImageStore};
+use crate::isolation::Isolation;
+use crate::layout::Layout;
+use crate::runtime::LoopHandle;
+use crate::shim::processes;
+use crate::shim::records::{self, ContainerSpec, ExceededLimitRecord, KillRecord, StartRecord};
+use crate::volumes;
+
+/// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
+/// cleaned up concurrently, because cleanup falls behind with fewer.
+const MAX_CONCURRENT_LAUNCHES: usize = 16;
+const NO_EXIT_RECORD: &str = "the shim exited without writing an exit record";
+
+/// The agent settings that containers need.
+#[derive(Clone, Debug)]
+pub(crate) struct ContainerizerSettings {
+    pub(crate) layout: Layout,
+    /// `ip:port` of the agent.
+    pub(crate) endpoint: String,
+    /// Path of the agent's executable, passed to tasks.
+    pub(crate) executable: String,
+    pub(crate) shim_command: Vec<OsString>,
+    pub(crate) timers: Timers,
+    /// Signs executor authentication tokens, if they are enabled.
+    pub(crate) tokens: Option<TokenSigner>,
+}
+
+/// Launches and kills containers.
+pub(crate) struct Containerizer {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    settings: ContainerizerSettings,
+    isolators: Vec<Box<dyn Isolator>>,
+    handle: LoopHandle,
+    tracker: TaskTracker,
+    /// Cancelled when the agent stops. Containers keep running.
+    stop: CancellationToken,
+    launch_permits: Semaphore,
+    removal_permits: Semaphore,
+    running: Mutex<BTreeMap<ContainerOwner, RunningContainer>>,
+    /// Cancellation tokens of the launches in progress, by container ID.
+    launching: Mutex<BTreeMap<String, CancellationToken>>,
+    fetcher: Fetcher,
+    /// `None` disables container images.
+    images: Option<ImageStore>,
+    checker: checks::Checker,
+    zygote: Zygote,
+    warm_pool: Mutex<WarmPool>,
+}
+
+impl Containerizer {
+    /// Creates the containerizer and starts its background tasks.
+    ///
+    /// # Errors
+    /// The isolation settings name something that does not exist.
+    pub(crate) fn new(
+        settings: ContainerizerSettings,
+        isolation: &Isolation,
+        cgroups: Option<Cgroups>,
+        fetcher: Fetcher,
+        images: Option<ImageStore>,
+        handle: LoopHandle,
+        tracker: TaskTracker,
+        stop: CancellationToken,
+    ) -> Result<Self, Error> {
+        let (zygote, work) = Zygote::new(&settings, stop.clone());
+        tracker.spawn(work);
+        let shared = Shared {
+            zygote,
+            settings,
+            isolators: isolators::create_all(isolation, cgroups)?,
+            handle,
+            tracker,
+            stop,
+            launch_permits: Semaphore::new(MAX_CONCURRENT_LAUNCHES),
+            removal_permits: Semaphore::new(MAX_CONCURRENT_LAUNCHES),
+            running: Mutex::default(),
+            launching: Mutex::default(),
+            warm_pool: Mutex::default(),
+            fetcher,
+            images,
+            checker: checks::Checker::new()?,
+        };
+        let shared = Arc::new(shared);
+        shared.tracker.spawn(shared.clone().expire_pooled());
+        let timers = &shared.settings.timers;
+        if isolation.enforce_disk {
+            let begin_round = || {
+                let deleted = DeletedFiles::scan();
+                move |owner: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
+                    running.enforce_disk_quota(owner, spec, &deleted)
+                }
+            };
+            shared.tracker.spawn(shared.clone().monitor_all(timers.disk_watch_interval, begin_round));
+        }
+        if isolation.enforce_ports {
+            shared.tracker.spawn(shared.clone().monitor_ports());
+        }
+        if let Some(max_bytes) = isolation.max_output_bytes {
+            let begin_round = move || {
+                let deleted = DeletedFiles::scan();
+                move |_: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
+                    output::trim(Path::new(&spec.sandbox), max_bytes);
+                    for file in deleted.open_outputs(running.started.pid, spec) {
+                        output::trim_deleted(&file, max_bytes);
+                    }
+                }
+            };
+            shared.tracker.spawn(shared.clone().monitor_all(timers.output_watch_interval, begin_round));
+        }
+        Ok(Self { shared })
+    }
+
+    /// Launches a command or an executor and reports the outcome to the event loop.
+    pub(crate) fn launch(&self, request: impl Into<LaunchRequest>) {
+        let (shared, request) = (self.shared.clone(), request.into());
+        // Register the token now, because the launch may be cancelled before the spawned task runs.
+        let cancel = CancellationToken::new();
+        shared.launching().insert(request.container_id.clone(), cancel.clone());
+        self.shared.tracker.spawn(Box::pin(shared.run(request, cancel)));
+    }
+
+    /// Monitors containers that an earlier run of the agent started.
+    pub(crate) fn adopt(&self, adopted: Vec<AdoptedContainer>) {
+        for container in adopted {
+            let shared = self.shared.clone();
+            shared.track(&container.owner, &container.container_id, container.started);
+            self.shared.tracker.spawn(async move { shared.watch_adopted(container).await });
+        }
+    }
+
+    /// Cancels the slow steps of a launch: unpacking the image and fetching files.
+    pub(crate) fn cancel_launch(&self, container_id: &str) {
+        if let Some(cancel) = self.shared.launching().get(container_id) {
+            cancel.cancel();
+        }
+    }
+
+    /// Changes the resource limits of an executor's container.
+    pub(crate) fn resize(&self, executor: &ExecutorKey, limits: &ResourceLimits) {
+        let owner = ContainerOwner::Executor(executor.clone());
+        let Some(running) = self.shared.running().get_mut(&owner).map(|running| {
+            running.disk_bytes = limits.disk_bytes;
+            running.clone()
+        }) else {
+            return;
+        };
+        let Some(container_id) = running.dir.file_name().and_then(|name| name.to_str()) else { return };
+        for isolator in &self.shared.isolators {
+            if let Err(error) = isolator.resize(container_id, limits) {
+                tracing::warn!(%owner, %error, "failed to resize the executor; it keeps its limits");
+            }
+        }
+    }
+
+    /// Runs one check of a task and reports the result to the event loop, unless the container terminates first.
+    pub(crate) fn run_check(&self, check: Probe) {
+        let running = self.shared.running().get(&ContainerOwner::Task(check.task.clone())).cloned();
+        let Some(running) = running.filter(RunningContainer::claim_for_access) else { return };
+        let shared = self.shared.clone();
+        self.shared.tracker.spawn(async move {
+            let enter = || launcher::helper_command(&shared.settings, &check.container_id);
+            let result = tokio::select! {
+                result = shared.checker.check(&check.method, check.timeout_ms, &running.dir, enter) => result,
+                () = running.exited.cancelled() => return,
+            };
+            if let CheckResult::Failed { message } = &result {
+                tracing::debug!(task = %check.task, message, "task check produced no result");
+            }
+            let Probe { task, container_id, kind: key, .. } = check;
+            shared.handle.send_input(Input::Probed { task, container_id, kind: key, result }).await;
+        });
+    }
+
+    /// Terminates a command, with SIGKILL after the grace period.
+    pub(crate) fn kill(&self, owner: &ContainerOwner, grace_ms: u64) {
+        let Some(running) = self.shared.running().get(owner).cloned() else {
+            tracing::debug!(%owner, "no running container to kill");
+            return;
+        };
+        running.kill(owner, KillRecord { grace_ms, exceeded: None });
+    }
+
+    /// Destroys and creates persistent volumes. Destroying only renames; the contents are deleted in the background.
+    pub(crate) fn update_volumes(&self, destroy: &[VolumeName], create: &[VolumeName]) {
+        let layout = &self.shared.settings.layout;
+        for name in destroy {
+            if let Err(error) = volumes::destroy(layout, name) {
+                tracing::warn!(role = name.role, id = name.id, %error, "failed to destroy a volume");
+            }
+        }
+        for name in create {
+            if let Err(error) = volumes::create(layout, name) {
+                tracing::warn!(role = name.role, id = name.id, %error, "failed to create a volume");
+            }
+        }
+        if !destroy.is_empty() {
+            let layout = layout.clone();
+            self.shared.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
+        }
+    }
+
+    /// Links volumes into the sandbox of a running executor and reports the outcome to the event loop.
+    pub(crate) fn expose_volumes(&self, request: ExposeVolumes) {
+        let shared = self.shared.clone();
+        self.shared.tracker.spawn(async move {
+            let ExposeVolumes { executor, container_id, agent_id, tasks, requested, in_use } = request;
+            let layout = shared.settings.layout.clone();
+            let runs = layout.runs(&agent_id, &executor.framework_id, &executor.executor_id);
+            let sandbox = runs.join(&container_id);
+            let work = move || volumes::expose(&layout, &requested, &in_use, &sandbox);
+            let Some(exposed) = shared.run_blocking(work).await else { return };
+            let failure = exposed.err().map(|error| format!("failed to link the task's volumes: {error}"));
+            shared.handle.send_input(Input::VolumesExposed { executor, container_id, tasks, failure }).await;
+        });
+    }
+
+    /// Releases the runtime state of a container that the core has forgotten.
+    pub(crate) fn forget(&self, container_id: String) {
+        if !self.shared.warm_pool().on_forgotten(&container_id) {
+            self.shared.remove(container_id);
+        }
+    }
+}
+
+impl Shared {
+    fn remove(self: &Arc<Self>, container_id: String) {
+        let shared = self.clone();
+        self.tracker.spawn(async move {
+            let _permit = shared.removal_permits.acquire().await;
+            let this = shared.clone();
+            shared
+                .run_blocking(move || launcher::remove(&this.settings.layout, &this.isolators, &container_id))
+                .await;
+        });
+    }
+
+    /// Removes expired containers from the warm pool, and all of them when the agent stops.
+    async fn expire_pooled(self: Arc<Self>) {
+        let mut keep_running = true;
+        while keep_running {
+            keep_running =
+                self.stop.run_until_cancelled(tokio::time::sleep(warm_pool::POOL_TTL / 2)).await.is_some();
+            let deadline = Instant::now() + if keep_running { Duration::ZERO } else { warm_pool::POOL_TTL };
+            let expired = self.warm_pool().expire(deadline);
+            expired.into_iter().for_each(|container_id| self.remove(container_id));
+        }
+    }
+
+    /// Periodically inspects all containers in turn. `begin_round` is called once per round and returns the function to run
+    /// on each container; both may block.
+    async fn monitor_all<L: Fn(&ContainerOwner, &RunningContainer, &ContainerSpec) + 'static>(
+        self: Arc<Self>,
+        interval: Duration,
+        begin_round: impl Fn() -> L + Clone + Send + 'static,
+    ) {
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                () = self.stop.cancelled() => return,
+            }
+            let (containers, begin_round) = (self.running().clone(), begin_round.clone());
+            let inspect_all = move || {
+                let inspect = begin_round();
+                for (owner, running) in containers {
+                    if let Ok(spec) = records::read_spec(&running.dir) {
+                        inspect(&owner, &running, &spec);
+                    }
+                }
+            };
+            if self.run_blocking(inspect_all).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Periodically kills the containers that listen on a port that may be allocated to another container.
+    async fn monitor_ports(self: Arc<Self>) -> Option<()> {
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(self.settings.timers.ports_watch_interval) => {}
+                () = self.stop.cancelled() => return None,
+            }
+            // Tasks start and stop during the scan, so a port must be forbidden both before and after it.
+            let (before, containers) =
+                (self.handle.query(PortAllocations::of).await?, self.running().clone());
+            let scan = move || {
+                let listeners = ListeningSockets::scan();
+                containers
+                    .into_iter()
+                    .map(|(owner, running)| (running.listening_ports(&listeners), owner, running))
+                    .collect::<Vec<_>>()
+            };
+            let listening = self.run_blocking(scan).await?;
+            let after = self.handle.query(PortAllocations::of).await?;
+            for (ports, owner, running) in listening {
+                let id = running.dir.file_name().unwrap_or_default().to_string_lossy();
+                let port = ports
+                    .into_iter()
+                    .find(|port| before.is_forbidden(&id, *port) && after.is_forbidden(&id, *port));
+                if port.is_some() {
+                    tracing::info!(%owner, port, "killing a container that listens on an unallocated port");
+                    let exceeded = ExceededLimitRecord { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
+                    running.kill(&owner, KillRecord { grace_ms: 0, exceeded: Some(exceeded) });
+                }
+            }
+        }
+    }
+
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<ContainerOwner, RunningContainer>> {
+        // Nothing panics while the lock is held, and the map would be consistent even then.
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn warm_pool(&self) -> std::sync::MutexGuard<'_, WarmPool> {
+        self.warm_pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn launching(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, CancellationToken>> {
+        self.launching.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn track(&self, owner: &ContainerOwner, container_id: &str, started: StartRecord) {
+        let dir = self.settings.layout.container(container_id);
+        let (exited, tracker) = (self.stop.child_token(), self.tracker.clone());
+        self.running().insert(owner.clone(), RunningContainer::new(dir, started, exited, tracker));
+    }
+
+    async fn run(self: Arc<Self>, request: LaunchRequest, cancel: CancellationToken) {
+        let (owner, container_id) = (request.owner.clone(), request.container_id.clone());
+        let user = request.user().to_owned();
+        let key = PoolKey { framework_id: request.framework_id.clone(), user, limits: request.limits };
+        let started = self.start_container(request, &key, cancel).await;
+        self.launching().remove(&container_id);
+        let shim = match started {
+            Ok(shim) => shim,
+            Err(LaunchError::Failed(message)) => {
+                self.handle.send_input(owner.launch_failed(message)).await;
+                return;
+            }
+            Err(LaunchError::AgentStopping) => return,
+        };
+        let started = shim.started;
+        self.track(&owner, &container_id, started);
+        self.handle.send_input(owner.clone().launched(started.pid.cast_unsigned())).await;
+        let exited = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return,
+            exited = shim.exited => exited,
+        };
+        match exited {
+            Ok(ShimOutcome::Exited) => self.finalize(owner, container_id, NO_EXIT_RECORD.to_owned()).await,
+            Ok(ShimOutcome::Idle(shim, status)) => {
+                if self.running().get(&owner).is_some_and(RunningContainer::claim_for_pool) {
+                    self.warm_pool().exited(PooledContainer {
+                        container_id,
+                        key,
+                        shim,
+                        exited_at: Instant::now(),
+                    });
+                }
+                self.report_exit(owner, Exit::Status { status, kill_requested: false }).await;
+            }
+            // The zygote that forked the shim is gone.
+            Err(_) => self.watch_adopted(AdoptedContainer { owner, container_id, started }).await,
+        }
+    }
+
+    /// Launches the container and returns its shim once the command is running.
+    async fn start_container(
+        self: &Arc<Self>,
+        mut request: LaunchRequest,
+        key: &PoolKey,
+        cancel: CancellationToken,
+    ) -> Result<RunningShim, LaunchError> {
+        if let Some(name) = requested_image(request.container.as_ref()) {
+            let missing = || LaunchError::Failed(images::NO_IMAGE_DIR.to_owned());
+            let images = self.images.as_ref().ok_or_else(missing)?;
+            let image = tokio::select! {
+                image = images.get(name) => image,
+                () = cancel.cancelled() => Err("killed while its image was being unpacked".to_owned()),
+                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
+            };
+            request.image = Some(image.map_err(LaunchError::Failed)?);
+        }
+        let container_id = request.container_id.clone();
+        let uris = request.command.uris.clone();
+        let mut permit = self.acquire_permit().await?;
+        let (shared, timeout) = (self.clone(), self.settings.timers.launch_timeout);
+        let mut pooled = None;
+        if matches!(request.owner, ContainerOwner::Task(_)) {
+            (pooled, request.should_pool) = self.warm_pool().on_launch(key, Instant::now());
+        }
+        let preparing = self.run_blocking(move || {
+            let Shared { settings, isolators, .. } = &*shared;
+            let pooled = pooled
+                .filter(|entry| launcher::reuse(settings, isolators, &entry.container_id, &mut request));
+            launcher::prepare(settings, isolators, &request)
+                .map(|spec| (spec, pooled.map(|entry| entry.shim)))
+        });
+        let (spec, idle) = match tokio::time::timeout(timeout, preparing).await {
+            Ok(Some(Ok(prepared))) => {
+                fail_point::hit("container-prepared");
+                prepared
+            }
+            Ok(Some(Err(error))) => {
+                return Err(LaunchError::Failed(format!("failed to prepare the container: {error}")));
+            }
+            Ok(None) => return Err(LaunchError::AgentStopping),
+            // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
+            Err(_) => {
+                return Err(LaunchError::Failed(format!(
+                    "the container was not prepared within {timeout:?}"
+                )));
+            }
+        };
+        if !uris.is_empty() {
+            // Fetching can be slow and does not count towards the limit on concurrent launches.
+            drop(permit);
+            let helper = || {
+                let mut command = launcher::helper_command(&self.settings, &container_id);
+                command.arg("fetch");
+                command
+            };
+            let fetched = tokio::select! {
+                fetched = self.fetcher.fetch(&uris, &spec, helper) => fetched,
+                () = cancel.cancelled() => Err("killed while its files were being fetched".to_owned()),
+                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
+            };
+            fetched.map_err(LaunchError::Failed)?;
+            permit = self.acquire_permit().await?;
+        }
+        let dir = self.settings.layout.container(&container_id);
+        let started = tokio::select! {
+            // The zygote client stops with the agent; that must not be reported as a launch failure.
+            biased;
+            () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
+            started = self.zygote.spawn_shim(&dir, idle, timeout) => started,
+        };
+        drop(permit);
+        let SpawnError { message, pid } = match started {
+            Ok(shim) => {
+                fail_point::hit("command-started");
+                return Ok(shim);
+            }
+            Err(failed) => failed,
+        };
+        if let Some(pid) = pid {
+            // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
+            processes::signal(pid, Signal::SIGKILL);
+        }
+        let reason = message.clone();
+        self.run_blocking(move || cleanup::abort_launch(&dir, &container_id, &reason)).await;
+        Err(LaunchError::Failed(message))
+    }
+
+    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, LaunchError> {
+        tokio::select! {
+            permit = self.launch_permits.acquire() => permit.map_err(|_| LaunchError::AgentStopping),
+            () = self.stop.cancelled() => Err(LaunchError::AgentStopping),
+        }
+    }
+
+    async fn watch_adopted(self: Arc<Self>, adopted: AdoptedContainer) {
+        let dir = self.settings.layout.container(&adopted.container_id);
+        // Many long-running containers may be adopted after an upgrade, so wait on a pidfd before polling the lock.
+        if let Ok(pidfd) = PidFd::open(adopted.started.pid)
+            && processes::is_alive(adopted.started)
+        {
+            tokio::select! {
+                () = pidfd.exited() => {}
+                () = self.stop.cancelled() => return,
+            }
+        }
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(cleanup::POLL_INTERVAL) => {}
+                () = self.stop.cancelled() => return,
+            }
+            match records::try_lock(&dir) {
+                Ok(None) => {}
+                Ok(Some(_)) => break,
+                Err(error) => {
+                    tracing::warn!(owner = %adopted.owner, %error, "failed to check a container's lock");
+                    if !processes::is_alive(adopted.started) {
+                        break;
+                    }
+                }
+            }
+        }
+        self.finalize(adopted.owner, adopted.container_id, NO_EXIT_RECORD.to_owned()).await;
+    }
+
+    async fn finalize(self: Arc<Self>, owner: ContainerOwner, container_id: String, reason: String) {
+        let dir = self.settings.layout.container(&container_id);
+        let Some(exit) = self.run_blocking(move || cleanup::finalize(&dir, &container_id, &reason)).await
+        else {
+            return;
+        };
+        self.report_exit(owner, exit).await;
+    }
+
+    async fn report_exit(&self, owner: ContainerOwner, exit: Exit) {
+        fail_point::hit("end-seen");
+        if let Some(running) = self.running().remove(&owner) {
+            running.exited.cancel();
+        }
+        self.handle.send_input(owner.exited(exit)).await;
+    }
+
+    /// Runs blocking work on a thread that the tracker waits for. Returns `None` if the runtime is shutting down.
+    async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        self.tracker.spawn_blocking(work).await.ok()
+    }
+}
+
+enum LaunchError {
+    Failed(String),
+    /// The agent is stopping. Its next run finds out how far the launch got.
+    AgentStopping,
+}

@@ -1,0 +1,123 @@
+//! The agent's handle to a running container. Kills the container through its shim, and ensures that no signal reaches
+//! a later command that reuses the shim.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::isolators::ROOTFS_DIR;
+use super::launch::request::ContainerOwner;
+use super::monitor::deleted_files::DeletedFiles;
+use super::monitor::disk;
+use super::monitor::ports::ListeningSockets;
+use super::nested::id_path::with_descendants;
+use crate::fail_point;
+use crate::shim::processes::{self, SHIM_EXIT_TIMEOUT, STOPPED_SHIM_EXIT_TIMEOUT};
+use crate::shim::records::{self, ContainerSpec, ExceededLimitRecord, KillRecord, StartRecord};
+
+/// A container whose shim is believed to be running.
+#[derive(Clone, Debug)]
+pub(crate) struct RunningContainer {
+    pub(super) dir: PathBuf,
+    pub(super) started: StartRecord,
+    /// Disk quota of the sandbox, if it has changed since the launch.
+    pub(super) disk_bytes: Option<u64>,
+    /// Cancelled when the container has fully terminated or the agent stops.
+    pub(super) exited: CancellationToken,
+    tracker: TaskTracker,
+    /// Whether the container goes to the warm pool. Set once by the first caller, since clones are used on other
+    /// threads.
+    is_pooled: Arc<OnceLock<bool>>,
+}
+
+impl RunningContainer {
+    pub(super) fn new(
+        dir: PathBuf,
+        started: StartRecord,
+        exited: CancellationToken,
+        tracker: TaskTracker,
+    ) -> Self {
+        Self { dir, started, disk_bytes: None, exited, tracker, is_pooled: Arc::default() }
+    }
+
+    /// Claims the right to send a signal or a process into the container, which rules out reuse. Returns `false` if it
+    /// is already in the warm pool.
+    pub(super) fn claim_for_access(&self) -> bool {
+        !self.is_pooled.get_or_init(|| false)
+    }
+
+    /// Claims the container for the warm pool. Returns `false` if a signal or process may still be on its way to it.
+    pub(super) fn claim_for_pool(&self) -> bool {
+        *self.is_pooled.get_or_init(|| true)
+    }
+
+    /// Asks the shim to kill the command, and kills the shim itself if it does not do so in time.
+    pub(super) fn kill(&self, owner: &ContainerOwner, kill: KillRecord) {
+        if !self.claim_for_access() {
+            return;
+        }
+        if let Err(error) = records::write_kill(&self.dir, kill) {
+            tracing::warn!(%owner, %error, "failed to write the kill record");
+        }
+        fail_point::hit("grace-told");
+        if processes::is_alive(self.started) {
+            processes::signal(self.started.pid, Signal::SIGTERM);
+        }
+        fail_point::hit("kill-told");
+        let (container, owner) = (self.clone(), owner.clone());
+        let overdue = async move {
+            tokio::time::sleep(
+                Duration::from_millis(kill.grace_ms).saturating_add(STOPPED_SHIM_EXIT_TIMEOUT),
+            )
+            .await;
+            if processes::stat(container.started.pid).is_none_or(|stat| !stat.stopped) {
+                tokio::time::sleep(SHIM_EXIT_TIMEOUT.saturating_sub(STOPPED_SHIM_EXIT_TIMEOUT)).await;
+            }
+        };
+        self.tracker.spawn(async move {
+            tokio::select! {
+                () = overdue => {}
+                () = container.exited.cancelled() => return,
+            }
+            if processes::is_alive(container.started) {
+                tracing::warn!(%owner, "the shim did not terminate the container in time; killing the shim");
+                processes::signal(container.started.pid, Signal::SIGKILL);
+            }
+        });
+    }
+
+    /// Returns the ports on which the container and its nested containers listen. Blocking.
+    pub(super) fn listening_ports(&self, listeners: &ListeningSockets) -> Vec<u16> {
+        let shims = with_descendants(self.dir.clone()).into_iter();
+        let shims = shims.filter_map(|dir| records::read_started(&dir).ok()?);
+        shims
+            .filter(|shim| processes::is_alive(*shim))
+            .flat_map(|shim| listeners.ports_of(shim.pid))
+            .collect()
+    }
+
+    /// Kills the container if it exceeds its disk quota. Blocking.
+    pub(super) fn enforce_disk_quota(
+        &self,
+        owner: &ContainerOwner,
+        spec: &ContainerSpec,
+        deleted: &DeletedFiles,
+    ) {
+        let Some(allowed_bytes) = self.disk_bytes.or(spec.disk_bytes) else { return };
+        // Changes to its image count too, as do those of its nested containers.
+        let rootfs_bytes =
+            with_descendants(self.dir.clone()).into_iter().map(|dir| disk::used_bytes(&dir.join(ROOTFS_DIR)));
+        let sandbox_bytes =
+            [disk::used_bytes(Path::new(&spec.sandbox)), deleted.used_bytes(self.started.pid, spec)];
+        let used_bytes = rootfs_bytes.chain(sandbox_bytes).fold(0, u64::saturating_add);
+        if used_bytes > allowed_bytes {
+            tracing::info!(%owner, used_bytes, allowed_bytes, "killing a container over its disk quota");
+            let exceeded = Some(ExceededLimitRecord { port: None, disk: true, used_bytes, allowed_bytes });
+            self.kill(owner, KillRecord { grace_ms: 0, exceeded });
+        }
+    }
+}

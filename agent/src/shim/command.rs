@@ -1,0 +1,165 @@
+//! Spawns a task's command from the shim, including the setup between fork and exec.
+
+use std::ffi::{CStr, CString};
+use std::fs::File;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, signal, sigprocmask};
+use nix::unistd::{Pid, chdir, setsid};
+use rustix::process::ioctl_tiocsctty;
+
+use super::confinement::PreparedConfinement;
+use super::namespaces::{self, OpenNamespaces, StatusPipe};
+use super::records::{self, ContainerSpec};
+use super::streams::StdioFiles;
+use super::vfork;
+
+/// Which namespaces the command runs in.
+enum NamespaceMode {
+    /// Those of the shim.
+    Inherited,
+    New(namespaces::NamespaceSetup),
+    /// Those of the parent container.
+    Joined(OpenNamespaces),
+}
+
+impl NamespaceMode {
+    fn for_spec(spec: &ContainerSpec) -> io::Result<Self> {
+        match (&spec.namespaces, &spec.parent_dir) {
+            (None, _) => Ok(Self::Inherited),
+            (Some(namespaces), None) => namespaces.prepare().map(Self::New),
+            (Some(namespaces), Some(_)) if namespaces.top_sandbox.is_some() => {
+                namespaces.prepare().map(Self::New)
+            }
+            (Some(namespaces), Some(parent_dir)) => {
+                let started = records::read_started(Path::new(parent_dir))?;
+                let gone = || io::Error::other("the parent container is not running");
+                namespaces.join(started.ok_or_else(gone)?.pid).map(Self::Joined)
+            }
+        }
+    }
+
+    /// Selects the PID namespace of the next child. Returns the previous namespace, for restoring it.
+    fn switch_pid_namespace(&self) -> io::Result<Option<File>> {
+        match self {
+            Self::Inherited => Ok(None),
+            Self::New(namespaces) => namespaces.unshare_pid_namespace(),
+            Self::Joined(joined) => joined.join_pid_namespace(),
+        }
+    }
+
+    /// Enters the namespaces. Runs between fork and exec.
+    fn enter(&self, dir: &CStr) -> io::Result<()> {
+        match self {
+            Self::Inherited => Ok(()),
+            Self::New(namespaces) => namespaces.enter(),
+            Self::Joined(joined) => joined.enter().and_then(|()| Ok(chdir(dir)?)),
+        }
+    }
+}
+
+/// Starts the command of a container. If it gets new namespaces, also returns the status pipe, on which the init
+/// process of its PID namespace (if it has one) reports the wait status.
+///
+/// # Errors
+/// The command was not started.
+pub(super) fn start(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
+    let describe_error =
+        |error: &io::Error| format!("failed to start {} in {}: {error}", spec.program, spec.sandbox);
+    if vfork::is_supported(spec) {
+        let pid = vfork::start(spec, &streams)
+            .map_err(|error| io::Error::new(error.kind(), describe_error(&error)))?;
+        return Ok((pid, None));
+    }
+    let mode = NamespaceMode::for_spec(spec)?;
+    let mut status_pipe =
+        if let NamespaceMode::New(namespaces) = &mode { Some(namespaces.status_pipe()?) } else { None };
+    let previous = mode.switch_pid_namespace()?;
+    let mut command = build_command(spec, streams, mode)?;
+    let started = command.spawn();
+    namespaces::restore_pid_namespace(previous)?;
+    // From here on, only the child holds the write end of the status pipe.
+    drop(command);
+    let child = started.map_err(|error| {
+        let reason = match status_pipe.as_mut().and_then(StatusPipe::failed_step) {
+            Some(step) => format!("failed to {step}: {error}"),
+            None => describe_error(&error),
+        };
+        io::Error::new(error.kind(), reason)
+    })?;
+    Ok((Pid::from_raw(child.id().cast_signed()), status_pipe))
+}
+
+fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode) -> io::Result<Command> {
+    let mut command = Command::new(&spec.program);
+    if let Some(name) = &spec.name {
+        command.arg0(name);
+    }
+    command
+        .args(&spec.arguments)
+        .envs(spec.environment.iter().map(|(name, value)| (name, value)))
+        .stdin(streams.input)
+        .stdout(streams.output)
+        .stderr(streams.errors);
+    if streams.terminal.is_none() {
+        // Not with a terminal: a session leader gets its own process group anyway.
+        command.process_group(0);
+    }
+    let dir = CString::new(spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir))?;
+    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir);
+    Ok(command)
+}
+
+/// Resets the signal mask and SIGPIPE in a child. It inherits blocked and ignored signals, so SIGTERM would otherwise
+/// stay pending forever. Makes only system calls.
+#[expect(unsafe_code, reason = "signal dispositions are process-wide")]
+pub(super) fn reset_signals() -> io::Result<()> {
+    sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
+    // SAFETY: no handler function is installed.
+    unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
+    Ok(())
+}
+
+#[expect(unsafe_code, reason = "only the child, between fork and exec, can confine itself")]
+fn confine(
+    command: &mut Command,
+    confinement: PreparedConfinement,
+    terminal: Option<File>,
+    mode: NamespaceMode,
+    dir: CString,
+) {
+    let setup = move || {
+        reset_signals()?;
+        if let Some(terminal) = &terminal {
+            setsid()?;
+            ioctl_tiocsctty(terminal)?;
+        }
+        mode.enter(&dir)?;
+        confinement.apply()
+    };
+    // SAFETY: between fork and exec the child only makes system calls with prepared data and converts error numbers. It
+    // does not allocate or take locks. The libc calls that change the user synchronize with other threads, but the
+    // child has none.
+    unsafe { command.pre_exec(setup) };
+}
+
+/// Restores the default signal dispositions of this process, and so of the commands that it and its children start.
+/// Otherwise the tasks of an agent started with `nohup` would ignore SIGHUP.
+///
+/// # Errors
+/// A system call fails.
+#[expect(unsafe_code, reason = "signal dispositions are process-wide")]
+pub(super) fn restore_default_signals() -> io::Result<()> {
+    for number in Signal::iterator() {
+        // SIGKILL and SIGSTOP cannot be changed. SIGPIPE would kill this process on its first write after the agent has
+        // exited.
+        if !matches!(number, Signal::SIGKILL | Signal::SIGSTOP | Signal::SIGPIPE) {
+            // SAFETY: no handler function is installed.
+            unsafe { signal(number, SigHandler::SigDfl) }?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,212 @@
+//! Confinement that a process applies to itself just before it execs a task's program: cgroups, rlimits, capabilities
+//! and user. The steps that need the agent's privileges come first, and the last step is irreversible.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use nix::sys::resource::{Resource, setrlimit};
+use nix::unistd::{
+    Gid, Uid, getegid, geteuid, getgroups, setegid, seteuid, setgid, setgroups, setuid, write,
+};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use serde::{Deserialize, Serialize};
+
+use super::namespaces;
+use super::records::CgroupPaths;
+
+/// Confinement settings, as stored in a container's spec.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Confinement {
+    #[serde(default)]
+    #[serde(rename = "groups")]
+    pub(crate) cgroups: CgroupPaths,
+    /// `None` keeps the agent's user.
+    #[serde(default)]
+    pub(crate) user: Option<User>,
+    #[serde(default)]
+    pub(crate) rlimits: Vec<Rlimit>,
+    /// Capabilities to drop from the bounding set, as a bit mask.
+    #[serde(default)]
+    #[serde(rename = "without")]
+    pub(crate) dropped_capabilities: u64,
+    /// Directories to make read-only, as paths seen by the parent container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) read_only: Vec<String>,
+}
+
+/// The user that a command runs as.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct User {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// Supplementary groups.
+    pub(crate) groups: Vec<u32>,
+}
+
+/// A resource limit. `kind` is the enum number in the Mesos protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rlimit {
+    pub(crate) kind: i32,
+    pub(crate) soft: u64,
+    pub(crate) hard: u64,
+}
+
+/// A confinement with everything opened and resolved, so that applying it does not allocate.
+pub(super) struct PreparedConfinement {
+    /// Open control files. Writing `0` to one moves the writer into that cgroup.
+    cgroups: Vec<File>,
+    rlimits: Vec<(Resource, u64, u64)>,
+    dropped_capabilities: u64,
+    read_only: Vec<CString>,
+    user: Option<(Uid, Gid, Vec<Gid>)>,
+}
+
+impl Confinement {
+    /// Opens and resolves everything that applying the confinement needs.
+    ///
+    /// # Errors
+    /// A cgroup no longer exists, or an rlimit has an unknown type.
+    pub(super) fn prepare(&self) -> io::Result<PreparedConfinement> {
+        let open = |dir: &String| {
+            let open = |file| File::options().write(true).open(Path::new(dir).join(file));
+            // `tasks` exists only in cgroup v1. Moving a process' only thread through it blocks no other process,
+            // whereas a write to `cgroup.procs` blocks every fork and exit on the host.
+            let opened = open("tasks").or_else(|_| open("cgroup.procs"));
+            opened.map_err(|error| {
+                io::Error::new(error.kind(), format!("failed to open cgroup {dir}: {error}"))
+            })
+        };
+        let rlimit = |limit: &Rlimit| {
+            let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
+            Ok((rlimit_resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
+        };
+        Ok(PreparedConfinement {
+            cgroups: self.cgroups.enter.iter().map(open).collect::<io::Result<_>>()?,
+            rlimits: self.rlimits.iter().map(rlimit).collect::<io::Result<_>>()?,
+            dropped_capabilities: self.dropped_capabilities,
+            read_only: self
+                .read_only
+                .iter()
+                .map(|path| CString::new(path.as_str()))
+                .collect::<Result<_, _>>()?,
+            user: self.user.as_ref().map(|user| {
+                let groups = user.groups.iter().copied().map(Gid::from_raw).collect();
+                (Uid::from_raw(user.uid), Gid::from_raw(user.gid), groups)
+            }),
+        })
+    }
+
+    /// Runs `work` with only the privileges of the command's user. Files in the sandbox are opened this way, because
+    /// the task controls the paths there and they may be symlinks. Only for single-threaded processes.
+    ///
+    /// # Errors
+    /// `work` fails, or this process cannot restore its own user and must not continue.
+    pub(super) fn as_user<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let Some(user) = &self.user else { return work() };
+        let original = (geteuid(), getegid(), getgroups()?);
+        let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
+        setgroups(&groups)?;
+        setegid(Gid::from_raw(user.gid))?;
+        seteuid(Uid::from_raw(user.uid))?;
+        let result = work();
+        seteuid(original.0)?;
+        setegid(original.1)?;
+        setgroups(&original.2)?;
+        result
+    }
+
+    /// Changes the owner of a file that the agent created to the command's user.
+    pub(crate) fn chown(&self, path: &Path) -> io::Result<()> {
+        match &self.user {
+            Some(user) => std::os::unix::fs::lchown(path, Some(user.uid), Some(user.gid)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl PreparedConfinement {
+    /// Applies the confinement. Makes only system calls, so it can run between fork and exec. Only for single-threaded
+    /// processes.
+    pub(super) fn apply(&self) -> io::Result<()> {
+        for cgroup in &self.cgroups {
+            write(cgroup.as_fd(), b"0")?;
+        }
+        namespaces::make_read_only(&self.read_only)?;
+        for (resource, soft, hard) in &self.rlimits {
+            setrlimit(*resource, *soft, *hard)?;
+        }
+        for number in 0..u64::BITS {
+            if self.dropped_capabilities & (1 << number) != 0 {
+                remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << number))?;
+            }
+        }
+        if let Some((uid, gid, groups)) = &self.user {
+            setgroups(groups)?;
+            setgid(*gid)?;
+            setuid(*uid)?;
+        }
+        Ok(())
+    }
+}
+
+fn rlimit_resource(kind: i32) -> Option<Resource> {
+    use tepui_proto::v1::r_limit_info::r_limit::Type;
+    Some(match Type::try_from(kind).ok()? {
+        Type::Unknown => return None,
+        Type::RlmtAs => Resource::RLIMIT_AS,
+        Type::RlmtCore => Resource::RLIMIT_CORE,
+        Type::RlmtCpu => Resource::RLIMIT_CPU,
+        Type::RlmtData => Resource::RLIMIT_DATA,
+        Type::RlmtFsize => Resource::RLIMIT_FSIZE,
+        Type::RlmtLocks => Resource::RLIMIT_LOCKS,
+        Type::RlmtMemlock => Resource::RLIMIT_MEMLOCK,
+        Type::RlmtMsgqueue => Resource::RLIMIT_MSGQUEUE,
+        Type::RlmtNice => Resource::RLIMIT_NICE,
+        Type::RlmtNofile => Resource::RLIMIT_NOFILE,
+        Type::RlmtNproc => Resource::RLIMIT_NPROC,
+        Type::RlmtRss => Resource::RLIMIT_RSS,
+        Type::RlmtRtprio => Resource::RLIMIT_RTPRIO,
+        Type::RlmtRttime => Resource::RLIMIT_RTTIME,
+        Type::RlmtSigpending => Resource::RLIMIT_SIGPENDING,
+        Type::RlmtStack => Resource::RLIMIT_STACK,
+    })
+}
+
+/// Returns the bit of a capability given as `NET_RAW` or `CAP_NET_RAW`.
+pub(crate) fn capability(name: &str) -> Option<u64> {
+    let upper = name.trim().to_ascii_uppercase();
+    let flag = CapabilitySet::from_name(upper.strip_prefix("CAP_").unwrap_or(&upper))?;
+    Some(flag.bits())
+}
+
+/// Returns the mask of all capabilities that this kernel supports.
+pub(crate) fn known_capabilities() -> u64 {
+    let last = fs::read_to_string("/proc/sys/kernel/cap_last_cap")
+        .ok()
+        .and_then(|text| text.trim().parse::<u32>().ok());
+    let last = last.unwrap_or(40).min(u64::BITS - 1);
+    u64::MAX >> (u64::BITS - 1 - last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capabilities_have_names_with_and_without_their_prefix() {
+        assert_eq!(capability("CAP_CHOWN"), Some(1));
+        assert_eq!(capability("net_raw"), Some(1 << 13));
+        assert_eq!(capability("FLY"), None);
+        assert!(known_capabilities() & (1 << 13) != 0);
+    }
+
+    #[test]
+    fn every_rlimit_type_maps_to_a_resource() {
+        assert!((1..=16).all(|kind| rlimit_resource(kind).is_some()));
+        assert_eq!((rlimit_resource(0), rlimit_resource(17)), (None, None));
+        assert_eq!(rlimit_resource(10), Some(Resource::RLIMIT_NOFILE));
+    }
+}

@@ -1,0 +1,74 @@
+//! The `enter` helper: joins a running container to run one command, such as a task's check, with the confinement,
+//! environment and working directory of the container's own command.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde::{Deserialize, Serialize};
+
+use super::namespaces::NamespaceSpec;
+use super::records;
+
+/// Exit code for a failure of the helper rather than of the command, as in other wrapper programs.
+const HELPER_FAILED: i32 = 125;
+
+/// The command to run, read from stdin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EnterRequest {
+    pub(crate) program: String,
+    pub(crate) name: Option<String>,
+    pub(crate) arguments: Vec<String>,
+    /// Added to the environment of the container's command.
+    pub(crate) environment: Vec<(String, String)>,
+}
+
+/// Execs the command. Returns an exit code only if that fails.
+pub(super) fn run(dir: &Path) -> i32 {
+    let Err(error) = enter(dir);
+    let _ignored = writeln!(io::stderr(), "failed to enter the container: {error}");
+    HELPER_FAILED
+}
+
+fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
+    let spec = records::read_spec(dir)?;
+    let mut text = Vec::new();
+    io::stdin().lock().read_to_end(&mut text)?;
+    let request: EnterRequest = serde_json::from_slice(&text)?;
+    // Do this first: the files that it opens may not be visible in the container.
+    let confinement = spec.confinement.prepare()?;
+    let joined = match &spec.namespaces {
+        Some(namespaces) => Some(join(dir, namespaces)?),
+        None => None,
+    };
+    // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
+    std::env::set_current_dir(
+        spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir),
+    )?;
+    confinement.apply()?;
+    let mut command = Command::new(&request.program);
+    if let Some(name) = &request.name {
+        command.arg0(name);
+    }
+    let variables = spec.environment.iter().chain(&request.environment);
+    command.args(&request.arguments).envs(variables.map(|(name, value)| (name, value)));
+    command.stdin(Stdio::null());
+    if joined.is_some_and(|previous| previous.is_some()) {
+        // Joining a PID namespace only affects children, so fork instead of exec.
+        let status = command.status()?;
+        std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()));
+    }
+    Err(command.exec())
+}
+
+/// Enters the container's namespaces. Returns `Some` if children will be in the container's PID namespace.
+fn join(dir: &Path, namespaces: &NamespaceSpec) -> io::Result<Option<File>> {
+    let started =
+        records::read_started(dir)?.ok_or_else(|| io::Error::other("the container is not running"))?;
+    let joined = namespaces.join(started.pid)?;
+    let previous = joined.join_pid_namespace()?;
+    joined.enter()?;
+    Ok(previous)
+}

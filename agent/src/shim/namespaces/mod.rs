@@ -1,0 +1,339 @@
+//! Namespaces of a container (a `NamespaceSpec`): a mount namespace and, optionally, a PID namespace.
+//!
+//! ```text
+//!   shim ──fork──► init process ──fork──► command      without a PID namespace there is no init process,
+//!                  mounts, then reaps                  and the command does the mounts itself
+//! ```
+//! This module creates and joins the namespaces. They disappear with their last process, so nothing is left on the
+//! host.
+
+mod init;
+mod join;
+mod parent_sandbox;
+mod read_only;
+mod rootfs;
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::stat::Mode;
+use nix::unistd::{chdir, fchdir, pipe2, pivot_root, sethostname, write};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use join::OpenNamespaces;
+pub(super) use read_only::make_read_only;
+use read_only::remount_read_only;
+
+/// Mount point of the sandbox in a container with an image, as in Mesos.
+pub(crate) const SANDBOX_MOUNT_POINT: &str = "/mnt/mesos/sandbox";
+
+/// Namespace and mount settings, as stored in a container's spec.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NamespaceSpec {
+    /// The root file system; `None` uses the host's.
+    #[serde(default)]
+    pub(crate) root: Option<OverlayRoot>,
+    #[serde(default)]
+    pub(crate) mounts: Vec<Mount>,
+    /// Whether it has a PID namespace: it sees only its own processes, and none of them outlives the command.
+    #[serde(default)]
+    #[serde(rename = "own_processes")]
+    pub(crate) pid_namespace: bool,
+    #[serde(default)]
+    pub(crate) hostname: Option<String>,
+    /// Host path of the sandbox of the container that the namespaces are created for.
+    pub(crate) sandbox: String,
+    /// Working directory of the command, as the command sees it.
+    #[serde(rename = "folder")]
+    pub(crate) working_dir: String,
+    /// The top-level container's sandbox, if these are new namespaces for a nested container. Without it, a nested
+    /// container joins its parent's namespaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "around")]
+    pub(crate) top_sandbox: Option<String>,
+}
+
+/// An overlay root file system: an image and the container's changes to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OverlayRoot {
+    /// The read-only lower directory.
+    pub(crate) image: String,
+    /// Directory that holds the changes and the merged root.
+    #[serde(rename = "own")]
+    pub(crate) overlay_dir: String,
+}
+
+impl OverlayRoot {
+    /// Returns the upper directory, with everything that the container wrote outside its sandbox.
+    pub(crate) fn upper_dir(&self) -> PathBuf {
+        Path::new(&self.overlay_dir).join("changes")
+    }
+}
+
+/// A bind mount of a host path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mount {
+    pub(crate) from: String,
+    /// A path under `from` that containers control; it is resolved without following symlinks. Only used with an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "below")]
+    pub(crate) subpath: Option<String>,
+    /// Mount point, either absolute as the command sees it or relative to the sandbox.
+    pub(crate) at: String,
+    #[serde(default)]
+    pub(crate) read_only: bool,
+}
+
+/// One setup step of a few system calls, fully prepared so that executing it does not allocate.
+enum SetupStep {
+    Mount {
+        from: CString,
+        at: CString,
+        kind: Option<CString>,
+        flags: MsFlags,
+        data: Option<CString>,
+    },
+    Bind {
+        from: CString,
+        at: CString,
+        read_only: bool,
+    },
+    /// Bind mount at a path under the working directory, which must not contain symlinks.
+    BindBeneath {
+        from: CString,
+        at: CString,
+        read_only: bool,
+    },
+    /// Bind mount of a path under a directory, resolved without following symlinks.
+    BindFrom {
+        from: CString,
+        subpath: CString,
+        at: CString,
+    },
+    /// Makes this directory the root (`pivot_root`).
+    PivotRoot {
+        root: CString,
+    },
+    ChangeDir {
+        dir: CString,
+    },
+}
+
+/// A prepared namespace setup.
+pub(super) struct NamespaceSetup {
+    steps: Vec<SetupStep>,
+    /// A description of each step, for error messages.
+    descriptions: Vec<String>,
+    hostname: Option<String>,
+    pid_namespace: bool,
+    status_reader: OwnedFd,
+    status_writer: OwnedFd,
+}
+
+/// Status pipe from the new namespaces. It carries the command's wait status or the index of the step that failed.
+pub(super) struct StatusPipe {
+    reader: File,
+    descriptions: Vec<String>,
+    pid_namespace: bool,
+}
+
+impl NamespaceSpec {
+    /// Translates a host path to the path that the command sees. With an image, the sandbox is mounted elsewhere.
+    pub(crate) fn container_path(&self, path: &str) -> String {
+        match path.strip_prefix(&self.sandbox) {
+            Some(rest) if self.root.is_some() => format!("{SANDBOX_MOUNT_POINT}{rest}"),
+            _ => path.to_owned(),
+        }
+    }
+
+    /// Prepares the steps and creates the mount points that they need.
+    ///
+    /// # Errors
+    /// The image is gone, or a mount point cannot be created in it.
+    pub(super) fn prepare(&self) -> io::Result<NamespaceSetup> {
+        let (status_reader, status_writer) = pipe2(OFlag::O_CLOEXEC)?;
+        let mut setup = NamespaceSetup {
+            steps: Vec::new(),
+            descriptions: Vec::new(),
+            hostname: self.hostname.clone(),
+            pid_namespace: self.pid_namespace,
+            status_reader,
+            status_writer,
+        };
+        let mounts = self.resolve_mounts(&mut setup)?;
+        // Mounts inside the sandbox come first, because the sandbox is then bind-mounted recursively.
+        for entry in mounts.iter().filter(|entry| !entry.at.starts_with('/')) {
+            let (from, at) = (c_path(&entry.from)?, c_path(&entry.at)?);
+            setup.add(
+                format!("bind-mount {} at {} in the sandbox", entry.from, entry.at),
+                SetupStep::BindBeneath { from, at, read_only: entry.read_only },
+            );
+        }
+        let absolute = mounts.iter().filter(|entry| entry.at.starts_with('/'));
+        match &self.root {
+            Some(root) => rootfs::add_root_steps(&mut setup, root, absolute)?,
+            None => {
+                for entry in absolute {
+                    setup.bind(&entry.from, &entry.at, entry.read_only)?;
+                }
+                if self.pid_namespace {
+                    setup.mount("proc", "/proc", rootfs::PROC_FLAGS, None)?;
+                }
+            }
+        }
+        setup.add(
+            format!("change directory to {}", self.working_dir),
+            SetupStep::ChangeDir { dir: c_path(&self.working_dir)? },
+        );
+        Ok(setup)
+    }
+}
+
+fn c_path(path: &str) -> io::Result<CString> {
+    CString::new(path).map_err(|_| io::Error::other(format!("path {path:?} contains a NUL byte")))
+}
+
+impl NamespaceSetup {
+    fn add(&mut self, description: String, step: SetupStep) {
+        self.descriptions.push(description);
+        self.steps.push(step);
+    }
+
+    fn bind(&mut self, from: &str, at: &str, read_only: bool) -> io::Result<()> {
+        let step = SetupStep::Bind { from: c_path(from)?, at: c_path(at)?, read_only };
+        self.add(format!("bind-mount {from} at {at}"), step);
+        Ok(())
+    }
+
+    fn mount(&mut self, kind: &str, at: &str, flags: MsFlags, data: Option<&str>) -> io::Result<()> {
+        let (from, data) = (c_path(kind)?, data.map(c_path).transpose()?);
+        let step = SetupStep::Mount { kind: Some(from.clone()), from, at: c_path(at)?, flags, data };
+        self.add(format!("mount {kind} at {at}"), step);
+        Ok(())
+    }
+
+    /// Makes the next child PID 1 of a new PID namespace, if one is requested. Returns the previous namespace, for
+    /// restoring it.
+    ///
+    /// # Errors
+    /// This process lacks the privileges.
+    pub(super) fn unshare_pid_namespace(&self) -> io::Result<Option<File>> {
+        if !self.pid_namespace {
+            return Ok(None);
+        }
+        let previous = File::open("/proc/self/ns/pid")?;
+        unshare(CloneFlags::CLONE_NEWPID)?;
+        Ok(Some(previous))
+    }
+
+    /// Returns the read end of the status pipe, for use after the command is spawned.
+    pub(super) fn status_pipe(&self) -> io::Result<StatusPipe> {
+        let reader = File::from(self.status_reader.try_clone()?);
+        Ok(StatusPipe { reader, descriptions: self.descriptions.clone(), pid_namespace: self.pid_namespace })
+    }
+
+    /// Creates the namespaces and returns in the process that will exec the command. Runs between fork and exec, so it
+    /// makes only system calls.
+    pub(super) fn enter(&self) -> io::Result<()> {
+        let uts = if self.hostname.is_some() { CloneFlags::CLONE_NEWUTS } else { CloneFlags::empty() };
+        unshare(CloneFlags::CLONE_NEWNS | uts)?;
+        if let Some(hostname) = &self.hostname {
+            sethostname(hostname)?;
+        }
+        stop_mount_propagation()?;
+        for (index, step) in self.steps.iter().enumerate() {
+            if let Err(error) = step.execute() {
+                let index = i32::try_from(index).unwrap_or(i32::MAX - 1);
+                // Step indexes are sent as negative numbers, which are never wait statuses.
+                let _ignored = write(&self.status_writer, &(-1 - index).to_ne_bytes());
+                return Err(error.into());
+            }
+        }
+        if self.pid_namespace {
+            init::fork(self.status_writer.as_raw_fd())?;
+        }
+        Ok(())
+    }
+}
+
+impl SetupStep {
+    fn execute(&self) -> nix::Result<()> {
+        match self {
+            Self::Mount { from, at, kind, flags, data } => {
+                mount(Some(from.as_c_str()), at.as_c_str(), kind.as_deref(), *flags, data.as_deref())
+            }
+            Self::Bind { from, at, read_only } => bind(from, at, *read_only),
+            Self::BindBeneath { from, at, read_only } => {
+                let how = OpenHow::new()
+                    .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
+                    .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+                let cwd = open(c".", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+                let target = openat2(AT_FDCWD, at.as_c_str(), how)?;
+                fchdir(&target)?;
+                let bound = bind(from, c".", false).and_then(|()| {
+                    // The mount covers the open directory, so the path must be resolved again to reach it.
+                    fchdir(&cwd)?;
+                    let target = openat2(AT_FDCWD, at.as_c_str(), how)?;
+                    fchdir(&target)?;
+                    if *read_only { remount_read_only(c".") } else { Ok(()) }
+                });
+                fchdir(&cwd)?;
+                bound
+            }
+            Self::BindFrom { from, subpath, at } => parent_sandbox::bind_from(from, subpath, at),
+            Self::PivotRoot { root } => {
+                chdir(root.as_c_str())?;
+                pivot_root(c".", c".")?;
+                umount2(c".", MntFlags::MNT_DETACH)?;
+                chdir(c"/")
+            }
+            Self::ChangeDir { dir } => chdir(dir.as_c_str()),
+        }
+    }
+}
+
+/// Stops later mounts from propagating to the host.
+fn stop_mount_propagation() -> nix::Result<()> {
+    mount(None::<&str>, c"/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
+}
+
+fn bind(from: &std::ffi::CStr, at: &std::ffi::CStr, read_only: bool) -> nix::Result<()> {
+    mount(Some(from), at, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+    if read_only { remount_read_only(at) } else { Ok(()) }
+}
+
+impl StatusPipe {
+    /// Returns the description of the setup step that failed, if that is why the command did not start.
+    pub(super) fn failed_step(&mut self) -> Option<&str> {
+        let index = usize::try_from(-1 - self.read_i32()?).ok()?;
+        self.descriptions.get(index).map(String::as_str)
+    }
+
+    /// Returns the command's raw wait status, if the init process reaped it.
+    pub(super) fn status(&mut self) -> Option<i32> {
+        if self.pid_namespace { self.read_i32().filter(|status| *status >= 0) } else { None }
+    }
+
+    fn read_i32(&mut self) -> Option<i32> {
+        let mut bytes = [0; 4];
+        self.reader.read_exact(&mut bytes).ok()?;
+        Some(i32::from_ne_bytes(bytes))
+    }
+}
+
+/// Restores the PID namespace for children after it was switched for one child.
+pub(super) fn restore_pid_namespace(previous: Option<File>) -> io::Result<()> {
+    previous.map_or(Ok(()), |previous| Ok(setns(previous, CloneFlags::CLONE_NEWPID)?))
+}
+
+/// Returns whether this process is allowed to create namespaces.
+pub(crate) fn can_unshare() -> bool {
+    let attempt = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNS));
+    Path::new("/proc/self/ns/pid").exists() && matches!(attempt.join(), Ok(Ok(())))
+}

@@ -1,0 +1,490 @@
+//! Record files in a container's runtime directory, through which the agent and the shim communicate. Defines their
+//! format. A record of an unknown format version is rejected with an error that names the version.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::confinement::Confinement;
+use super::namespaces::NamespaceSpec;
+use super::streams::StdioMode;
+
+const FORMAT_VERSION: u32 = 1;
+
+const SPEC: &str = "spec";
+const LOCK: &str = "lock";
+const STARTED: &str = "started";
+const STARTED_TEMP: &str = "started.new";
+const KILL: &str = "kill";
+const EXIT: &str = "exit";
+const EXIT_TEMP: &str = "exit.new";
+/// Space reserved for an exit record; enough for all but the longest messages.
+const EXIT_BYTES: usize = 2048;
+
+/// Specification of the command to run. The agent writes it before starting the shim.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ContainerSpec {
+    pub(crate) container_id: String,
+    /// The working directory. Output is appended to `stdout` and `stderr` in it.
+    pub(crate) sandbox: String,
+    pub(crate) program: String,
+    /// `argv[0]`, if it differs from `program`.
+    pub(crate) name: Option<String>,
+    pub(crate) arguments: Vec<String>,
+    /// Added to the shim's own environment.
+    pub(crate) environment: Vec<(String, String)>,
+    pub(crate) grace_ms: u64,
+    /// The command must terminate when the agent does, which the shim detects by its stdin closing.
+    #[serde(default)]
+    pub(crate) ends_with_agent: bool,
+    #[serde(default)]
+    pub(crate) confinement: Confinement,
+    /// Disk quota of the sandbox, if the agent enforces quotas.
+    #[serde(default)]
+    pub(crate) disk_bytes: Option<u64>,
+    /// Namespaces and mounts of the command; `None` uses the host's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "view")]
+    pub(crate) namespaces: Option<NamespaceSpec>,
+    /// Standard streams of the command; `None` uses `/dev/null` and the two files in the sandbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) streams: Option<StdioMode>,
+    /// Runtime directory of the parent container. This container terminates with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "outer")]
+    pub(crate) parent_dir: Option<String>,
+    /// The agent may have another command for the shim afterwards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "stays")]
+    pub(crate) reuse_shim: bool,
+}
+
+impl ContainerSpec {
+    /// Returns whether the shim needs no threads or namespaces for this command, so that its state is unchanged
+    /// afterwards.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.namespaces.is_none() && self.streams.is_none() && self.parent_dir.is_none()
+    }
+}
+
+/// The cgroup paths of a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CgroupPaths {
+    /// The cgroups that the command joins.
+    #[serde(default)]
+    pub(crate) enter: Vec<String>,
+    #[serde(default)]
+    pub(crate) memory: Option<MemoryCgroup>,
+    /// The v2 cgroup, with or without controllers. All its processes can be killed at once.
+    #[serde(default)]
+    pub(crate) unified: Option<String>,
+    /// The `pids` cgroup, which counts processes and can prevent forks.
+    #[serde(default)]
+    pub(crate) pids: Option<String>,
+}
+
+/// The memory cgroup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemoryCgroup {
+    #[serde(rename = "folder")]
+    pub(crate) dir: String,
+    /// Whether it is a v2 cgroup.
+    pub(crate) unified: bool,
+}
+
+/// A resource limit that a container exceeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ExceededLimitRecord {
+    /// An unallocated port that it listened on. If `None`, it exceeded its disk or memory limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) port: Option<u16>,
+    /// `true` for disk, `false` for memory.
+    pub(crate) disk: bool,
+    pub(crate) used_bytes: u64,
+    pub(crate) allowed_bytes: u64,
+}
+
+/// Identity of the shim, which writes this record before starting the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StartRecord {
+    pub(crate) pid: i32,
+    /// In clock ticks since boot. Distinguishes the shim from a later process with the same PID.
+    pub(crate) start_time: u64,
+    /// Set if the shim has run other commands before this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) earlier: Option<PriorUsage>,
+}
+
+/// The part of a shim's lifetime and CPU time that belongs to earlier commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PriorUsage {
+    /// When the current command took over, in milliseconds since boot.
+    pub(crate) until_ms: u64,
+    /// CPU time of the shim and its earlier commands.
+    pub(crate) user_ms: u64,
+    pub(crate) system_ms: u64,
+}
+
+/// A request to kill the command. The agent writes it before sending SIGTERM to the shim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KillRecord {
+    pub(crate) grace_ms: u64,
+    /// The exceeded limit, if that is why the agent kills the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "excess")]
+    pub(crate) exceeded: Option<ExceededLimitRecord>,
+}
+
+/// How a container terminated. No command is started in a directory that has this record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ExitRecord {
+    /// The command exited; `status` is its raw wait status.
+    Ended {
+        status: i32,
+        #[serde(rename = "kill_asked")]
+        kill_requested: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[serde(rename = "excess")]
+        exceeded: Option<ExceededLimitRecord>,
+    },
+    NotStarted {
+        message: String,
+        /// Written by a recovering agent that found no shim here, so the command may still be started in another
+        /// container.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        #[serde(rename = "left")]
+        abandoned: bool,
+    },
+    /// The exit was not observed. No process of the command is left.
+    #[serde(rename = "Unseen")]
+    Unobserved { message: String },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<'a> {
+    format: u32,
+    /// Checksum of the body as written. Older versions neither write nor check it.
+    crc32c: Option<u32>,
+    /// Name of the directory that the record was written in. After a power loss, a reused directory may again contain
+    /// the records of its previous container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "of")]
+    dir_name: Option<String>,
+    #[serde(borrow)]
+    body: &'a RawValue,
+}
+
+/// Reads only the format version, since the other fields may differ in another version.
+#[derive(Deserialize)]
+struct FormatOnly {
+    format: u32,
+}
+
+fn encode<T: Serialize>(dir: Option<&Path>, body: &T) -> io::Result<Vec<u8>> {
+    let body = serde_json::value::to_raw_value(body)?;
+    let (crc32c, name) = (Some(checksum(&body)), dir.and_then(dir_name).map(str::to_owned));
+    Ok(serde_json::to_vec(&Envelope { format: FORMAT_VERSION, crc32c, dir_name: name, body: &body })?)
+}
+
+fn dir_name(dir: &Path) -> Option<&str> {
+    dir.file_name()?.to_str()
+}
+
+fn checksum(body: &RawValue) -> u32 {
+    crc32c::crc32c(body.get().as_bytes())
+}
+
+fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    let bytes = encode(path.parent(), value)?;
+    // Overwrite in place: truncating first would free and reallocate blocks, which may wait for the disk.
+    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    replace(&file, &bytes)
+}
+
+fn replace(file: &File, bytes: &[u8]) -> io::Result<()> {
+    file.write_all_at(bytes, 0)?;
+    if file.metadata()?.len() > bytes.len() as u64 {
+        file.set_len(bytes.len() as u64)?;
+    }
+    Ok(())
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+    let envelope = serde_json::from_slice::<Envelope>(&bytes);
+    let format = match &envelope {
+        Ok(envelope) => envelope.format,
+        Err(_) => {
+            serde_json::from_slice::<FormatOnly>(&bytes).map_err(|error| invalid(error.to_string()))?.format
+        }
+    };
+    if format != FORMAT_VERSION {
+        let file = path.display();
+        return Err(invalid(format!(
+            "{file} is of format {format}, this build reads format {FORMAT_VERSION}"
+        )));
+    }
+    let envelope = envelope.map_err(|error| invalid(error.to_string()))?;
+    if envelope.dir_name.is_some_and(|name| path.parent().and_then(dir_name) != Some(&name)) {
+        return Ok(None);
+    }
+    if envelope.crc32c.is_some_and(|written| written != checksum(envelope.body)) {
+        return Err(invalid(format!("{} is corrupt: checksum mismatch", path.display())));
+    }
+    serde_json::from_str(envelope.body.get()).map(Some).map_err(|error| invalid(error.to_string()))
+}
+
+pub(crate) fn write_spec(dir: &Path, spec: &ContainerSpec) -> io::Result<()> {
+    write(&dir.join(SPEC), spec)
+}
+
+pub(crate) fn read_spec(dir: &Path) -> io::Result<ContainerSpec> {
+    read(&dir.join(SPEC))?
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the container has no spec file"))
+}
+
+/// Writes the record atomically but not durably. If a power loss drops it, the process is gone too.
+pub(crate) fn write_started(dir: &Path, started: StartRecord) -> io::Result<()> {
+    let temp = dir.join(STARTED_TEMP);
+    write(&temp, &started)?;
+    fs::rename(temp, dir.join(STARTED))
+}
+
+pub(crate) fn read_started(dir: &Path) -> io::Result<Option<StartRecord>> {
+    read(&dir.join(STARTED))
+}
+
+pub(crate) fn write_kill(dir: &Path, kill: KillRecord) -> io::Result<()> {
+    let temp = dir.join("kill.new");
+    write(&temp, &kill)?;
+    fs::rename(temp, dir.join(KILL))
+}
+
+pub(crate) fn read_kill(dir: &Path) -> io::Result<Option<KillRecord>> {
+    read(&dir.join(KILL))
+}
+
+/// Reserves space for the exit record in the lock file, so that it can be written even if the command fills the disk.
+pub(crate) fn reserve_exit(lock: &File) -> io::Result<()> {
+    lock.write_all_at(&[b' '; EXIT_BYTES], 0)
+}
+
+/// Writes the exit record atomically but not durably: a power loss may drop or tear it. An fsync would cost more than a
+/// short command does.
+pub(crate) fn write_exit(dir: &Path, exit: &ExitRecord) -> io::Result<()> {
+    write_reserved_exit(dir, &open_lock(dir)?, exit)
+}
+
+/// Like `write_exit`, for a caller that has the lock file open. Writes the record into the space reserved there, then
+/// hard-links the file as `exit`.
+pub(crate) fn write_reserved_exit(dir: &Path, lock: &File, exit: &ExitRecord) -> io::Result<()> {
+    let mut bytes = encode(Some(dir), exit)?;
+    // Overwrite anything left by a writer that died before linking. Trailing spaces are ignored by the parser.
+    bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
+    replace(lock, &bytes)?;
+    fs::hard_link(dir.join(LOCK), dir.join(EXIT)).or_else(|_| {
+        // A torn record from a power loss has that name, or the file system does not support hard links.
+        let temp = dir.join(EXIT_TEMP);
+        write(&temp, exit)?;
+        fs::rename(temp, dir.join(EXIT))
+    })
+}
+
+pub(crate) fn read_exit(dir: &Path) -> io::Result<Option<ExitRecord>> {
+    read(&dir.join(EXIT))
+}
+
+/// Turns the runtime directory of a terminated container into that of a new one. It avoids creating or freeing inodes,
+/// which is the slow part.
+///
+/// # Errors
+/// Any I/O error. The directory then keeps its old name.
+pub(crate) fn transfer(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from.join(STARTED), from.join(STARTED_TEMP))?;
+    fs::remove_file(from.join(EXIT))?;
+    fs::rename(from, to)
+}
+
+/// Removes the runtime directory of a container.
+///
+/// # Errors
+/// Any I/O error, except that the directory does not exist.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    remove_spec(dir)?;
+    ignore_not_found(fs::remove_dir_all(dir))
+}
+
+/// Removes the spec, so that a late shim finds nothing to start.
+///
+/// # Errors
+/// Any I/O error, except that the spec does not exist.
+pub(crate) fn remove_spec(dir: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(dir.join(SPEC)))
+}
+
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Waits until the container's shim has released its lock. Blocks without a timeout.
+///
+/// # Errors
+/// Any I/O error.
+pub(crate) fn wait_for_unlock(dir: &Path) -> io::Result<()> {
+    File::open(dir.join(LOCK))?.lock_shared()
+}
+
+/// Locks the runtime directory, or returns `None` if a live shim holds the lock. The kernel releases the lock when the
+/// process exits for any reason.
+///
+/// # Errors
+/// Any I/O error.
+pub(crate) fn try_lock(dir: &Path) -> io::Result<Option<File>> {
+    let file = open_lock(dir)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn open_lock(dir: &Path) -> io::Result<File> {
+    File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_round_trip_and_an_unknown_format_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        assert_eq!(read_exit(dir).unwrap(), None);
+        let exit = ExitRecord::Ended { status: 9, kill_requested: true, exceeded: None };
+        write_exit(dir, &exit).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(exit));
+        fs::write(dir.join(EXIT), r#"{"format":5,"anything":1}"#).unwrap();
+        assert!(read_exit(dir).unwrap_err().to_string().contains("format 5"));
+        fs::write(dir.join(EXIT), "garbage").unwrap();
+        assert!(read_exit(dir).is_err());
+    }
+
+    #[test]
+    fn a_flipped_bit_in_the_exit_status_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(EXIT);
+        write_exit(dir.path(), &ExitRecord::Ended { status: 1, kill_requested: false, exceeded: None })
+            .unwrap();
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""status":1"#, r#""status":0"#))
+            .unwrap();
+        assert!(read_exit(dir.path()).unwrap_err().to_string().contains("checksum"));
+    }
+
+    /// Records as the first version wrote them. A shim outlives its agent and may be of an older or a newer version.
+    #[test]
+    fn records_of_the_first_build_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let put = |file: &str, text: &str| fs::write(dir.join(file), text).unwrap();
+        put(
+            SPEC,
+            r#"{"format":1,"body":{"container_id":"c","sandbox":"/s","program":"sh","name":"t","arguments":["-c","true"],"environment":[["A","1"]],"grace_ms":3000}}"#,
+        );
+        put(STARTED, r#"{"format":1,"body":{"pid":7,"start_time":99}}"#);
+        put(KILL, r#"{"format":1,"body":{"grace_ms":5}}"#);
+        put(EXIT, r#"{"format":1,"body":{"Ended":{"status":256,"kill_asked":false}}}"#);
+        let spec = ContainerSpec {
+            container_id: "c".to_owned(),
+            sandbox: "/s".to_owned(),
+            program: "sh".to_owned(),
+            name: Some("t".to_owned()),
+            arguments: vec!["-c".to_owned(), "true".to_owned()],
+            environment: vec![("A".to_owned(), "1".to_owned())],
+            grace_ms: 3_000,
+            ends_with_agent: false,
+            confinement: Confinement::default(),
+            disk_bytes: None,
+            namespaces: None,
+            streams: None,
+            parent_dir: None,
+            reuse_shim: false,
+        };
+        assert_eq!(read_spec(dir).unwrap(), spec);
+        assert_eq!(read_started(dir).unwrap(), Some(StartRecord { pid: 7, start_time: 99, earlier: None }));
+        assert_eq!(read_kill(dir).unwrap(), Some(KillRecord { grace_ms: 5, exceeded: None }));
+        let ended = ExitRecord::Ended { status: 256, kill_requested: false, exceeded: None };
+        assert_eq!(read_exit(dir).unwrap(), Some(ended));
+    }
+
+    #[test]
+    fn a_record_of_a_newer_format_is_rejected_and_left_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(EXIT);
+        let newer = r#"{"format":2,"body":{"Vanished":{}}}"#;
+        fs::write(&path, newer).unwrap();
+        let error = read_exit(dir.path()).unwrap_err().to_string();
+        assert_eq!(error, format!("{} is of format 2, this build reads format 1", path.display()));
+        assert_eq!(fs::read_to_string(&path).unwrap(), newer);
+    }
+
+    #[test]
+    fn an_exit_record_overwrites_any_previous_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let lock = try_lock(dir).unwrap().unwrap();
+        reserve_exit(&lock).unwrap();
+        // Left by a shim that was killed before it linked the record.
+        lock.write_all_at(&[b'x'; 2 * EXIT_BYTES], 0).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), None);
+        let ended = ExitRecord::Ended { status: 0, kill_requested: false, exceeded: None };
+        write_reserved_exit(dir, &lock, &ended).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(ended));
+        assert!(try_lock(dir).unwrap().is_none(), "the lock must still be held");
+        // A second record replaces the first, as it would a torn one.
+        let long = ExitRecord::Unobserved { message: "m".repeat(3 * EXIT_BYTES) };
+        write_exit(dir, &long).unwrap();
+        assert_eq!(read_exit(dir).unwrap(), Some(long));
+    }
+
+    #[test]
+    fn the_directory_lock_is_exclusive() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = try_lock(dir.path()).unwrap();
+        assert!(lock.is_some());
+        assert!(try_lock(dir.path()).unwrap().is_none());
+        drop(lock);
+        assert!(try_lock(dir.path()).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_reused_directory_shows_no_old_records_even_after_a_power_loss() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, second, third] = ["1", "2", "3"].map(|name| root.path().join(name));
+        let run = |dir: &Path, pid| {
+            let started = StartRecord { pid, start_time: 1, earlier: None };
+            write_started(dir, started).unwrap();
+            assert_eq!(read_started(dir).unwrap(), Some(started));
+            write_exit(dir, &ExitRecord::Ended { status: 0, kill_requested: false, exceeded: None }).unwrap();
+        };
+        let read_records = |dir: &Path| (read_started(dir).unwrap(), read_exit(dir).unwrap());
+        fs::create_dir(&first).unwrap();
+        run(&first, 1_000_000);
+        transfer(&first, &second).unwrap();
+        assert_eq!(read_records(&second), (None, None));
+        run(&second, 2);
+        // Simulates a power loss in which only the rename reached the disk.
+        fs::rename(&second, &third).unwrap();
+        assert_eq!(read_records(&third), (None, None));
+    }
+}

@@ -1,0 +1,397 @@
+//! Main loop of the shim: takes the lock, starts the command, waits for it and writes the exit record, then possibly
+//! repeats this for another command.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, killpg, sigprocmask};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::unistd::{Pid, getpgid, setsid};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{WaitOptions, wait};
+
+use super::namespaces::StatusPipe;
+use super::oom::{self, OomWatcher};
+use super::records::{self, ContainerSpec, ExceededLimitRecord, ExitRecord, KillRecord, StartRecord};
+use super::reuse::ReuseListener;
+use super::terminal::TerminalMaster;
+use super::{command, descriptors, processes, streams};
+use crate::containerizer::{has_nested, read_number};
+use crate::gc;
+use crate::layout::is_disk_full;
+
+/// Exit codes of the shim itself. They are only for debugging; the agent reads the exit record.
+const OK: i32 = 0;
+pub(super) const FAILED: i32 = 1;
+pub(super) const USAGE: i32 = 2;
+const ALREADY_CLAIMED: i32 = 3;
+
+/// Maximum characters per status line. Each takes up to four bytes, and a pipe write is atomic up to 4,096 bytes.
+const MAX_LINE_CHARS: usize = 1000;
+
+/// How long killed processes may take to disappear. One that waits for a disk may never do so.
+const REAP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Retry interval for writing to a full disk.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shim is reused only after commands shorter than this. For longer ones the saving is negligible.
+const MAX_RUNTIME_FOR_REUSE: Duration = Duration::from_secs(1);
+
+/// Stack size of the thread that waits for the parent container to terminate.
+const PARENT_WATCH_STACK_BYTES: usize = 128 << 10;
+
+/// Runs the shim and returns its exit code. `dir` must be absolute, because the working directory changes. `id` is
+/// the zygote's request ID; without one, the shim has its own pipe to the agent.
+pub(super) fn run(dir: &Path, id: Option<u64>) -> i32 {
+    let (mut dir, mut state, mut listener) = (dir.to_owned(), None, None);
+    loop {
+        let status = match run_container(&dir, id, &mut state) {
+            Ok(status) => status,
+            Err(code) => return code,
+        };
+        // The agent finalizes nested containers only after this shim has exited.
+        if has_nested(&dir) || std::env::set_current_dir("/").is_err() {
+            return OK;
+        }
+        listener = listener.or_else(|| ReuseListener::listen(&dir).ok());
+        let (Some(listener), Some(state)) = (&mut listener, &mut state) else { return OK };
+        match send_status(id, &format!("waits {status}")).then(|| listener.wait(&state.signals)).flatten() {
+            Some(next_dir) => (dir, state.started.earlier) = (next_dir, Some(processes::usage_so_far())),
+            None => return OK,
+        }
+    }
+}
+
+/// State of the shim process once it is ready to run commands.
+struct ShimState {
+    started: StartRecord,
+    signals: SignalFd,
+}
+
+impl ShimState {
+    fn new(id: Option<u64>) -> io::Result<Self> {
+        if id.is_none() {
+            // The zygote has already done this for the shims that it forks.
+            descriptors::set_cloexec_on_all()?;
+            command::restore_default_signals()?;
+        }
+        // Fails only for a process group leader, which is already separate from the agent.
+        let _already_leader = setsid();
+        prctl::set_child_subreaper(true)?;
+        let pid = std::process::id().cast_signed();
+        let start_time = processes::stat(pid).map(|stat| stat.start_time).unwrap_or_default();
+        // Block signals before the `started` record is written: a reader may signal at once, and that must not kill the
+        // shim.
+        Ok(Self { started: StartRecord { pid, start_time, earlier: None }, signals: block_signals()? })
+    }
+}
+
+/// Runs one container to completion. Returns `Ok` with the command's wait status if the shim may be reused, or `Err`
+/// with the shim's exit code.
+fn run_container(dir: &Path, id: Option<u64>, state: &mut Option<ShimState>) -> Result<i32, i32> {
+    // Held until the very end: a process that gets the lock knows that no shim is in charge any more.
+    let lock = records::try_lock(dir).map_err(|_| FAILED)?.ok_or(ALREADY_CLAIMED)?;
+    let has_started = records::read_started(dir).map_err(|_| FAILED)?.is_some();
+    if has_started || records::read_exit(dir).map_err(|_| FAILED)?.is_some() {
+        return Err(ALREADY_CLAIMED);
+    }
+    let (exit, reusable) = run_command(dir, &lock, id, state).unwrap_or_else(|error| {
+        let message = error.to_string();
+        send_status(id, &format!("failed {}", message.replace('\n', " ")));
+        (ExitRecord::NotStarted { message, abandoned: false }, false)
+    });
+    loop {
+        match (records::write_reserved_exit(dir, &lock, &exit), &exit) {
+            (Ok(()), ExitRecord::Ended { status, kill_requested: false, exceeded: None }) if reusable => {
+                return Ok(*status);
+            }
+            (Ok(()), _) => return Err(OK),
+            // Retry, because only this shim knows the exit status. A failure to start was already reported on stdout.
+            (Err(error), ExitRecord::Ended { .. }) if is_disk_full(&error) => {
+                thread::sleep(DISK_FULL_RETRY_INTERVAL)
+            }
+            (Err(_), _) => return Err(FAILED),
+        }
+    }
+}
+
+/// Starts the command and waits for it to exit. Also returns whether the shim can be reused: the agent asked for that,
+/// and the command was short and left no processes. An error means that the command was not started.
+fn run_command(
+    dir: &Path,
+    lock: &File,
+    id: Option<u64>,
+    state: &mut Option<ShimState>,
+) -> io::Result<(ExitRecord, bool)> {
+    let spec = records::read_spec(dir)?;
+    records::reserve_exit(lock)?;
+    let ShimState { started, signals } = match state {
+        Some(state) => state,
+        None => state.insert(ShimState::new(id)?),
+    };
+    records::write_started(dir, *started)?;
+    // Must happen before other threads exist.
+    let mut stdio = streams::open(dir, &spec)?;
+    let drain = stdio.master.take().map(TerminalMaster::serve).transpose()?;
+    if let Some(parent_dir) = &spec.parent_dir {
+        exit_with_parent(started.pid, dir, parent_dir)?;
+    }
+    let (pid, mut status_pipe) = command::start(&spec, stdio)?;
+    let start = Instant::now();
+    send_status(id, &format!("started {pid} {}", started.start_time));
+    let mut waiter = CommandWaiter { dir, spec: &spec, pid, sigkill_at: None, sigkill_sent: false };
+    let (status, childless) = waiter.wait(signals);
+    let (kill_requested, exceeded) = (waiter.sigkill_at.is_some(), waiter.exceeded_limit());
+    // Scanning all processes of the host is only worthwhile if some were left behind.
+    if !childless {
+        kill_descendants(&spec, pid);
+    }
+    // Check commands run in the cgroup but are not descendants of the shim.
+    let cgroups = &spec.confinement.cgroups;
+    let is_empty =
+        cgroups.pids.as_ref().is_some_and(|pids| read_number(Path::new(pids), "pids.current") == Some(0));
+    if !is_empty || cgroups.unified.is_some() {
+        kill_cgroup(&spec);
+    }
+    let is_clean = childless && (is_empty || cgroups.pids.is_none());
+    if let Some(drain) = drain {
+        drain.wait();
+    }
+    // With a PID namespace, its init process reaped the command.
+    let status = status_pipe.as_mut().and_then(StatusPipe::status).unwrap_or(status);
+    // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
+    // sandbox. The working directory is the sandbox.
+    gc::reset_age(Path::new("."));
+    let reusable = spec.reuse_shim && is_clean && start.elapsed() < MAX_RUNTIME_FOR_REUSE;
+    Ok((ExitRecord::Ended { status, kill_requested, exceeded }, reusable))
+}
+
+/// Blocks the signals for this process and its threads, and returns a signalfd for them. SIGUSR1 and SIGUSR2 are unused
+/// but must not kill the shim.
+fn block_signals() -> io::Result<SignalFd> {
+    let mut signals = SigSet::empty();
+    for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR1, Signal::SIGUSR2] {
+        signals.add(signal);
+    }
+    sigprocmask(SigmaskHow::SIG_BLOCK, Some(&signals), None)?;
+    Ok(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
+}
+
+/// Starts a thread that makes this shim kill its command, without a grace period, when the parent container terminates.
+/// Signals must already be blocked.
+fn exit_with_parent(shim_pid: i32, dir: &Path, parent_dir: &str) -> io::Result<()> {
+    let (dir, parent_dir) = (dir.to_owned(), PathBuf::from(parent_dir));
+    let watch = move || {
+        // An error means that the lock file, and so the parent, is gone.
+        let _exited = records::wait_for_unlock(&parent_dir);
+        let _without_grace = records::write_kill(&dir, KillRecord { grace_ms: 0, exceeded: None });
+        processes::signal(shim_pid, Signal::SIGTERM);
+    };
+    thread::Builder::new().stack_size(PARENT_WATCH_STACK_BYTES).spawn(watch).map(drop)
+}
+
+/// State of waiting for the command and killing it.
+struct CommandWaiter<'a> {
+    dir: &'a Path,
+    spec: &'a ContainerSpec,
+    pid: Pid,
+    /// Deadline for SIGKILL; set when a kill is requested.
+    sigkill_at: Option<Instant>,
+    sigkill_sent: bool,
+}
+
+impl CommandWaiter<'_> {
+    /// Waits for the command to exit, and kills it on request or after an OOM kill. Returns its raw wait status and
+    /// whether it left no processes. Everything runs on one thread, because ending a thread is not cheap.
+    fn wait(&mut self, signals: &SignalFd) -> (i32, bool) {
+        let spec = self.spec;
+        let input = io::stdin();
+        let mut watches_stdin = spec.ends_with_agent;
+        let mut oom = spec
+            .confinement
+            .cgroups
+            .memory
+            .as_ref()
+            .and_then(|cgroup| OomWatcher::new(cgroup, Instant::now()));
+        loop {
+            let mut ready = vec![PollFd::new(signals, PollFlags::IN)];
+            let notifier = oom.as_ref().and_then(OomWatcher::notifier);
+            ready.extend(notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
+            if watches_stdin {
+                // Any data on stdin is meant for another process; only the hangup matters here.
+                ready.push(PollFd::new(&input, PollFlags::empty()));
+            }
+            let due = oom
+                .as_ref()
+                .and_then(OomWatcher::next_poll_at)
+                .into_iter()
+                .chain(self.sigkill_deadline())
+                .min();
+            let timeout = due.map(|due| due.saturating_duration_since(Instant::now()));
+            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+            match poll(&mut ready, timeout.as_ref()) {
+                Ok(_) | Err(Errno::INTR) => {}
+                // `poll` should not fail. If it does, the pause keeps this loop from spinning.
+                Err(_) => thread::sleep(Duration::from_millis(10)),
+            }
+            if watches_stdin && ready.last().is_some_and(|input| !input.revents().is_empty()) {
+                watches_stdin = false;
+                self.terminate();
+            }
+            drop(ready);
+            // Signals are read lowest number first, so SIGTERM precedes SIGCHLD and such an exit counts as killed.
+            let info = signals.read_signal().ok().flatten();
+            match info.and_then(|info| Signal::try_from(info.ssi_signo.cast_signed()).ok()) {
+                Some(Signal::SIGCHLD) => {
+                    if let (Some(status), childless) = reap(self.pid) {
+                        return (status, childless);
+                    }
+                }
+                Some(Signal::SIGTERM | Signal::SIGINT) => self.terminate(),
+                Some(_) | None => {}
+            }
+            let now = Instant::now();
+            if self.sigkill_deadline().is_some_and(|due| due <= now) {
+                self.sigkill_sent = true;
+                self.signal_all(Signal::SIGKILL);
+            }
+            if oom.as_mut().is_some_and(|oom| oom.poll(now)) {
+                self.signal_all(Signal::SIGKILL);
+            }
+        }
+    }
+
+    /// Sends SIGTERM to the command and schedules SIGKILL. An earlier deadline overrides a later one.
+    fn terminate(&mut self) {
+        let grace_ms = match records::read_kill(self.dir) {
+            Ok(Some(kill)) => kill.grace_ms,
+            Ok(None) | Err(_) => self.spec.grace_ms,
+        };
+        let grace = Duration::from_millis(grace_ms);
+        // A deadline that overflows the clock would never be reached.
+        let Some(sigkill_at) = Instant::now().checked_add(grace) else { return };
+        if self.sigkill_at.is_some_and(|current| current <= sigkill_at) {
+            return;
+        }
+        if self.sigkill_at.replace(sigkill_at).is_none() {
+            self.signal_all(Signal::SIGTERM);
+        }
+    }
+
+    /// Returns the deadline for SIGKILL, if it is still pending.
+    fn sigkill_deadline(&self) -> Option<Instant> {
+        self.sigkill_at.filter(|_| !self.sigkill_sent)
+    }
+
+    /// Returns the limit that the command exceeded, as detected by the agent or the kernel.
+    fn exceeded_limit(&self) -> Option<ExceededLimitRecord> {
+        // The agent writes it into the kill record before sending SIGTERM.
+        let reported = self.sigkill_at.and_then(|_| records::read_kill(self.dir).ok()??.exceeded);
+        reported.or_else(|| self.spec.confinement.cgroups.memory.as_ref().and_then(oom::read_exceeded_limit))
+    }
+
+    fn signal_all(&self, signal: Signal) {
+        if signal == Signal::SIGKILL && kill_cgroup(self.spec) {
+            return;
+        }
+        let _gone = killpg(self.pid, signal);
+        // Processes that left the process group are still descendants of the shim.
+        for pid in processes::descendants(std::process::id().cast_signed()) {
+            if getpgid(Some(Pid::from_raw(pid))) != Ok(self.pid) {
+                processes::signal(pid, signal);
+            }
+        }
+    }
+}
+
+/// Reaps all exited children. Returns the command's wait status if it is among them, and whether no child is left.
+///
+/// Uses the raw status: nix reaps a child that died of a real-time signal and then fails because it has no name for the
+/// signal, which would lose the exit.
+fn reap(command: Pid) -> (Option<i32>, bool) {
+    let mut status = None;
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, wait_status))) if pid.as_raw_pid() == command.as_raw() => {
+                status = Some(wait_status.as_raw())
+            }
+            Ok(Some(_)) | Err(Errno::INTR) => {}
+            Err(Errno::CHILD) => return (status, true),
+            Ok(None) | Err(_) => return (status, false),
+        }
+    }
+}
+
+/// Kills all processes of a container at once through `cgroup.kill` (cgroup v2, Linux 5.14 and later). If that is
+/// unavailable, kills the processes listed in the `pids` cgroup and returns `false`, because there may be others.
+pub(crate) fn kill_cgroup(spec: &ContainerSpec) -> bool {
+    let cgroups = &spec.confinement.cgroups;
+    let write = |dir: &String, file, text| std::fs::write(Path::new(dir).join(file), text).is_ok();
+    if cgroups.unified.as_ref().is_some_and(|dir| write(dir, "cgroup.kill", "1")) {
+        return true;
+    }
+    let pids_dir = cgroups.pids.as_ref().filter(|dir| read_number(Path::new(dir), "pids.current") != Some(0));
+    if let Some(dir) = pids_dir {
+        // Prevent forks while the processes are being listed.
+        write(dir, "pids.max", "0");
+        // The second pass catches processes that were being forked during the first.
+        for _ in 0..2 {
+            let procs = std::fs::read_to_string(Path::new(dir).join("cgroup.procs")).unwrap_or_default();
+            for pid in procs.lines().filter_map(|line| line.parse().ok()) {
+                processes::signal(pid, Signal::SIGKILL);
+            }
+        }
+    }
+    false
+}
+
+/// Kills all processes that the command left behind and waits until they are gone. They are all descendants of the
+/// shim, because orphans are reparented to the nearest subreaper.
+fn kill_descendants(spec: &ContainerSpec, group: Pid) {
+    let shim_pid = std::process::id().cast_signed();
+    let deadline = Instant::now() + REAP_TIMEOUT;
+    loop {
+        kill_cgroup(spec);
+        let remaining = processes::descendants(shim_pid);
+        // Killing the whole process group stops a process that forks faster than it can be found. The command is
+        // already reaped, so its PID identifies the group only while the group has a member.
+        if remaining.iter().any(|pid| getpgid(Some(Pid::from_raw(*pid))) == Ok(group)) {
+            let _gone = killpg(group, Signal::SIGKILL);
+        }
+        for pid in &remaining {
+            processes::signal(*pid, Signal::SIGKILL);
+        }
+        let (_, childless) = reap(group);
+        if childless || Instant::now() > deadline {
+            return;
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+}
+
+/// Sends a status line to the agent and returns whether the agent is still reading. Uses a single write below the
+/// atomic pipe size, since other shims may write concurrently.
+fn send_status(id: Option<u64>, line: &str) -> bool {
+    let message = id.map_or_else(|| line.to_owned(), |id| format!("{id} {line}"));
+    let message: String = message.chars().take(MAX_LINE_CHARS).chain(['\n']).collect();
+    let mut out = io::stdout().lock();
+    out.write_all(message.as_bytes()).and_then(|()| out.flush()).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_not_started_again_after_its_shim_died() {
+        let dir = tempfile::tempdir().unwrap();
+        records::write_started(dir.path(), StartRecord { pid: 7, start_time: 1, earlier: None }).unwrap();
+        assert_eq!(run(dir.path(), None), ALREADY_CLAIMED);
+    }
+}
