@@ -18,7 +18,7 @@ use tepui_sdk::transport::install_crypto;
 use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
-use crate::waits::{StallReason, StallTracker};
+use crate::stall::{StallReason, StallTracker};
 
 /// Timeout of one request, including the transfer of its object.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);

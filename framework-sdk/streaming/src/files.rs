@@ -13,7 +13,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::place::{StorageLocation, StoredFile};
+use crate::storage::{StorageLocation, StoredFile};
 
 /// A reference to a file in a known directory, with its expected length and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,28 +23,29 @@ mod digits;
 pub mod driver;
 mod environment;
 pub mod executor;
+pub(crate) mod fail_point;
 mod files;
 pub mod job;
 mod kafka;
 pub mod local;
 mod names;
 mod ops;
-mod place;
 mod program;
 pub mod receiver;
 pub mod register;
 pub mod savepoint;
-mod shared;
+mod shared_dirs;
 pub mod sink;
 pub mod source;
+mod stall;
 mod state;
+mod storage;
 pub mod submit;
 #[cfg(any(test, feature = "testing"))]
 #[expect(clippy::unwrap_used, clippy::print_stdout, reason = "it is for tests")]
 pub mod testing;
 mod time;
 pub mod value;
-mod waits;
 mod wire;
 
 pub use batch::{Inconsistent, SlotFailure};
@@ -55,3 +56,7 @@ pub use job::Job;
 pub use ops::Overflow;
 pub use program::{IntoRecords, Program};
 pub use state::StateError;
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `IntoRecords`")]
+pub use program::IntoRecords as Returned;

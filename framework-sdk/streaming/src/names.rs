@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::files::FileFault;
-use crate::place::StorageLocation;
+use crate::storage::StorageLocation;
 
 /// Maximum number of orphans removed per sweep.
 const MAX_REMOVED_PER_SWEEP: usize = 1000;

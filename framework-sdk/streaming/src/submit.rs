@@ -169,6 +169,16 @@ pub fn job_of(spec: &DriverSpec) -> anyhow::Result<Option<Job>> {
     text.map(environment::decode).transpose()
 }
 
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `ensure_not_started`")]
+pub use ensure_not_started as has_no_position;
+#[deprecated(note = "renamed to `ensure_resumable`")]
+pub use ensure_resumable as can_go_on;
+#[deprecated(note = "renamed to `inherit_savepoint`")]
+pub use inherit_savepoint as begin_as_before;
+#[deprecated(note = "renamed to `publish_only`")]
+pub use publish_only as rest;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,10 +9,10 @@
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
 //! ```
 
+pub(crate) mod backpressure;
 mod commit;
 mod dead_letters;
 mod plan;
-pub(crate) mod pressure;
 pub(crate) mod slot;
 mod task;
 

@@ -10,14 +10,14 @@ use crate::files::Disk;
 use crate::job::{Input, Job, OnBadRecord, Operator};
 use crate::names;
 use crate::ops::{Aggregator, Observed, PartialAggregates, Pipeline};
-use crate::place::StorageLocation;
 use crate::sink::files::FileSink;
 use crate::sink::{EncodedRows, rejection_reason};
 use crate::source::decode::{CsvDecoder, Row};
+use crate::source::files::reader::RangeData;
 use crate::source::kafka::{Message, MessageDecoder};
-use crate::source::range::RangeData;
 use crate::source::{Range, RangeReader, RawRecords, SourceError};
 use crate::state::{self, StateError};
+use crate::storage::StorageLocation;
 use crate::value::Value;
 
 /// Runs the slots of one job, one at a time.

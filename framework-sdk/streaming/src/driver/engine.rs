@@ -23,7 +23,7 @@ use super::history::BatchHistory;
 use super::merge::Merger;
 use super::probe::{Point, Probe};
 use super::publisher::Publisher;
-use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, plan_next, pressure};
+use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure, plan_next};
 use crate::environment::DriverOptions;
 use crate::files::Disk;
 use crate::job::{Input, Job};
@@ -33,12 +33,13 @@ use crate::register::{
     self, BatchStats, CasOutcome, DriverAddress, Plan, Register, RegisterStore, StateRefs, StoreError,
 };
 use crate::savepoint::{Savepoint, SavepointError};
-use crate::shared;
+use crate::shared_dirs;
 use crate::sink::files::FileSink;
-use crate::source::scout::ScanLimits;
-use crate::source::{Scan, SourceError, SplitEnumerator, listing};
+use crate::source::files::enumerator::ScanLimits;
+use crate::source::files::listing;
+use crate::source::{Scan, SourceError, SplitEnumerator};
+use crate::stall::{StallReason, StallTracker};
 use crate::state::{ShardedState, StateError};
-use crate::waits::{StallReason, StallTracker};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIM_ATTEMPTS: u32 = 100;
@@ -193,7 +194,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         }
         let (job, disk, generation) = (self.setup.job.clone(), self.setup.disk, self.setup.generation);
         let batch = register.committed.batch;
-        Ok(Some(blocking(move || shared::write_sentinels(&job, disk, batch, generation)).await??))
+        Ok(Some(blocking(move || shared_dirs::write_sentinels(&job, disk, batch, generation)).await??))
     }
 
     /// Runs until the input has ended and everything is published. In publish-only mode, just publishes. Call
@@ -231,7 +232,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.setup.probe.reach(Point::Claimed, self.register.committed.batch).await?;
         self.stalls.begin(StallReason::Checkpoint);
         let job = self.setup.job.clone();
-        let owner = blocking(move || shared::claim_owner(&job)).await??;
+        let owner = blocking(move || shared_dirs::claim_owner(&job)).await??;
         if owner != self.setup.job.name {
             return Err(EngineError::OtherOwner(owner));
         }
@@ -239,7 +240,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             // No slot of this job has run, so any batch files belong to another job, possibly a namesake on another
             // cluster.
             let job = self.setup.job.clone();
-            if let Some(dir) = blocking(move || shared::find_used_dir(&job)).await?? {
+            if let Some(dir) = blocking(move || shared_dirs::find_used_dir(&job)).await?? {
                 return Err(EngineError::Used(dir));
             }
         }
@@ -377,7 +378,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let stats = BatchStats { records, ms, delay_ms, ..register.batch_stats(now_ms()) };
         register.push_stats(stats);
         register.limit_records =
-            pressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
+            backpressure::next_limit(&self.setup.job, register.limit_records, &register.stats);
         register.warning =
             self.setup.slots.warning().map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
         self.setup.probe.reach(Point::BeforeCommit, batch).await?;

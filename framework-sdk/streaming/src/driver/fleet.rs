@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_sdk::v1::TaskState;
 
-use crate::shared::SharedDir;
+use crate::shared_dirs::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
 const STARTUP_TIMEOUT_MS: u64 = 60_000;
@@ -34,11 +34,11 @@ struct ExecutorTask {
 }
 
 /// A task to kill, and its agent if known.
-pub(super) type KillTarget = (String, Option<String>);
+pub(crate) type KillTarget = (String, Option<String>);
 
 /// The executors of one job, as this driver generation knows them.
 #[derive(Debug)]
-pub(super) struct Fleet {
+pub(crate) struct Fleet {
     job: String,
     generation: u64,
     desired: u32,

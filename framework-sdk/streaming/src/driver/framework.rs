@@ -12,17 +12,17 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::fail_point;
 use super::fleet::Fleet;
 use super::pool::{ConnectedExecutors, PoolEvent, PoolHealth};
 use super::resources;
 use crate::batch::SlotFailure;
 use crate::environment;
+use crate::fail_point;
 use crate::job::{Input, Job};
 use crate::program::attach_program;
 use crate::receiver;
-use crate::shared::{self, SharedDir};
-use crate::waits::{StallReason, StallTracker};
+use crate::shared_dirs::{self, SharedDir};
+use crate::stall::{StallReason, StallTracker};
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
@@ -63,7 +63,7 @@ fn user() -> String {
 }
 
 /// Keeps executors running through a scheduler driver.
-pub(super) struct FrameworkScheduler {
+pub(crate) struct FrameworkScheduler {
     job: Job,
     environment: DriverEnvironment,
     /// Name of this driver's sentinel file in the shared directories.
@@ -196,7 +196,7 @@ impl FrameworkScheduler {
     /// Handles an executor that missed a shared directory. The agent is not at fault if the driver's sentinel file is
     /// gone here too.
     async fn on_missing_dir(&mut self, agent: &str, dir: SharedDir) {
-        self.lost_dir = shared::find_unshared_dir(&self.job, self.mark.as_deref()).await;
+        self.lost_dir = shared_dirs::find_unshared_dir(&self.job, self.mark.as_deref()).await;
         if self.lost_dir.is_none() {
             let description = dir.describe(&self.job);
             warn!(agent, "{description} is missing or not shared on this agent; its executor cannot work");

@@ -24,7 +24,7 @@ struct HistoryDocument {
 
 /// Buffers batch statistics until they are written.
 #[derive(Default)]
-pub(super) struct BatchHistory {
+pub(crate) struct BatchHistory {
     batches: Vec<BatchStats>,
     loaded: bool,
 }

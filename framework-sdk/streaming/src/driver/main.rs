@@ -15,11 +15,11 @@ use tracing::{error, info, warn};
 
 use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
-use super::fail_point::FailPoint;
 use super::framework::{self, FrameworkScheduler};
 use super::masters_register::MastersRegister;
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::environment::{self, DriverOptions};
+use crate::fail_point::FailPoint;
 use crate::files::Disk;
 use crate::job::Job;
 use crate::program::Program;

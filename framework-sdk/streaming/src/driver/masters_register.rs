@@ -5,7 +5,7 @@ use std::time::Duration;
 use tepui_sdk::state::{Cas, RegisterClient};
 use tracing::warn;
 
-use super::fail_point::FailPoint;
+use crate::fail_point::FailPoint;
 use crate::register::{CasOutcome, REGISTER_KEY, RegisterStore, StoreError, Versioned};
 
 /// Retry interval while the masters are unreachable. The client also retries internally, at shorter intervals.
@@ -13,7 +13,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Reads and writes the register through the masters, retrying without a limit. Nothing can be committed without them,
 /// but running work continues. A replaced driver finds out through its lease.
-pub(super) struct MastersRegister {
+pub(crate) struct MastersRegister {
     client: RegisterClient,
     fail_point: FailPoint,
 }

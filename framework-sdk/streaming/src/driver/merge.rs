@@ -8,7 +8,7 @@ use crate::sink::files::FileSink;
 use crate::state::ShardedState;
 
 /// The parameters of one batch's merge.
-pub(super) struct Merger {
+pub(crate) struct Merger {
     pub(super) sink: FileSink,
     pub(super) disk: Disk,
     pub(super) batch: u64,

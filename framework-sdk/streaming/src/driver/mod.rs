@@ -14,7 +14,6 @@
 
 mod engine;
 mod error;
-pub(crate) mod fail_point;
 mod fleet;
 mod framework;
 mod history;
@@ -22,7 +21,7 @@ mod main;
 mod masters_register;
 mod merge;
 pub(crate) mod pool;
-mod probe;
+pub(crate) mod probe;
 mod publisher;
 mod resources;
 #[cfg(test)]

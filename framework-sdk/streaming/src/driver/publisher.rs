@@ -16,13 +16,13 @@ use crate::sink::postgres::PostgresPublisher;
 use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
-use crate::waits::StallTracker;
+use crate::stall::StallTracker;
 
 /// Number of files published concurrently. Each waits for an fsync.
 const MAX_CONCURRENT_FILES: usize = 8;
 
 /// The publisher for a job's sink. With every variant it is safe to publish a batch again.
-pub(super) enum Publisher {
+pub(crate) enum Publisher {
     Files(FileSink),
     Postgres(Box<PostgresPublisher>),
     Webhook(WebhookPublisher),

@@ -20,7 +20,7 @@ use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::program::Program;
 use crate::receiver::run_receiver;
-use crate::shared::{self, SharedDir};
+use crate::shared_dirs::{self, SharedDir};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -117,7 +117,7 @@ pub(crate) async fn serve_driver(
         match locator.locate().await {
             Ok(DriverLocation::Finished) => return ExecutorExit::Dismissed,
             Ok(DriverLocation::Driver { address, generation, mark }) if generation >= highest.get() => {
-                if let Some(dir) = shared::find_unshared_dir(job, mark.as_deref()).await {
+                if let Some(dir) = shared_dirs::find_unshared_dir(job, mark.as_deref()).await {
                     let since = *missing_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= SENTINEL_TIMEOUT {
                         return ExecutorExit::DirNotShared(dir);

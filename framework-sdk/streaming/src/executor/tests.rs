@@ -24,7 +24,7 @@ use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, published_files};
 use crate::register::{DriverAddress, Register, RegisterStore};
-use crate::shared::{self, SharedDir};
+use crate::shared_dirs::{self, SharedDir};
 use crate::wire::auth::JobKey;
 use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 
@@ -407,7 +407,7 @@ async fn an_executor_that_does_not_share_the_drivers_directories_exits() {
         std::fs::create_dir_all(fixture.job.checkpoint.state_dir().path).unwrap();
         std::fs::create_dir_all(fixture.job.sink.path.join(".staging")).unwrap();
     }
-    let locator = SentinelLocator(shared::write_sentinels(&driver.job, Disk::VOLATILE, 0, 1).unwrap());
+    let locator = SentinelLocator(shared_dirs::write_sentinels(&driver.job, Disk::VOLATILE, 0, 1).unwrap());
     let mut exits = Vec::new();
     for fixture in [&driver, &here] {
         let mut highest = HighestGeneration::load(fixture.dir.path()).unwrap();

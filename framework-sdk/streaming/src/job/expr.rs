@@ -3,12 +3,14 @@
 //! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
 //! Evaluation runs left to right and short-circuits. Only arithmetic can fail; see `expr/term.rs`.
 
+pub(super) mod parser;
+pub(super) mod term;
+
 use std::cmp::Ordering;
 
 use serde::Serialize;
 
-use super::parser;
-use super::term::{Term, Uncomputable};
+use self::term::{Term, Uncomputable};
 use crate::value::{Column, Value};
 
 /// A type-checked predicate over the columns it was parsed for.

@@ -16,48 +16,34 @@
 //! error.rs     validation errors
 //! ```
 
-mod call;
-mod check;
-mod checkpoint;
-mod edit;
 mod error;
+mod explain;
 pub(crate) mod expr;
-mod guarantee;
-mod inputs;
-mod join;
-mod kafka;
-mod parser;
-mod receiver;
-mod section;
-mod selection;
-mod sink;
-mod source;
+mod parse;
 mod spec;
-mod split;
-mod steps;
-mod term;
 #[cfg(test)]
 mod tests;
 mod topology;
-mod units;
 
-pub use call::Call;
-pub use checkpoint::Checkpoint;
-pub use edit::edit;
 pub use error::{JobError, Problem};
+pub use explain::Step;
 pub use expr::Expr;
-pub use guarantee::Guarantee;
-pub use inputs::Inputs;
-pub use join::{Join, LookupTable, Missing};
-pub use kafka::{Begin, KafkaCluster, KafkaLogin, KafkaMechanism, KafkaTopic, MessageFormat, OnGap, Taken};
-pub use receiver::{Protocol, Receiver};
-pub use selection::{Selection, Top};
-pub use sink::{KafkaTarget, PostgresTable, Sink, SinkFormat, SinkTarget, Webhook};
-pub use source::{Compression, EventTime, Folder, Generator, Input, OnBadRecord, Source, TimeFormat};
+pub use expr::term::{Term, Uncomputable};
+pub use parse::edit::edit;
+pub use parse::inputs::Inputs;
+pub use spec::call::Call;
+pub use spec::checkpoint::Checkpoint;
+pub use spec::guarantee::Guarantee;
+pub use spec::join::{Join, LookupTable, Missing};
+pub use spec::kafka::{
+    Begin, KafkaCluster, KafkaLogin, KafkaMechanism, KafkaTopic, MessageFormat, OnGap, Taken,
+};
+pub use spec::receiver::{Protocol, Receiver};
+pub use spec::selection::{Selection, Top};
+pub use spec::sink::{KafkaTarget, PostgresTable, Sink, SinkFormat, SinkTarget, Webhook};
+pub use spec::source::{Compression, EventTime, Folder, Generator, Input, OnBadRecord, Source, TimeFormat};
+pub use spec::split::Split;
 pub use spec::{
     Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, Executors, Job, Operator, Projection,
     Window,
 };
-pub use split::Split;
-pub use steps::Step;
-pub use term::{Term, Uncomputable};

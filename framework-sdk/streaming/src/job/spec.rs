@@ -1,15 +1,25 @@
 //! The validated job specification. Only validation constructs these types, so their users can rely on its rules.
 
+pub(super) mod call;
+pub(super) mod checkpoint;
+pub(super) mod guarantee;
+pub(super) mod join;
+pub(super) mod kafka;
+pub(super) mod receiver;
+pub(super) mod selection;
+pub(super) mod sink;
+pub(super) mod source;
+pub(super) mod split;
+
 use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::expr::Expr;
-use super::term::Term;
-use super::{
-    Call, Checkpoint, Guarantee, JobError, Join, Selection, Sink, Source, Split, check, edit, topology,
-};
+use super::expr::term::Term;
+use super::parse::validate;
+use super::{Call, Checkpoint, Guarantee, JobError, Join, Selection, Sink, Source, Split, edit, topology};
 use crate::files::hex_sha256;
 use crate::program::Program;
 use crate::receiver::RestartPolicy;
@@ -48,7 +58,7 @@ impl Job {
     /// # Errors
     /// All problems found, each with its key.
     pub fn from_toml_str(text: &str) -> Result<Self, JobError> {
-        check::parse_job(text)
+        validate::parse_job(text)
     }
 
     /// Returns the job with relative paths resolved against `base`.

@@ -3,27 +3,11 @@
 //! It is for trying out a job file, and for crash tests in which the engine stops or pauses at named points, successors
 //! take over, and stale drivers wake up late.
 
-#[cfg(test)]
-mod behaviour;
-#[cfg(test)]
-mod chaos;
-#[cfg(test)]
-mod flights;
-#[cfg(test)]
-mod generated;
+mod determinism;
 mod memory_register;
-#[cfg(test)]
-mod nexmark;
-#[cfg(test)]
-mod postgres;
-#[cfg(test)]
-mod savepoints;
 mod slots;
 #[cfg(test)]
-mod table;
-mod twice;
-#[cfg(test)]
-mod webhook;
+mod tests;
 
 use std::path::PathBuf;
 
@@ -34,9 +18,9 @@ use crate::files::Disk;
 use crate::job::Job;
 use crate::register::Register;
 
+use determinism::DeterminismCheck;
 pub use memory_register::MemoryRegister;
 pub(crate) use slots::LocalSlots;
-use twice::DeterminismCheck;
 
 /// The base job of most tests here: counts and sums by key in 100 ms windows.
 #[cfg(test)]

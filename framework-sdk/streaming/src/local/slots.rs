@@ -5,7 +5,7 @@ use crate::batch::{SlotFailure, SlotResult};
 use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
 use crate::files::Disk;
 use crate::job::Job;
-use crate::waits::StallTracker;
+use crate::stall::StallTracker;
 
 /// Runs slots on a thread of this process.
 pub(crate) struct LocalSlots<P> {

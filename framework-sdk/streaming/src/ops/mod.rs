@@ -4,19 +4,17 @@
 //! deterministic wherever and however often it runs.
 
 mod accumulate;
-mod fixed;
-mod groups;
+mod aggregate;
+mod fixed_windows;
 mod lookup;
 mod pipeline;
-#[cfg(test)]
-pub(crate) mod plain;
 mod sessions;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;
-pub(crate) use groups::{
+pub(crate) use aggregate::{
     Aggregator, GroupKey, KeyedState, Observed, PartialAggregates, watermark_event_ms, watermark_ms,
 };
 pub(crate) use pipeline::Pipeline;

@@ -11,7 +11,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::accumulate::{Accumulator, Overflow};
-use super::groups::{GroupKey, KeyedState, merge_accumulators};
+use super::aggregate::{GroupKey, KeyedState, merge_accumulators};
 use crate::value::Value;
 
 /// Session windows that end after `gap_ms` without a record.

@@ -1,9 +1,11 @@
 //! Tests that window results equal those computed from all records at once, however records are divided into slots and
 //! batches, and whenever a new driver reloads the state.
 
+pub(crate) mod reference;
+
 use proptest::prelude::*;
 
-use super::plain::{Record, WindowSums, window_sums};
+use self::reference::{Record, WindowSums, window_sums};
 use super::*;
 use crate::job::{Job, Window, edit};
 use crate::value::Value;

@@ -19,9 +19,9 @@ use tokio::time::timeout;
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
-use super::depot::json_response;
-use super::journal::WalHandle;
-use crate::driver::fail_point;
+use super::wal_server::json_response;
+use super::wal_writer::WalHandle;
+use crate::fail_point;
 use crate::files::hex_sha256;
 
 /// Maximum number of concurrent requests. Further ones get 503 with `Retry-After`.

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tracing::{debug, info};
 
-use super::depot::{self, CurrentWal};
-use super::depots::{WalClient, WalEndpoint};
-use super::journal::WalWriter;
-use super::shelf::WalStore;
 use super::supervision::{Component, ComponentError, supervise};
+use super::wal_client::{WalClient, WalEndpoint};
+use super::wal_server::{self, CurrentWal};
+use super::wal_store::WalStore;
+use super::wal_writer::WalWriter;
 use super::{http, tcp};
 use crate::files::Disk;
 use crate::job::{Job, Protocol, Receiver};
@@ -118,7 +118,7 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
         return error;
     }
     let ReceiverContext { store, client, current, receiver, .. } = &context;
-    let router = depot::router(store, client, current, address, receiver.max_backlog);
+    let router = wal_server::router(store, client, current, address, receiver.max_backlog);
     match axum::serve(listener, router).await {
         Ok(()) => ComponentError::Transient("the server stopped listening".to_owned()),
         Err(error) => ComponentError::from_io("serve other agents", &error),

@@ -22,24 +22,24 @@
 //! fences the writer: that replica then holds everything that will ever be acknowledged.
 
 mod block;
-mod depot;
-mod depots;
 mod http;
-mod journal;
 mod main;
-mod shelf;
 mod supervision;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod wal_client;
+mod wal_server;
+mod wal_store;
+mod wal_writer;
 
 #[cfg(test)]
 pub(crate) use block::encode;
 pub(crate) use block::{WalLine, parse_lines};
-pub(crate) use depots::{WalClient, WalClientError, WalEndpoint, WalInfo, read_endpoints};
 pub(crate) use main::run_receiver;
 pub(crate) use supervision::{ComponentError, RestartDecision, RestartTracker};
 pub use supervision::{OnExhausted, RestartPolicy, Strategy};
+pub(crate) use wal_client::{WalClient, WalClientError, WalEndpoint, WalInfo, read_endpoints};
 
 /// Maximum size of one request from a sender, in bytes.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;

@@ -14,7 +14,7 @@ use tracing::{debug, info};
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
-use super::journal::{WalHandle, WriteError};
+use super::wal_writer::{WalHandle, WriteError};
 
 /// Maximum number of concurrent senders. Further ones wait in the listen backlog.
 const MAX_SENDERS: usize = 64;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::document::Register;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::place::StorageLocation;
+use crate::storage::StorageLocation;
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state.
 pub const FORMAT: u32 = 2;

@@ -16,13 +16,13 @@
 //! error.rs     errors
 //! ```
 
-mod begin;
-mod document;
 mod error;
+mod manifest;
+mod restore;
 mod take;
 
-pub use begin::Savepoint;
 pub use error::SavepointError;
+pub use restore::Savepoint;
 pub use take::take;
 
 /// Subdirectory of a savepoint that holds the state files.

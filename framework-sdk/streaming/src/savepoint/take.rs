@@ -11,12 +11,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::document::Manifest;
+use super::manifest::Manifest;
 use super::{STATE_DIR, SavepointError};
 use crate::files::{self, Disk, FileFault};
 use crate::job::Job;
-use crate::place::StorageLocation;
 use crate::register::{self, Committed, Register, StoreError};
+use crate::storage::StorageLocation;
 
 const DISK: Disk = Disk::DURABLE;
 /// Maximum number of attempts to open the state files before the job deletes them.

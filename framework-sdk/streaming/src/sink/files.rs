@@ -19,10 +19,10 @@ use std::sync::{Mutex, PoisonError};
 use crate::files::{Disk, FileFault, FileRef, is_plain_name, read_verified};
 use crate::job::{Job, SinkTarget};
 use crate::names;
-use crate::place::StorageLocation;
 use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::format::RowEncoder;
+use crate::storage::StorageLocation;
 use crate::value::Value;
 
 const STAGING_DIR: &str = ".staging";

@@ -23,8 +23,8 @@ use super::PublishError;
 use crate::files::fetch_verified;
 use crate::job::{Job, KafkaTarget};
 use crate::kafka::{KafkaFault, connect, describe_topic, list_offsets};
-use crate::place::StorageLocation;
 use crate::register::{OutputFile, Register};
+use crate::storage::StorageLocation;
 
 /// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
 /// reading the markers of all others.

@@ -16,6 +16,7 @@
 //! error.rs     transient and permanent publish errors, and retries
 //! ```
 
+mod error;
 pub mod files;
 mod format;
 pub(crate) mod kafka;
@@ -23,9 +24,8 @@ pub(crate) mod postgres;
 mod staged;
 pub(crate) mod stdout;
 pub(crate) mod table;
-mod trouble;
 pub(crate) mod webhook;
 
+pub use error::Refused;
+pub(crate) use error::{PublishError, PublishRetry};
 pub(crate) use format::{EncodedRows, rejection_reason};
-pub use trouble::Refused;
-pub(crate) use trouble::{PublishError, PublishRetry};

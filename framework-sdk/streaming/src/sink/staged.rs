@@ -7,8 +7,8 @@ use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
 use crate::files::{FileFault, hex};
-use crate::place::{StorageLocation, StoredFile};
 use crate::register::OutputFile;
+use crate::storage::{StorageLocation, StoredFile};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 

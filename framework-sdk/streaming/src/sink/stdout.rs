@@ -6,8 +6,8 @@ use std::io::Write;
 
 use super::PublishError;
 use crate::files::fetch_verified;
-use crate::place::StorageLocation;
 use crate::register::Register;
+use crate::storage::StorageLocation;
 
 /// Publishes committed batches to the driver's standard output.
 pub(crate) struct StdoutPublisher {

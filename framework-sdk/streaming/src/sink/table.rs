@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 
 use super::PublishError;
 use crate::files::fetch_verified;
-use crate::place::StorageLocation;
 use crate::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
+use crate::storage::StorageLocation;
 
 /// The register's value. External clients depend on these field names.
 #[derive(Default, Serialize, Deserialize)]

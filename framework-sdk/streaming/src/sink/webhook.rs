@@ -13,8 +13,8 @@ use tepui_sdk::transport::install_crypto;
 use super::PublishError;
 use crate::files::fetch_verified;
 use crate::job::Webhook;
-use crate::place::StorageLocation;
 use crate::register::Register;
+use crate::storage::StorageLocation;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.

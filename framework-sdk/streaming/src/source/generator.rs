@@ -12,10 +12,10 @@ use std::fmt::Write as _;
 
 use tokio::time::Instant;
 
+use super::files::enumerator::{Chunk, Scan, ScanLimits};
+use super::files::reader::RangeData;
 use super::nexmark;
 use super::position::{FilePosition, Position, Range};
-use super::range::RangeData;
-use super::scout::{Chunk, Scan, ScanLimits};
 use crate::job::Generator;
 use crate::time::format_rfc3339_ms;
 use crate::value::{Column, Type};

@@ -15,21 +15,18 @@
 //! decode.rs     fields → typed values
 //! ```
 
+mod connector;
 pub(crate) mod decode;
 mod error;
+pub(crate) mod files;
 pub(crate) mod generator;
 pub(crate) mod kafka;
-mod kind;
-pub(crate) mod listing;
 mod nexmark;
-mod open;
 mod position;
-pub(crate) mod range;
 pub(crate) mod received;
-pub(crate) mod scout;
 
+pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
 pub use error::SourceError;
-pub(crate) use kind::{RangeReader, RawRecords, SplitEnumerator};
+pub(crate) use files::enumerator::{Chunk, Scan};
 pub(crate) use position::TOMBSTONE;
 pub use position::{FilePosition, Position, Range};
-pub(crate) use scout::{Chunk, Scan};

@@ -5,7 +5,7 @@
 
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::ops::{Accumulator, GroupKey, KeyedState, Overflow};
-use crate::place::StorageLocation;
+use crate::storage::StorageLocation;
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;

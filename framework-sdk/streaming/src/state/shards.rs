@@ -6,8 +6,8 @@ use crate::files::{Disk, FileRef};
 use crate::job::Checkpoint;
 use crate::names;
 use crate::ops::{Aggregator, KeyedState};
-use crate::place::StorageLocation;
 use crate::register::Committed;
+use crate::storage::StorageLocation;
 use crate::value::Value;
 
 /// The keyed state held by a driver. After an error it is invalid and must be reloaded.

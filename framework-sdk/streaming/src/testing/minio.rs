@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tepui_testkit::tied;
+use tepui_testkit::child_process;
 
 use crate::job::{Job, edit};
 
@@ -73,7 +73,7 @@ impl Minio {
     /// Starts the process and waits until it responds.
     pub fn begin(&mut self) {
         let log = self.dir.path().join("log");
-        let mut command = tied::command(&self.program);
+        let mut command = child_process::command(&self.program);
         command
             .args(["server", "data", "--certs-dir", ".", "--address", &format!("127.0.0.1:{}", self.port)])
             .envs([("MINIO_ROOT_USER", "tepui"), ("MINIO_ROOT_PASSWORD", Self::SECRET)])
@@ -84,7 +84,7 @@ impl Minio {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&log).unwrap());
-        self.process = Some(tied::start(command));
+        self.process = Some(child_process::start(command));
         let (job, start) = (self.keep(&Job::from_toml_str(ANY_JOB).unwrap()), Instant::now());
         while let Err(error) = job.checkpoint.location().list() {
             assert!(start.elapsed() < START_TIMEOUT, "{error}\n{}", fs::read_to_string(&log).unwrap());

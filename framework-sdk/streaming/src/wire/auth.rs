@@ -8,7 +8,7 @@ use std::io;
 use sha2::{Digest, Sha256};
 
 use crate::files::{Disk, FileFault, hex};
-use crate::place::StorageLocation;
+use crate::storage::StorageLocation;
 
 const KEY_FILE: &str = "stream.key";
 const KEY_BYTES: usize = 32;

@@ -12,7 +12,7 @@ use super::{ConnectedExecutors, ConnectionId, PoolEvent};
 use crate::batch::{SlotFailure, SlotResult};
 use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
 use crate::receiver::RestartPolicy;
-use crate::waits::{StallReason, StallTracker};
+use crate::stall::{StallReason, StallTracker};
 use crate::wire::ToExecutor;
 
 /// Interval between checks for slow slots.

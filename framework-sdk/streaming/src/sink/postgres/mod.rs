@@ -16,7 +16,7 @@
 //! error.rs      server errors → transient, or the job file key at fault
 //! ```
 
-mod fault;
+mod error;
 mod publisher;
 mod session;
 mod sql;

@@ -11,10 +11,10 @@ use tokio_postgres::Client;
 use super::session::Session;
 use super::sql::{self, Statements};
 use crate::job::{Job, PostgresTable};
-use crate::place::StorageLocation;
 use crate::register::{OutputFile, Register};
 use crate::sink::PublishError;
 use crate::sink::staged::StagedReader;
+use crate::storage::StorageLocation;
 
 /// Timeout for connecting and preparing a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);

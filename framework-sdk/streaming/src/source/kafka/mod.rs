@@ -10,13 +10,13 @@
 //! message.rs     a message → typed values
 //! ```
 
+mod enumerator;
 mod message;
-mod ranges;
-mod scout;
+mod reader;
 
+pub(crate) use enumerator::KafkaEnumerator;
 pub(crate) use message::{Message, MessageDecoder};
-pub(crate) use ranges::KafkaRangeReader;
-pub(crate) use scout::KafkaEnumerator;
+pub(crate) use reader::KafkaRangeReader;
 
 /// Returns the name of a partition, as used in positions, ranges and errors.
 fn partition_name(topic: &str, partition: i32) -> String {

@@ -16,17 +16,17 @@
 //! reader.rs       reads exactly one range from any replica (executors)
 //! ```
 
-mod copies;
-mod inquiry;
-mod patience;
-mod ranges;
-mod reading;
-mod scout;
+mod dedup;
+mod discovery;
+mod enumerator;
+mod grace;
+mod reader;
+mod replication;
 
-pub(crate) use ranges::WalRangeReader;
-pub(crate) use scout::WalEnumerator;
+pub(crate) use enumerator::WalEnumerator;
 #[cfg(test)]
-pub(crate) use scout::sequence_numbers;
+pub(crate) use enumerator::sequence_numbers;
+pub(crate) use reader::WalRangeReader;
 
 const ENDED_PREFIX: &str = "ended/";
 const SENDER_PREFIX: &str = "sender/";

@@ -1,0 +1,361 @@
+//! Job file validation: the rules and limits. Returns a [`Job`], or every problem found.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use toml::Table;
+
+use super::section::Section;
+use crate::job::error::JobError;
+use crate::job::expr::parser;
+use crate::job::expr::{self, Expr};
+use crate::job::spec::call::{self, Call};
+use crate::job::spec::checkpoint::Checkpoint;
+use crate::job::spec::join::{self, LookupTable};
+use crate::job::spec::selection::Selection;
+use crate::job::spec::sink::read_sink;
+use crate::job::spec::source::{Input, read_source};
+use crate::job::spec::split::Split;
+use crate::job::spec::*;
+use crate::program::Program;
+use crate::value::{Column, Type};
+
+const MAX_TEXT_BYTES: usize = 48 * 1024;
+pub(crate) const MAX_COLUMNS: usize = 256;
+const MAX_OPERATORS: usize = 32;
+pub(crate) const MAX_TABLES: usize = 16;
+const MAX_AGGREGATES: usize = 64;
+const MAX_KEYS: usize = 16;
+/// Chosen so that the slots and state references of the largest job fit in the register.
+const MAX_SLOTS: u64 = 32;
+const MAX_BATCH_RECORDS: u64 = 1_000_000;
+const MAX_BATCH_BYTES: u64 = 256 << 20;
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
+const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
+/// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
+const MAX_WINDOWS_PER_RECORD: u128 = 1000;
+
+pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(JobError::single("", format!("the job file is larger than {MAX_TEXT_BYTES} bytes")));
+    }
+    let table: Table =
+        toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
+    let mut problems = Vec::new();
+    let job = read_job(Section::root(table, &mut problems), text);
+    if problems.is_empty() { Ok(job) } else { Err(JobError { problems }) }
+}
+
+fn read_job(mut root: Section<'_>, text: &str) -> Job {
+    let name = root.text("name");
+    if !name.is_empty() && !is_valid_job_name(&name) {
+        root.report(
+            "name",
+            "must be 1 to 63 characters from a-z, 0-9 and `-`, and start and end with a letter or digit",
+        );
+    }
+    let role = root.optional_text("role").unwrap_or_else(|| "*".to_owned());
+    if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
+        root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
+    }
+    let slots = root.integer("slots", 4, 1, MAX_SLOTS);
+    let source = root.section("source", read_source);
+    let mut columns = source.columns.clone();
+    let tables = root.named_sections("tables", MAX_TABLES, join::read_table);
+    let operators = root.sections("operators", MAX_OPERATORS, |section| {
+        let operator = read_operator(section, &columns, &tables)?;
+        operator.apply_schema(&mut columns);
+        Some(operator)
+    });
+    let aggregate = read_aggregate(&mut root, &columns, source.event_time.is_some());
+    let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
+    let output = output_columns(columns, aggregate.as_ref());
+    let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
+    let batch = root.section("batch", read_batch);
+    let executors = root.section("executors", |s| Executors {
+        count: to_u32(s.integer("count", 2, 1, 1000)),
+        cpus: s.number("cpus", 0.5, 0.01, 1024.0),
+        mem_mib: s.integer("mem", 128, 16, 1 << 22),
+    });
+    if let Input::Received(receiver) = &source.input
+        && u64::from(executors.count) < receiver.copies
+    {
+        root.report(
+            "executors.count",
+            format!("must be at least {}, the value of `source.copies`", receiver.copies),
+        );
+    }
+    let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
+    let supervision = root.section("supervision", crate::job::spec::receiver::read_one_for_one);
+    let binary = call::read_binary(&mut root);
+    root.finish();
+    Job {
+        name,
+        role,
+        slots: to_u32(slots),
+        source,
+        operators: operators.into_iter().flatten().collect(),
+        aggregate,
+        sink,
+        checkpoint,
+        batch,
+        executors,
+        back_pressure,
+        supervision,
+        binary,
+        program: Program::new(),
+        text: text.to_owned(),
+    }
+}
+
+/// Job names are also used in task IDs, file names and register scopes.
+fn is_valid_job_name(name: &str) -> bool {
+    let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    name.len() <= 63 && name.bytes().all(allowed) && !name.starts_with('-') && !name.ends_with('-')
+}
+
+fn to_u32(value: u64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}
+
+pub(crate) fn read_path(section: &mut Section<'_>, key: &str) -> PathBuf {
+    let text = section.text(key);
+    parse_local_path(section, key, &text, "local paths and file:// URIs")
+}
+
+/// Parses `text` as a local path or `file://` URI. `forms` lists the forms that `key` accepts, for the error message.
+pub(crate) fn parse_local_path(section: &mut Section<'_>, key: &str, text: &str, forms: &str) -> PathBuf {
+    let path = match text.strip_prefix("file://") {
+        Some(rest) if !rest.starts_with('/') => {
+            section.report(key, "a file URI needs an absolute path, as in file:///data/in");
+            rest
+        }
+        Some(rest) => rest,
+        None if text.contains("://") => {
+            section.report(key, format!("only {forms} are supported"));
+            ""
+        }
+        None => text,
+    };
+    PathBuf::from(path)
+}
+
+pub(crate) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<Type> {
+    let text = section.optional_text(key)?;
+    let kind = Type::from_name(&text);
+    if kind.is_none() {
+        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::NAMES.join(", ")));
+    }
+    kind
+}
+
+fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[LookupTable]) -> Option<Operator> {
+    let forms = ["filter", "map", "split", "call", "project", "join"];
+    let forms: Vec<&str> = forms.into_iter().filter(|key| section.has(key)).collect();
+    match forms.as_slice() {
+        ["filter"] => {
+            let text = section.text("filter");
+            match Expr::parse(&text, columns) {
+                Ok(expr) => return Some(Operator::Filter(expr)),
+                Err(_) if text.is_empty() => {}
+                Err(message) => section.report("filter", message),
+            }
+        }
+        ["map"] => {
+            let (text, name) = (section.text("map"), section.text("as"));
+            match parser::parse_term(&text, columns) {
+                Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
+                Err(_) if text.is_empty() => {}
+                Err(message) => section.report("map", message),
+            }
+        }
+        ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),
+        ["call"] => return Some(Operator::Call(Call::read(section))),
+        ["join"] => {
+            return join::read_join(section, columns, tables).map(|join| Operator::Join(Box::new(join)));
+        }
+        ["project"] => {
+            let projections = section.sections("project", MAX_COLUMNS, |s| read_projection(s, columns));
+            if projections.is_empty() {
+                section.report("project", "must list at least one column");
+            }
+            let mut names = BTreeSet::new();
+            for projection in &projections {
+                if !names.insert(projection.output.name.clone()) {
+                    section
+                        .report("project", format!("column `{}` is defined twice", projection.output.name));
+                }
+            }
+            return Some(Operator::Project(projections));
+        }
+        [] => section.report("", "expected `filter`, `map`, `split`, `call`, `project` or `join`"),
+        [first, second, ..] => {
+            section.report(
+                "",
+                format!("has both `{first}` and `{second}`; put each in its own [[operators]] entry"),
+            );
+        }
+        [_] => {}
+    }
+    None
+}
+
+fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection {
+    let input = section.text("column");
+    let name = section.optional_text("as").unwrap_or_else(|| input.clone());
+    let cast = read_column_type(section, "cast");
+    let found = columns.iter().find(|c| c.name == input);
+    if found.is_none() && !input.is_empty() {
+        section.report("column", format!("unknown column `{input}`{}", expr::available_columns(columns)));
+    }
+    if name.is_empty() {
+        section.report("as", "must not be empty");
+    }
+    let kind = cast.or(found.map(|c| c.kind)).unwrap_or(Type::Text);
+    Projection { input, output: Column { name, kind } }
+}
+
+fn read_aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -> Option<Aggregate> {
+    match (root.has("window"), root.has("aggregate")) {
+        (false, false) => return None,
+        (true, false) => root.report("aggregate", "missing: a job with [window] also needs [aggregate]"),
+        (false, true) => root.report("window", "missing: a job with [aggregate] also needs [window]"),
+        (true, true) => {}
+    }
+    if !has_event_time {
+        root.report("source.event_time", "missing: windows need an event-time column");
+    }
+    let window = root.section("window", read_window);
+    let aggregate = root.section("aggregate", |s| {
+        let keys = s.texts("keys", MAX_KEYS).unwrap_or_default();
+        for (index, key) in keys.iter().enumerate() {
+            if !columns.iter().any(|c| c.name == *key) {
+                s.report(
+                    &format!("keys[{index}]"),
+                    format!("unknown column `{key}`{}", expr::available_columns(columns)),
+                );
+            }
+        }
+        let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
+        if values.is_empty() {
+            s.report("values", "must list at least one value");
+        }
+        let mut names: BTreeSet<&str> = BTreeSet::from(["window_start", "window_end"]);
+        let all = keys.iter().map(String::as_str).chain(values.iter().map(|v| v.name.as_str()));
+        let duplicates: Vec<&str> = all.filter(|name| !names.insert(name)).collect();
+        for name in duplicates {
+            s.report("values", format!("output column `{name}` is defined twice"));
+        }
+        let all = Aggregate { window, keys, values, selection: Selection::default() };
+        let output = output_columns(columns.to_vec(), Some(&all));
+        Aggregate { selection: Selection::read(s, &output, window), ..all }
+    });
+    Some(aggregate)
+}
+
+// The keys determine the window type. `kind` is optional and must agree with them.
+fn read_window(section: &mut Section<'_>) -> Window {
+    let shortest = Duration::from_millis(1);
+    if section.has("session_gap") {
+        section.choice("kind", &[("session", ())], Some(()));
+        for key in ["size", "every", "offset"] {
+            if section.optional_text(key).is_some() {
+                section.report(key, "cannot be combined with `session_gap`");
+            }
+        }
+        let gap = section.duration("session_gap", shortest, MAX_WINDOW).unwrap_or(DAY);
+        return Window::Session { session_gap_ms: millis(gap) };
+    }
+    let present = section.has("size");
+    let size = section.duration("size", shortest, MAX_WINDOW);
+    if !present {
+        section.report("size", "missing: set `size`, or `session_gap` for session windows");
+    }
+    let size = size.unwrap_or(DAY);
+    if !section.has("every") {
+        section.choice("kind", &[("tumbling", ())], Some(()));
+        let offset = section.duration("offset", Duration::ZERO, size).unwrap_or_default();
+        return Window::Tumbling { size_ms: millis(size), offset_ms: millis(offset) };
+    }
+    section.choice("kind", &[("hopping", ())], Some(()));
+    let every = section.duration("every", shortest, size).unwrap_or(size);
+    let offset = section.duration("offset", Duration::ZERO, every).unwrap_or_default();
+    let windows = size.as_millis().div_ceil(every.as_millis());
+    if windows > MAX_WINDOWS_PER_RECORD {
+        let message = format!(
+            "each record would be in {windows} windows, at most {MAX_WINDOWS_PER_RECORD} are allowed; \
+             increase `every` or reduce `size`"
+        );
+        section.report("every", message);
+    }
+    Window::Hopping { size_ms: millis(size), every_ms: millis(every), offset_ms: millis(offset) }
+}
+
+fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
+    let function = section.choice(
+        "function",
+        &[
+            ("count", AggregateFunction::Count),
+            ("sum", AggregateFunction::Sum),
+            ("min", AggregateFunction::Min),
+            ("max", AggregateFunction::Max),
+            ("avg", AggregateFunction::Avg),
+        ],
+        None,
+    );
+    let name = section.text("as");
+    let column_name = section.optional_text("column");
+    let column = column_name.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
+    match (&column_name, &column) {
+        (Some(name), None) => {
+            section.report("column", format!("unknown column `{name}`{}", expr::available_columns(columns)))
+        }
+        (None, _) if function != AggregateFunction::Count => {
+            section.report("column", "missing: every function except `count` needs a column")
+        }
+        _ => {}
+    }
+    let kind = column.as_ref().map_or(Type::Int, |c| c.kind);
+    if matches!(function, AggregateFunction::Sum | AggregateFunction::Avg)
+        && column.is_some()
+        && !matches!(kind, Type::Int | Type::Decimal)
+    {
+        section.report(
+            "column",
+            format!("`sum` and `avg` need an int or decimal column, not {kind}; cast it with `project`"),
+        );
+    }
+    let output = match function {
+        AggregateFunction::Count => Type::Int,
+        AggregateFunction::Avg => Type::Decimal,
+        AggregateFunction::Sum | AggregateFunction::Min | AggregateFunction::Max => kind,
+    };
+    AggregateValue { name, function, column, output }
+}
+
+fn read_batch(section: &mut Section<'_>) -> Batch {
+    Batch {
+        interval: Duration::from_millis(section.integer("interval_ms", 1000, 10, 3_600_000)),
+        max_records: section.integer("max_records", 100_000, 1, MAX_BATCH_RECORDS),
+        max_bytes: section.bytes("max_bytes", 32 << 20, 1024, MAX_BATCH_BYTES),
+        slot_timeout: Duration::from_millis(section.integer("slot_timeout_ms", 30_000, 100, 3_600_000)),
+    }
+}
+
+fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
+    let interval_ms = u64::try_from(batch.interval.as_millis()).unwrap_or(u64::MAX);
+    BackPressure {
+        enabled: section.boolean("enabled", true),
+        target: Duration::from_millis(section.integer("target_ms", interval_ms.max(50), 10, 3_600_000)),
+        min_records: section.integer("min_records", (batch.max_records / 100).max(1), 1, batch.max_records),
+        // The defaults are Spark's. Outside these bounds the batch size would oscillate around its target.
+        proportional: section.number("proportional", 1.0, 0.1, 1.0),
+        integral: section.number("integral", 0.2, 0.0, 0.5),
+        derivative: section.number("derivative", 0.0, 0.0, 0.2),
+    }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}

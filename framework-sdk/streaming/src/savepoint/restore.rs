@@ -1,0 +1,83 @@
+//! Restoring a savepoint: verifies it, checks that a job is compatible, and builds the job's initial register.
+
+use std::path::{Path, PathBuf};
+
+use super::manifest::Manifest;
+use super::{STATE_DIR, SavepointError};
+use crate::files::{Disk, FileRef, read_verified};
+use crate::job::{Input, Job};
+use crate::names;
+use crate::register::{Committed, Register};
+use crate::shared_dirs;
+use crate::storage::StorageLocation;
+
+/// A savepoint whose files have all been verified.
+#[derive(Clone, Debug)]
+pub struct Savepoint {
+    dir: PathBuf,
+    manifest: Manifest,
+}
+
+impl Savepoint {
+    /// Opens a savepoint and verifies all its files.
+    ///
+    /// # Errors
+    /// If `dir` holds no savepoint, a corrupt one, or one in an unsupported format.
+    pub fn open(dir: &Path) -> Result<Self, SavepointError> {
+        let manifest = Manifest::read(dir)?;
+        for reference in manifest.register.committed.state.files() {
+            read_verified(&StorageLocation::local(dir).join(STATE_DIR), reference)?;
+        }
+        Ok(Self { dir: dir.to_owned(), manifest })
+    }
+
+    /// Checks that `job` can start from this savepoint.
+    ///
+    /// # Errors
+    /// If the job's topology is incompatible, or its directories are in use.
+    pub fn check(&self, job: &Job) -> Result<(), SavepointError> {
+        let register = &self.manifest.register;
+        if !job.can_resume(&register.topology_hash) {
+            let saved = Job::from_toml_str(&self.manifest.description);
+            let mut keys: Vec<String> = saved
+                .map(|saved| saved.differences(job))
+                .unwrap_or_default()
+                .iter()
+                .map(|key| format!("`{key}`"))
+                .collect();
+            if keys.is_empty() {
+                keys.push("a setting that this version cannot identify".to_owned());
+            }
+            return Err(SavepointError::OtherTopology(keys.join(", ")));
+        }
+        if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
+            return Err(SavepointError::Received(register.job.clone()));
+        }
+        shared_dirs::find_used_dir(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
+    }
+
+    /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
+    /// crash: the copies are orphans until the register is written.
+    pub(crate) fn restore(&self, job: &Job, generation: u64, disk: Disk) -> Result<Register, SavepointError> {
+        self.check(job)?;
+        let (from, to) = (StorageLocation::local(&self.dir).join(STATE_DIR), job.checkpoint.state_dir());
+        let copy = |reference: &FileRef| {
+            let content = read_verified(&from, reference)?;
+            disk.write_new(&to, &names::unique(0, generation, "savepoint"), &content)
+        };
+        let saved = &self.manifest.register;
+        let mut state = saved.committed.state.clone();
+        for shard in &mut state.shards {
+            (shard.base, shard.batch) = (shard.base.as_ref().map(copy).transpose()?, 0);
+        }
+        state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
+        Ok(Register {
+            source: saved.source.clone(),
+            from: Some(self.dir.clone()),
+            committed: Committed { batch: 0, state, ..saved.committed.clone() },
+            limit_records: saved.limit_records,
+            totals: saved.totals,
+            ..Register::initial(job)
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! Checks on a job's shared directories: executors must see the same ones as their driver, and no other job may use
+//! them.
+//!
+//! A driver writes a sentinel file (its *mark*) to each directory in which executors write data that it reads, and
+//! stores the name in the job's register. An executor that cannot find the file has a different directory at that path,
+//! or none. Its writes would be lost, and a driver on that agent could not resume the job.
+//!
+//! Each driver uses a new name. So a copy of a directory is not mistaken for the original, and no network file system
+//! has a cached negative lookup for it. Old sentinel files are swept with the other files of their batch.
+
+use std::path::PathBuf;
+
+use tepui_proto::final_exit;
+use tracing::debug;
+
+use crate::files::{Disk, FileFault};
+use crate::job::Job;
+use crate::names;
+use crate::sink::files::FileSink;
+use crate::storage::StorageLocation;
+
+/// A directory that the driver and its executors must share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SharedDir {
+    Checkpoint,
+    /// Where output is staged.
+    Sink,
+}
+
+impl SharedDir {
+    const ALL: [Self; 2] = [Self::Checkpoint, Self::Sink];
+
+    /// Describes the directory for messages, by job file key and path.
+    pub(crate) fn describe(self, job: &Job) -> String {
+        let (key, path) = match self {
+            Self::Checkpoint => ("checkpoint.path", &job.checkpoint.path),
+            Self::Sink => ("sink.path", &job.sink.path),
+        };
+        format!("`{key}` ({})", path.display())
+    }
+
+    /// Returns the exit code by which an executor reports this directory as missing. Without the shared directories it
+    /// has no job key, so it cannot report over a connection.
+    pub(crate) fn exit_code(self) -> u8 {
+        match self {
+            Self::Checkpoint => 66,
+            Self::Sink => 73,
+        }
+    }
+
+    /// Returns the directory that an executor missed, given the message of its terminal status.
+    pub(crate) fn from_status_message(message: &str) -> Option<Self> {
+        let code = final_exit::code_in(message)?;
+        Self::ALL.into_iter().find(|dir| dir.exit_code() == code)
+    }
+
+    fn location(self, job: &Job) -> StorageLocation {
+        match self {
+            Self::Checkpoint => job.checkpoint.state_dir(),
+            Self::Sink => FileSink::new(job, Disk::DURABLE).staging().to_owned(),
+        }
+    }
+}
+
+/// Writes a sentinel file to each shared directory and returns its name. It belongs to `batch`, the last committed one.
+///
+/// # Errors
+/// If a directory is not writable.
+pub(crate) fn write_sentinels(
+    job: &Job,
+    disk: Disk,
+    batch: u64,
+    generation: u64,
+) -> Result<String, FileFault> {
+    let name = names::unique(batch, generation, "mark");
+    for dir in SharedDir::ALL {
+        disk.write_new(&dir.location(job), &name, b"")?;
+    }
+    Ok(name)
+}
+
+/// Returns the name of the job that owns the checkpoint directory. The first caller becomes the owner.
+pub(crate) fn claim_owner(job: &Job) -> Result<String, FileFault> {
+    const OWNER_FILE: &str = "owner";
+    let location = job.checkpoint.location();
+    Disk::DURABLE.write_if_absent(&location, OWNER_FILE, format!("{}\n", job.name).as_bytes())?;
+    let name = std::io::read_to_string(location.open(OWNER_FILE)?);
+    Ok(name.map_err(FileFault::io("read", &location.path.join(OWNER_FILE)))?.trim().to_owned())
+}
+
+/// Returns whether a file with this name shows that its directory is in use.
+type IsUsed = fn(&str) -> bool;
+
+/// For a job that has run no batch, returns a directory that already contains batch files. They would conflict with the
+/// job's own files, or be swept by it.
+pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
+    // Files from an earlier start attempt belong to batch 0.
+    let is_batch_file: IsUsed = |name| names::batch_of(name).is_some_and(|batch| batch > 0);
+    let sink = FileSink::new(job, Disk::DURABLE);
+    let dirs: [(StorageLocation, IsUsed); 4] = [
+        (job.checkpoint.state_dir(), is_batch_file),
+        (job.checkpoint.dead_letter_dir(), |_| true),
+        (sink.staging().clone(), is_batch_file),
+        (sink.root().clone(), |name| name.starts_with("batch=")),
+    ];
+    for (dir, is_used) in dirs {
+        let names = match dir.list() {
+            Err(error) if error.is_absent() => continue,
+            names => names?,
+        };
+        if names.iter().any(|name| is_used(name)) {
+            return Ok(Some(dir.path));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the first directory that lacks this sentinel file. Returns `None` if there is no name to check. An
+/// unreadable directory does not count, since it may be temporarily unavailable.
+pub(crate) async fn find_unshared_dir(job: &Job, mark: Option<&str>) -> Option<SharedDir> {
+    for dir in SharedDir::ALL {
+        let mark = mark?.to_owned();
+        match dir.location(job).run_blocking(move |location| location.length(&mark)).await {
+            Ok(_) => {}
+            Err(error) if error.is_absent() => return Some(dir),
+            Err(error) => debug!(%error, "failed to check the driver's sentinel file"),
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn job(dir: &Path) -> Job {
+        let text = "name = 'a'\n[source]\nkind = 'generator'\n[sink]\nkind = 'files'\npath = 'out'\n\
+                    [checkpoint]\npath = 'state'\n";
+        Job::from_toml_str(text).unwrap().with_base(dir).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_the_same_directory_has_the_sentinel_file() {
+        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (job, other) = (job(here.path()), job(there.path()));
+        for dir in SharedDir::ALL {
+            std::fs::create_dir_all(dir.location(&job).path).unwrap();
+        }
+        let mark = write_sentinels(&job, Disk::VOLATILE, 3, 1).unwrap();
+        assert_eq!(find_unshared_dir(&job, Some(&mark)).await, None);
+        assert_eq!(find_unshared_dir(&other, Some(&mark)).await, Some(SharedDir::Checkpoint));
+        assert_eq!(find_unshared_dir(&other, None).await, None, "the driver is from an older build");
+        std::fs::remove_file(SharedDir::Sink.location(&job).path.join(&mark)).unwrap();
+        assert_eq!(find_unshared_dir(&job, Some(&mark)).await, Some(SharedDir::Sink));
+    }
+
+    #[test]
+    fn the_exit_code_identifies_the_missing_directory() {
+        for dir in SharedDir::ALL {
+            let message = format!("{}{}", final_exit::EXITED, dir.exit_code());
+            assert_eq!(SharedDir::from_status_message(&message), Some(dir));
+        }
+        for other in ["command exited with status 1", "command terminated with signal SIGKILL", "66", ""] {
+            assert_eq!(SharedDir::from_status_message(other), None, "{other}");
+        }
+    }
+}

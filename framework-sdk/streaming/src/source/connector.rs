@@ -1,0 +1,140 @@
+//! Common interface of all source kinds. The driver finds input with a [`SplitEnumerator`], and slots read it
+//! with a [`RangeReader`].
+
+use std::time::Duration;
+
+use super::error::SourceError;
+use super::files::enumerator::{FileEnumerator, Scan, ScanLimits};
+use super::files::reader::{FileRangeReader, RangeData};
+use super::generator::{self, GeneratorEnumerator};
+use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
+use super::position::{Position, Range};
+use super::received::{WalEnumerator, WalRangeReader};
+use crate::batch::SlotResult;
+use crate::job::{Generator, Input, Job};
+use crate::stall::{StallReason, StallTracker};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Split enumerator: finds the input that follows a position.
+pub(crate) enum SplitEnumerator {
+    /// `None` while a scan runs on a blocking thread.
+    Files(Option<Box<FileEnumerator>>),
+    Generator(GeneratorEnumerator),
+    Kafka(Box<KafkaEnumerator>),
+    Received(Box<WalEnumerator>),
+}
+
+impl SplitEnumerator {
+    pub(crate) fn new(job: &Job) -> Self {
+        match &job.source.input {
+            Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(dir, job.source.finite)))),
+            Input::Generator(generator) => Self::Generator(GeneratorEnumerator::new(*generator)),
+            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(&job.name, topic))),
+            Input::Received(receiver) => Self::Received(Box::new(WalEnumerator::new(job, receiver))),
+        }
+    }
+
+    /// Returns the input after `position`.
+    ///
+    /// # Errors
+    /// If the source cannot be read, or is inconsistent with the position.
+    pub(crate) async fn scan(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+        stalls: &StallTracker,
+    ) -> Result<Scan, SourceError> {
+        stalls.begin(StallReason::Source);
+        let scan = match self {
+            Self::Files(idle) => {
+                let lost = || {
+                    SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"))
+                };
+                let (mut files, position) = (idle.take().ok_or_else(lost)?, position.clone());
+                let handle = tokio::task::spawn_blocking(move || {
+                    let scan = files.scan(&position, limits);
+                    (files, scan)
+                });
+                let (files, scan) = handle.await.map_err(|_| lost())?;
+                *idle = Some(files);
+                scan
+            }
+            Self::Generator(generator) => Ok(generator.scan(position, limits)),
+            Self::Kafka(kafka) => kafka.scan(position, limits).await,
+            Self::Received(logs) => logs.scan(position, limits).await,
+        }?;
+        stalls.set(StallReason::Source, scan.stall_reason.as_deref());
+        Ok(scan)
+    }
+}
+
+impl SplitEnumerator {
+    /// Polls the source's availability and reports it to `stalls` until dropped. Slots that lose the source after the
+    /// scan would report that only after a minute.
+    pub(crate) async fn watch_availability(&mut self, stalls: &StallTracker) {
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            stalls.begin(StallReason::Source);
+            let stall_reason = match self {
+                Self::Files(_) | Self::Generator(_) => None,
+                Self::Kafka(kafka) => kafka.check_availability().await,
+                Self::Received(logs) => logs.check_availability().await,
+            };
+            stalls.set(StallReason::Source, stall_reason.as_deref());
+        }
+    }
+
+    /// Updates size estimates from the slots' results.
+    pub(crate) fn update_estimates(&mut self, results: &[SlotResult]) {
+        if let Self::Kafka(kafka) = self {
+            let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
+            kafka.update_message_size(sum(|result| result.records), sum(|result| result.bytes));
+        }
+    }
+}
+
+/// Raw records of a range, not yet decoded.
+pub(crate) enum RawRecords {
+    /// The whole range as CSV lines.
+    Lines(RangeData),
+    Messages(Vec<Message>),
+}
+
+/// Reads planned ranges. Every read of a range returns the same records.
+pub(crate) enum RangeReader {
+    Files(FileRangeReader),
+    Generator(Generator),
+    Kafka(Box<KafkaRangeReader>),
+    Received(Box<WalRangeReader>),
+}
+
+impl RangeReader {
+    pub(crate) fn new(job: &Job) -> Self {
+        match &job.source.input {
+            Input::Files(dir) => Self::Files(FileRangeReader::new(dir)),
+            Input::Generator(generator) => Self::Generator(*generator),
+            Input::Kafka(topic) => Self::Kafka(Box::new(KafkaRangeReader::new(&job.name, topic))),
+            Input::Received(receiver) => Self::Received(Box::new(WalRangeReader::new(job, receiver))),
+        }
+    }
+
+    /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
+    /// to its end. Blocking.
+    ///
+    /// # Errors
+    /// If the records cannot be read, or have changed since the range was planned.
+    pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<RawRecords, SourceError> {
+        let data = match self {
+            Self::Files(files) => files.read(range)?,
+            Self::Generator(generator) => generator::read(*generator, range),
+            Self::Kafka(kafka) => return kafka.read(range, at).map(RawRecords::Messages),
+            Self::Received(logs) => {
+                *at = range.end;
+                return logs.read(range).map(RawRecords::Messages);
+            }
+        };
+        *at = range.end;
+        Ok(RawRecords::Lines(data))
+    }
+}

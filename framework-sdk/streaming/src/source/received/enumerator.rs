@@ -1,0 +1,296 @@
+//! Split enumerator for receiver WALs. Reads ahead in all WALs, and manages their life cycle: re-replication, closing
+//! and deletion.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+use super::dedup::{
+    SenderSequences, SequenceGap, WalCursor, deleted_update, ended_updates, unread_update, unseen_update,
+};
+use super::discovery::{WalDiscovery, WalListing};
+use super::grace::GraceTimers;
+use super::replication::WalReplicas;
+use super::{ENDED_PREFIX, is_log};
+use crate::job::{Job, OnGap, Receiver};
+use crate::receiver::{MAX_READ_BYTES, MAX_REQUEST_BYTES, WalClient, WalEndpoint};
+use crate::source::SourceError;
+use crate::source::files::enumerator::{Chunk, Scan, ScanLimits};
+use crate::source::position::Position;
+
+/// How long to keep looking for missing data once every server responds. A server may have only just come back.
+const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a restarted process to serve its disk again.
+const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Split enumerator for the WALs of one job.
+pub(crate) struct WalEnumerator {
+    job: Job,
+    on_gap: OnGap,
+    /// Number of disks that hold each acknowledged request.
+    copies: u64,
+    client: Option<WalClient>,
+    discovery: WalDiscovery,
+    /// Timers for WALs with data on only one disk that has not been re-replicated.
+    under_replicated: GraceTimers,
+    /// Timers for WALs that are missing although every server responds.
+    missing: GraceTimers,
+    /// Since when all servers have been reachable and all their data readable.
+    healthy_since: Option<Instant>,
+    /// The sequence gaps found in the last scan.
+    gaps: BTreeSet<(String, u64)>,
+    warned_at: Option<Instant>,
+}
+
+impl WalEnumerator {
+    pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
+        Self {
+            job: job.clone(),
+            on_gap: receiver.on_gap,
+            copies: receiver.copies,
+            client: None,
+            discovery: WalDiscovery::default(),
+            under_replicated: GraceTimers::default(),
+            missing: GraceTimers::default(),
+            healthy_since: None,
+            gaps: BTreeSet::new(),
+            warned_at: None,
+        }
+    }
+
+    /// Returns the input after `position` that reachable agents can provide.
+    ///
+    /// # Errors
+    /// If acknowledged data is lost, or a WAL is corrupt.
+    pub(crate) async fn scan(
+        &mut self,
+        position: &Position,
+        limits: ScanLimits,
+    ) -> Result<Scan, SourceError> {
+        let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => WalClient::new(&self.job).map_err(|error| wal_error(error.to_string()))?,
+        };
+        let client = self.client.insert(client).clone();
+        let WalListing { mut wals, reachable, unreachable } =
+            self.discovery.list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
+        if !unreachable.is_empty() {
+            // The unreachable servers may have the missing WALs.
+            self.missing.reset();
+        }
+        let mut updates = Vec::new();
+        for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
+            match wals.remove(log) {
+                Some(replicas) => delete_replicas(&client, log, &replicas).await,
+                // No replica is left, and no unreachable server can bring one back.
+                None if unreachable.is_empty() => updates.push(deleted_update(log)),
+                None => {}
+            }
+        }
+        self.missing.next_round();
+        // With this many servers unreachable, all replicas of an unknown WAL may be on them.
+        let mut hidden = unreachable.len() as u64 >= self.copies;
+        for (name, offset) in position.iter().filter(|(name, _)| is_log(name) && !wals.contains_key(*name)) {
+            if unreachable.is_empty() && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
+                self.on_wal_lost(name, offset.offset, offset.size)?;
+                updates.extend(ended_updates(name, offset.offset));
+            } else {
+                hidden = true;
+            }
+        }
+        let (mut senders, mut left, mut chunks) =
+            (SenderSequences::new(position, now_ms()), limits, Vec::new());
+        let mut logs = Vec::new();
+        for (name, mut replicas) in wals {
+            let (offset, records) =
+                position.get(&name).map_or((0, 0), |offset| (offset.offset, offset.records));
+            let end = self.readable_end(&client, &name, &mut replicas, offset, &reachable).await;
+            logs.push((WalCursor { name, offset, records, end }, replicas));
+        }
+        self.under_replicated.next_round();
+        let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
+        let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
+        let stall_reason = self.report_unreadable(&unreachable, gap.as_ref());
+        hidden |= !logs.iter().all(is_fully_readable);
+        updates.extend(unseen_update(position, hidden && self.job.aggregate.is_some()));
+        for ((log, replicas), before) in logs.iter().zip(&before) {
+            if log.offset < log.end {
+                // The watermark must wait for the unread data.
+                chunks.push(unread_update(log));
+            } else if log.offset == *before
+                && log.offset >= replicas.max_size()
+                && replicas.close(&client, log.offset).await
+            {
+                // Only if this scan read nothing from it: records just read must be processed first.
+                updates.extend(ended_updates(&log.name, log.offset));
+            }
+        }
+        // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
+        let moved = logs.iter().zip(&before).any(|((log, _), before)| log.offset > *before);
+        let must_commit = moved || !updates.is_empty();
+        let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
+        chunks.extend(updates);
+        chunks.extend(senders.into_updates());
+        Ok(Scan { chunks, must_commit, unread_bytes: Some(unread), stall_reason, ..Scan::default() })
+    }
+
+    /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
+    pub(crate) async fn check_availability(&mut self) -> Option<String> {
+        let listing = self.discovery.list_wals(self.client.as_ref()?).await.ok()?;
+        self.report_unreadable(&listing.unreachable, None)
+    }
+
+    /// Returns how far a WAL may be read, re-replicating it first if necessary.
+    async fn readable_end(
+        &mut self,
+        client: &WalClient,
+        name: &str,
+        replicas: &mut WalReplicas,
+        at: u64,
+        reachable: &[WalEndpoint],
+    ) -> u64 {
+        if replicas.max_size() <= at.max(replicas.replicated_size()) || replicas.is_being_written() {
+            return replicas.replicated_size();
+        }
+        let waited = self.under_replicated.observe(name);
+        // Wait briefly before copying in full: the other disk often returns quickly and has most of the data.
+        if (replicas.is_replicated() || waited >= REPLICATION_DELAY)
+            && replicas.repair(client, reachable).await
+        {
+            return replicas.replicated_size();
+        }
+        // If no agent can take a replica, waiting longer does not make the data safer.
+        if waited >= MISSING_DATA_TIMEOUT { replicas.max_size() } else { replicas.replicated_size() }
+    }
+
+    /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
+    /// any.
+    async fn read(
+        &mut self,
+        client: &WalClient,
+        logs: &mut [(WalCursor, WalReplicas)],
+        senders: &mut SenderSequences,
+        left: &mut ScanLimits,
+        chunks: &mut Vec<Chunk>,
+        unreachable: &[WalEndpoint],
+    ) -> Result<Option<SequenceGap>, SourceError> {
+        let mut all_readable = unreachable.is_empty() && logs.iter().all(is_fully_readable);
+        let known = std::mem::take(&mut self.gaps);
+        loop {
+            let (mut progress, mut gaps) = (false, Vec::new());
+            for (log, replicas) in &mut *logs {
+                while log.offset < log.end && left.records > 0 && left.bytes > 0 {
+                    let before = log.offset;
+                    // Read enough for at least one complete line.
+                    let max_bytes = left.bytes.clamp(2 * MAX_REQUEST_BYTES as u64, MAX_READ_BYTES);
+                    let Some(bytes) = replicas.read(client, log, max_bytes).await else {
+                        all_readable = false;
+                        break;
+                    };
+                    let new_gap = log.consume(&bytes, senders, left, chunks)?;
+                    progress |= log.offset > before;
+                    if new_gap.is_some() || log.offset == before {
+                        gaps.extend(new_gap);
+                        break;
+                    }
+                }
+            }
+            if progress {
+                continue;
+            }
+            self.healthy_since =
+                self.healthy_since.filter(|_| all_readable).or(all_readable.then(Instant::now));
+            self.gaps.extend(gaps.iter().map(|gap| (gap.sender.clone(), gap.missing)));
+            let timed_out = self.healthy_since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT);
+            // A gap that is new since the last scan may be a request in flight.
+            let old =
+                gaps.iter().position(|gap| timed_out && known.contains(&(gap.sender.clone(), gap.missing)));
+            let Some(index) = old else { return Ok(gaps.pop()) };
+            let gap = gaps.swap_remove(index);
+            if gap.missing > 1 && self.on_gap == OnGap::Fail {
+                let SequenceGap { sender, missing: from, found: to } = gap;
+                return Err(SourceError::LostRequests { sender, from, to });
+            }
+            // A new sender need not start at 1, so that gap is skipped even with `on_gap = "fail"`.
+            warn!(
+                sender = gap.sender,
+                from = gap.missing,
+                to = gap.found,
+                "requests are missing; skipping them"
+            );
+            senders.skip(&gap);
+        }
+    }
+
+    /// Handles a WAL whose replicas are all lost.
+    fn on_wal_lost(&self, log: &str, from: u64, to: u64) -> Result<(), SourceError> {
+        if from >= to {
+            return Ok(());
+        }
+        if self.on_gap == OnGap::Fail {
+            return Err(SourceError::LostLog { log: log.to_owned(), from, to });
+        }
+        warn!(log, from, to, "received records are lost; skipping them");
+        Ok(())
+    }
+
+    /// Returns why some input is unreadable, if any is, and logs it periodically.
+    fn report_unreadable(
+        &mut self,
+        unreachable: &[WalEndpoint],
+        gap: Option<&SequenceGap>,
+    ) -> Option<String> {
+        let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
+        let holds_watermark = self.job.aggregate.is_some() && unreachable.len() as u64 >= self.copies;
+        let stall_reason = if agents.is_empty() {
+            gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
+        } else {
+            let more = if holds_watermark {
+                "; no window closes until they return or their endpoint files in \
+                 `<checkpoint>/receivers/` are removed"
+            } else {
+                ""
+            };
+            Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
+        };
+        if stall_reason.is_none() {
+            self.warned_at = None;
+        } else if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            self.warned_at = Some(Instant::now());
+            warn!(agents = agents.join(", "), ?gap, "some receiver WALs cannot be read");
+        }
+        stall_reason
+    }
+}
+
+/// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks
+/// shortly.
+fn is_fully_readable((log, replicas): &(WalCursor, WalReplicas)) -> bool {
+    log.offset.max(log.end) >= replicas.max_size() || replicas.is_being_written()
+}
+
+async fn delete_replicas(client: &WalClient, log: &str, replicas: &WalReplicas) {
+    for endpoint in replicas.endpoints() {
+        if let Err(error) = client.delete(endpoint, log).await {
+            debug!(%error, log, "failed to delete WAL; will retry");
+        }
+    }
+}
+
+fn now_ms() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Returns the last sequence number of each sender in a position.
+#[cfg(test)]
+pub(crate) fn sequence_numbers(position: &Position) -> std::collections::BTreeMap<&str, u64> {
+    position
+        .iter()
+        .filter_map(|(name, at)| Some((name.strip_prefix(super::SENDER_PREFIX)?, at.offset)))
+        .collect()
+}
