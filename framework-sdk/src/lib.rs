@@ -19,9 +19,9 @@ pub mod environment;
 pub mod event_stream;
 pub mod executor;
 pub mod leader_call;
+mod leader_watch;
 pub mod lease;
 pub mod master_detector;
-mod masters;
 pub mod operator;
 mod polling;
 pub mod scheduler;
@@ -29,7 +29,7 @@ pub mod state_store;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transport;
-mod urls;
+mod url_cache;
 
 pub use master_detector::MasterDetector;
 pub use state_store as state;

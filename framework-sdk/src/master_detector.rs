@@ -13,7 +13,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::masters::{LeaderWatcher, WatchEvent};
+use crate::leader_watch::{LeaderWatcher, WatchEvent};
 use crate::transport::{Request, Transport};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.

@@ -90,6 +90,12 @@ impl RegisterClient {
         self
     }
 
+    /// Former name of [`Self::retry_timeout`].
+    #[deprecated(note = "renamed to `retry_timeout`")]
+    pub fn patience(self, timeout: Duration) -> Self {
+        self.retry_timeout(timeout)
+    }
+
     /// Returns the generation that writes are made with.
     pub fn generation(&self) -> u64 {
         self.generation

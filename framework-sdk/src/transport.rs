@@ -15,7 +15,7 @@ use thiserror::Error;
 use tepui_proto::{MediaType, basic};
 
 use crate::environment::{PRINCIPAL, SECRET};
-use crate::urls::UrlCache;
+use crate::url_cache::UrlCache;
 
 /// Header that ties later calls to their subscription.
 pub const STREAM_ID: &str = "mesos-stream-id";

@@ -60,6 +60,12 @@ impl Client {
         self
     }
 
+    /// Former name of [`Self::retry_timeout`].
+    #[deprecated(note = "renamed to `retry_timeout`")]
+    pub fn patience(self, timeout: Duration) -> Self {
+        self.retry_timeout(timeout)
+    }
+
     /// Returns the underlying `LeaderCaller`.
     pub fn caller(&self) -> &LeaderCaller {
         &self.caller

@@ -2,8 +2,8 @@
 //!
 //! [`Client`] contacts any master, follows redirects to the leader and retries until a deadline.
 
+mod agents;
 mod client;
-mod fleet;
 mod raft;
 mod subscription;
 pub(crate) mod tepui_client;

@@ -7,8 +7,8 @@ use rand::{Rng, SeedableRng};
 
 use super::super::calls;
 use super::super::event::{CallFailed, Event, Outcome};
+use super::call_queue::{CallQueue, kind_of};
 use super::input::{Action, Command, Input, SessionConfig};
-use super::lane::{CallQueue, kind_of};
 use super::roles::SuppressedRoles;
 use super::tasks::{TaskTracker, UpdateAction};
 use crate::backoff::Backoff;
@@ -133,6 +133,12 @@ impl Session {
         self.queue.max_batch_calls = calls;
     }
 
+    /// Former name of [`Self::set_max_batch_calls`].
+    #[deprecated(note = "renamed to `set_max_batch_calls`")]
+    pub fn take_together(&mut self, calls: usize) {
+        self.set_max_batch_calls(calls)
+    }
+
     /// Returns whether the framework has requested its teardown.
     pub fn is_leaving(&self) -> bool {
         self.tearing_down
@@ -143,6 +149,12 @@ impl Session {
         if let Phase::Subscribed { last_event_ms, .. } = &mut self.phase {
             *last_event_ms = now_ms;
         }
+    }
+
+    /// Former name of [`Self::reset_heartbeat_timer`].
+    #[deprecated(note = "renamed to `reset_heartbeat_timer`")]
+    pub fn was_not_listening(&mut self, now_ms: u64) {
+        self.reset_heartbeat_timer(now_ms)
     }
 
     fn heartbeat_timeout_ms(&self, interval_ms: u64) -> u64 {

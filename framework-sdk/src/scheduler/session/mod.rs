@@ -16,8 +16,8 @@
 //! A call of unknown outcome deliberately ends the subscription. The next one has a new stream ID, so the master
 //! rejects the lost call if it arrives late, and reconciliation reveals what happened to its tasks.
 
+mod call_queue;
 mod input;
-mod lane;
 mod machine;
 mod outcome;
 mod roles;

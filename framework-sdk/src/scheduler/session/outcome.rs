@@ -2,8 +2,8 @@
 //! framework.
 
 use super::super::event::{CallFailed, Event, Outcome};
+use super::call_queue::InFlightCall;
 use super::input::{Action, CallAnswer};
-use super::lane::InFlightCall;
 use super::machine::{Phase, Session};
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;

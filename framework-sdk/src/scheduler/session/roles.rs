@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::lane::kind_of;
+use super::call_queue::kind_of;
 use crate::v1;
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
