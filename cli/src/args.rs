@@ -58,9 +58,9 @@ pub(crate) enum Command {
     #[command(visible_alias = "status")]
     Drivers(commands::drivers::DriversArgs),
     /// Terminate a supervised driver without restarting it.
-    KillDriver(commands::kill_driver::KillDriverArgs),
+    KillDriver(commands::drivers::kill::KillDriverArgs),
     /// Terminate a supervised driver and launch its next generation. Does not count toward the restart limit.
-    RestartDriver(commands::restart_driver::RestartDriverArgs),
+    RestartDriver(commands::drivers::restart::RestartDriverArgs),
     /// Show a summary of the cluster, or its full state with --output json.
     State(commands::state::StateArgs),
     /// List agents, or drain, deactivate, reactivate or permanently remove one.
@@ -87,7 +87,7 @@ pub(crate) enum Command {
     Config(commands::config::ConfigArgs),
     /// Run the shim of one container (started by the agent).
     #[command(hide = true)]
-    Supervise(commands::supervise::ShimArgs),
+    Supervise(commands::shim::ShimArgs),
     /// Run the default executor for task groups (started by the agent).
     #[command(hide = true)]
     Executor(commands::executor::ExecutorArgs),
@@ -150,7 +150,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     // A busy host runs one shim per task, so the shim saves memory by not starting a runtime.
     if let Command::Supervise(args) = cli.command {
-        return Ok(commands::supervise::run(args));
+        return Ok(commands::shim::run(args));
     }
     tepui_sdk::transport::install_crypto();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -186,8 +186,8 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Submit(args) => Box::pin(commands::submit::run(*args)).await,
         Command::Drivers(args) => Box::pin(commands::drivers::run(args)).await,
         Command::Stream(args) => Box::pin(commands::stream::run(args)).await,
-        Command::KillDriver(args) => Box::pin(commands::kill_driver::run(args)).await,
-        Command::RestartDriver(args) => Box::pin(commands::restart_driver::run(args)).await,
+        Command::KillDriver(args) => Box::pin(commands::drivers::kill::run(args)).await,
+        Command::RestartDriver(args) => Box::pin(commands::drivers::restart::run(args)).await,
         Command::State(args) => Box::pin(commands::state::run(args)).await,
         Command::Agents(args) => Box::pin(commands::agents::run(args)).await,
         Command::Maintenance(args) => Box::pin(commands::maintenance::run(args)).await,
@@ -200,7 +200,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Raft(args) => Box::pin(commands::raft::run(args)).await,
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Config(args) => commands::config::run(args, config),
-        Command::Supervise(args) => Ok(commands::supervise::run(args)),
+        Command::Supervise(args) => Ok(commands::shim::run(args)),
         Command::Executor(_) => Box::pin(commands::executor::run()).await,
         Command::StreamDriver(_) => Box::pin(commands::stream::process::driver()).await,
         Command::StreamExecutor(_) => Box::pin(commands::stream::process::executor()).await,

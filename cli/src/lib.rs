@@ -20,6 +20,7 @@ pub mod logging;
 pub mod output;
 mod sandbox;
 mod settings;
+pub(crate) mod signals;
 mod terminal;
 
 use std::process::ExitCode;
@@ -37,8 +38,8 @@ pub(crate) const ORIGIN: Origin = Origin {
 /// Parses this process's command line and runs the command.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|command| command == commands::supervise::NAME) {
-        return commands::supervise::run_raw(arguments);
+    if arguments.next().is_some_and(|command| command == commands::shim::NAME) {
+        return commands::shim::run_raw(arguments);
     }
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,

@@ -15,8 +15,8 @@ use tepui_sdk::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::commands::signals::interrupted;
 use crate::exit::INTERRUPTED;
+use crate::signals::interrupted;
 
 const CHUNK_BYTES: usize = 8 << 10;
 /// Capacity of the queue of input chunks for the container.

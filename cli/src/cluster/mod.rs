@@ -4,7 +4,7 @@
 //! The caller decides when to start, kill or restart them.
 
 mod members;
-mod place;
+mod placement;
 mod ports;
 mod processes;
 
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-pub use place::Placement;
+pub use placement::Placement;
 use ports::PortReservations;
 pub use processes::{Process, find as find_processes};
 use processes::{kill_all, pause, resume};

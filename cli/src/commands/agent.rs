@@ -10,10 +10,10 @@ use tepui_agent::{Config, Isolation, LogLevelSetter, ReconfigurationPolicy, Secr
 use tepui_proto::v1::DomainInfo;
 use tepui_sdk::environment::parse_masters;
 
-use super::offer_flags::parse_domain;
-use super::signals::interrupted;
+use super::master::offer_flags::parse_domain;
 use crate::args::{parse_bytes, parse_duration};
 use crate::logging::{LogArgs, SetVerbosity};
+use crate::signals::interrupted;
 
 /// Flags of `tepui agent`.
 #[derive(Clone, Debug, clap::Args)]

@@ -1,14 +1,16 @@
 //! `tepui agents`: lists the agents with their state and allocated resources.
 
+pub mod lifecycle;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use tepui_sdk::v1::DrainState;
 
-use super::fate::Action;
-use super::tally::{ScalarTotals, non_revocable};
+use self::lifecycle::Action;
 use crate::args::ClientArgs;
+use crate::output::resources::{ScalarTotals, non_revocable};
 use crate::output::{self, Table};
 
 /// Flags of `tepui agents`.
@@ -34,7 +36,7 @@ pub struct AgentsArgs {
 /// Fails if no leading master responds.
 pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
     if let Some(action) = args.action {
-        return super::fate::run(action).await;
+        return self::lifecycle::run(action).await;
     }
     let client = args.client.client()?;
     let agents = client.get_agents().await.context("get the agents")?;

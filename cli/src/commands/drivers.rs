@@ -1,5 +1,8 @@
 //! `tepui drivers` (alias `tepui status`): lists the supervised drivers, or shows one with its launches and registers.
 
+pub mod kill;
+pub mod restart;
+
 use std::process::ExitCode;
 
 use anyhow::Context;

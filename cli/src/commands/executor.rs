@@ -72,7 +72,7 @@ pub async fn run() -> anyhow::Result<ExitCode> {
     let (updates, task_updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     let executor = Executor {
         environment,
-        shim_command: vec![program.into_os_string(), super::supervise::NAME.into()],
+        shim_command: vec![program.into_os_string(), super::shim::NAME.into()],
         handle,
         live: BTreeMap::new(),
         groups: 0,

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use super::tally::{ScalarTotals, format_roles};
 use crate::args::ClientArgs;
+use crate::output::resources::{ScalarTotals, format_roles};
 use crate::output::{self, Table};
 
 /// Flags of `tepui frameworks`.

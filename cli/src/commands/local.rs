@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::signals::ShutdownSignals;
 use crate::cluster::{LocalCluster, Options};
 use crate::logging::SERVER_LOG;
 use crate::output::{self, Format};
+use crate::signals::ShutdownSignals;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 

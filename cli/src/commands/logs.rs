@@ -1,6 +1,8 @@
 //! `tepui logs`: prints or follows a file in a task's sandbox. Also resolves task IDs and driver names for other
 //! commands.
 
+pub(super) mod merged;
+
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +12,6 @@ use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
-use super::merged_logs;
 use crate::args::ClientArgs;
 use crate::output::print_status;
 use crate::sandbox::{SandboxFile, SandboxId};
@@ -62,7 +63,7 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     let name = args.file.as_deref().unwrap_or(if args.stderr { "stderr" } else { "stdout" });
     let Some(wanted) = &args.task else {
         let framework = args.framework.as_deref().unwrap_or_default();
-        merged_logs::run(&client, framework, name, args.follow).await?;
+        merged::run(&client, framework, name, args.follow).await?;
         return Ok(ExitCode::SUCCESS);
     };
     let task_id = resolve_task_id(&client, wanted, args.generation).await?;

@@ -1,5 +1,10 @@
 //! `tepui master`: builds the master's configuration from its flags and runs it.
 
+pub(super) mod disk_flags;
+pub(super) mod http_flags;
+pub(super) mod offer_flags;
+pub(super) mod removal_flags;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,13 +14,13 @@ use anyhow::Context;
 use tepui_raft_store::Timing;
 use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, SetVerbosity};
 
-use super::disk_flags::DiskArgs;
-use super::master_http::HttpArgs;
-use super::offer_flags::OfferArgs;
-use super::removal_flags::RemovalArgs;
-use super::signals::interrupted;
+use self::disk_flags::DiskArgs;
+use self::http_flags::HttpArgs;
+use self::offer_flags::OfferArgs;
+use self::removal_flags::RemovalArgs;
 use crate::args::parse_duration;
 use crate::logging::LogArgs;
+use crate::signals::interrupted;
 
 /// Flags of `tepui master`.
 #[derive(Clone, Debug, clap::Args)]

@@ -10,9 +10,9 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::master::response::GetState;
 
 use super::drivers;
-use super::tally::{ScalarTotals, non_revocable};
 use crate::args::ClientArgs;
 use crate::output;
+use crate::output::resources::{ScalarTotals, non_revocable};
 
 /// Flags of `tepui state`.
 #[derive(Clone, Debug, clap::Args)]

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tepui_sdk::v1;
 
-use super::tally::ScalarTotals;
 use crate::args::ClientArgs;
+use crate::output::resources::ScalarTotals;
 use crate::output::{self, Table};
 
 /// Flags of `tepui tasks`.

@@ -7,7 +7,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::picture::{self, StreamProgress};
+use super::live_view::{self, StreamProgress};
 use crate::cluster::{CLUSTER_VARIABLE, LocalCluster, find_processes};
 use crate::live::LiveView;
 
@@ -75,7 +75,7 @@ pub(super) async fn kill_victim(
     victim: Victim,
     total: u64,
 ) -> anyhow::Result<Kill> {
-    let stream = picture::stream(live, job);
+    let stream = live_view::stream(live, job);
     anyhow::ensure!(
         (stream.records as f64) < total as f64 * MAX_KILL_PROGRESS,
         "the stream was at {} of {total} records when {} was to be killed: too late to prove anything",
@@ -98,7 +98,7 @@ pub(super) async fn kill_victim(
             record.master = Some(leader);
         }
         Victim::Driver => {
-            let driver = picture::driver(live, job);
+            let driver = live_view::driver(live, job);
             let pids = driver_processes(cluster.dir(), driver.generation);
             anyhow::ensure!(!pids.is_empty(), "no process of driver generation {}", driver.generation);
             record.description = format!("generation {}, process {}", driver.generation, pids[0]);
@@ -107,8 +107,8 @@ pub(super) async fn kill_victim(
             }
         }
         Victim::DriversAgent => {
-            let driver = picture::driver(live, job);
-            let address = picture::agent_address(live, &driver.agent_id)
+            let driver = live_view::driver(live, job);
+            let address = live_view::agent_address(live, &driver.agent_id)
                 .with_context(|| format!("no address of agent {}", driver.agent_id))?;
             let agent = cluster.agents().iter().position(|found| *found == address);
             let agent = agent.with_context(|| format!("no agent at {address}"))?;

@@ -6,7 +6,7 @@
 
 mod chaos;
 mod data;
-pub mod picture;
+pub mod live_view;
 mod recount;
 mod report;
 
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 
 use crate::cluster::{LocalCluster, Options};
-use crate::commands::signals::ShutdownSignals;
 use crate::live::LiveView;
+use crate::signals::ShutdownSignals;
 use chaos::Kill;
 pub use chaos::driver_processes;
 pub use data::{DemoFiles, RECORDS, write_files};
@@ -121,7 +121,7 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
     println!("three masters, three agents in {}", cluster.dir().display());
     println!("dashboard: http://{}/", cluster.masters()[leader]);
     let mut live = LiveView::follow(cluster.masters());
-    wait_until(&mut live, start, "three agents", |live| picture::registered_agents(live) == 3).await?;
+    wait_until(&mut live, start, "three agents", |live| live_view::registered_agents(live) == 3).await?;
 
     let text = std::fs::read_to_string(&files.job).context("read the job")?;
     let job = tepui_streaming::Job::from_toml_str(&text)?;
@@ -177,8 +177,8 @@ async fn follow(
     loop {
         anyhow::ensure!(start.elapsed() < DEMO_TIMEOUT, "the stream has not finished after {DEMO_TIMEOUT:?}");
         live.changed(Duration::from_millis(200)).await;
-        let stream = picture::stream(live, job);
-        let driver = picture::driver(live, job);
+        let stream = live_view::stream(live, job);
+        let driver = live_view::driver(live, job);
         if let Some(kill) = kills.last_mut().filter(|kill| kill.gap_ms.is_none()) {
             kill.observe(&stream);
             if let (Some(gap), Some(master)) = (kill.gap_ms, kill.master) {
@@ -194,7 +194,7 @@ async fn follow(
             && recovered
             && stream.records as f64 >= data::RECORDS as f64 * at
             && driver.state == "RUNNING"
-            && (picture::registered_agents(live) == 3)
+            && (live_view::registered_agents(live) == 3)
         {
             let kill = chaos::kill_victim(cluster, live, job, *victim, data::RECORDS).await?;
             println!("  kill -9 {} ({})", victim.describe(), kill.description);
@@ -227,7 +227,7 @@ async fn follow(
         }
     }
     // The live view may have changed since the kills were last checked.
-    let stream = picture::stream(live, job);
+    let stream = live_view::stream(live, job);
     for kill in &mut kills {
         kill.observe(&stream);
     }

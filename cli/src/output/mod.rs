@@ -1,6 +1,7 @@
 //! Command output: table or JSON rendering, status messages, and formatting of sizes and durations.
 
 mod json;
+pub(crate) mod resources;
 mod table;
 
 use std::io::{self, IsTerminal, Write};

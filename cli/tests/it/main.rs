@@ -1,5 +1,5 @@
 //! Tests of the `tepui` executable.
 
 mod commands;
-mod fleet;
 mod local_cluster;
+mod maintenance;

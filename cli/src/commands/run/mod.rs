@@ -9,11 +9,11 @@
 //! exit_code mapping of the terminal status to an exit code
 //! ```
 
+mod exit_code;
+mod input;
 mod output;
-mod request;
 mod runner;
-mod typing;
-mod verdict;
+mod spec;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -26,9 +26,9 @@ use tepui_sdk::transport::Transport;
 use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
-use request::TaskSpec;
-pub(super) use request::{base_name, command};
 use runner::Runner;
+use spec::TaskSpec;
+pub(super) use spec::{base_name, command};
 
 /// Far longer than a leader change takes. If `tepui run` is killed, its task keeps running for this long.
 const FAILOVER_TIMEOUT_SECONDS: f64 = 60.0;

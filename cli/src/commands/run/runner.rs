@@ -9,14 +9,14 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::scheduler::call::Type;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::exit_code::{exit_code, never_started};
+use super::input::InputForwarder;
 use super::output::{CopyResult, OutputRelay};
-use super::request::TaskSpec;
-use super::typing::InputForwarder;
-use super::verdict::{exit_code, never_started};
-use crate::commands::signals::interrupted;
+use super::spec::TaskSpec;
 use crate::exit::{INTERRUPTED, NoLeader};
 use crate::output::print_status;
 use crate::sandbox::SandboxId;
+use crate::signals::interrupted;
 
 const COPY_INTERVAL: Duration = Duration::from_millis(100);
 /// Shorter poll interval for a task with a terminal, where the user waits for the echo of each key.

@@ -9,7 +9,7 @@ use crate::args::parse_duration;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Raft log disk")]
-pub(super) struct DiskArgs {
+pub(crate) struct DiskArgs {
     /// Free space in bytes below which this master transfers leadership and stops seeking it; 0 disables all free-space
     /// checks [default: 1073741824].
     #[arg(long, value_name = "BYTES")]
@@ -32,7 +32,7 @@ pub(super) struct DiskArgs {
 }
 
 impl DiskArgs {
-    pub(super) fn apply(&self, config: &mut Config) {
+    pub(crate) fn apply(&self, config: &mut Config) {
         let disk = &mut config.disk;
         disk.low_bytes = self.disk_low.unwrap_or(disk.low_bytes);
         disk.full_bytes = self.disk_full.unwrap_or(disk.full_bytes);

@@ -9,7 +9,7 @@ use tepui_scheduler::{Config, OfferConfig, Sorter};
 /// Cluster-wide offer allocation flags.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Offers")]
-pub(super) struct OfferArgs {
+pub(crate) struct OfferArgs {
     /// Order in which roles receive offers: `drf` (dominant resource fairness) or `random` (weighted random) [default:
     /// drf].
     #[arg(long, value_name = "SORTER")]
@@ -44,7 +44,7 @@ pub(super) struct OfferArgs {
 }
 
 impl OfferArgs {
-    pub(super) fn apply(&self, config: &mut Config) {
+    pub(crate) fn apply(&self, config: &mut Config) {
         let defaults = OfferConfig::default();
         config.offers = OfferConfig {
             role_sorter: self.role_sorter.unwrap_or(defaults.role_sorter),
@@ -69,7 +69,7 @@ fn non_empty_roles(roles: &[String]) -> BTreeSet<String> {
 }
 
 /// Parses `{"fault_domain":{"region":{"name":"north"},"zone":{"name":"n-1"}}}`.
-pub(super) fn parse_domain(text: &str) -> Result<DomainInfo, String> {
+pub(crate) fn parse_domain(text: &str) -> Result<DomainInfo, String> {
     let domain: DomainInfo = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let fault = domain.fault_domain.as_ref();
     let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|info| !info.name().is_empty());

@@ -37,7 +37,7 @@ fn parse_percent(text: &str) -> Result<u32, String> {
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Agent removal")]
-pub(super) struct RemovalArgs {
+pub(crate) struct RemovalArgs {
     /// Maximum rate at which unresponsive agents are marked unreachable, such as `1/10mins` [default: no limit].
     #[arg(long, value_name = "N/DURATION")]
     agent_removal_rate_limit: Option<RateLimit>,
@@ -58,7 +58,7 @@ pub(super) struct RemovalArgs {
 }
 
 impl RemovalArgs {
-    pub(super) fn apply(&self, config: &mut Config) {
+    pub(crate) fn apply(&self, config: &mut Config) {
         let (timers, limits) = (&mut config.timers, &mut config.limits);
         if let Some(limit) = self.agent_removal_rate_limit {
             timers.agent_removal_interval = limit.duration / limit.count;

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
-use super::logs::termination_message;
+use super::termination_message;
 use crate::output::{print_status, print_text};
 use crate::sandbox::{SandboxFile, SandboxId};
 
@@ -30,7 +30,7 @@ struct TaskLog {
 ///
 /// # Errors
 /// Fails if no leading master responds, the framework does not exist, or standard output is closed.
-pub(super) async fn run(client: &Client, framework: &str, name: &str, follow: bool) -> anyhow::Result<()> {
+pub(crate) async fn run(client: &Client, framework: &str, name: &str, follow: bool) -> anyhow::Result<()> {
     let mut logs: BTreeMap<String, TaskLog> = BTreeMap::new();
     loop {
         // Checked before the files are read, so that no output written until then is missed.
