@@ -3,6 +3,7 @@
 
 mod allocator;
 mod commands;
+mod cpu_time;
 mod elections;
 mod failover;
 mod inputs;
@@ -11,16 +12,15 @@ mod machine;
 mod memory;
 mod nexmark;
 mod plot;
-mod processor;
 mod raft;
 mod reads;
 mod recovery;
 mod registry;
-mod registry_cluster;
-mod registry_lead;
 mod snapshots;
 mod storm;
 mod streams;
+mod synthetic_registry;
+mod takeover;
 
 use serde::Serialize;
 

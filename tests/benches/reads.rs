@@ -15,7 +15,7 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::TaskRow;
 use tokio::task::JoinSet;
 
-use super::registry_cluster::{ClusterSize, SyntheticCluster, bootstrap_master};
+use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
 use super::{Figure, Settings};
 use crate::harness::MachineLock;
 

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use tepui_scheduler_core::registry::Registry;
 
-use super::registry_cluster::{ClusterSize, SyntheticCluster};
-use super::registry_lead::TakeoverBench;
+use super::synthetic_registry::{ClusterSize, SyntheticCluster};
+use super::takeover::TakeoverBench;
 use super::{Figure, Settings};
 
 const CLONES: usize = 100_000;

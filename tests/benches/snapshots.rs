@@ -12,7 +12,7 @@ use tepui::cluster::LocalCluster;
 use tepui_proto::tepui::operator::response::GetRaft;
 use tepui_sdk::operator::Client;
 
-use super::registry_cluster::{ClusterSize, SyntheticCluster, bootstrap_master};
+use super::synthetic_registry::{ClusterSize, SyntheticCluster, bootstrap_master};
 use super::{Figure, Settings};
 use crate::harness::MachineLock;
 

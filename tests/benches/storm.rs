@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{Figure, Settings, processor};
+use super::{Figure, Settings, cpu_time};
 use crate::harness::{MachineLock, TestFramework, WAIT_TIMEOUT, eventually, task};
 
 const FRAMEWORKS: usize = 4;
@@ -150,7 +150,7 @@ struct Samples {
 
 /// Returns the total CPU seconds that these processes have used so far.
 fn cpu_seconds(pids: &[i32]) -> anyhow::Result<f64> {
-    pids.iter().map(|pid| processor::seconds(*pid)).sum()
+    pids.iter().map(|pid| cpu_time::seconds(*pid)).sum()
 }
 
 async fn round(

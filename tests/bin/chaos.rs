@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use tepui_tests::benches::Figure;
-use tepui_tests::chaos::inside::{self, Stage};
+use tepui_tests::chaos::isolation::{self, Stage};
 use tepui_tests::chaos::{self, Cycle, Report, Settings, Totals};
 use tepui_tests::points;
 
@@ -91,10 +91,10 @@ fn main() -> ExitCode {
         return tepui::main();
     }
     let arguments = Arguments::parse();
-    let done = match inside::stage() {
+    let done = match isolation::stage() {
         _any if arguments.fail_points.is_some() => run_fail_points(&arguments),
         Stage::Outside => run_outside(&arguments),
-        Stage::Init => inside::run_init(),
+        Stage::Init => isolation::run_init(),
         Stage::Campaign if arguments.stream.is_some() => run_endurance_test(&arguments),
         Stage::Campaign => run_campaign(&arguments, true),
     };
@@ -106,14 +106,14 @@ fn main() -> ExitCode {
 }
 
 fn run_outside(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    inside::remove_stale_dirs();
+    isolation::remove_stale_dirs();
     let possible = if arguments.form == Form::Reduced {
         Err("requested with --form".to_owned())
     } else {
-        inside::check_support()
+        isolation::check_support()
     };
     match possible {
-        Ok(()) => match inside::enter()? {},
+        Ok(()) => match isolation::enter()? {},
         Err(reason) => {
             anyhow::ensure!(arguments.form != Form::Full, "the full form is not available: {reason}");
             if arguments.stream.is_some() {

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tepui::cluster::Options;
 
-use super::{Settings, inside};
+use super::{Settings, isolation};
 use crate::benches::Figure;
 use crate::harness::{MachineLock, SteadyStream, Victim, disk_usage_mb};
 
@@ -148,7 +148,7 @@ pub async fn run_endurance(
     mut on_progress: impl FnMut(&ProgressReport),
 ) -> anyhow::Result<EnduranceReport> {
     let _lock = tokio::task::block_in_place(MachineLock::shared)?;
-    let mut dir = tempfile::Builder::new().prefix(&inside::dir_prefix()).tempdir()?;
+    let mut dir = tempfile::Builder::new().prefix(&isolation::dir_prefix()).tempdir()?;
     dir.disable_cleanup(settings.keep);
     let report = Box::pin(run_with_kills(settings, dir.path(), length, interval, &mut on_progress)).await;
     if !report.as_ref().is_ok_and(EnduranceReport::is_clean) {

@@ -15,36 +15,36 @@
 //!
 //! A campaign passes or fails on correctness only, never on recovery time.
 
-mod brief;
 mod clients;
-mod disturb;
+mod consistency;
 mod drivers;
 mod endurance;
 mod faults;
-pub(crate) mod gateways;
+mod flapping;
 mod health;
 mod history;
-mod hosts;
-pub mod inside;
+mod host_faults;
+mod inject;
+pub mod isolation;
 mod ledger;
-mod members;
-mod mind;
+mod membership;
+mod monitor;
 mod namespaces;
 pub(crate) mod network;
 mod origin;
+pub(crate) mod proxy;
 mod report;
 mod run;
 mod stream;
 mod tasks;
-mod watch;
 mod writer;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use brief::{FlappingReport, run_flapping};
 pub use endurance::{EnduranceReport, KillRecord, ProgressReport, run_endurance};
 pub use faults::{Direction, Fault};
+pub use flapping::{FlappingReport, run_flapping};
 pub use history::Counts;
 pub use report::{Cycle, Report, Totals};
 pub use run::run;
@@ -68,7 +68,7 @@ pub struct Settings {
     pub only: Option<String>,
     /// Keeps the directory with all logs and data. The next campaign removes it.
     pub keep: bool,
-    /// Uses network namespaces instead of proxies on loopback. Valid only in a process that [`inside::go`] has
+    /// Uses network namespaces instead of proxies on loopback. Valid only in a process that [`isolation::go`] has
     /// isolated.
     pub full: bool,
     /// Task launches per second throughout the run.

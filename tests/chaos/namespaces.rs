@@ -1,7 +1,7 @@
 //! Kernel-level network fault injection, which drops real packets. Every master and agent has its own network
 //! namespace, and a bridge in a separate namespace connects them.
 //!
-//! Requires root and a process that [`super::inside`] has isolated, so that nothing is visible from outside and nothing
+//! Requires root and a process that [`super::isolation`] has isolated, so that nothing is visible from outside and nothing
 //! remains when that process exits, however it exits.
 
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl Namespaces {
     /// # Errors
     /// When a command fails. The error includes its stderr.
     pub(super) fn build(masters: usize, agents: usize) -> anyhow::Result<Self> {
-        let prefix = format!("tepui-{}", super::inside::campaign_pid());
+        let prefix = format!("tepui-{}", super::isolation::campaign_pid());
         let switch = format!("{prefix}-switch");
         let mut sites = super::network::sites(masters, agents);
         // The clients run in this process, which gets the first address.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tepui::cluster::{LocalCluster, Placement};
 
-use super::gateways::{Proxies, ProxyRoute};
 use super::namespaces::Namespaces;
+use super::proxy::{Proxies, ProxyRoute};
 
 /// A network endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

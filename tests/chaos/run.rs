@@ -12,16 +12,16 @@ use tepui::cluster::{LocalCluster, Options, Placement};
 use tepui_sdk::operator::Client;
 
 use super::clients::Clients;
+use super::consistency::ConsistencyChecker;
 use super::drivers::Drivers;
 use super::faults::FaultScope;
-use super::hosts::{Clocks, SmallDisk};
-use super::inside;
+use super::host_faults::{Clocks, SmallDisk};
+use super::isolation;
 use super::ledger::Ledger;
-use super::mind::ConsistencyChecker;
+use super::monitor::InvariantMonitor;
 use super::network::Network;
 use super::stream::StreamWorkload;
 use super::tasks::TaskWorkload;
-use super::watch::InvariantMonitor;
 use super::writer::{RegisterClient, SharedLedger, lock_ledger, zombie_is_fenced};
 use super::{Cycle, Fault, Report, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually};
@@ -58,7 +58,7 @@ pub async fn run(
     mut on_cycle: impl FnMut(&Cycle, &[String]) -> anyhow::Result<()>,
 ) -> anyhow::Result<Report> {
     let _lock = tokio::task::block_in_place(MachineLock::shared)?;
-    let mut dir = tempfile::Builder::new().prefix(&inside::dir_prefix()).tempdir()?;
+    let mut dir = tempfile::Builder::new().prefix(&isolation::dir_prefix()).tempdir()?;
     dir.disable_cleanup(settings.keep);
     let mut campaign = Box::pin(Campaign::start(settings, dir.path())).await?;
     let mut report = Report::default();

@@ -20,7 +20,7 @@ use super::wire::messages::{OptionalId, reactivate, subscribe};
 use super::wire::operations::cleanup_call;
 use super::wire::{EventStream, Framework, HttpClient, HttpResponse, SCHEDULER_PATH, next_with_timeout};
 use super::{ClusterKind, Settings, WAIT_TIMEOUT};
-use crate::chaos::gateways::Proxies;
+use crate::chaos::proxy::Proxies;
 
 /// Heartbeat interval of the masters under test.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

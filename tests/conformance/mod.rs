@@ -8,7 +8,7 @@
 //! messages and processes.
 
 mod context;
-mod page;
+mod results_page;
 mod runner;
 mod scenarios;
 mod table;
@@ -17,7 +17,7 @@ mod wire;
 use std::time::Duration;
 
 pub use context::Context;
-pub use page::{render_page, summary_line};
+pub use results_page::{render_page, summary_line};
 pub use runner::{Outcome, Report, Settings, Summary, run};
 pub use table::table;
 use tepui_proto::MediaType;

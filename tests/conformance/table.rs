@@ -8,7 +8,7 @@ use Encodings::{Both, Json};
 use super::scenarios::{
     a_authentication, a_masters, a_protocol, a_subscribe, b_accept, b_allocation, b_filters, b_offers,
     c_containers, c_executors, c_kills, c_tasks, d_frameworks, d_reconnect, e_operations, e_reconciliation,
-    f_agents, f_fates, f_partitions, f_reservations, f_restarts, g_failover, g_leaders, h_agent_endpoints,
+    f_agents, f_partitions, f_removal, f_reservations, f_restarts, g_failover, g_leaders, h_agent_endpoints,
     h_drain, h_endpoints, h_maintenance, h_nested, h_quota, h_reservations, h_subscribers, h_summary,
 };
 use super::{ClusterKind, Encodings, Implementation, Scenario, ScenarioState};
@@ -109,15 +109,15 @@ macro_rules! conformance_scenarios {
             s081_partitioned_agent: built(FastTimeouts, Both, f_partitions::partitioned);
             s082_partitioned_agent_returns: built(FastTimeouts, Both, f_partitions::comes_back);
             s083_task_ends_during_partition: built(FastTimeouts, Json, f_partitions::ended_meanwhile);
-            s084_rate_limited_removal: built(RateLimited, Both, f_fates::limited_removals);
+            s084_rate_limited_removal: built(RateLimited, Both, f_removal::limited_removals);
             s085_agent_never_back: built(FastTimeouts, Json, f_agents::never_back);
             s086_brief_absence_of_an_agent: built(Standard, Json, f_agents::brief_absence);
             s087_agent_recovery: built(Standard, Both, f_restarts::recovery);
             s088_lost_launch: built(Standard, Json, f_agents::lost_launch);
-            s089_agent_gone: built(FastTimeouts, Both, f_fates::agent_gone);
+            s089_agent_gone: built(FastTimeouts, Both, f_removal::agent_gone);
             s090_reconfigured_agent: built(Standard, Json, f_restarts::reconfigured);
             s091_reservations_survive_restarts: built(Replicated, Json, f_reservations::survive);
-            s092_forgotten_agents: built(RateLimited, Json, f_fates::forgotten_agents);
+            s092_forgotten_agents: built(RateLimited, Json, f_removal::forgotten_agents);
             s093_agent_unavailable_during_recovery: built(Standard, Both, h_agent_endpoints::recovery);
             // G: master failover.
             s094_tasks_survive_the_leader: built(TimedFailover, Both, g_failover::tasks_survive);

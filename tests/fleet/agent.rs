@@ -16,7 +16,7 @@ use tepui_scheduler_testing::agent_info;
 use tokio::time::Instant;
 
 use crate::Fleet;
-use crate::talk::Session;
+use crate::session::Session;
 
 /// Resources of each agent, more than the benchmark uses.
 const RESOURCES: &str = "cpus:64;mem:65536";

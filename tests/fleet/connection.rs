@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::agent::SimulatedAgent;
-use crate::talk::RecordStream;
+use crate::session::RecordStream;
 use crate::{Fleet, MasterAddress};
 
 /// Retry delay for connecting to a master that is down.

@@ -13,7 +13,7 @@
 
 mod agent;
 mod connection;
-mod talk;
+mod session;
 
 use std::cell::RefCell;
 use std::cmp::Reverse;

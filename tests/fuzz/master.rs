@@ -15,7 +15,7 @@ use tepui_scheduler_testing::{AgentPeer, FrameworkPeer, Harness, framework_info}
 use super::random::FuzzRng;
 use super::schema::Schema;
 use super::tree::generate_tree;
-use super::{FuzzTarget, render};
+use super::{FuzzTarget, encoders};
 
 /// Number of inputs after which the master is replaced by a fresh one.
 const MAX_INPUTS_PER_MASTER: u32 = 300;
@@ -107,7 +107,7 @@ impl World {
 
     fn random_subscribe(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
         let tree = generate_tree(schema, "mesos.v1.FrameworkInfo", rng);
-        let bytes = render::protobuf(schema, &tree, rng);
+        let bytes = encoders::protobuf(schema, &tree, rng);
         let Ok(mut info) = wire::decode::<v1::FrameworkInfo>(Protobuf, &bytes) else {
             return "no framework".to_owned();
         };
@@ -123,7 +123,7 @@ impl World {
 
     fn random_call(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
         let tree = generate_tree(schema, "mesos.v1.scheduler.Call", rng);
-        let bytes = render::protobuf(schema, &tree, rng);
+        let bytes = encoders::protobuf(schema, &tree, rng);
         let Ok(mut call) = wire::decode::<scheduler::Call>(Protobuf, &bytes) else {
             return "no call".to_owned();
         };
@@ -191,7 +191,7 @@ impl World {
 
     fn random_agent_call(&mut self, schema: &Schema, rng: &mut FuzzRng) -> String {
         let tree = generate_tree(schema, "tepui.agent_link.Call", rng);
-        let bytes = render::protobuf(schema, &tree, rng);
+        let bytes = encoders::protobuf(schema, &tree, rng);
         let Ok(mut call) = wire::decode::<agent_link::Call>(Protobuf, &bytes) else {
             return "no report".to_owned();
         };

@@ -11,14 +11,14 @@
 //! corpus. Verdicts do not depend on timing, except that an input fails if it takes many seconds.
 
 mod corpus;
+mod encoders;
 mod master;
 mod mutate;
+mod parsers;
 mod random;
 mod registry;
-mod render;
 mod run;
 mod schema;
-mod texts;
 mod tree;
 mod wire;
 
@@ -54,7 +54,7 @@ pub trait FuzzTarget {
 pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     let schema = schema::Schema::new();
     let mut all = wire::targets(&schema);
-    all.extend(texts::targets(&schema));
+    all.extend(parsers::targets(&schema));
     all.extend(registry::targets());
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));

@@ -16,7 +16,7 @@ use tepui_scheduler_core::validation;
 use super::random::FuzzRng;
 use super::schema::Schema;
 use super::tree::generate_tree;
-use super::{FuzzTarget, ensure, render};
+use super::{FuzzTarget, encoders, ensure};
 
 const DICTIONARY: &[&str] = &[
     "\"type\":",
@@ -126,8 +126,8 @@ impl<M: WireMessage + Debug> FuzzTarget for EncodingTarget<M> {
         let mut rng = FuzzRng::new(seed);
         let tree = generate_tree(&self.schema, self.root, &mut rng);
         match self.media {
-            Json => render::json(&self.schema, &tree, &mut rng),
-            Protobuf => render::protobuf(&self.schema, &tree, &mut rng),
+            Json => encoders::json(&self.schema, &tree, &mut rng),
+            Protobuf => encoders::protobuf(&self.schema, &tree, &mut rng),
         }
     }
 
@@ -185,8 +185,8 @@ impl<M: WireMessage + Debug> FuzzTarget for DifferentialTarget<M> {
         let mut rng = FuzzRng::from_bytes(input);
         let schema = &self.0.schema;
         let tree = generate_tree(schema, self.0.root, &mut rng);
-        let text = render::json(schema, &tree, &mut rng);
-        let bytes = render::protobuf(schema, &tree, &mut rng);
+        let text = encoders::json(schema, &tree, &mut rng);
+        let bytes = encoders::protobuf(schema, &tree, &mut rng);
         let context = || format!("{} against {bytes:02x?}", String::from_utf8_lossy(&text));
         match (decode::<M>(Json, &text), decode::<M>(Protobuf, &bytes)) {
             (Ok(from_json), Ok(from_protobuf)) => {

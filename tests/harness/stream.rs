@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tepui::cluster::{CLUSTER_VARIABLE, LocalCluster, Options, find_processes};
-use tepui::demo::picture;
+use tepui::demo::live_view;
 use tepui::live::LiveView;
 use tepui_proto::tepui::operator::RaftMember;
 use tepui_sdk::operator::Client;
@@ -170,12 +170,12 @@ impl SteadyStream {
             }
         }
         // The cached state may predate the kill, so count commits by their timestamps.
-        let since = |stream: &picture::StreamProgress| {
+        let since = |stream: &live_view::StreamProgress| {
             stream.commits.iter().filter(|(_, at)| *at > killed_ms).count()
         };
         let resumed = self.wait_until(|stream| since(stream) >= RECOVERY_BATCHES).await;
         let resumed = resumed.with_context(|| format!("the {} was killed", victim.describe()))?;
-        let commits = picture::stream(&self.live, JOB).commits;
+        let commits = live_view::stream(&self.live, JOB).commits;
         match target {
             Target::Process(_) => {}
             Target::Master(index) => self.cluster.start_master(index)?,
@@ -188,7 +188,7 @@ impl SteadyStream {
     /// Waits until the victim exists. Returns `None` if the stream has finished.
     async fn wait_for_target(&self, victim: Victim) -> anyhow::Result<Option<Target>> {
         eventually_within(STALL_TIMEOUT, victim.describe(), || async {
-            let is_finished = picture::stream(&self.live, JOB).finished;
+            let is_finished = live_view::stream(&self.live, JOB).finished;
             if is_finished { Some(None) } else { self.find_target(victim).await.map(Some) }
         })
         .await
@@ -202,8 +202,8 @@ impl SteadyStream {
             Victim::Driver => processes(DRIVER).last().copied().map(Target::Process),
             Victim::Leader => self.cluster.leader().await.map(Target::Master),
             Victim::Agent | Victim::Host => {
-                let driver = picture::driver(&self.live, JOB);
-                let address = picture::agent_address(&self.live, &driver.agent_id)?;
+                let driver = live_view::driver(&self.live, JOB);
+                let address = live_view::agent_address(&self.live, &driver.agent_id)?;
                 let agent = self.cluster.agents().iter().position(|candidate| *candidate == address)?;
                 (driver.state == "RUNNING").then_some(Target::Agent(agent))
             }
@@ -241,15 +241,15 @@ impl SteadyStream {
     /// Waits until `condition` holds for the stream. Returns `false` if the stream finishes first.
     async fn wait_until(
         &mut self,
-        condition: impl Fn(&picture::StreamProgress) -> bool,
+        condition: impl Fn(&live_view::StreamProgress) -> bool,
     ) -> anyhow::Result<bool> {
         let deadline = Instant::now() + STALL_TIMEOUT;
         loop {
-            let stream = picture::stream(&self.live, JOB);
+            let stream = live_view::stream(&self.live, JOB);
             if condition(&stream) || stream.finished {
                 return Ok(condition(&stream));
             }
-            let driver = picture::driver(&self.live, JOB);
+            let driver = live_view::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline && driver.state != "FAILED",
                 "the stream is stalled at batch {}: {driver:?}\n{}",
@@ -262,7 +262,7 @@ impl SteadyStream {
 
     /// Returns the last committed batch and the number of records read.
     pub fn position(&self) -> (u64, u64) {
-        let stream = picture::stream(&self.live, JOB);
+        let stream = live_view::stream(&self.live, JOB);
         (stream.batch, stream.records)
     }
 
@@ -311,7 +311,7 @@ impl SteadyStream {
         self.restart_exited()?;
         while self.wait_for_batches(RECOVERY_BATCHES).await? {}
         eventually_within(STALL_TIMEOUT, "the driver to finish", || async {
-            (picture::driver(&self.live, JOB).state == "FINISHED").then_some(())
+            (live_view::driver(&self.live, JOB).state == "FINISHED").then_some(())
         })
         .await?;
         let output = self.output.clone();

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_tests::chaos::{self, Direction, Fault, Settings, inside};
+use tepui_tests::chaos::{self, Direction, Fault, Settings, isolation};
 use tepui_tests::harness;
 use tokio::sync::Semaphore;
 
@@ -123,7 +123,7 @@ async fn a_scheduler_recovers_unattended_from_brief_interruptions_of_every_link(
 /// No process outlives its campaign, even if the campaign is killed and cannot clean up.
 #[tokio::test]
 async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
-    if let Err(reason) = inside::check_support() {
+    if let Err(reason) = isolation::check_support() {
         println!("skipped: the full form is not supported here: {reason}");
         return Ok(());
     }
@@ -137,7 +137,8 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     let (first, second) = (lines.next().context("a line")??, lines.next().context("a cycle")??);
     assert!(first.contains("full form") && second.contains("recovered"), "{first}\n{second}");
     let pid = campaign.id().to_string();
-    let count_processes = || tepui::cluster::find_processes(&[(inside::PID_VARIABLE, Path::new(&pid))]).len();
+    let count_processes =
+        || tepui::cluster::find_processes(&[(isolation::PID_VARIABLE, Path::new(&pid))]).len();
     assert!(count_processes() >= 5, "masters and agents");
     campaign.kill()?;
     campaign.wait()?;
@@ -145,7 +146,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
         (count_processes() == 0).then_some(())
     })
     .await?;
-    inside::remove_stale_dirs();
+    isolation::remove_stale_dirs();
     let prefix = format!("tepui-chaos-{pid}-");
     let mut entries = std::fs::read_dir(std::env::temp_dir())?.filter_map(Result::ok);
     assert!(
@@ -158,7 +159,7 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
 /// Runs the `chaos` command in its own network namespaces.
 #[tokio::test]
 async fn nothing_is_lost_with_a_network_namespace_for_each_server() -> anyhow::Result<()> {
-    if let Err(reason) = inside::check_support() {
+    if let Err(reason) = isolation::check_support() {
         println!("skipped: the full form is not supported here: {reason}");
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tepui::cluster::{NODE_VARIABLE, find_processes};
-use tepui::demo::{self, picture};
+use tepui::demo::{self, live_view};
 use tepui::live::LiveView;
 use tepui_sdk::v1::TaskState::TaskRunning;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
@@ -43,7 +43,7 @@ impl FlightsStream {
     async fn wait(&mut self, what: &str, condition: impl Fn(&LiveView) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while !condition(&self.live) {
-            let driver = picture::driver(&self.live, JOB);
+            let driver = live_view::driver(&self.live, JOB);
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "timed out after {WAIT_TIMEOUT:?} waiting for {what}: {driver:?}\n{}",
@@ -56,8 +56,8 @@ impl FlightsStream {
 
     /// Waits until a batch later than this one is committed.
     async fn wait_past_batch(&mut self, what: &str, batch: u64) -> anyhow::Result<u64> {
-        self.wait(what, |live| picture::stream(live, JOB).batch > batch).await?;
-        Ok(picture::stream(&self.live, JOB).batch)
+        self.wait(what, |live| live_view::stream(live, JOB).batch > batch).await?;
+        Ok(live_view::stream(&self.live, JOB).batch)
     }
 
     /// Waits until `count` executors are running, and returns their task IDs.
@@ -75,7 +75,7 @@ impl FlightsStream {
 
     /// Waits for the stream to finish and recounts its output.
     async fn assert_exactly_once(&mut self) -> anyhow::Result<()> {
-        self.wait("the stream to finish", |live| picture::driver(live, JOB).state == "FINISHED").await?;
+        self.wait("the stream to finish", |live| live_view::driver(live, JOB).state == "FINISHED").await?;
         let count = demo::recount(&self.files.input, &self.files.output)?;
         assert!(
             count.is_correct(),
@@ -105,7 +105,7 @@ async fn a_stream_resumes_after_all_masters_were_down_for_a_minute() -> anyhow::
     }
     // Several times the driver's lease and the agent timeout. Deadlines use cluster time, which is stopped.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let before = picture::stream(&streaming.live, JOB).batch;
+    let before = live_view::stream(&streaming.live, JOB).batch;
     for master in 0..3 {
         streaming.test.cluster.start_master(master)?;
     }
@@ -131,8 +131,8 @@ async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()
     let mut streaming = FlightsStream::start().await?;
     let cluster = &streaming.test.cluster;
     let dir = cluster.dir().to_path_buf();
-    let agent_id = picture::driver(&streaming.live, JOB).agent_id;
-    let address = picture::agent_address(&streaming.live, &agent_id);
+    let agent_id = live_view::driver(&streaming.live, JOB).agent_id;
+    let address = live_view::agent_address(&streaming.live, &agent_id);
     let agent = cluster.agents().iter().position(|candidate| Some(candidate) == address.as_ref());
     let agent_dir = cluster.agent_dir(agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?);
     // Pause the driver's whole host, so that its agent cannot kill it on the masters' order.
@@ -140,8 +140,8 @@ async fn a_paused_stream_driver_is_fenced_when_it_resumes() -> anyhow::Result<()
     let first = demo::driver_processes(&dir, 1);
     assert!(!first.is_empty() && first.iter().all(|pid| host.contains(pid)), "{first:?} {host:?}");
     signal(&host, Signal::SIGSTOP);
-    streaming.wait("second generation", |live| picture::driver(live, JOB).generation == 2).await?;
-    let before = picture::stream(&streaming.live, JOB).batch;
+    streaming.wait("second generation", |live| live_view::driver(live, JOB).generation == 2).await?;
+    let before = live_view::stream(&streaming.live, JOB).batch;
     let after = streaming.wait_past_batch("batch of the successor", before + 1).await?;
 
     // Only the driver resumes, in the middle of whatever it was doing.

@@ -5,40 +5,40 @@
 //! Tests start in alphabetical order, so one that takes a minute should not come last.
 
 mod basics;
+mod batched_calls;
 mod benches;
-mod changes;
 mod chaos;
 mod cli_reference;
 mod clients;
 mod compat;
 mod conformance;
-mod crashes;
-mod damage;
-mod disk;
+mod dashboard;
+mod disk_corruption;
+mod disk_faults;
+mod driver_crashes;
 mod drivers;
 mod failover;
+mod failure_matrix;
 mod flights;
-mod input;
 mod interrupts;
+mod invalid_input;
 mod jobs;
 mod kafka;
 mod logs;
-mod matrix;
-mod members;
-mod memory;
-mod page;
+mod master_replacement;
+mod membership;
+mod membership_changes;
+mod memory_corruption;
 mod pods;
-mod procedures;
 mod programs;
 mod rate_limits;
-mod reads;
 mod receivers;
 mod recovery;
-mod replaced;
-mod rolling;
+mod rolling_restart;
+mod runbook;
 mod savepoints;
+mod standby_reads;
 mod terminals;
-mod together;
 
 /// The binary under test.
 const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");

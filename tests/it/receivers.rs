@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tepui::demo::{self, picture};
+use tepui::demo::{self, live_view};
 use tepui::live::LiveView;
 use tepui_streaming::Job;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, receiver_addresses};
@@ -70,9 +70,9 @@ async fn wait_for_batches(
     batches: u64,
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let target = picture::stream(live, JOB).batch + batches;
-    while picture::stream(live, JOB).batch < target {
-        let driver = picture::driver(live, JOB);
+    let target = live_view::stream(live, JOB).batch + batches;
+    while live_view::stream(live, JOB).batch < target {
+        let driver = live_view::driver(live, JOB);
         anyhow::ensure!(Instant::now() < deadline, "no {what}: {driver:?}\n{}", test.cluster.log_tails());
         live.changed(Duration::from_millis(100)).await;
     }
@@ -95,7 +95,7 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     // Kill a receiver's host, with everything that runs on it.
     let (listening, _) =
         receiver_addresses(&job).pop().ok_or_else(|| anyhow::anyhow!("no receiver is listening"))?;
-    let address = picture::agent_address(&live, &listening);
+    let address = live_view::agent_address(&live, &listening);
     let agent = test.cluster.agents().iter().position(|candidate| Some(candidate) == address.as_ref());
     let agent = agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?;
     test.cluster.kill_agent_host(agent);

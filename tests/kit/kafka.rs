@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::{reserve_port, tied};
+use crate::{child_process, reserve_port};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -60,7 +60,7 @@ impl KafkaServer {
         let log = File::create(self.dir.path().join("log")).unwrap();
         let mut command = self.java("kafka.Kafka");
         command.arg("settings").stdout(log.try_clone().unwrap()).stderr(log);
-        self.process = Some(tied::start(command));
+        self.process = Some(child_process::start(command));
         let start = Instant::now();
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
@@ -84,7 +84,7 @@ impl KafkaServer {
 
     /// Returns a command that runs a class of the Kafka distribution.
     pub fn java(&self, class: &str) -> Command {
-        let mut command = tied::command("java");
+        let mut command = child_process::command("java");
         command
             .args(["-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"])
             .arg(self.lib_dir.join("*"))

@@ -5,11 +5,11 @@
 
 #![expect(clippy::unwrap_used, clippy::print_stdout, reason = "test code")]
 
+pub mod child_process;
 mod kafka;
 mod memory;
 mod ports;
 mod recount;
-pub mod tied;
 
 pub use kafka::KafkaServer;
 pub use memory::pss;

@@ -4,7 +4,7 @@
 //! At the end, each task must have started exactly once, and its framework must have received all its status updates in
 //! order.
 
-mod book;
+mod ledger;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use tepui_scheduler_testing::{launch, launch_group, resources};
 use tepui_sdk::scheduler::Event;
 
 use crate::harness::{self, TestCluster, TestFramework, WAIT_TIMEOUT};
-use book::TaskLedger;
+use ledger::TaskLedger;
 
 const FAIL_POINT_ENV: &str = "TEPUI_FAIL_POINT";
 /// Number of tasks in flight.

@@ -10,9 +10,9 @@ use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_scheduler_testing as make;
 
-use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};
-use super::fleet::machine;
+use super::event_queue::{MS, Micros, SECOND};
+use super::maintenance::machine;
 use super::network::Endpoint;
 use super::tasks::{self, SimProcess, TaskBehavior};
 use super::volumes::VolumeContents;
@@ -541,7 +541,7 @@ pub(crate) fn milli_cpus(resources: &[v1::Resource]) -> u64 {
     let cpus = resources
         .iter()
         .filter(|resource| resource.name() == "cpus")
-        .map(super::keepers::amount)
+        .map(super::stateful_frameworks::amount)
         .sum::<f64>();
     (cpus * 1000.0).round() as u64
 }

@@ -6,8 +6,8 @@ use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 use tepui_scheduler_core as core;
 
-use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};
+use super::event_queue::{MS, Micros, SECOND};
 use super::network::Endpoint;
 use super::tasks::env_var;
 use super::world::World;

@@ -7,7 +7,7 @@ use tepui_scheduler_core as core;
 
 use super::executors::ExecutorEvent;
 use super::network::Endpoint;
-use super::replicas::RaftMessage;
+use super::replication::RaftMessage;
 
 /// A scheduled event.
 #[derive(Debug)]

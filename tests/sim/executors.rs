@@ -8,9 +8,9 @@ use tepui_agent_core::{ExecutorKey, Exit, ExposeVolumes, Input, LaunchExecutor, 
 use tepui_proto::v1;
 use tepui_proto::v1::executor::{Event as AgentEvent, call, event};
 
-use super::agenda::{MS, Micros, SECOND};
 use super::agents::{KILLED, TERMINATED, milli_cpus};
 use super::event::Event;
+use super::event_queue::{MS, Micros, SECOND};
 use super::tasks::{self, TaskBehavior};
 use super::world::World;
 

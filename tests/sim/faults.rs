@@ -1,8 +1,8 @@
 //! Fault catalog and fault scheduler of the simulation. Every fault is recoverable: when the fault phase ends, all of
 //! them are healed.
 
-use super::agenda::{MS, SECOND};
 use super::event::Event;
+use super::event_queue::{MS, SECOND};
 use super::network::Endpoint;
 use super::world::World;
 

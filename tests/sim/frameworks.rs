@@ -10,10 +10,10 @@ use tepui_proto::v1::scheduler::{Call, Event as MasterEvent, call, event};
 use tepui_scheduler_testing as make;
 
 use super::Settings;
-use super::agenda::{MS, SECOND};
 use super::event::{Event, ToClient, ToMaster};
-use super::keepers::KnownOperation;
+use super::event_queue::{MS, SECOND};
 use super::network::Endpoint;
+use super::stateful_frameworks::KnownOperation;
 use super::world::World;
 
 pub(crate) const SUBSCRIBE: call::Type = call::Type::Subscribe;
@@ -110,7 +110,7 @@ impl SimFramework {
         if self.stateful {
             capabilities.extend([Cap::MultiRole, Cap::ReservationRefinement]);
             capabilities.push(Cap::SharedResources);
-            roles.push(super::keepers::STATEFUL_ROLE.to_owned());
+            roles.push(super::stateful_frameworks::STATEFUL_ROLE.to_owned());
         } else {
             capabilities.push(Cap::MultiRole);
             roles.push(STATELESS_ROLE.to_owned());

@@ -27,32 +27,32 @@ macro_rules! mutant {
     };
 }
 
-mod agenda;
 mod agents;
 mod campaign;
-mod checks;
 mod drivers;
 mod event;
+mod event_queue;
 mod executors;
+mod failover_grace;
 mod faults;
-mod fleet;
 mod frameworks;
-mod graces;
-mod keepers;
+mod ground_truth;
+mod invariants;
 mod log;
+mod maintenance;
+mod master_replacement;
 mod masters;
-mod members;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod network;
 mod operators;
 mod quotas;
 pub mod raft;
-mod replicas;
+mod replication;
+mod stateful_frameworks;
 mod streams;
 mod tasks;
 mod trace;
-mod truth;
 mod volumes;
 mod world;
 
@@ -62,7 +62,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 pub use campaign::{CampaignOutcome, Plan, campaign, run};
-pub use checks::Violation;
+pub use invariants::Violation;
 
 /// Size and duration of a run.
 #[derive(Clone, Debug)]

@@ -7,11 +7,11 @@ use std::rc::Rc;
 use tepui_proto::tepui::agent_link::{Call, call::Type as Kind};
 use tepui_scheduler_core as core;
 
-use super::agenda::{MS, Micros, SECOND};
 use super::event::{Event, ToClient, ToMaster};
+use super::event_queue::{MS, Micros, SECOND};
 use super::log::{Payload, ReplicaLog, Snapshot, VoterSet};
 use super::network::Endpoint;
-use super::replicas::LeaderState;
+use super::replication::LeaderState;
 use super::world::World;
 
 /// One in this many snapshots is serialized and parsed when it is loaded. The others are cloned, which is equivalent

@@ -9,11 +9,11 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::unallocated;
 use tepui_scheduler_testing as make;
 
-use super::agenda::MS;
 use super::event::Event;
-use super::keepers::STATEFUL_ROLE;
+use super::event_queue::MS;
+use super::ground_truth::label_with_call_number;
 use super::network::Endpoint;
-use super::truth::label_with_call_number;
+use super::stateful_frameworks::STATEFUL_ROLE;
 use super::world::World;
 
 /// The intent of a pending operator call.

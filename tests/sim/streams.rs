@@ -3,8 +3,8 @@
 
 use tepui_proto::tepui::agent_link::event::Type as OrderType;
 
-use super::agenda::{MS, SECOND};
 use super::event::{Event, ToClient, ToMaster};
+use super::event_queue::{MS, SECOND};
 use super::network::Endpoint;
 use super::world::World;
 

@@ -8,7 +8,7 @@ use tepui_proto::v1;
 use tepui_scheduler_core::registry::unallocated;
 use tepui_scheduler_core::{conversion, ids};
 
-use super::truth::VolumeKey;
+use super::ground_truth::VolumeKey;
 use super::world::World;
 
 /// Contents of a volume: the incarnations in which a task wrote to it.

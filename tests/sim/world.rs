@@ -8,21 +8,21 @@ use tepui_proto::tepui::operator;
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::Envelope;
 
-use super::agenda::{EventQueue, MS, Micros, SECOND};
 use super::agents::SimAgent;
-use super::checks::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
 use super::drivers::SimDriver;
 use super::event::Event;
+use super::event_queue::{EventQueue, MS, Micros, SECOND};
 use super::executors::SimExecutor;
 use super::frameworks::SimFramework;
+use super::ground_truth::GroundTruth;
+use super::invariants::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
 use super::log::VoterSet;
+use super::master_replacement::Replacement;
 use super::masters::SimMaster;
-use super::members::Replacement;
 use super::network::{Endpoint, Network};
 use super::operators::SimOperator;
 use super::tasks::TaskLedger;
 use super::trace::Trace;
-use super::truth::GroundTruth;
 use super::{Report, Settings, SimRng};
 
 /// A simulated cluster.

@@ -2,7 +2,7 @@
 //!
 //! Prints the number of seeds, the simulated time, the faults and any violations. `--seed` reproduces one run.
 
-mod hours;
+mod long_stream;
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -111,7 +111,7 @@ fn threads(arguments: &Arguments) -> usize {
 fn run_stream(arguments: &Arguments) -> ExitCode {
     let (seed, minutes) = (arguments.seed.unwrap_or(arguments.first), arguments.minutes.unwrap_or(8 * 60));
     let start = Instant::now();
-    let report = hours::run_stream(seed, minutes, |hour| {
+    let report = long_stream::run_stream(seed, minutes, |hour| {
         if !arguments.json {
             println!("hour {}: {} drivers so far, {:.1} MB", hour.number, hour.drivers, hour.memory_mb);
         }
@@ -124,7 +124,7 @@ fn run_stream(arguments: &Arguments) -> ExitCode {
         }
     };
     let (simulated, seconds) = (report.simulated.as_secs_f64() / 3_600.0, start.elapsed().as_secs_f64());
-    let hours::StreamReport { drivers, batches, records, .. } = report;
+    let long_stream::StreamReport { drivers, batches, records, .. } = report;
     if arguments.json {
         println!(
             "{{\"id\":\"R5\",\"what\":\"simulated hours of a stream\",\"value\":{simulated:.2},\"unit\":\"h\",\"target\":8,\"n\":{drivers},\"seconds\":{seconds:.1}}}"

@@ -5,8 +5,8 @@ use tepui_proto::v1::OperationState;
 use tepui_proto::v1::agent::call::Type;
 use tepui_proto::v1::framework_info::capability::Type::ReservationRefinement;
 
-use super::f_fates::replace_agent;
 use super::f_partitions::wait_for_agents;
+use super::f_removal::replace_agent;
 use super::g_failover::{kill_leader, resubscribe};
 use super::h_agent_endpoints::query_agent;
 use crate::conformance::Context;

@@ -51,7 +51,7 @@ pub(crate) async fn exact_agents(cx: &mut Context) -> anyhow::Result<()> {
             cx.cluster.start_master(index)?;
         }
     }
-    Box::pin(super::g_wishes::check_operator_state(cx)).await
+    Box::pin(super::g_operator_state::check_operator_state(cx)).await
 }
 
 pub(crate) async fn former_leader(cx: &mut Context) -> anyhow::Result<()> {

@@ -7,8 +7,8 @@ use tepui_proto::v1::master::response::get_agents::Agent;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{DrainState, TaskState};
 
-use super::f_fates::replace_agent;
 use super::f_partitions::{expect_unreachable, launch_pair, wait_for_agents};
+use super::f_removal::replace_agent;
 use super::h_agent_endpoints::{agent_address, query_agent};
 use crate::conformance::Context;
 use crate::conformance::context::QUIET_PERIOD;

@@ -12,7 +12,7 @@ use super::previous_build;
 use crate::TEPUI;
 use crate::drivers::run_tepui;
 use crate::jobs::{DRIVER, EXECUTOR, SubmittedJob, ensure_exactly_once};
-use crate::rolling::{restart_master, restart_order};
+use crate::rolling_restart::{restart_master, restart_order};
 
 fn is_running(pid: i32, executable: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path == executable)

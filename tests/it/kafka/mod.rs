@@ -1,5 +1,5 @@
 //! Streams on real clusters with Apache Kafka and PostgreSQL.
 
 mod pipeline;
-mod seeds;
+mod seeded_kills;
 mod sinks;

@@ -13,7 +13,7 @@ use rand::Rng;
 
 use super::network::{LinkFault, NetworkFaults, Site, between, links, sites};
 use super::run::Campaign;
-use super::{Settings, inside};
+use super::{Settings, isolation};
 use crate::harness::MachineLock;
 
 /// Ranges for the duration of an interruption and of the pause before the next one, in milliseconds.
@@ -40,7 +40,7 @@ pub struct FlappingReport {
 /// When the cluster does not start, or jobs stop running.
 pub async fn run_flapping(settings: &Settings, rounds: u64) -> anyhow::Result<FlappingReport> {
     let _lock = tokio::task::block_in_place(MachineLock::shared)?;
-    let dir = tempfile::Builder::new().prefix(&inside::dir_prefix()).tempdir()?;
+    let dir = tempfile::Builder::new().prefix(&isolation::dir_prefix()).tempdir()?;
     let mut campaign = Box::pin(Campaign::start(settings, dir.path())).await?;
     let mut report = FlappingReport::default();
     for round in 1..=rounds {

@@ -10,10 +10,10 @@ use tepui_proto::v1;
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Change, InvariantChecker, StateHash, unallocated};
 
-use super::agenda::Micros;
 use super::agents::milli_cpus;
 use super::drivers::{DRIVER_NAME, parse_counter};
-use super::graces::FailoverGraceChecker;
+use super::event_queue::Micros;
+use super::failover_grace::FailoverGraceChecker;
 use super::log::LogEntry;
 use super::quotas::QuotaChecker;
 use super::world::World;

@@ -10,8 +10,8 @@ use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::{FleetCall, Operation, OperatorCall, Outcome, Registry};
 
 use super::frameworks::STATELESS_ROLE;
-use super::keepers::STATEFUL_ROLE;
 use super::operators::CallIntent;
+use super::stateful_frameworks::STATEFUL_ROLE;
 use super::world::World;
 
 /// Maximum number of agents and machines that the operator takes out of service at once.

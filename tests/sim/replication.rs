@@ -8,8 +8,8 @@ use std::rc::Rc;
 
 use tepui_scheduler_core::{Envelope, Operation};
 
-use super::agenda::{MS, Micros, SECOND};
 use super::event::Event;
+use super::event_queue::{MS, Micros, SECOND};
 use super::log::{LogEntry, Payload, Snapshot, VoterSet};
 use super::network::Endpoint;
 use super::world::World;

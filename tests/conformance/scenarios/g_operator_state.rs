@@ -5,8 +5,8 @@ use tepui_proto::v1::quota::QuotaConfig;
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{DrainState, TaskState};
 
-use super::f_fates::replace_agent;
 use super::f_partitions::wait_for_agents;
+use super::f_removal::replace_agent;
 use super::g_failover::{kill_leader, resubscribe};
 use super::h_drain::{drain_state, get_agent, stubborn_task, wait_for_trap, wait_until_drained};
 use super::h_maintenance::{hostname, schedule, schedule_call, window};

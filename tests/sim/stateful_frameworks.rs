@@ -9,8 +9,8 @@ use tepui_scheduler_core::conversion::{self, without_volume};
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_testing as make;
 
-use super::agenda::MS;
 use super::event::Event;
+use super::event_queue::MS;
 use super::frameworks::KnownTask;
 use super::world::World;
 

@@ -11,7 +11,7 @@ use tepui_proto::tepui::agent_link::{AgentTask, Call, call};
 use tepui_proto::v1::{self, TaskState, scheduler};
 use tepui_scheduler_core::{Config, Effect, Input, Master, MasterIdentity, Now, Registry};
 
-use super::registry_cluster::{
+use super::synthetic_registry::{
     ClusterSize, SyntheticCluster, agent_id, agent_info, framework_id, status, task,
 };
 

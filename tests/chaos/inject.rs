@@ -7,11 +7,11 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::mind::ConsistencyChecker;
+use super::consistency::ConsistencyChecker;
 use super::network::{LinkFault, NetworkFaults, Site, between, links};
 use super::run::Campaign;
 use super::writer::lock_ledger;
-use super::{Direction, Fault, hosts};
+use super::{Direction, Fault, host_faults};
 use crate::harness::{WAIT_TIMEOUT, eventually};
 
 /// Added latency of a slow link.
@@ -87,7 +87,7 @@ impl Campaign {
             Fault::FullDisk(_) => self.disk.as_ref().context("this fault needs the small disk")?.fill()?,
             Fault::FewFiles(_) => {
                 let pid = self.cluster.master_pid(leader).context("the leader is not running")?;
-                active.limited = Some((pid, hosts::exhaust_file_limit(pid)?));
+                active.limited = Some((pid, host_faults::exhaust_file_limit(pid)?));
             }
             Fault::ClockJump(host, hours, _) => {
                 let by = Duration::from_secs(3_600 * u64::from(hours.unsigned_abs()));
@@ -201,7 +201,7 @@ impl Campaign {
                 if let Some((pid, before)) = active.limited
                     && !self.cluster.master_has_exited(active.leader)
                 {
-                    hosts::set_file_limit(pid, before)?;
+                    host_faults::set_file_limit(pid, before)?;
                 }
             }
             Fault::ClockJump(host, ..) => {
@@ -298,15 +298,15 @@ impl Campaign {
     /// it.
     async fn corrupt_and_restore(&mut self, master: usize) -> anyhow::Result<()> {
         let dir = self.cluster.master_dir(master).to_path_buf();
-        let files = hosts::snapshot_dir(&dir)?;
-        let name = hosts::truncate_largest(&files, "log")?;
+        let files = host_faults::snapshot_dir(&dir)?;
+        let name = host_faults::truncate_largest(&files, "log")?;
         self.cluster.start_master(master)?;
         let cluster = std::cell::RefCell::new(&mut self.cluster);
         eventually(&format!("exit of the master with the corrupt {name}"), || async {
             cluster.borrow_mut().master_has_exited(master).then_some(())
         })
         .await?;
-        hosts::restore(&dir, &files)?;
+        host_faults::restore(&dir, &files)?;
         self.cluster.start_master(master)
     }
 

@@ -8,7 +8,7 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Convert, Launch, operate_step};
 use tepui_scheduler_core::{Operation, Outcome, conversion};
 
-use super::fleet::FleetTruth;
+use super::maintenance::FleetTruth;
 use super::tasks::QualifiedId;
 
 /// Agent ID, role and persistence ID.
