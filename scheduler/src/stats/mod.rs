@@ -4,7 +4,7 @@
 //!   HTTP handlers ──▶ calls, by framework          EffectRunner ──▶ events, by framework; commit latency
 //!   Registry before and after ──▶ changes.rs ──▶ registrations, removals, task states
 //! ```
-//! Gauges are computed from the registry on each request (`http/legacy/snapshot.rs`). As in Mesos, only the leader
+//! Gauges are computed from the registry on each request (`http/legacy/metrics.rs`). As in Mesos, only the leader
 //! counts; a standby's counters do not advance.
 
 mod calls;
