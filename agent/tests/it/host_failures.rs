@@ -61,7 +61,10 @@ async fn a_task_that_fills_the_disk_keeps_its_exit_status_and_the_agent_frees_sp
     agent.start_agent(change).await;
     master.registration(2).await;
     master.resume_acknowledgements();
-    wait_for("free disk space", || (!zeros.exists()).then_some(())).await;
+    wait_for("the sandbox's removal", || (!zeros.exists()).then_some(())).await;
+    // The kernel frees a file's blocks after it has removed its name.
+    let usage = || nix::sys::statvfs::statvfs(disk.0.path()).unwrap();
+    wait_for("free disk space", || (usage().blocks_available() > usage().blocks() / 2).then_some(())).await;
     master.run(shell("next", "echo room > file"), 2).await;
     master.update("next", State::TaskFinished).await;
 }

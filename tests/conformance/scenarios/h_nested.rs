@@ -104,7 +104,10 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
     // Launching is idempotent, and a container can be waited for any number of times.
     let out = cx.scratch("starts");
     let child = nested_id("child", &outer);
-    let line = format!("echo x >> {}; until test -e go; do sleep 0.02; done; exit 7", out.display());
+    // The child's exit kills the grandchild, so it also waits until that has exited.
+    let release = cx.scratch("release");
+    let wait = format!("until test -e go && test -e {}; do sleep 0.02; done", release.display());
+    let line = format!("echo x >> {}; {wait}; exit 7", out.display());
     let launch = json!({"container_id": child, "command": shell(&line)});
     agent.call("launch_container", launch.clone()).await?.expect(200)?.expect_empty()?;
     agent.call("launch_container", launch.clone()).await?.expect(202)?.expect_empty()?;
@@ -123,6 +126,7 @@ pub(crate) async fn nested(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(ids == [&outer, &child], "{listed}");
     agent.call("launch_container", go).await?.expect(200)?;
     anyhow::ensure!(agent.wait(&grandchild).await?["exit_status"] == 0, "{grandchild}");
+    std::fs::write(release, "")?;
     let termination = agent.wait(&child).await?;
     anyhow::ensure!(termination["exit_status"] == 7 << 8, "{termination}");
     anyhow::ensure!(cx.wait_for_file("starts").await? == "x\n", "started more than once");
