@@ -12,7 +12,7 @@ use crate::mock_master::{Master, TEST_TIMEOUT, framework};
 const START_MS: u64 = 1_700_000_000_999;
 
 /// Repeats a call until its response satisfies the predicate.
-async fn eventually(agent: &TestAgent, kind: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn eventually(agent: &TestAgent, kind: &str, satisfies: impl Fn(&Value) -> bool) -> Value {
     let polling = async {
         loop {
             let response = call_ok(agent, json!({"type": kind})).await;

@@ -12,6 +12,7 @@ use v1::resource::disk_info::Persistence;
 use v1::resource::{DiskInfo, ReservationInfo, reservation_info};
 use v1::task_status::Reason;
 
+use crate::drain_and_operations::eventually;
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_executor::{MockExecutor, task};
 use crate::mock_master::{Master, TEST_TIMEOUT, framework};
@@ -131,7 +132,9 @@ async fn an_executor_is_shown_with_its_tasks_while_it_runs_and_after() {
     assert!(info.get("data").is_none() && found["executors"].as_array().unwrap().len() == 1, "{found}");
     let found = call_ok(&agent, json!({"type": "GET_STATE"})).await;
     assert_eq!(found["get_tasks"]["launched_tasks"][0]["executor_id"]["value"], "e", "{found}");
-    let found = call_ok(&agent, json!({"type": "GET_CONTAINERS"})).await;
+    // The shim reports the start only after the executor's process runs.
+    let has_pid = |found: &Value| found["containers"][0]["container_status"]["executor_pid"].is_number();
+    let found = eventually(&agent, "GET_CONTAINERS", has_pid).await;
     let found = found["containers"].as_array().unwrap();
     assert_eq!(found.len(), 1, "one container for both tasks: {found:?}");
     assert_eq!(found[0]["container_id"]["value"], container.value());

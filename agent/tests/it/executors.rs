@@ -54,6 +54,7 @@ async fn an_executor_runs_tasks_and_its_exit_is_reported() {
     master.update("t2", State::TaskFinished).await;
 
     // The executor and t1 are still running. Now let the executor exit.
+    wait_for_lines(&agent.sandbox("e").join("started")).await;
     fs::write(agent.sandbox("e").join("go"), "").unwrap();
     let failed = master.update("t1", State::TaskFailed).await;
     assert_eq!((failed.source(), failed.reason()), (Source::Agent, Reason::ExecutorTerminated));

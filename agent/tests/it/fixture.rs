@@ -67,6 +67,11 @@ impl TestAgent {
         config.shim_command = Some(vec![env!("CARGO_BIN_EXE_tepui-agent-test").into(), "supervise".into()]);
         config.timers.reconnect_max = Duration::from_millis(200);
         change(&mut config);
+        if config.port != 0 {
+            // A process that another test is spawning has a copy of the previous listener until it calls exec.
+            let address = (config.ip, config.port);
+            wait_for("the previous listener to close", || std::net::TcpStream::connect(address).err()).await;
+        }
         let server = Server::start(config).await.unwrap();
         self.address = server.address().to_string();
         let (stop, stopped) = oneshot::channel();
@@ -129,13 +134,19 @@ impl TestAgent {
     /// Returns the processes of this agent's tasks, including their shims.
     pub(crate) fn processes(&self) -> Vec<i32> {
         let mut found = self.all_processes();
-        // The zygote belongs to the agent and exits with it.
-        found.retain(|pid| !is_zygote(*pid));
+        // The zygote belongs to the agent and exits with it. If it has done so since the scan, it has neither a command
+        // line nor an environment.
+        let variable = self.work_dir_variable();
+        found.retain(|pid| !is_zygote(*pid) && has_variable(*pid, &variable));
         found
     }
 
     fn all_processes(&self) -> Vec<i32> {
-        with_variable(&format!("TEPUI_WORK_DIR={}", self.work_dir().display()))
+        with_variable(&self.work_dir_variable())
+    }
+
+    fn work_dir_variable(&self) -> String {
+        format!("TEPUI_WORK_DIR={}", self.work_dir().display())
     }
 
     /// Returns the PID of the zygote.
@@ -185,11 +196,12 @@ fn is_zygote(pid: i32) -> bool {
 fn with_variable(variable: &str) -> Vec<i32> {
     let pids =
         fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.filter(|pid: &i32| {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|found| found == variable.as_bytes())
-    })
-    .collect()
+    pids.filter(|pid: &i32| has_variable(*pid, variable)).collect()
+}
+
+fn has_variable(pid: i32, variable: &str) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment.split(|byte| *byte == 0).any(|found| found == variable.as_bytes())
 }
 
 /// Makes the agent start its shim and fetch processes from a shell that runs `line` first.

@@ -201,7 +201,8 @@ async fn background_processes_of_a_check_are_killed_with_it() {
     master.run(task, 1).await;
     let healthy = async { while master.update_of("t").await.healthy != Some(true) {} };
     tokio::time::timeout(TEST_TIMEOUT, healthy).await.expect("a check that succeeds");
-    assert!(!is_running(&marker));
+    // The agent sends SIGKILL before it reports the result, but the process has to be scheduled to die.
+    wait_for("the background process to exit", || (!is_running(&marker)).then_some(())).await;
 }
 
 #[tokio::test]

@@ -17,13 +17,16 @@ use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 
 const WAIT_SCRIPT: &str = "echo started > started; while :; do sleep 0.05; done";
 
-/// Starts an agent with a short body timeout and a subscribed executor.
+/// Starts an agent with a subscribed executor.
 async fn with_executor(id: &str) -> (Master, TestAgent, MockExecutor) {
+    with_body_timeout(id, TEST_TIMEOUT).await
+}
+
+async fn with_body_timeout(id: &str, timeout: Duration) -> (Master, TestAgent, MockExecutor) {
     let master = Master::start().await;
-    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
-        config.timers.body_timeout = Duration::from_millis(300);
-    })
-    .await;
+    let agent =
+        TestAgent::start_with(vec![master.address.clone()], |config| config.timers.body_timeout = timeout)
+            .await;
     master.registration(1).await;
     master.run(task("t1", id, WAIT_SCRIPT), 1).await;
     let mut executor = MockExecutor::new(&agent.address, id);
@@ -61,8 +64,8 @@ async fn send_raw_in_thread(address: &str, bytes: Vec<u8>) -> u16 {
 async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
     let (master, agent, executor) = with_executor("e").await;
     // This ID exists in the framework, but it is a command task.
-    master.run(shell("cmd", "echo up; sleep 1000"), 2).await;
-    wait_for_lines(&agent.sandbox("cmd").join("stdout")).await;
+    master.run(shell("cmd", "sleep 1000"), 2).await;
+    master.update("cmd", State::TaskRunning).await;
     let ids = |framework: &str, id: &str, kind| Call {
         framework_id: Some(v1::FrameworkId { value: Some(framework.to_owned()) }),
         executor_id: Some(v1::ExecutorId { value: Some(id.to_owned()) }),
@@ -108,21 +111,33 @@ async fn an_executor_cannot_use_foreign_ids_or_report_foreign_tasks() {
     );
 }
 
+/// Returns the head of a JSON request with this content length.
+fn request_head(host: &str, path: &str, length: usize) -> Vec<u8> {
+    format!("POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n")
+        .into_bytes()
+}
+
 #[tokio::test]
-async fn oversized_slow_and_malformed_bodies_are_rejected() {
-    let (_master, agent, mut executor) = with_executor("e").await;
+async fn slow_bodies_are_rejected() {
+    let (_master, agent, mut executor) = with_body_timeout("e", Duration::from_millis(300)).await;
     for path in ["/api/v1/executor", "/api/v1"] {
-        let head = |length: usize| {
-            let host = &agent.address;
-            format!("POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n")
-                .into_bytes()
-        };
+        let head = |length: usize| request_head(&agent.address, path, length);
         assert_eq!(send_raw_in_thread(&agent.address, head(10)).await, 408, "{path}: no body");
         assert_eq!(
             send_raw_in_thread(&agent.address, [head(10), b"{".to_vec()].concat()).await,
             408,
             "{path}: partial body"
         );
+    }
+    // Other clients are served as before.
+    executor.report("t1", State::TaskRunning).await;
+}
+
+#[tokio::test]
+async fn oversized_and_malformed_bodies_are_rejected() {
+    let (_master, agent, mut executor) = with_executor("e").await;
+    for path in ["/api/v1/executor", "/api/v1"] {
+        let head = |length: usize| request_head(&agent.address, path, length);
         let mut nested = b"[".repeat(100_000);
         assert_eq!(
             send_raw_in_thread(&agent.address, [head(nested.len()), nested.clone()].concat()).await,

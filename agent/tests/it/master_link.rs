@@ -16,8 +16,7 @@ async fn a_redirect_is_followed_and_the_secret_is_sent() {
     let masters = vec!["127.0.0.1:1".to_owned(), standby.address.clone()];
     let _agent = TestAgent::start_with(masters, |config| config.secret = Some(Secret::new("hush\n"))).await;
     leader.registration(1).await;
-    leader.send(event::Type::Ping, |_| {}).await;
-    leader.call(call::Type::Pong).await;
+    leader.ping().await;
     assert!(leader.headers().iter().all(|headers| headers["tepui-cluster-secret"] == "hush"));
     assert!(standby.registrations().is_empty());
 }
@@ -82,8 +81,7 @@ async fn reregistration_sends_a_digest_and_the_full_state_only_on_request() {
     second.close_stream();
     let again = second.reregistration(2).await;
     assert_eq!((again.epoch(), again.standing()), (2, attach.standing()), "nothing else has changed");
-    second.send(event::Type::Ping, |_| {}).await;
-    second.call(call::Type::Pong).await;
+    second.ping().await;
     assert_eq!(second.registrations().len(), 1);
 }
 
@@ -97,6 +95,7 @@ async fn an_agent_switches_from_a_frozen_leader_to_a_new_one() {
         TestAgent::start_with(masters, |config| config.timers.reconnect_max = Duration::from_secs(3_600))
             .await;
     frozen.registration(1).await;
+    frozen.ping().await;
     // The old leader's stream stays open, as it would for a frozen process.
     next.become_leader(5);
     assert_eq!(next.reregistration(1).await.epoch(), 4);
@@ -127,8 +126,7 @@ async fn an_agent_finds_masters_that_it_was_not_started_with() {
     drop(old);
     new.registration(1).await;
     // The pong proves that the agent has processed its registration there.
-    new.send(event::Type::Ping, |_| {}).await;
-    new.call(call::Type::Pong).await;
+    new.ping().await;
     // After a restart with the old list, the agent still finds the new master.
     agent.stop_agent().await;
     agent.start_agent(|_| {}).await;

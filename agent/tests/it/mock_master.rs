@@ -197,6 +197,12 @@ impl Master {
         stream.send(Ok(recordio::frame(&event.encode_to_vec()))).await.unwrap();
     }
 
+    /// Waits until the agent has handled all events sent so far. Consumes its calls up to the pong.
+    pub(crate) async fn ping(&self) {
+        self.send(event::Type::Ping, |_| {}).await;
+        self.call(call::Type::Pong).await;
+    }
+
     pub(crate) async fn run(&self, task: v1::TaskInfo, launch_seq: u64) {
         let run = event::RunTask {
             framework: Some(framework()),

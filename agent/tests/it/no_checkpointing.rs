@@ -23,18 +23,21 @@ async fn run(agent: &TestAgent, master: &Master, task: v1::TaskInfo, launch_seq:
     running.container_status.unwrap().executor_pid.unwrap().cast_signed()
 }
 
+fn with_grace(task: v1::TaskInfo, grace_ms: i64) -> v1::TaskInfo {
+    let grace_period = Some(v1::DurationInfo { nanoseconds: Some(grace_ms * 1_000_000) });
+    v1::TaskInfo { kill_policy: Some(v1::KillPolicy { grace_period }), ..task }
+}
+
 #[tokio::test]
 async fn a_task_terminates_with_its_agent() {
     let master = Master::start().await;
     let mut agent = TestAgent::start(&master).await;
     master.registration(1).await;
     let graceful = "trap 'echo asked > asked; exit' TERM; echo ready; while :; do sleep 0.02; done";
-    run(&agent, &master, shell("polite", graceful), 1).await;
-    let mut stubborn =
+    run(&agent, &master, with_grace(shell("polite", graceful), 600_000), 1).await;
+    let stubborn =
         shell("deaf", "setsid sleep 1000 & trap '' TERM; echo ready; while :; do sleep 1000; done");
-    let grace = v1::DurationInfo { nanoseconds: Some(100_000_000) };
-    stubborn.kill_policy = Some(v1::KillPolicy { grace_period: Some(grace) });
-    run(&agent, &master, stubborn, 2).await;
+    run(&agent, &master, with_grace(stubborn, 100), 2).await;
     let sigterm_marker = agent.sandbox("polite").join("asked");
     assert!(!sigterm_marker.exists(), "no SIGTERM while the agent runs");
     agent.stop_agent().await;
@@ -55,7 +58,8 @@ async fn a_restarted_agent_kills_leftover_tasks() {
         let mut agent = TestAgent::start(&master).await;
         master.registration(1).await;
         let line = "setsid sleep 1000 & trap '' TERM; echo ready; while :; do sleep 1000; done";
-        let shim = run(&agent, &master, shell("t", line), 1).await;
+        // The shim must not kill the task itself before it is killed.
+        let shim = run(&agent, &master, with_grace(shell("t", line), 600_000), 1).await;
         if signal == Signal::SIGSTOP {
             kill(Pid::from_raw(shim), signal).unwrap();
         }

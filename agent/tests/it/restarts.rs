@@ -14,11 +14,11 @@ use crate::mock_master::{Master, TEST_TIMEOUT, shell};
 #[tokio::test]
 async fn a_recovering_agent_serves_only_health_and_version() {
     let master = Master::start().await;
-    let mut agent = TestAgent::start(&master).await;
+    let port = tepui_testkit::reserve_port();
+    let mut agent = TestAgent::start_with(vec![master.address.clone()], |config| config.port = port).await;
     master.registration(1).await;
     master.run(shell("t1", "sleep 1000"), 1).await;
     master.update("t1", State::TaskRunning).await;
-    let port: u16 = agent.address.rsplit_once(':').unwrap().1.parse().unwrap();
     agent.stop_agent().await;
     // Hide the `started` record while the shim holds its lock, so that recovery waits for it.
     let container = std::fs::read_dir(agent.work_dir().join("meta/containers")).unwrap().next().unwrap();

@@ -36,7 +36,8 @@ async fn environment(agent: &TestAgent) -> ExecutorEnvironment {
 #[tokio::test]
 async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
     let master = Master::start().await;
-    let mut agent = TestAgent::start(&master).await;
+    let port = tepui_testkit::reserve_port();
+    let mut agent = TestAgent::start_with(vec![master.address.clone()], |config| config.port = port).await;
     master.registration(1).await;
     master.run(task("t1", "e", WAIT_SCRIPT), 1).await;
     let environment = environment(&agent).await;
@@ -51,12 +52,13 @@ async fn the_sdks_driver_outlives_its_agent_and_loses_no_update() {
         let id = task.task_id;
         handle.report(id.clone(), State::TaskRunning).await.unwrap();
         master.update("t1", State::TaskRunning).await;
+        // The agent must have seen the acknowledgement, or it would resend this update after its restart.
+        master.ping().await;
         handle.message(Bytes::from_static(b"\0\xff")).await.unwrap();
         let message = master.call(link_call::Type::Message).await.message.unwrap();
         assert_eq!(message.data(), &b"\0\xff"[..]);
 
         // The agent stops, an update is sent meanwhile, and the agent restarts at the same address.
-        let port = agent.address.rsplit(':').next().unwrap().parse().unwrap();
         agent.stop_agent().await;
         let Event::Disconnected { .. } = next(&mut events).await else { panic!("still connected") };
         let message = Some("while the agent was away".to_owned());

@@ -56,9 +56,11 @@ impl Pod {
         save_image(&images.path().join("tool:1.tar"));
         let master = Master::start().await;
         let dir = images.path().to_owned();
-        let agent =
-            Box::pin(TestAgent::start_with(vec![master.address.clone()], |config| configure(config, &dir)))
-                .await;
+        let change = |config: &mut Config| {
+            config.port = tepui_testkit::reserve_port();
+            configure(config, &dir);
+        };
+        let agent = Box::pin(TestAgent::start_with(vec![master.address.clone()], change)).await;
         master.registration(1).await;
         master.run(first, 1).await;
         agent.wait_for_containers().await;
@@ -400,6 +402,8 @@ async fn only_the_group_task_that_exceeds_its_memory_limit_is_killed() {
     let mut idle =
         pod.run_task(with_own_limits(shell("calm", "echo $MESOS_SANDBOX; pwd; exec sleep 1000"), 64.0));
     idle.wait_for_state(State::TaskRunning).await;
+    let output = || fs::read_to_string(pod.stdout_path("calm")).ok();
+    wait_for("its output", || output().filter(|text| text.matches('\n').count() >= 2)).await;
     let line = "setsid sleep 1000 & head -c 200000000 /dev/zero | tail; sleep 1000";
     let failed =
         pod.run_task(with_own_limits(shell("greedy", line), 16.0)).wait_for_state(State::TaskFailed).await;

@@ -155,12 +155,14 @@ async fn a_key_alone_issues_tokens_without_requiring_them() {
     // Authentication can therefore be enabled while executors are running.
     agent.stop_agent().await;
     agent.start_agent(with_authentication(&key)).await;
+    master.registration(2).await;
     let mut again = MockExecutor::with_token(&agent.address, "e", &token);
     again.subscribe(call::Subscribe::default()).await;
     // Without a key there is no token.
-    let other = TestAgent::start(&master).await;
-    master.registration(3).await;
-    master.run(task("t4", "e", WAIT_SCRIPT), 4).await;
+    let other_master = Master::start().await;
+    let other = TestAgent::start(&other_master).await;
+    other_master.registration(1).await;
+    other_master.run(task("t3", "e", WAIT_SCRIPT), 1).await;
     assert_eq!(token_of(&other, "e").await, None);
 }
 
