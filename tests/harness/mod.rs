@@ -47,6 +47,14 @@ pub fn options(executable: &str, masters: usize, agents: usize) -> Options {
     options
 }
 
+/// Like [`options`], for a test that expects the leader to stay. It keeps its role through a stall of three seconds,
+/// and an election after its death takes five.
+pub fn stable_options(executable: &str, masters: usize, agents: usize) -> Options {
+    let timers =
+        ["--raft-heartbeat", "100ms", "--raft-election-min", "2000ms", "--raft-election-max", "2500ms"];
+    Options { master_args: timers.map(str::to_owned).to_vec(), ..options(executable, masters, agents) }
+}
+
 /// Starts a cluster and waits until all its masters know the leader and all its agents are registered.
 ///
 /// # Errors

@@ -139,7 +139,8 @@ async fn a_campaign_that_is_killed_leaves_no_process() -> anyhow::Result<()> {
     let pid = campaign.id().to_string();
     let count_processes =
         || tepui::cluster::find_processes(&[(isolation::PID_VARIABLE, Path::new(&pid))]).len();
-    assert!(count_processes() >= 5, "masters and agents");
+    // The next fault may already have killed some of them.
+    harness::eventually("masters and agents", || async { (count_processes() >= 5).then_some(()) }).await?;
     campaign.kill()?;
     campaign.wait()?;
     harness::eventually("the campaign's processes to exit", || async {

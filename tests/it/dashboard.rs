@@ -21,7 +21,7 @@ fn references(page: &str) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Result<()> {
-    let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let client = reqwest::Client::builder().no_proxy().build()?;
     let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     for (index, master) in test.cluster.masters().into_iter().enumerate() {

@@ -30,10 +30,17 @@ fn largest_file(dir: &Path, pattern: &str) -> Option<PathBuf> {
     largest.map(|(_, path)| path)
 }
 
-/// Kills a follower, corrupts one of its files with `corrupt`, and restarts it. Expects it to exit with an error that
-/// names the file while the others keep working.
+/// Returns the snapshot that a master loads at startup. Names sort by log index.
+fn latest_snapshot(dir: &Path) -> Option<PathBuf> {
+    let paths =
+        fs::read_dir(dir.join("raft/snapshots")).ok()?.filter_map(Result::ok).map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == "snap")).max()
+}
+
+/// Kills a follower, corrupts the file that `find` picks in its directory, and restarts it. Expects it to exit with an
+/// error that names the file while the others keep working.
 async fn check_startup_fails(
-    pattern: &str,
+    find: impl Fn(&Path) -> Option<PathBuf>,
     corrupt: impl Fn(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut options = harness::options(TEPUI, 3, 1);
@@ -48,9 +55,10 @@ async fn check_startup_fails(
     let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let victim = (leader + 1) % 3;
     let dir = test.cluster.master_dir(victim).to_path_buf();
-    let path =
-        harness::eventually(&format!("a {pattern} file"), || async { largest_file(&dir, pattern) }).await?;
+    harness::eventually("the file to corrupt", || async { find(&dir) }).await?;
     test.cluster.kill_master(victim);
+    // The master may have written a newer file before it was killed.
+    let path = find(&dir).ok_or_else(|| anyhow::anyhow!("the file to corrupt is gone"))?;
     corrupt(&path)?;
     test.cluster.start_master(victim)?;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
@@ -84,7 +92,8 @@ async fn wait_for_exit_log(test: &TestCluster, victim: usize) -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
-    check_startup_fails("log", |path| {
+    let find_log = |dir: &Path| largest_file(dir, "log");
+    check_startup_fails(find_log, |path| {
         let file = fs::OpenOptions::new().write(true).open(path)?;
         let length = file.metadata()?.len();
         file.set_len(length / 2)?;
@@ -95,7 +104,7 @@ async fn a_master_with_a_truncated_log_does_not_start() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_with_a_corrupt_snapshot_does_not_start() -> anyhow::Result<()> {
-    check_startup_fails("snapshot", |path| {
+    check_startup_fails(latest_snapshot, |path| {
         let mut bytes = fs::read(path)?;
         let middle = bytes.len() / 2;
         bytes[middle] ^= 0x40;

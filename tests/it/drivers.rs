@@ -66,6 +66,14 @@ fn pids(env: &DriverEnv) -> Vec<i32> {
     tepui::cluster::find_processes(&[("TEPUI_DRIVER_TOKEN", marker.as_path())])
 }
 
+/// Waits until this generation has processes. A process has no readable environment while it calls exec.
+async fn wait_for_pids(env: &DriverEnv) -> anyhow::Result<Vec<i32>> {
+    harness::eventually("the driver's processes", || async {
+        Some(pids(env)).filter(|found| !found.is_empty())
+    })
+    .await
+}
+
 fn signal(pids: &[i32], signal: Signal) {
     for pid in pids {
         let _gone = kill(Pid::from_raw(*pid), signal);
@@ -122,10 +130,11 @@ async fn commands_restart_a_driver_and_replace_its_spec() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
-    let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let dir = tempfile::tempdir()?;
     let operator = test.operator()?;
-    operator.submit_driver(spec(dir.path(), 3_000)).await?;
+    // The driver's process never renews its lease, so the steps of each generation must fit into it.
+    operator.submit_driver(spec(dir.path(), 8_000)).await?;
     let first = wait_for_env(dir.path(), 1).await?;
     assert!(first.sandbox.is_dir(), "{:?}", first.sandbox);
     assert_eq!(
@@ -136,7 +145,7 @@ async fn a_paused_driver_is_fenced_when_it_resumes() -> anyhow::Result<()> {
         TestFramework::subscribe_as(test.cluster.masters(), info(&first), Some(&first.token)).await?;
 
     // The paused driver's lease expires, as in a partition, and its successor is launched.
-    signal(&pids(&first), Signal::SIGSTOP);
+    signal(&wait_for_pids(&first).await?, Signal::SIGSTOP);
     let second = wait_for_env(dir.path(), 2).await?;
     assert_ne!(first.token, second.token);
     assert_eq!(first.framework_id, second.framework_id);
@@ -186,7 +195,7 @@ async fn a_crashed_driver_is_relaunched_and_a_killed_one_is_not() -> anyhow::Res
             let leader = test.cluster.wait_for_leader(harness::WAIT_TIMEOUT).await?;
             test.cluster.kill_master(leader);
         }
-        signal(&pids(&env), Signal::SIGKILL);
+        signal(&wait_for_pids(&env).await?, Signal::SIGKILL);
     }
     wait_for_env(dir.path(), 4).await?;
     operator.kill_driver("counter", Some(100)).await?;

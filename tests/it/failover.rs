@@ -151,7 +151,7 @@ async fn a_leader_without_its_peers_steps_down_and_clients_find_the_new_one() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_transfers_leadership_on_shutdown() -> anyhow::Result<()> {
-    let mut options = harness::options(TEPUI, 3, 1);
+    let mut options = harness::stable_options(TEPUI, 3, 1);
     options.log = tepui::logging::SERVER_LOG.to_owned();
     let mut test = harness::start(options).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "hand-over").await?;

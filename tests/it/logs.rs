@@ -35,17 +35,22 @@ fn stdout_text(output: &Output) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn task_output_is_read_through_the_masters() -> anyhow::Result<()> {
-    let test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let masters = test.cluster.masters();
     let mut framework = TestFramework::subscribe(masters.clone(), "writers").await?;
     let dir = tempfile::tempdir()?;
-    let gate = dir.path().join("go");
-    let line = format!("echo begun; until [ -e {} ]; do sleep 0.05; done; printf 'the end'", gate.display());
+    let (gate, begun) = (dir.path().join("go"), dir.path().join("begun"));
+    let line = format!(
+        "echo begun; echo > {}; until [ -e {} ]; do sleep 0.05; done; printf 'the end'",
+        begun.display(),
+        gate.display()
+    );
     framework.launch(vec![task("one", "echo first; echo aside >&2"), task("two", &line)]).await?;
     framework.wait_state("one", TaskFinished).await?;
     let running = framework.wait_state("two", TaskRunning).await?;
     // Acknowledge now, not in the next wait, or the masters may learn the terminal state before its message.
     framework.handle.acknowledge(&running).await?;
+    harness::wait_for_text(&begun, "\n").await?;
     assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one"])?), "first\n");
     assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one", "--stderr"])?), "aside\n");
     assert_eq!(stdout_text(&run_tepui(&masters, &["logs", "one", "--tail", "3"])?), "st\n");

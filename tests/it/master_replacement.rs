@@ -57,7 +57,7 @@ async fn remove(test: &mut TestCluster, id: usize, remaining: &[u64]) -> anyhow:
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_with_the_original_master_list_reregister_after_all_masters_are_replaced() -> anyhow::Result<()>
 {
-    let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let mut test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
     let first = test.cluster.masters();
     let mut framework = TestFramework::subscribe(first.clone(), "replaced").await?;
     let operator = Client::new(first.clone())?.retry_timeout(WAIT_TIMEOUT);

@@ -54,7 +54,7 @@ async fn cli_status(test: &TestCluster, id: u64) -> anyhow::Result<(Value, Value
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_learner_catches_up_by_snapshot_is_promoted_and_changes_its_address() -> anyhow::Result<()> {
-    let mut options = harness::options(TEPUI, 3, 1);
+    let mut options = harness::stable_options(TEPUI, 3, 1);
     // Purge all log entries that a snapshot covers.
     options
         .master_args

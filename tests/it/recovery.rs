@@ -189,6 +189,7 @@ async fn a_backup_from_a_standby_bootstraps_a_new_cluster() -> anyhow::Result<()
     let dir = tempfile::tempdir()?;
     framework.launch(vec![gated_task(dir.path(), "kept")]).await?;
     framework.wait_state("kept", TaskRunning).await?;
+    wait_for_running(&test, &["kept"]).await?;
     let leader = test.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     let committed = test.operator()?.get_raft(&test.cluster.masters()[leader]).await?.committed_index();
 

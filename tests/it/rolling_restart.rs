@@ -111,7 +111,7 @@ pub(crate) async fn restart_order(test: &TestCluster) -> anyhow::Result<Vec<usiz
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_loses_no_write_task_or_agent() -> anyhow::Result<()> {
-    let mut test = harness::start(harness::options(TEPUI, 3, 1)).await?;
+    let mut test = harness::start(harness::stable_options(TEPUI, 3, 1)).await?;
     let mut framework = TestFramework::subscribe(test.cluster.masters(), "rolling").await?;
     framework.launch(vec![task("long", "exec sleep 1000")]).await?;
     framework.wait_state("long", TaskRunning).await?;

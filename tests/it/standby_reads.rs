@@ -48,7 +48,7 @@ impl Masters {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consistent_read_never_misses_an_acknowledged_write() -> anyhow::Result<()> {
-    let mut test = harness::start(harness::options(TEPUI, 3, 0)).await?;
+    let mut test = harness::start(harness::stable_options(TEPUI, 3, 0)).await?;
     let http = reqwest::Client::builder().no_proxy().redirect(Policy::none()).build()?;
     let masters = Masters { http, addresses: test.cluster.masters() };
     let leader = test.cluster.wait_for_leader(harness::WAIT_TIMEOUT).await?;

@@ -11,19 +11,23 @@ use crate::TEPUI;
 /// Starts a cluster with a heartbeat every two seconds: mesos-framework abandons a stream after ten silent seconds, and
 /// mesoshttp handles a record only when the next one arrives.
 pub(crate) async fn start(masters: usize, agents: usize) -> anyhow::Result<TestCluster> {
-    start_with(masters, agents, &[], &[]).await
+    start_with_heartbeats(harness::options(TEPUI, masters, agents)).await
 }
 
-/// Starts a cluster with extra arguments for its masters and agents.
-pub(crate) async fn start_with(
+/// Starts a cluster whose leader survives stalls, with extra arguments for its masters and agents.
+pub(crate) async fn start_stable(
     masters: usize,
     agents: usize,
     master_args: &[String],
     agent_args: &[String],
 ) -> anyhow::Result<TestCluster> {
-    let mut options = harness::options(TEPUI, masters, agents);
+    let mut options = harness::stable_options(TEPUI, masters, agents);
     options.master_args.extend_from_slice(master_args);
     options.agent_args.extend_from_slice(agent_args);
+    start_with_heartbeats(options).await
+}
+
+async fn start_with_heartbeats(mut options: tepui::cluster::Options) -> anyhow::Result<TestCluster> {
     options.master_args.extend(["--heartbeat-interval".to_owned(), "2secs".to_owned()]);
     harness::start(options).await
 }

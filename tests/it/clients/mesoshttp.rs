@@ -69,7 +69,7 @@ async fn mh_1_tasks_run_finish_and_are_killed_across_a_leader_failover() -> anyh
 #[tokio::test(flavor = "multi_thread")]
 async fn mh_2_and_3_non_ascii_text_and_a_dead_master_listed_before_a_follower() -> anyhow::Result<()> {
     let Some(runner) = find_runner(Library::Mesoshttp)? else { return Ok(()) };
-    let test = cluster::start(3, 1).await?;
+    let test = cluster::start_stable(3, 1, &[], &[]).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let dead = format!("127.0.0.1:{}", tepui_testkit::reserve_port());
     let masters = [dead, test.cluster.masters()[follower].clone(), test.cluster.masters()[leader].clone()];

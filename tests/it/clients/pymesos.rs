@@ -111,7 +111,7 @@ async fn py_4_an_executor_outlives_the_restart_of_its_agent() -> anyhow::Result<
     // The library waits at least two seconds before it reconnects, which is the agent's default executor
     // re-registration timeout.
     let arguments = ["--executor-reregistration-timeout".to_owned(), "15secs".to_owned()];
-    let mut test = cluster::start_with(1, 1, &[], &arguments).await?;
+    let mut test = cluster::start_stable(1, 1, &[], &arguments).await?;
     let dir = tempfile::tempdir()?;
     let (mut client, id) = register(&runner, &with_executor(&runner, &test, 0, "py-4")).await?;
     execute(&mut client, "long", &format!("until {}", dir.path().join("gate").display()))?;
@@ -195,7 +195,7 @@ async fn py_3_a_valid_secret_is_accepted_and_an_invalid_one_aborts_the_driver() 
         "--credentials".to_owned(),
         credentials.display().to_string(),
     ];
-    let test = cluster::start_with(3, 1, &arguments, &[]).await?;
+    let test = cluster::start_stable(3, 1, &arguments, &[]).await?;
     let (_, follower) = leader_and_follower(&test).await?;
     let master = &test.cluster.masters()[follower];
     let settings =
@@ -234,7 +234,7 @@ async fn call(client: &mut Client, server: &str, method: &str, arguments: Value)
 #[tokio::test(flavor = "multi_thread")]
 async fn py_5_an_operator_reads_state_and_receives_events_across_a_leader_failover() -> anyhow::Result<()> {
     let Some(runner) = find_runner(Library::Pymesos)? else { return Ok(()) };
-    let mut test = cluster::start(3, 1).await?;
+    let mut test = cluster::start_stable(3, 1, &[], &[]).await?;
     let (leader, follower) = leader_and_follower(&test).await?;
     let masters = test.cluster.masters();
     let settings = json!({ "master": masters[follower], "agent": test.cluster.agents()[0] });
