@@ -19,12 +19,6 @@ fn golden_dir(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
-fn unhex(text: &str) -> Vec<u8> {
-    let digits: String = text.split_whitespace().collect();
-    assert!(digits.len().is_multiple_of(2));
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
-}
-
 /// Checks every golden file in a directory and returns the `type` of each message.
 fn check<M: WireMessage + PartialEq + std::fmt::Debug>(name: &str) -> BTreeSet<String> {
     let mut types = BTreeSet::new();
@@ -38,7 +32,7 @@ fn check<M: WireMessage + PartialEq + std::fmt::Debug>(name: &str) -> BTreeSet<S
             );
             continue;
         }
-        let bytes = unhex(&fs::read_to_string(&path).unwrap());
+        let bytes = hex::decode(fs::read_to_string(&path).unwrap().replace(char::is_whitespace, "")).unwrap();
         let message: M = decode(Protobuf, &bytes).unwrap();
         assert_eq!(encode(Protobuf, &message), bytes, "{file}: protobuf round trip");
 

@@ -56,9 +56,7 @@ fn samples() -> Vec<(MediaType, Vec<u8>)> {
             let path = entry.unwrap().path();
             let text = fs::read_to_string(&path).unwrap();
             if path.extension().is_some_and(|extension| extension == "hex") {
-                let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
-                let pair = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-                samples.push((Protobuf, digits.chunks(2).map(pair).collect()));
+                samples.push((Protobuf, hex::decode(text.replace(char::is_whitespace, "")).unwrap()));
             } else {
                 samples.push((Json, text.into_bytes()));
             }

@@ -31,8 +31,8 @@ pub fn base(resource: &Resource) -> Resource {
     resource
 }
 
-/// Applies the reservations and volumes in `dynamic` to the agent's resources `provided`. Returns the total, and the entries of
-/// `dynamic` that no longer fit.
+/// Applies the reservations and volumes in `dynamic` to the agent's resources `provided`. Returns the total, and the
+/// entries of `dynamic` that no longer fit.
 #[must_use]
 pub fn apply_dynamic(provided: &Resources, dynamic: &[Resource]) -> (Resources, Vec<Resource>) {
     let mut total = provided.clone();

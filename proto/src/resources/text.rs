@@ -26,9 +26,9 @@ impl Resources {
         for (name, value) in items(text)? {
             let (name, role) = match name.split_once('(') {
                 Some((name, rest)) => {
-                    let role = rest
-                        .strip_suffix(')')
-                        .ok_or_else(|| bad_value(&name_value(name, value), "missing ')'"))?;
+                    let role = rest.strip_suffix(')').ok_or_else(|| {
+                        bad_value(&name_value(name, value), ValueError::MissingDelimiter(')'))
+                    })?;
                     (name.trim(), Some(role.trim().to_owned()))
                 }
                 None => (name, None),
@@ -50,7 +50,7 @@ impl Resources {
                     resource.set = Some(set);
                 }
                 ParsedValue::Text(text) => {
-                    return Err(bad_value(&name_value(name, &text), "a resource cannot be text"));
+                    return Err(bad_value(&name_value(name, &text), ValueError::TextResource));
                 }
             }
             list.push(resource);
@@ -79,7 +79,7 @@ pub fn parse_attributes(text: &str) -> Result<Vec<Attribute>, TextError> {
                     Type::Ranges
                 }
                 ParsedValue::Set(_) => {
-                    return Err(bad_value(&name_value(name, value), "an attribute cannot be a set"));
+                    return Err(bad_value(&name_value(name, value), ValueError::SetAttribute));
                 }
                 ParsedValue::Text(text) => {
                     attribute.text = Some(value::Text { value: Some(text) });
@@ -108,8 +108,23 @@ fn name_value(name: &str, value: &str) -> String {
     format!("{name}:{value}")
 }
 
-fn bad_value(item: &str, problem: impl Into<String>) -> TextError {
-    TextError::BadValue { item: item.to_owned(), problem: problem.into() }
+fn bad_value(item: &str, problem: ValueError) -> TextError {
+    TextError::BadValue { item: item.to_owned(), problem: problem.to_string() }
+}
+
+/// Cause of a [`TextError::BadValue`].
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("missing '{0}'")]
+    MissingDelimiter(char),
+    #[error("'{0}' is not a whole number")]
+    NotAnInteger(String),
+    #[error("'{0}' is not of the form begin-end")]
+    NotARange(String),
+    #[error("a resource cannot be text")]
+    TextResource,
+    #[error("an attribute cannot be a set")]
+    SetAttribute,
 }
 
 enum ParsedValue {
@@ -120,15 +135,15 @@ enum ParsedValue {
 }
 
 impl ParsedValue {
-    fn read(text: &str) -> Result<Self, String> {
+    fn read(text: &str) -> Result<Self, ValueError> {
         if let Some(inner) = text.strip_prefix('[') {
-            let inner = inner.strip_suffix(']').ok_or("missing ']'")?;
+            let inner = inner.strip_suffix(']').ok_or(ValueError::MissingDelimiter(']'))?;
             return Ok(Self::Ranges(value::Ranges {
                 range: parts(inner).map(parse_range).collect::<Result<_, _>>()?,
             }));
         }
         if let Some(inner) = text.strip_prefix('{') {
-            let inner = inner.strip_suffix('}').ok_or("missing '}'")?;
+            let inner = inner.strip_suffix('}').ok_or(ValueError::MissingDelimiter('}'))?;
             return Ok(Self::Set(value::Set { item: parts(inner).map(str::to_owned).collect() }));
         }
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.'));
@@ -144,11 +159,10 @@ fn parts(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses a range such as `31000-32000`. As in Mesos, a single number is not a range.
-fn parse_range(text: &str) -> Result<value::Range, String> {
+fn parse_range(text: &str) -> Result<value::Range, ValueError> {
     let number =
-        |text: &str| text.trim().parse::<u64>().map_err(|_| format!("'{text}' is not a whole number"));
-    let (begin, end) =
-        text.split_once('-').ok_or_else(|| format!("'{text}' is not of the form begin-end"))?;
+        |text: &str| text.trim().parse::<u64>().map_err(|_| ValueError::NotAnInteger(text.to_owned()));
+    let (begin, end) = text.split_once('-').ok_or_else(|| ValueError::NotARange(text.to_owned()))?;
     Ok(value::Range { begin: Some(number(begin)?), end: Some(number(end)?) })
 }
 
