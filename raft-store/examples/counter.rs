@@ -27,15 +27,15 @@ impl StateMachine for Counter {
     /// A command is a compare-and-set: the expected value and the new value. The response is the resulting value.
     /// Commands are thus idempotent, and one with an unknown outcome can be retried safely.
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for entry in entries {
             let (from, to) = (number(&entry.command, 0), number(&entry.command, 8));
             if self.0 == from {
                 self.0 = to;
             }
-            answers.push(Bytes::copy_from_slice(&self.0.to_le_bytes()));
+            responses.push(Bytes::copy_from_slice(&self.0.to_le_bytes()));
         }
-        answers
+        responses
     }
 
     fn freeze(&self) -> u64 {
@@ -90,7 +90,7 @@ async fn leader(replicas: &Replicas) -> (u64, Lead) {
 }
 
 /// Increments the counter and returns the new value.
-async fn raise(replicas: &Replicas, from: u64) -> anyhow::Result<u64> {
+async fn increment(replicas: &Replicas, from: u64) -> anyhow::Result<u64> {
     let command = Bytes::from([from.to_le_bytes(), (from + 1).to_le_bytes()].concat());
     loop {
         let (id, lead) = leader(replicas).await;
@@ -129,22 +129,22 @@ pub(crate) async fn main() -> anyhow::Result<()> {
 
     let mut count = 0;
     while count < 100 {
-        count = raise(&replicas, count).await?;
+        count = increment(&replicas, count).await?;
     }
     let (killed, _) = leader(&replicas).await;
     writeln!(std::io::stdout(), "counted to {count}; killing the leader, replica {killed}")?;
     drop(replicas.remove(&killed));
 
     while count < 200 {
-        count = raise(&replicas, count).await?;
+        count = increment(&replicas, count).await?;
     }
-    let (leads, lead) = leader(&replicas).await;
-    writeln!(std::io::stdout(), "counted to {count}; replica {leads} leads in term {}", lead.term)?;
-    anyhow::ensure!(count == 200 && leads != killed, "the counter must continue on a new leader");
+    let (new_leader, lead) = leader(&replicas).await;
+    writeln!(std::io::stdout(), "counted to {count}; replica {new_leader} leads in term {}", lead.term)?;
+    anyhow::ensure!(count == 200 && new_leader != killed, "the counter must continue on a new leader");
 
     replicas.insert(killed, open(killed, dir.path(), &peers).await?);
-    let everything = replicas[&leads].read_barrier(&lead).await?;
-    while replicas[&killed].status().applied_index < Some(everything) {
+    let read_index = replicas[&new_leader].read_barrier(&lead).await?;
+    while replicas[&killed].status().applied_index < Some(read_index) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     writeln!(std::io::stdout(), "replica {killed} has restarted and caught up")?;

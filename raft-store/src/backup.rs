@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 
-use crate::codec::LogIdRecord;
+use crate::codec::{CodecError, LogIdRecord};
 use crate::config::{NodeId, Peer};
 use crate::error::OpenError;
 use crate::snapshot::SnapshotFile;
@@ -57,8 +57,8 @@ pub struct Backup {
 }
 
 impl Backup {
-    pub(crate) fn from_snapshot(file: SnapshotFile) -> Result<Backup, String> {
-        let info = info(&file)?;
+    pub(crate) fn from_snapshot(file: SnapshotFile) -> Result<Backup, MetadataError> {
+        let info = read_info(&file)?;
         Ok(Backup { info, file })
     }
 
@@ -87,20 +87,29 @@ pub fn read_backup<T>(
         std::io::ErrorKind::InvalidData => corrupt(source.to_string()),
         _ => OpenError::Io { what: path.display().to_string(), source },
     })?;
-    let info = info(&file).map_err(corrupt)?;
+    let info = read_info(&file).map_err(|e| corrupt(e.to_string()))?;
     let mut body = file.body().map_err(|e| corrupt(e.to_string()))?;
     let read = state(&mut body)
         .map_err(|e| OpenError::Install { file: path.to_owned(), reason: format!("{e:#}") })?;
     Ok((info, read))
 }
 
-fn info(file: &SnapshotFile) -> Result<BackupInfo, String> {
-    let meta = file.meta().map_err(|e| e.to_string())?;
+/// Error from reading the metadata of a backup.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MetadataError {
+    #[error(transparent)]
+    Decode(#[from] CodecError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+fn read_info(file: &SnapshotFile) -> Result<BackupInfo, MetadataError> {
+    let meta = file.meta()?;
     Ok(BackupInfo {
         cluster_id: file.header.cluster_id.clone(),
         last: file.header.last.map(Position::from),
         members: list_members(&meta.last_membership),
-        bytes: file.bytes().map_err(|e| e.to_string())?,
+        bytes: file.bytes()?,
     })
 }
 

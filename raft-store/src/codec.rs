@@ -29,8 +29,8 @@ pub(crate) enum CodecError {
     Malformed(String),
 }
 
-/// Frames `body` as a record: the version, a checksum over version, `location` and body, then the body. `location` is a log
-/// index or a key, so a record stored in the wrong location fails its checksum.
+/// Frames `body` as a record: the version, a checksum over version, `location` and body, then the body. `location` is a
+/// log index or a key, so a record stored in the wrong location fails its checksum.
 pub(crate) fn seal(location: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(5 + body.len());
     out.push(FORMAT_VERSION);

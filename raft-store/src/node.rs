@@ -34,7 +34,7 @@ use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::join::{self, JoinHandler};
 use crate::membership::reconciler::MembershipReconciler;
 use crate::membership::view::MembershipView;
-use crate::network::{Network, PeerServer, QueryClient};
+use crate::network::{Network, PeerServer, QueryClient, QueryHandler};
 use crate::propose::Proposer;
 use crate::read::StalenessTracker;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
@@ -162,6 +162,89 @@ impl Node {
         self.stop_runtime();
     }
 
+    fn spawn_until_cancelled(&self, work: BoxFuture<'static, ()>) {
+        let cancel = self.cancel.clone();
+        let task = async move { cancel.run_until_cancelled(work).await.unwrap_or_default() };
+        self.tasks.spawn_on(task, &self.handle);
+    }
+
+    fn spawn_leadership_watcher(&self) {
+        let watching = leadership::watch_raft(
+            self.config.node_id,
+            self.raft.clone(),
+            Arc::clone(&self.gate),
+            self.view.clone(),
+            self.config.timing,
+            self.fatal.clone(),
+            self.cancel.clone(),
+        );
+        self.tasks.spawn_on(watching, &self.handle);
+    }
+
+    fn spawn_peer_server(&self, serving: ServeFn, query_handler: QueryHandler) {
+        let join_handler = JoinHandler {
+            cluster: self.cluster.clone(),
+            changer: self.changer.clone(),
+            gate: Arc::clone(&self.gate),
+            view: self.view.clone(),
+        };
+        let server = PeerServer::new(
+            self.raft.clone(),
+            self.cluster.clone(),
+            join_handler,
+            self.snapshots.clone(),
+            Arc::clone(&self.gate),
+            Arc::clone(&self.staleness),
+            &self.config,
+            query_handler,
+        );
+        self.spawn_until_cancelled(Box::pin(serve(server, serving, self.fatal.clone())));
+    }
+
+    /// Spawns the storage monitor and the task that takes snapshots.
+    fn spawn_storage_tasks(&self, snapshot_trigger: Arc<SnapshotTrigger>) {
+        let monitor = StorageMonitor::new(
+            &self.config,
+            self.raft.clone(),
+            Arc::clone(&self.gate),
+            self.log.clone(),
+            Arc::clone(&snapshot_trigger),
+        );
+        self.spawn_until_cancelled(Box::pin(monitor.run()));
+        let snapshotting = take_snapshots(
+            self.raft.clone(),
+            snapshot_trigger,
+            self.snapshots.skipped(),
+            Arc::clone(&self.gate),
+        );
+        self.spawn_until_cancelled(Box::pin(snapshotting));
+    }
+
+    /// Spawns the membership reconciler and, if this replica is configured to join a cluster, the join client.
+    fn spawn_membership_tasks(&self) {
+        let config = &self.config;
+        let reconciler = MembershipReconciler {
+            me: config.node_id,
+            raft: self.raft.clone(),
+            gate: Arc::clone(&self.gate),
+            view: self.view.clone(),
+            changer: self.changer.clone(),
+            network: self.network.clone(),
+        };
+        self.spawn_until_cancelled(Box::pin(reconciler.run()));
+        if let Some(join) = config.join.clone() {
+            let me = (config.node_id, config.me.clone());
+            let joining = join::join_until_member(
+                join,
+                me,
+                config.secret.clone(),
+                self.view.clone(),
+                self.fatal.clone(),
+            );
+            self.spawn_until_cancelled(Box::pin(joining));
+        }
+    }
+
     fn stop_runtime(&self) {
         let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(runtime) = runtime {
@@ -205,18 +288,7 @@ async fn start_with_log(
 ) -> Result<Node, OpenError> {
     let cluster =
         ClusterIdentity::with_level(config.node_id, config.secret.clone(), log.clone(), config.level);
-    let snapshot_dir = config.dir.join("snapshots");
-    let dir = snapshot_dir.clone();
-    let floor =
-        SpaceFloor::new(&dir, &config.disk, FaultInjector::from_control_file(config.faults.as_deref()));
-    let snapshots = crate::env::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
-        .await
-        .unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))?;
-    check_log_and_snapshot(&snapshot_dir, &log, &snapshots, &cluster)?;
-    if let Some(covered) = snapshots.current().and_then(|file| file.header.last) {
-        let io_error = |source| OpenError::Io { what: config.dir.display().to_string(), source };
-        log.remove_conflicting_entries(covered).await.map_err(io_error)?;
-    }
+    let snapshots = open_snapshots(&config, &log, &cluster).await?;
     let snapshot_trigger =
         Arc::new(SnapshotTrigger::new(config.snapshot_every_entries, config.snapshot_every_bytes));
     let adapter = StateMachineAdapter::open(
@@ -232,7 +304,6 @@ async fn start_with_log(
     let query_client =
         QueryClient::new(cluster.clone(), view.clone()).map_err(|e| OpenError::Raft(e.to_string()))?;
     let gate = LeadershipGate::new(config.contact_timeout());
-    let staleness = Arc::new(StalenessTracker::new());
     let transport = env.transport(&config)?;
     let network = Network::new(&config, cluster.clone(), view.clone(), Arc::clone(&gate), transport);
     let (listen, serving) = env.listen(&config).await?;
@@ -245,71 +316,9 @@ async fn start_with_log(
     let lease = Duration::from_millis(config.timing.election_max_ms);
     let (proposer, batching) =
         Proposer::new(config.node_id, raft.clone(), Arc::clone(&gate), lease, config.max_command_bytes);
-    let (tasks, cancel, handle) = (TaskTracker::new(), CancellationToken::new(), Handle::current());
-    let watching = leadership::watch_raft(
-        config.node_id,
-        raft.clone(),
-        Arc::clone(&gate),
-        view.clone(),
-        config.timing,
-        fatal.clone(),
-        cancel.clone(),
-    );
-    tasks.spawn_on(watching, &handle);
-    let until_cancelled = |work: BoxFuture<'static, ()>| {
-        let cancel = cancel.clone();
-        tasks.spawn_on(async move { cancel.run_until_cancelled(work).await.unwrap_or_default() }, &handle);
-    };
-    until_cancelled(Box::pin(batching));
     let changer =
         MembershipChanger::new(raft.clone(), view.clone(), config.node_id, config.liveness_timeout());
-    let join_handler = JoinHandler {
-        cluster: cluster.clone(),
-        changer: changer.clone(),
-        gate: Arc::clone(&gate),
-        view: view.clone(),
-    };
-    let server = PeerServer::new(
-        raft.clone(),
-        cluster.clone(),
-        join_handler,
-        snapshots.clone(),
-        Arc::clone(&gate),
-        Arc::clone(&staleness),
-        &config,
-        query_handler,
-    );
-    until_cancelled(Box::pin(serve(server, serving, fatal.clone())));
-    let monitor = StorageMonitor::new(
-        &config,
-        raft.clone(),
-        Arc::clone(&gate),
-        log.clone(),
-        Arc::clone(&snapshot_trigger),
-    );
-    until_cancelled(Box::pin(monitor.run()));
-    until_cancelled(Box::pin(take_snapshots(
-        raft.clone(),
-        snapshot_trigger,
-        snapshots.skipped(),
-        Arc::clone(&gate),
-    )));
-    let reconciler = MembershipReconciler {
-        me: config.node_id,
-        raft: raft.clone(),
-        gate: Arc::clone(&gate),
-        view: view.clone(),
-        changer: changer.clone(),
-        network: network.clone(),
-    };
-    until_cancelled(Box::pin(reconciler.run()));
-    if let Some(join) = config.join.clone() {
-        let me = (config.node_id, config.me.clone());
-        let joining = join::join_until_member(join, me, config.secret.clone(), view.clone(), fatal.clone());
-        until_cancelled(Box::pin(joining));
-    }
-    let runtime = Mutex::new(None);
-    Ok(Node {
+    let node = Node {
         config,
         raft,
         cluster,
@@ -321,14 +330,41 @@ async fn start_with_log(
         fatal,
         listen,
         network,
-        staleness,
+        staleness: Arc::new(StalenessTracker::new()),
         log,
         snapshots,
-        cancel,
-        tasks,
-        handle,
-        runtime,
-    })
+        cancel: CancellationToken::new(),
+        tasks: TaskTracker::new(),
+        handle: Handle::current(),
+        runtime: Mutex::new(None),
+    };
+    node.spawn_leadership_watcher();
+    node.spawn_until_cancelled(Box::pin(batching));
+    node.spawn_peer_server(serving, query_handler);
+    node.spawn_storage_tasks(snapshot_trigger);
+    node.spawn_membership_tasks();
+    Ok(node)
+}
+
+/// Opens the snapshot store, checks it against the log, and removes log entries that conflict with the latest snapshot.
+async fn open_snapshots(
+    config: &Config,
+    log: &LogStore,
+    cluster: &ClusterIdentity,
+) -> Result<SnapshotStore, OpenError> {
+    let snapshot_dir = config.dir.join("snapshots");
+    let dir = snapshot_dir.clone();
+    let floor =
+        SpaceFloor::new(&dir, &config.disk, FaultInjector::from_control_file(config.faults.as_deref()));
+    let snapshots = crate::env::blocking::run(move || SnapshotStore::open_with_floor(&dir, floor))
+        .await
+        .unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())))?;
+    check_log_and_snapshot(&snapshot_dir, log, &snapshots, cluster)?;
+    if let Some(covered) = snapshots.current().and_then(|file| file.header.last) {
+        let io_error = |source| OpenError::Io { what: config.dir.display().to_string(), source };
+        log.remove_conflicting_entries(covered).await.map_err(io_error)?;
+    }
+    Ok(snapshots)
 }
 
 /// Checks that the log and the latest snapshot belong to the same cluster and leave no gap.

@@ -30,7 +30,9 @@ pub(crate) async fn await_read_index(
         };
         let index = match leader {
             None => confirm_read_index(raft, timeout).await.ok_or(ReadError::NoLeader)?,
-            Some((id, peer)) => network.read_index(id, &peer, timeout).await.map_err(ReadError::Leader)?,
+            Some((id, peer)) => {
+                network.read_index(id, &peer, timeout).await.map_err(|e| ReadError::Leader(e.to_string()))?
+            }
         };
         let mut metrics = raft.metrics();
         loop {

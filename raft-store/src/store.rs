@@ -252,7 +252,9 @@ impl RaftStore {
         let raft = self.node.raft.clone();
         let latest = self.node.run(async move { raft.get_snapshot().await }).await;
         match latest {
-            Some(Ok(Some(latest))) => Backup::from_snapshot(latest.snapshot).map_err(SnapshotError),
+            Some(Ok(Some(latest))) => {
+                Backup::from_snapshot(latest.snapshot).map_err(|e| SnapshotError(e.to_string()))
+            }
             Some(Ok(None)) => Err(SnapshotError("nothing was applied yet".to_owned())),
             Some(Err(e)) => Err(SnapshotError(e.to_string())),
             None => Err(SnapshotError(closed_message())),

@@ -200,8 +200,8 @@ impl StorageMonitor {
     }
 }
 
-/// Returns the cooldown after a transfer attempt; `succeeded` is whether it succeeded. A leader that cannot accept commands
-/// has no cooldown, since keeping leadership helps no client.
+/// Returns the cooldown after a transfer attempt; `succeeded` is whether it succeeded. A leader that cannot accept
+/// commands has no cooldown, since keeping leadership helps no client.
 fn cooldown_after(level: DiskLevel, succeeded: bool) -> Duration {
     match level {
         DiskLevel::Full | DiskLevel::Exhausted => Duration::ZERO,

@@ -12,7 +12,7 @@ pub(crate) async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     #[cfg(any(test, feature = "simulation"))]
-    if crate::simulation::is_simulated() {
+    if super::sim_context::is_simulated() {
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await

@@ -5,3 +5,7 @@ pub(crate) mod environment;
 pub(crate) mod priority;
 pub(crate) mod rng;
 pub(crate) mod runtime;
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) mod seeded_rng;
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) mod sim_context;

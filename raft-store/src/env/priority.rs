@@ -30,7 +30,7 @@ pub(crate) async fn run_in_background<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     #[cfg(any(test, feature = "simulation"))]
-    if crate::simulation::is_simulated() {
+    if super::sim_context::is_simulated() {
         return work();
     }
     let (sender, result) = oneshot::channel();

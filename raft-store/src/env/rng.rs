@@ -8,7 +8,7 @@ use std::hash::BuildHasher;
 /// Returns a random number.
 pub(crate) fn random_u64() -> u64 {
     #[cfg(any(test, feature = "simulation"))]
-    if let Some(number) = crate::simulation::next_random() {
+    if let Some(number) = super::sim_context::next_random() {
         return number;
     }
     // The OS seeds the keys once per thread, and they change with each call.
@@ -18,7 +18,7 @@ pub(crate) fn random_u64() -> u64 {
 /// Returns a globally unique random number.
 pub(crate) fn unique_u128() -> u128 {
     #[cfg(any(test, feature = "simulation"))]
-    if let (Some(high), Some(low)) = (crate::simulation::next_random(), crate::simulation::next_random()) {
+    if let (Some(high), Some(low)) = (super::sim_context::next_random(), super::sim_context::next_random()) {
         return (u128::from(high) << 64) | u128::from(low);
     }
     uuid::Uuid::new_v4().as_u128()
@@ -32,7 +32,7 @@ pub(crate) fn random_uuid() -> String {
 /// Returns whether this replica runs in a simulation. Always false in production.
 pub(crate) fn is_simulated() -> bool {
     #[cfg(any(test, feature = "simulation"))]
-    return crate::simulation::is_simulated();
+    return super::sim_context::is_simulated();
     #[cfg(not(any(test, feature = "simulation")))]
     false
 }

@@ -95,7 +95,8 @@ impl AsyncRuntime for Runtime {
 /// A watch channel that wakes receivers in the order in which they started waiting.
 pub(crate) struct FairWatch;
 
-/// Sending half. Field order matters: the channel must close before dropping the last `NotifyOnDrop` wakes the receivers.
+/// Sending half. Field order matters: the channel must close before dropping the last `NotifyOnDrop` wakes the
+/// receivers.
 pub(crate) struct Sender<T> {
     value: watch::Sender<T>,
     notifier: Arc<NotifyOnDrop>,

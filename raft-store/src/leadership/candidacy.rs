@@ -28,8 +28,8 @@ impl CandidacyPolicy {
         CandidacyPolicy { max_election_timeout, last_leader_at: now, campaigns: true }
     }
 
-    /// Returns whether this replica should campaign, if that has changed. `leader_contact_at` is when it last accepted a leader's
-    /// message, and `vote_denied_at` when it last denied a vote because its own log is more up to date.
+    /// Returns whether this replica should campaign, if that has changed. `leader_contact_at` is when it last accepted
+    /// a leader's message, and `vote_denied_at` when it last denied a vote because its own log is more up to date.
     pub(crate) fn update(
         &mut self,
         now: Instant,

@@ -20,8 +20,8 @@ impl HeartbeatSuppression {
         HeartbeatSuppression { timeout, waiting_since: None, until: None }
     }
 
-    /// Returns whether to suppress heartbeats now. `quorum_acked_at` is the send time of the latest message that a quorum
-    /// acknowledged.
+    /// Returns whether to suppress heartbeats now. `quorum_acked_at` is the send time of the latest message that a
+    /// quorum acknowledged.
     pub(crate) fn update(
         &mut self,
         now: Instant,

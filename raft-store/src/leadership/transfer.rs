@@ -89,8 +89,8 @@ async fn await_new_leader(raft: &Raft, me: NodeId, term: u64) -> Result<NodeId, 
     }
 }
 
-/// Waits up to `liveness_timeout` for a heartbeat response from `target`. A newly elected leader has not heard from every voter
-/// yet.
+/// Waits up to `liveness_timeout` for a heartbeat response from `target`. A newly elected leader has not heard from
+/// every voter yet.
 async fn await_heartbeat_response(raft: &Raft, me: NodeId, target: NodeId, liveness_timeout: Duration) {
     let mut metrics = raft.metrics();
     let responded = async {

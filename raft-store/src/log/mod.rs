@@ -17,8 +17,6 @@ pub(crate) mod simulated;
 #[cfg(test)]
 mod tests;
 mod writer;
-#[cfg(test)]
-mod writer_tests;
 
 use std::fmt::Debug;
 use std::io;

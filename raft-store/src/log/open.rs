@@ -73,9 +73,9 @@ fn open_for_node(
     }
     let disk = open_disk(dir, &file)?;
     let mut recovered = disk.recover(CACHE_BYTES).map_err(|corruption| corrupt_error(&file, corruption.0))?;
-    check_guard(&recovered, guard).map_err(|text| {
+    check_guard(&recovered, guard).map_err(|mismatch| {
         let culprit = if guard.is_some() { &file } else { &guard_file };
-        corrupt_error(culprit, text)
+        corrupt_error(culprit, mismatch.to_string())
     })?;
     let owner = recovered.identity.as_ref().map(|identity| identity.node_id);
     match (owner, node_id) {
@@ -131,25 +131,31 @@ fn write_first_commit(disk: &RedbDisk, node_id: NodeId) -> io::Result<RecoveredL
     Ok(RecoveredLog { identity: Some(identity), tail, ..RecoveredLog::default() })
 }
 
-pub(super) fn check_guard(recovered: &RecoveredLog, guard: Option<LogTail>) -> Result<(), String> {
+/// Disagreement between the log and its guard file.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum GuardMismatch {
+    #[error("it is missing or empty, although the log has {commits} commits")]
+    MissingGuard { commits: u64 },
+    #[error("it ends with commit {last}, but commit {acknowledged} was acknowledged: entries are missing")]
+    MissingCommits { last: u64, acknowledged: u64 },
+    #[error("commit {serial} is not the one that was acknowledged")]
+    DifferentCommit { serial: u64 },
+}
+
+pub(super) fn check_guard(recovered: &RecoveredLog, guard: Option<LogTail>) -> Result<(), GuardMismatch> {
+    let tail = recovered.tail;
     let Some(guard) = guard else {
         // The guard is created right after the first commit.
-        if recovered.tail.serial > 1 {
-            return Err(format!(
-                "it is missing or empty, although the log has {} commits",
-                recovered.tail.serial
-            ));
+        if tail.serial > 1 {
+            return Err(GuardMismatch::MissingGuard { commits: tail.serial });
         }
         return Ok(());
     };
-    if recovered.tail.serial < guard.serial {
-        return Err(format!(
-            "it ends with commit {}, but commit {} was acknowledged: entries are missing",
-            recovered.tail.serial, guard.serial
-        ));
+    if tail.serial < guard.serial {
+        return Err(GuardMismatch::MissingCommits { last: tail.serial, acknowledged: guard.serial });
     }
-    if recovered.tail.serial == guard.serial && recovered.tail.last != guard.last {
-        return Err(format!("commit {} is not the one that was acknowledged", guard.serial));
+    if tail.serial == guard.serial && tail.last != guard.last {
+        return Err(GuardMismatch::DifferentCommit { serial: guard.serial });
     }
     Ok(())
 }

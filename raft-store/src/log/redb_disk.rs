@@ -21,7 +21,7 @@ use super::disk::{Commit, Corruption, LogChange, LogDisk, LogTail, RecoveredLog}
 use super::faults::FaultInjector;
 use super::guard::GuardFile;
 use super::latency::LatencyTracker;
-use crate::codec::{self, LogIdRecord};
+use crate::codec::{self, CodecError, LogIdRecord};
 use crate::types::RaftEntry;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
@@ -142,14 +142,14 @@ impl RedbDisk {
             let Some(table) = if_exists(txn.open_table(ENTRIES))? else { return Ok(scan) };
             for item in table.iter()? {
                 let (key, value) = item?;
-                if let Err(text) = scan.add_entry(key.value(), value.value(), recent_bytes) {
-                    scan.corruption = Some(text);
+                if let Err(error) = scan.add_entry(key.value(), value.value(), recent_bytes) {
+                    scan.corruption = Some(error);
                     return Ok(scan);
                 }
             }
             let (counted, stored) = (scan.count, table.len()?);
             if counted != stored {
-                scan.corruption = Some(format!("{counted} entries are readable but {stored} are stored"));
+                scan.corruption = Some(ScanError::WrongCount { counted, stored });
             }
             Ok(scan)
         })
@@ -162,22 +162,37 @@ struct Scan {
     count: u64,
     recent: std::collections::VecDeque<RaftEntry>,
     weight: usize,
-    corruption: Option<String>,
+    corruption: Option<ScanError>,
+}
+
+/// Corruption in the table of entries.
+#[derive(Debug, thiserror::Error)]
+enum ScanError {
+    #[error("entry {index}: {error}")]
+    Decode { index: u64, error: CodecError },
+    #[error("entry {previous} is followed by entry {next}")]
+    Gap { previous: u64, next: u64 },
+    #[error("entry {index} is from an older leader than the previous entry")]
+    OlderLeader { index: u64 },
+    #[error("the log begins with entry {index} although nothing was purged")]
+    MissingStart { index: u64 },
+    #[error("{counted} entries are readable but {stored} are stored")]
+    WrongCount { counted: u64, stored: u64 },
 }
 
 impl Scan {
-    fn add_entry(&mut self, index: u64, bytes: &[u8], recent_bytes: usize) -> Result<(), String> {
-        let entry = codec::decode_entry(index, bytes).map_err(|e| format!("entry {index}: {e}"))?;
+    fn add_entry(&mut self, index: u64, bytes: &[u8], recent_bytes: usize) -> Result<(), ScanError> {
+        let entry = codec::decode_entry(index, bytes).map_err(|error| ScanError::Decode { index, error })?;
         let id = LogIdRecord::from(entry.log_id);
         if let Some(last) = self.last {
             if id.index != last.index + 1 {
-                return Err(format!("entry {} is followed by entry {}", last.index, id.index));
+                return Err(ScanError::Gap { previous: last.index, next: id.index });
             }
             if (id.term, id.node) < (last.term, last.node) {
-                return Err(format!("entry {index} is from an older leader than the previous entry"));
+                return Err(ScanError::OlderLeader { index });
             }
         } else if index != 0 {
-            return Err(format!("the log begins with entry {index} although nothing was purged"));
+            return Err(ScanError::MissingStart { index });
         }
         self.last = Some(id);
         self.count += 1;
@@ -209,8 +224,8 @@ impl LogDisk for RedbDisk {
             parsed.map_err(|e| Corruption(format!("record {key}: {e}")))?;
         }
         let scan = self.scan(recovered.purged, recent_bytes).map_err(unreadable)?;
-        if let Some(text) = scan.corruption {
-            return Err(Corruption(text));
+        if let Some(error) = scan.corruption {
+            return Err(Corruption(error.to_string()));
         }
         if scan.last != recovered.tail.last {
             let name =

@@ -2,6 +2,7 @@
 
 mod crash;
 mod exhaustive;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::path::Path;

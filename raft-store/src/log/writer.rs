@@ -79,11 +79,16 @@ pub(super) fn start(
         .map(drop)
 }
 
+/// The first failed commit. Every later request gets a clone.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the log could not be written: {0}")]
+struct CommitError(Arc<io::Error>);
+
 /// Result of a commit, with the waiters to notify.
 pub(super) struct CommitOutcome {
     serial: Option<u64>,
     completions: Vec<Completion>,
-    result: Result<(), String>,
+    result: Result<(), CommitError>,
 }
 
 pub(super) struct LogWriter {
@@ -91,7 +96,7 @@ pub(super) struct LogWriter {
     memory: Arc<Mutex<LogMemory>>,
     tail: LogTail,
     fatal: FatalReporter,
-    failure: Option<String>,
+    failure: Option<CommitError>,
 }
 
 impl LogWriter {
@@ -166,16 +171,13 @@ impl LogWriter {
             lock(&self.memory).mark_durable(serial);
         }
         for done in completions {
-            done.complete(match &result {
-                Ok(()) => Ok(()),
-                Err(text) => Err(io::Error::other(text.clone())),
-            });
+            done.complete(result.clone().map_err(io::Error::other));
         }
     }
 
-    fn commit(&mut self, commit: Commit) -> Result<(), String> {
-        if let Some(text) = &self.failure {
-            return Err(text.clone());
+    fn commit(&mut self, commit: Commit) -> Result<(), CommitError> {
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
         }
         match self.disk.commit(&commit) {
             Ok(()) => {
@@ -184,10 +186,10 @@ impl LogWriter {
             }
             Err(e) => {
                 // Never retry: after a failed fsync the disk contents are unknown.
-                let text = format!("the log could not be written: {e}");
-                self.fatal.report(text.clone());
-                self.failure = Some(text.clone());
-                Err(text)
+                let error = CommitError(Arc::new(e));
+                self.fatal.report(error.to_string());
+                self.failure = Some(error.clone());
+                Err(error)
             }
         }
     }

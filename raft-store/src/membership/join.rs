@@ -16,7 +16,7 @@ use crate::membership::MembershipChanger;
 use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::node_identity::NodeIdentity;
 use crate::membership::view::MembershipView;
-use crate::network::join::{JoinClient, JoinRequest, JoinResponse};
+use crate::network::join::{JoinClient, JoinClientError, JoinRequest, JoinResponse};
 
 /// Time the leader spends on one request before it asks the client to retry.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -90,7 +90,7 @@ pub(crate) async fn claim_node_id(
     }
     let client = JoinClient::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
     let request = JoinRequest { peer: me, incarnation: identity.incarnation, node_id: None, vote: false };
-    let mut last = "no member was contacted".to_owned();
+    let mut last = ContactError::NoneContacted.to_string();
     tracing::info!(?contacts, within_s = timeout.as_secs(), "requesting a node ID");
     let requesting = async {
         loop {
@@ -101,7 +101,7 @@ pub(crate) async fn claim_node_id(
                 }
                 Ok(JoinResponse::Rejected(text)) => return Err(JoinError::Refused(text)),
                 Ok(other) => last = describe_response(&other),
-                Err(text) => last = text,
+                Err(error) => last = error.to_string(),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -141,7 +141,7 @@ pub(crate) async fn join_until_member(
                 return;
             }
             Ok(response) => describe_response(&response),
-            Err(text) => text,
+            Err(error) => error.to_string(),
         };
         if text != last_logged {
             tracing::info!(node_id, %text, "waiting to join the cluster");
@@ -151,13 +151,22 @@ pub(crate) async fn join_until_member(
     }
 }
 
+/// Why no contact responded to a join request.
+#[derive(Debug, thiserror::Error)]
+enum ContactError {
+    #[error("no member was contacted")]
+    NoneContacted,
+    #[error("{contact}: {error}")]
+    Failed { contact: String, error: JoinClientError },
+}
+
 /// Tries each contact in turn, following a redirect to the leader.
 async fn try_contacts(
     client: &JoinClient,
     contacts: &[String],
     request: &JoinRequest,
-) -> Result<JoinResponse, String> {
-    let mut last = Err("no member was contacted".to_owned());
+) -> Result<JoinResponse, ContactError> {
+    let mut last = Err(ContactError::NoneContacted);
     for contact in contacts {
         let mut response = client.join(contact, request, REQUEST_TIMEOUT).await;
         if let Ok(JoinResponse::NotLeading { leader: Some(leader) }) = &response {
@@ -166,7 +175,7 @@ async fn try_contacts(
         match response {
             Ok(response @ (JoinResponse::Member { .. } | JoinResponse::Rejected(_))) => return Ok(response),
             Ok(other) => last = Ok(other),
-            Err(text) => last = last.or(Err(format!("{contact}: {text}"))),
+            Err(error) => last = last.or(Err(ContactError::Failed { contact: contact.clone(), error })),
         }
     }
     last

@@ -136,8 +136,8 @@ impl MembershipView {
         self.state().effective.get(&id).map(|record| record.peer.clone())
     }
 
-    /// Returns the incarnation bound to a node ID: from the log, else `from_record` (from the caller's member record), else
-    /// as reported by the peer.
+    /// Returns the incarnation bound to a node ID: from the log, else `from_record` (from the caller's member record),
+    /// else as reported by the peer.
     pub(crate) fn bound_incarnation(
         &self,
         id: NodeId,

@@ -42,6 +42,17 @@ const MIN_ENTRIES_RATE: u64 = 256 << 10;
 /// Timeout of the request that asks how much of a snapshot the peer already has.
 const PROGRESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Error from requesting the read index from the leader.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadIndexError {
+    #[error(transparent)]
+    Request(#[from] RpcError),
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    #[error("it responded with {status}: {body}")]
+    Response { status: StatusCode, body: String },
+}
+
 /// Factory of peer clients.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -88,16 +99,16 @@ impl Network {
         leader: NodeId,
         record: &MemberRecord,
         timeout: Duration,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, ReadIndexError> {
         let client = self.peer_client(leader, record, Lane::Control);
         let request =
             client.build_request(Lane::Control, path::READ, RequestBody::Buffered(Vec::new()), Some(timeout));
-        let result = self.shared.transport.send(request.map_err(|e| e.to_string())?).await;
-        let (head, bytes) = result.map_err(|e| e.to_string())?.into_parts();
+        let (head, bytes) = self.shared.transport.send(request?).await?.into_parts();
         let status = head.status;
         let number = <[u8; 8]>::try_from(bytes.as_ref()).ok().filter(|_| status == StatusCode::OK);
         number.map(u64::from_be_bytes).ok_or_else(|| {
-            format!("it responded with {status}: {}", String::from_utf8_lossy(&bytes[..bytes.len().min(512)]))
+            let body = String::from_utf8_lossy(&bytes[..bytes.len().min(512)]).into_owned();
+            ReadIndexError::Response { status, body }
         })
     }
 

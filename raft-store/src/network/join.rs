@@ -39,7 +39,7 @@ pub(crate) struct JoinRequest {
 /// Response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinResponse {
-    /// The sender is a member. `behind` is its lag in entries.
+    /// The sender is a member. `lag` is in entries.
     Member { node_id: NodeId, cluster_id: String, voter: bool, lag: u64 },
     /// The responder is not the leader. Names the leader if it is known.
     NotLeading { leader: Option<Peer> },
@@ -77,6 +77,17 @@ pub(super) fn parse_expelled(text: &str) -> Option<Expelled> {
     [Expelled::Removed, Expelled::OtherFolder].into_iter().find(|reason| format_expelled(*reason) == text)
 }
 
+/// Error from a hello or join request.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinClientError {
+    #[error("{}", root_cause(.0))]
+    Http(reqwest::Error),
+    #[error("responded with {status}: {body}")]
+    Status { status: reqwest::StatusCode, body: String },
+    #[error(transparent)]
+    Decode(CodecError),
+}
+
 /// Client for hello and join requests, which need no membership.
 pub(crate) struct JoinClient {
     client: reqwest::Client,
@@ -88,7 +99,11 @@ impl JoinClient {
         Ok(JoinClient { client: client_builder().connect_timeout(Duration::from_secs(1)).build()?, secret })
     }
 
-    pub(crate) async fn hello(&self, addr: &str, timeout: Duration) -> Result<HelloResponse, String> {
+    pub(crate) async fn hello(
+        &self,
+        addr: &str,
+        timeout: Duration,
+    ) -> Result<HelloResponse, JoinClientError> {
         self.post(addr, path::HELLO, Vec::new(), timeout).await
     }
 
@@ -97,7 +112,7 @@ impl JoinClient {
         addr: &str,
         request: &JoinRequest,
         timeout: Duration,
-    ) -> Result<JoinResponse, String> {
+    ) -> Result<JoinResponse, JoinClientError> {
         self.post(addr, path::JOIN, request.encode(), timeout).await
     }
 
@@ -107,19 +122,22 @@ impl JoinClient {
         path: &str,
         body: Vec<u8>,
         timeout: Duration,
-    ) -> Result<A, String> {
+    ) -> Result<A, JoinClientError> {
         let mut request = self.client.post(format!("http://{addr}{path}")).timeout(timeout).body(body);
         if let Some(secret) = &self.secret {
             request = request.header(header::SECRET, secret);
         }
-        let response = request.send().await.map_err(|e| root_cause(&e))?;
+        let response = request.send().await.map_err(JoinClientError::Http)?;
         let status = response.status();
-        let bytes = response.bytes().await.map_err(|e| root_cause(&e))?;
+        let bytes = response.bytes().await.map_err(JoinClientError::Http)?;
         let bytes = &bytes[..bytes.len().min(MAX_RESPONSE_BYTES)];
         if !status.is_success() {
-            return Err(format!("responded with {status}: {}", String::from_utf8_lossy(bytes)));
+            return Err(JoinClientError::Status {
+                status,
+                body: String::from_utf8_lossy(bytes).into_owned(),
+            });
         }
-        A::decode(bytes).map_err(|e| e.to_string())
+        A::decode(bytes).map_err(JoinClientError::Decode)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::machine::{Command, Operation, State, lock};
 use super::replica::Process;
-use super::rng::Rng;
+use crate::env::seeded_rng::Rng;
 use crate::error::ProposeError;
 use crate::status::{Applied, Lead};
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use openraft::EntryPayload;
 
 use super::machine::{Command, lock};
-use super::rng::Rng;
 use crate::codec::{self, LogIdRecord, VoteRecord};
+use crate::env::seeded_rng::Rng;
 use crate::log::simulated::{
     Commit, Corruption, LogChange, LogDisk, LogIdentity, LogTail, RecoveredLog, SimulatedDisk,
 };

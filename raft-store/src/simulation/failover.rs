@@ -3,9 +3,10 @@
 //!
 //! It runs in virtual time, so the results depend only on the timers.
 
+use super::Settings;
 use super::replica::DISK_LIMITS;
 use super::world::World;
-use super::{Settings, context};
+use crate::env::sim_context;
 
 /// Milliseconds within which the cluster must be healthy under another leader. A replica with a nearly full disk may
 /// keep leadership for ten seconds.
@@ -15,7 +16,7 @@ const DOWNTIME_MS: u64 = 1_000;
 
 /// Kills the leader `count` times. Returns the milliseconds until the next acknowledged command, for each kill.
 fn kill_leaders(seed: u64, count: usize, low_space_id: u64, free_bytes: u64) -> Result<Vec<u64>, String> {
-    let _context = context::enter(seed, None);
+    let _context = sim_context::enter(seed, None);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
     world.bootstrap()?;
     world.set_free_bytes(low_space_id, Some(free_bytes));

@@ -4,7 +4,7 @@
 //! The current leader is observed only in order to target it.
 
 use super::replica::DISK_LIMITS;
-use super::rng::Rng;
+use crate::env::seeded_rng::Rng;
 
 /// A temporary fault or an operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

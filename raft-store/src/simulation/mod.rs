@@ -13,7 +13,6 @@
 //! A run uses no real time, threads or sockets. The `simulation` feature is for tests and is off in production builds.
 
 mod clients;
-mod context;
 mod disk;
 #[cfg(test)]
 mod failover;
@@ -23,17 +22,16 @@ mod machine;
 mod network;
 mod operator;
 mod replica;
-mod rng;
 mod scenarios;
 #[cfg(test)]
 mod tests;
 mod trace;
 mod world;
 
-pub(crate) use self::context::{is_simulated, mutant, next_random};
 pub use self::invariants::Violation;
 pub use self::scenarios::staged;
 use self::world::World;
+use crate::env::sim_context;
 pub use crate::mutants::Mutant;
 
 /// Size and duration of a simulation run.
@@ -110,6 +108,6 @@ pub struct Report {
 /// # Errors
 /// Returns the first invariant violation, with its time and the preceding faults.
 pub fn run(seed: u64, settings: &Settings) -> Result<Report, Violation> {
-    let _context = context::enter(seed, settings.mutant);
+    let _context = sim_context::enter(seed, settings.mutant);
     World::new(seed, settings.clone()).run()
 }

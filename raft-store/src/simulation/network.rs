@@ -18,9 +18,9 @@ use tokio::sync::{mpsc, oneshot};
 use tower::ServiceExt;
 
 use super::machine::lock;
-use super::rng::Rng;
 use super::trace::{Trace, fnv1a};
 use crate::env::environment::ServeFn;
+use crate::env::seeded_rng::Rng;
 use crate::network::{PeerRequest, RequestBody, Transport, TransportError};
 
 /// Milliseconds after which a silent connection is reset: one keep-alive interval plus its timeout.

@@ -5,7 +5,8 @@
 use super::faults::Fault;
 use super::machine::{Command, Operation, lock};
 use super::world::World;
-use super::{Mutant, Settings, Violation, context};
+use super::{Mutant, Settings, Violation};
+use crate::env::sim_context;
 use crate::types;
 
 /// Milliseconds for which the leader cannot send: long enough for an election, but too short for it to step down by
@@ -36,7 +37,7 @@ pub(super) fn scenario_for(mutant: Mutant) -> Option<Scenario> {
 
 /// Runs a scenario on three replicas after one second of normal operation.
 pub(super) fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>) -> Result<(), String> {
-    let _context = context::enter(seed, mutant);
+    let _context = sim_context::enter(seed, mutant);
     let mut world = World::new(seed, Settings { replicas: Some(3), ..Settings::default() });
     world.bootstrap()?;
     run_for(&mut world, 1_000)?;

@@ -12,9 +12,9 @@ use super::machine::{SharedChecker, lock};
 use super::network::Network;
 use super::operator::OperatorStats;
 use super::replica::{DISK_LIMITS, LogRetention, Replica, peer};
-use super::rng::Rng;
 use super::trace::Trace;
 use super::{Report, Settings};
+use crate::env::seeded_rng::Rng;
 use crate::error::OpenError;
 use crate::status::{Lead, Leadership};
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use tokio::sync::oneshot;
 
-use super::disk::{Commit, Corruption, LogDisk, LogTail, RecoveredLog};
-use super::writer::LogWriter;
-use super::*;
+use crate::log::disk::{Commit, Corruption, LogDisk, LogTail, RecoveredLog};
+use crate::log::writer::LogWriter;
+use crate::log::*;
 use crate::types::{Command, LeaderId, log_id};
 
 /// An in-memory disk whose commits wait for a permit and can be made to fail.
