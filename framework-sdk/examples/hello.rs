@@ -25,8 +25,8 @@ pub async fn run(masters: &str) -> anyhow::Result<v1::TaskState> {
     };
     let (driver, handle, events) = Driver::builder(framework).masters(masters.split(',')).build()?;
     // Both futures run in this task. The driver stops once the framework is torn down.
-    let stay = async { driver.run().await.context("stay subscribed") };
-    let (_, state) = tokio::try_join!(stay, hello(handle, events))?;
+    let driving = async { driver.run().await.context("stay subscribed") };
+    let (_, state) = tokio::try_join!(driving, hello(handle, events))?;
     Ok(state)
 }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::backoff::Backoff;
-use crate::master_detector::{MasterDetector, redirect_target};
+use crate::master_detector::{MasterDetector, NoLeader, redirect_target};
 use crate::transport::{Answer, Opened, Request, Transport, TransportError, masters_of};
 
 /// Maximum redirects per attempt. More than one occurs only during a leader change.
@@ -53,6 +53,15 @@ pub enum CallError {
 pub struct LeaderCaller {
     transport: Transport,
     detector: MasterDetector,
+}
+
+/// Why an attempt found no leader to send to.
+#[derive(Debug, Error)]
+enum LocateError {
+    #[error(transparent)]
+    NoLeader(NoLeader),
+    #[error("no leading master found among {}", masters.join(","))]
+    TimedOut { masters: Vec<String> },
 }
 
 /// Outcome of one attempt.
@@ -183,7 +192,7 @@ impl LeaderCaller {
         let request = request.clone().answer_within(request.timeout().min(remaining));
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(error) => return Attempt::Retry(error),
+            Err(error) => return Attempt::Retry(error.to_string()),
         };
         for _ in 0..=MAX_REDIRECTS {
             let response = match self.transport.send(&address, &request).await {
@@ -199,10 +208,10 @@ impl LeaderCaller {
         Attempt::Retry("too many redirects between the masters".to_owned())
     }
 
-    async fn locate(&self, deadline: Instant) -> Result<String, String> {
+    async fn locate(&self, deadline: Instant) -> Result<String, LocateError> {
         match tokio::time::timeout_at(deadline, self.detector.locate(&self.transport)).await {
-            Ok(found) => found.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no leading master found among {}", self.detector.masters().join(","))),
+            Ok(found) => found.map_err(LocateError::NoLeader),
+            Err(_) => Err(LocateError::TimedOut { masters: self.detector.masters() }),
         }
     }
 
@@ -213,7 +222,7 @@ impl LeaderCaller {
     ) -> Attempt<(String, reqwest::Response)> {
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(error) => return Attempt::Retry(error),
+            Err(error) => return Attempt::Retry(error.to_string()),
         };
         for _ in 0..=MAX_REDIRECTS {
             let response = match self.transport.open(&address, request).await {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::leader_watch::{LeaderWatcher, WatchEvent};
-use crate::transport::{Request, Transport};
+use crate::transport::{Request, Transport, TransportError};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.
 const STAGGER_DELAY: Duration = Duration::from_millis(100);
@@ -203,7 +203,8 @@ impl MasterDetector {
     /// Waits until a master other than `leader` reports itself as leader with a higher epoch, and returns its address.
     /// Never returns if the masters do not report leadership.
     ///
-    /// Stores in `max_batch_calls` the maximum number of scheduler calls per batched request, as soon as `leader` reports it.
+    /// Stores in `max_batch_calls` the maximum number of scheduler calls per batched request, as soon as `leader`
+    /// reports it.
     pub(crate) async fn wait_for_successor(
         &self,
         transport: &Transport,
@@ -249,25 +250,36 @@ fn round_robin(masters: &[String], first: usize) -> impl Iterator<Item = &str> {
     (0..count).map(move |position| masters[first.wrapping_add(position) % count].as_str())
 }
 
+/// Why a master did not name the leader.
+#[derive(Debug, Error)]
+enum QueryError {
+    #[error("redirect without a valid Location header")]
+    InvalidRedirect,
+    #[error("{status} {reason}")]
+    Status { status: u16, reason: String },
+    #[error(transparent)]
+    Transport(TransportError),
+}
+
 /// Queries one master for the leader.
-async fn query_leader<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<String, String>) {
+async fn query_leader<'a>(transport: &Transport, master: &'a str) -> (&'a str, Result<String, QueryError>) {
     let request = Request::get("/redirect").answer_within(QUERY_TIMEOUT);
     let response = match transport.send(master, &request).await {
         Ok(response) if response.status == 307 => {
             match response.location.as_deref().and_then(redirect_target) {
                 Some(leader) => Ok(leader.to_owned()),
-                None => Err("redirect without a valid Location header".to_owned()),
+                None => Err(QueryError::InvalidRedirect),
             }
         }
         // A master without the `/redirect` endpoint is assumed to be a single master, and so the leader.
         Ok(response) if response.status == 404 || response.status == 405 => Ok(master.to_owned()),
-        Ok(response) => Err(format!("{} {}", response.status, response.reason())),
-        Err(error) => Err(error.to_string()),
+        Ok(response) => Err(QueryError::Status { status: response.status, reason: response.reason() }),
+        Err(error) => Err(QueryError::Transport(error)),
     };
     (master, response)
 }
 
-/// Extracts `host:port` from a `DriverLocation` header of the form `//host:port/path`, with or without a scheme.
+/// Extracts `host:port` from a `Location` header of the form `//host:port/path`, with or without a scheme.
 pub fn redirect_target(location: &str) -> Option<&str> {
     let target = authority(location);
     let (host, port) = target.rsplit_once(':')?;

@@ -89,7 +89,7 @@ impl Request {
 pub struct Answer {
     /// HTTP status.
     pub status: u16,
-    /// `DriverLocation` header of a redirect.
+    /// `Location` header of a redirect.
     pub location: Option<String>,
     /// `Retry-After` header, if it is given in seconds; capped at one minute.
     pub retry_after: Option<Duration>,
@@ -222,10 +222,10 @@ impl Transport {
         let path = &request.path;
         let builder = match &request.body {
             Some(body) => {
-                let url = self
-                    .urls
-                    .get(address, path)
-                    .map_err(|reason| TransportError::NotSent { address: address.to_owned(), reason })?;
+                let url = self.urls.get(address, path).map_err(|error| TransportError::NotSent {
+                    address: address.to_owned(),
+                    reason: error.to_string(),
+                })?;
                 self.client.post(url).body(body.clone())
             }
             // GET URLs are not cached: they are rarer, and their queries vary.

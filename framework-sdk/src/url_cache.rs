@@ -3,6 +3,7 @@
 //! Parsing a URL costs as much as the rest of a small request. A small cache is enough, because a program uses few
 //! masters and few paths.
 
+use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 
 use reqwest::Url;
@@ -25,12 +26,12 @@ impl UrlCache {
     ///
     /// # Errors
     /// Returns the parse error if the URL is invalid.
-    pub(crate) fn get(&self, address: &str, path: &str) -> Result<Url, String> {
+    pub(crate) fn get(&self, address: &str, path: &str) -> Result<Url, <Url as FromStr>::Err> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = entries.iter().find(|entry| entry.path == path && entry.address == address) {
             return Ok(entry.url.clone());
         }
-        let url = Url::parse(&format!("http://{address}{path}")).map_err(|error| error.to_string())?;
+        let url = Url::parse(&format!("http://{address}{path}"))?;
         if entries.len() == CAPACITY {
             entries.clear();
         }

@@ -16,10 +16,10 @@ use tracing::{debug, info, warn};
 use super::environment::ExecutorEnvironment;
 use super::event::Event;
 use super::handle::{Events, Handle};
-use super::session::{Action, CallOutcome, Command, Input, Session};
+use super::session::{Action, CallOutcome, Command, Input, Session, SessionError};
 use crate::event_stream::EventStream;
 use crate::polling::{next_event, poll_option, sleep_until, wait_for_capacity};
-use crate::transport::{Opened, Request, SetupError, Transport};
+use crate::transport::{Opened, Request, SetupError, Transport, TransportError};
 use crate::v1::executor::{Call, Event as WireEvent};
 
 const PATH: &str = "/api/v1/executor";
@@ -38,6 +38,15 @@ const MAX_BUFFERED_EVENTS: usize = 64;
 #[error("the executor driver stopped: {0}")]
 pub struct DriverError(pub String);
 
+/// Why the agent did not open an event stream.
+#[derive(Debug, Error)]
+enum SubscribeError {
+    #[error("{agent} answered {status} {reason}")]
+    Status { agent: String, status: u16, reason: String },
+    #[error(transparent)]
+    Transport(TransportError),
+}
+
 /// An executor's connection to its agent.
 pub struct Driver {
     session: Session,
@@ -46,12 +55,12 @@ pub struct Driver {
     events: mpsc::Sender<Event>,
     started_at: Instant,
     stream: Option<Box<EventStream<WireEvent>>>,
-    opening: Option<BoxFuture<'static, Result<EventStream<WireEvent>, String>>>,
+    opening: Option<BoxFuture<'static, Result<EventStream<WireEvent>, SubscribeError>>>,
     calling: Option<BoxFuture<'static, (u64, CallOutcome)>>,
     outbox: VecDeque<Event>,
     /// Whether all handles have been dropped, so that no more commands can arrive.
     handles_dropped: bool,
-    result: Option<Result<(), String>>,
+    result: Option<Result<(), SessionError>>,
 }
 
 /// Request context; cheap to clone into a future.
@@ -108,7 +117,7 @@ impl Driver {
                 break;
             }
         }
-        self.result.unwrap_or(Ok(())).map_err(DriverError)
+        self.result.unwrap_or(Ok(())).map_err(|error| DriverError(error.to_string()))
     }
 
     async fn step(&mut self) {
@@ -124,7 +133,8 @@ impl Driver {
                         self.stream = Some(Box::new(stream));
                         self.handle(Input::Opened);
                     }
-                    Err(reason) => {
+                    Err(error) => {
+                        let reason = error.to_string();
                         debug!(%reason, "failed to subscribe");
                         self.handle(Input::OpenFailed { reason });
                     }
@@ -206,14 +216,16 @@ impl Link {
         }
     }
 
-    async fn open(&self, call: &Call) -> Result<EventStream<WireEvent>, String> {
+    async fn open(&self, call: &Call) -> Result<EventStream<WireEvent>, SubscribeError> {
         let request = self.request(call).answer_within(OPEN_TIMEOUT);
         match self.transport.open(&self.agent, &request).await {
             Ok(Opened::Stream(body)) => Ok(EventStream::new(body, MediaType::Protobuf)),
-            Ok(Opened::Answer(response)) => {
-                Err(format!("{} answered {} {}", self.agent, response.status, response.reason()))
-            }
-            Err(error) => Err(error.to_string()),
+            Ok(Opened::Answer(response)) => Err(SubscribeError::Status {
+                agent: self.agent.clone(),
+                status: response.status,
+                reason: response.reason(),
+            }),
+            Err(error) => Err(SubscribeError::Transport(error)),
         }
     }
 

@@ -104,8 +104,8 @@ impl Link {
         OpenResult::Failed { reason: reason.trim_end().to_owned(), fatal }
     }
 
-    /// Waits until `leader` has been replaced, and returns its successor. Stores in `max_batch_calls` the maximum number of
-    /// calls per request, as soon as `leader` reports it.
+    /// Waits until `leader` has been replaced, and returns its successor. Stores in `max_batch_calls` the maximum
+    /// number of calls per request, as soon as `leader` reports it.
     pub(super) async fn wait_for_successor(&self, leader: &str, max_batch_calls: &AtomicUsize) -> String {
         let polled = async {
             loop {
@@ -246,8 +246,8 @@ impl Link {
     }
 }
 
-/// Given that the call at `limited_at` was rate limited, returns the index of the first call to resend and its retry count.
-/// A call that has exhausted its retries stays rejected; the calls after it were not processed and are resent.
+/// Given that the call at `limited_at` was rate limited, returns the index of the first call to resend and its retry
+/// count. A call that has exhausted its retries stays rejected; the calls after it were not processed and are resent.
 fn next_retry(first: usize, retries: u32, limited_at: usize) -> (usize, u32) {
     let retries = if limited_at == first { retries + 1 } else { 1 };
     if retries > MAX_RATE_LIMIT_RETRIES { (limited_at + 1, 0) } else { (limited_at, retries) }

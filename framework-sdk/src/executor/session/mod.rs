@@ -64,6 +64,18 @@ pub(super) enum CallOutcome {
     },
 }
 
+/// Why a session ended without being asked to.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum SessionError {
+    #[error("the agent did not come back within the recovery timeout")]
+    RecoveryTimeout,
+    #[error("lost the agent, and checkpointing is disabled: {reason}")]
+    AgentLost { reason: String },
+    /// The agent sent an ERROR event.
+    #[error("{message}")]
+    Rejected { message: String },
+}
+
 /// An action for the driver to perform.
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
@@ -75,7 +87,7 @@ pub(super) enum Action {
         call: Box<Call>,
     },
     Deliver(Event),
-    End(Result<(), String>),
+    End(Result<(), SessionError>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,7 +205,7 @@ impl Session {
         }
         if self.recovery_deadline_ms().is_some_and(|at_ms| now_ms >= at_ms) {
             actions.push(Action::Deliver(Event::Shutdown));
-            self.end(Err("the agent did not come back within the recovery timeout".to_owned()), actions);
+            self.end(Err(SessionError::RecoveryTimeout), actions);
             return;
         }
         match self.link {
@@ -211,7 +223,7 @@ impl Session {
         }
     }
 
-    fn end(&mut self, result: Result<(), String>, actions: &mut Vec<Action>) {
+    fn end(&mut self, result: Result<(), SessionError>, actions: &mut Vec<Action>) {
         self.ended = true;
         actions.push(Action::End(result));
     }
@@ -296,7 +308,7 @@ impl Session {
             }
             (Type::Shutdown, _) => actions.push(Action::Deliver(Event::Shutdown)),
             (Type::Error, WireEvent { error: Some(error), .. }) => {
-                self.end(Err(error.message.unwrap_or_default()), actions);
+                self.end(Err(SessionError::Rejected { message: error.message.unwrap_or_default() }), actions);
             }
             // A heartbeat, an event type unknown to this build, or an event without its payload.
             _ => {}
@@ -341,7 +353,7 @@ impl Session {
         self.sending = false;
         if self.was_subscribed && !self.checkpoint {
             actions.push(Action::Deliver(Event::Shutdown));
-            self.end(Err(format!("lost the agent, and checkpointing is disabled: {reason}")), actions);
+            self.end(Err(SessionError::AgentLost { reason: reason.to_owned() }), actions);
             return;
         }
         let delay_ms = u64::try_from(self.backoff.next(random).as_millis()).unwrap_or(u64::MAX);
