@@ -24,9 +24,12 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub(crate) fn new(inputs: &Inputs) -> Result<Self, JobError> {
-        let mut tables: BTreeMap<_, _> =
-            inputs.tables.iter().map(|table| (table.name.clone(), relation(&columns_of(table)))).collect();
-        if tables.insert(STREAM.to_owned(), relation(&inputs.source.columns)).is_some() {
+        let mut tables: BTreeMap<_, _> = inputs
+            .tables
+            .iter()
+            .map(|table| (table.name.clone(), table_source(&columns_of(table))))
+            .collect();
+        if tables.insert(STREAM.to_owned(), table_source(&inputs.source.columns)).is_some() {
             return Err(problem("tables.source", "this name is reserved for the stream in SQL jobs"));
         }
         Ok(Self { tables, options: ConfigOptions::default() })
@@ -44,7 +47,7 @@ pub(crate) fn columns_of(table: &LookupTable) -> Vec<Column> {
     columns
 }
 
-fn relation(columns: &[Column]) -> Arc<dyn TableSource> {
+fn table_source(columns: &[Column]) -> Arc<dyn TableSource> {
     let fields = columns.iter().map(|column| Field::new(&column.name, arrow_type(column.kind), true));
     Arc::new(LogicalTableSource::new(Arc::new(Schema::new(fields.collect::<Vec<_>>()))))
 }
@@ -67,8 +70,11 @@ impl ContextProvider for Catalog {
             _ => None,
         };
         found.cloned().ok_or_else(|| {
-            let known: Vec<&str> = self.tables.keys().map(String::as_str).collect();
-            DataFusionError::Plan(format!("unknown table `{name}`; available tables: {}", known.join(", ")))
+            let available: Vec<&str> = self.tables.keys().map(String::as_str).collect();
+            DataFusionError::Plan(format!(
+                "unknown table `{name}`; available tables: {}",
+                available.join(", ")
+            ))
         })
     }
 

@@ -40,7 +40,7 @@ impl Function {
         Self { name, signature: Signature::any(arguments, Volatility::Immutable) }
     }
 
-    fn never_run<T>(&self) -> Result<T> {
+    fn execution_error<T>(&self) -> Result<T> {
         Err(DataFusionError::NotImplemented(format!(
             "{} is declared for planning only and cannot be executed",
             self.name
@@ -62,7 +62,7 @@ impl ScalarUDFImpl for Function {
     }
 
     fn invoke_with_args(&self, _arguments: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        self.never_run()
+        self.execution_error()
     }
 }
 
@@ -84,6 +84,6 @@ impl AggregateUDFImpl for Function {
     }
 
     fn accumulator(&self, _arguments: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.never_run()
+        self.execution_error()
     }
 }

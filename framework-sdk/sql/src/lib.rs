@@ -30,7 +30,7 @@ use toml::{Table, Value};
 use rows::Rows;
 
 /// Job keys that are generated from the statement, and so must not appear next to `sql`.
-const PARTS: [&str; 3] = ["operators", "window", "aggregate"];
+const GENERATED_KEYS: [&str; 3] = ["operators", "window", "aggregate"];
 
 /// Builds a job from a job file that has `sql` instead of `operators`, `window` and `aggregate`. [`Job::as_toml`]
 /// returns the complete translated job, with the statement as a comment.
@@ -45,33 +45,34 @@ pub fn job(text: &str) -> Result<Job, JobError> {
         Some(other) => return Err(problem("sql", format!("expected a string, found {}", other.type_str()))),
         None => return Err(problem("sql", "missing")),
     };
-    if let Some(part) = PARTS.into_iter().find(|part| description.contains_key(*part)) {
+    if let Some(part) = GENERATED_KEYS.into_iter().find(|part| description.contains_key(*part)) {
         return Err(problem(part, "cannot be combined with `sql`, from which it is generated"));
     }
-    description.extend(translated(&sql, &Inputs::from_toml_str(text)?)?);
+    description.extend(translate(&sql, &Inputs::from_toml_str(text)?)?);
     let comment: String = sql.trim().lines().map(|line| format!("# {line}\n")).collect();
     let description = toml::to_string(&description).map_err(|error| problem("", error))?;
-    Job::from_toml_str(&format!("{comment}\n{description}")).map_err(told_of_the_statement)
+    Job::from_toml_str(&format!("{comment}\n{description}")).map_err(attribute_to_sql_key)
 }
 
-fn translated(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
+fn translate(sql: &str, inputs: &Inputs) -> Result<Table, JobError> {
     let plan = statement::plan(sql, inputs)?;
     if let LogicalPlan::Projection(projection) = &plan
         && let LogicalPlan::Aggregate(aggregate) = projection.input.as_ref()
     {
-        return windows::grouped(&projection.expr, aggregate, inputs);
+        return windows::translate_group_by(&projection.expr, aggregate, inputs);
     }
-    let rows = Rows::of(&plan, inputs)?;
+    let rows = Rows::from_plan(&plan, inputs)?;
     Ok([("operators".to_owned(), Value::Array(rows.operators))].into_iter().collect())
 }
 
 /// Reports errors in generated keys under `sql`, because the user's file has no key such as `operators[0].filter`.
-fn told_of_the_statement(error: JobError) -> JobError {
-    let told = |problem: Problem| match PARTS.iter().any(|part| problem.key.starts_with(*part)) {
+fn attribute_to_sql_key(error: JobError) -> JobError {
+    let attribute = |problem: Problem| match GENERATED_KEYS.iter().any(|part| problem.key.starts_with(*part))
+    {
         true => Problem { key: "sql".to_owned(), message: problem.to_string() },
         false => problem,
     };
-    JobError { problems: error.problems.into_iter().map(told).collect() }
+    JobError { problems: error.problems.into_iter().map(attribute).collect() }
 }
 
 fn problem(key: &str, message: impl Display) -> JobError {
@@ -79,6 +80,6 @@ fn problem(key: &str, message: impl Display) -> JobError {
 }
 
 /// Returns the error for an unsupported part of the statement.
-fn refused(part: impl Display, why: impl Display) -> JobError {
-    problem("sql", format!("`{part}`: {why}"))
+fn unsupported(part: impl Display, reason: impl Display) -> JobError {
+    problem("sql", format!("`{part}`: {reason}"))
 }

@@ -29,11 +29,11 @@ enum Cli {
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse() {
+    let result = match Cli::parse() {
         Cli::Plan { file } => plan(&file),
         Cli::Submit { file, flags } => submit(&file, &flags),
     };
-    done.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         // A failure to write to standard error cannot be reported.
         let _ = writeln!(io::stderr(), "error: {error:#}");
         ExitCode::FAILURE

@@ -10,7 +10,7 @@ use datafusion_sql::sqlparser::parser::Parser;
 use tepui_streaming::job::{Inputs, JobError};
 
 use crate::catalog::Catalog;
-use crate::{problem, refused};
+use crate::{problem, unsupported};
 
 pub(crate) fn plan(sql: &str, inputs: &Inputs) -> Result<LogicalPlan, JobError> {
     let mut statements =
@@ -19,8 +19,8 @@ pub(crate) fn plan(sql: &str, inputs: &Inputs) -> Result<LogicalPlan, JobError> 
         (Some(statement @ Statement::Query(_)), true) => statement,
         _ => return Err(problem("sql", "expected one SELECT")),
     };
-    if statement.visit(&mut Samples).is_break() {
-        return Err(refused("TABLESAMPLE", "sampling is not supported"));
+    if statement.visit(&mut TableSampleFinder).is_break() {
+        return Err(unsupported("TABLESAMPLE", "sampling is not supported"));
     }
     let catalog = Catalog::new(inputs)?;
     // Jobs have no floating-point type.
@@ -30,9 +30,9 @@ pub(crate) fn plan(sql: &str, inputs: &Inputs) -> Result<LogicalPlan, JobError> 
 }
 
 /// Finds `TABLESAMPLE` clauses, which the planner silently ignores.
-struct Samples;
+struct TableSampleFinder;
 
-impl Visitor for Samples {
+impl Visitor for TableSampleFinder {
     type Break = ();
 
     fn pre_visit_table_factor(&mut self, relation: &TableFactor) -> ControlFlow<()> {

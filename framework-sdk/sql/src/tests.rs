@@ -7,7 +7,7 @@ use tepui_streaming::job::edit;
 use tepui_streaming::local::{published_files, run};
 use toml::{Table, Value};
 
-use super::{PARTS, job};
+use super::{GENERATED_KEYS, job};
 
 const DESCRIPTION: &str = "
 name = 'departures'
@@ -36,17 +36,18 @@ path = 'state'
 /// Replaces the `operators`, `window` and `aggregate` of a job file with a statement.
 fn with_sql(description: &str, sql: &str) -> String {
     let mut description: Table = toml::from_str(description).unwrap();
-    for part in PARTS {
+    for part in GENERATED_KEYS {
         description.remove(part);
     }
     description.insert("sql".to_owned(), sql.into());
     toml::to_string(&description).unwrap()
 }
 
-fn planned(sql: &str) -> Result<Table, String> {
+fn plan(sql: &str) -> Result<Table, String> {
     let job = job(&with_sql(DESCRIPTION, sql)).map_err(|error| error.to_string())?;
     let mut description: Table = toml::from_str(job.as_toml()).unwrap();
-    let parts = PARTS.into_iter().filter_map(|part| Some((part.to_owned(), description.remove(part)?)));
+    let parts =
+        GENERATED_KEYS.into_iter().filter_map(|part| Some((part.to_owned(), description.remove(part)?)));
     Ok(parts.collect())
 }
 
@@ -90,7 +91,7 @@ fn statements_become_operators() {
             ]",
         ),
     ] {
-        assert_eq!(planned(sql), Ok(toml::from_str(expected).unwrap()), "{sql}");
+        assert_eq!(plan(sql), Ok(toml::from_str(expected).unwrap()), "{sql}");
     }
 }
 
@@ -130,7 +131,7 @@ fn groups_become_windows() {
              ] }",
         ),
     ] {
-        assert_eq!(planned(sql), Ok(toml::from_str(expected).unwrap()), "{sql}");
+        assert_eq!(plan(sql), Ok(toml::from_str(expected).unwrap()), "{sql}");
     }
 }
 
@@ -194,7 +195,7 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
             "dep_delay`: the window's time column",
         ),
     ] {
-        let error = planned(&sql).unwrap_err();
+        let error = plan(&sql).unwrap_err();
         assert!(error.contains(expected), "{sql}: {error}");
     }
     let both = format!("sql = 'SELECT * FROM source'\noperators = []\n{DESCRIPTION}");
@@ -216,20 +217,20 @@ fn the_examples_have_sql_equivalents() {
              GROUP BY page, date_bin(INTERVAL '1 minute', at)",
         ),
     ] {
-        let said = job(&with_sql(example, sql)).unwrap();
-        assert_eq!(said.topology_hash(), Job::from_toml_str(example).unwrap().topology_hash(), "{sql}");
+        let sql_job = job(&with_sql(example, sql)).unwrap();
+        assert_eq!(sql_job.topology_hash(), Job::from_toml_str(example).unwrap().topology_hash(), "{sql}");
     }
 }
 
 /// Runs a job over the example flights and returns its output rows.
 async fn output(description: &str) -> Vec<String> {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let path = |path: PathBuf| Value::String(path.display().to_string());
     let changes = [
         ("source.path", path(examples.join("data/flights"))),
-        ("sink.path", path(folder.path().join("out"))),
-        ("checkpoint.path", path(folder.path().join("state"))),
+        ("sink.path", path(dir.path().join("out"))),
+        ("checkpoint.path", path(dir.path().join("state"))),
         ("batch.interval_ms", Value::Integer(10)),
         ("batch.max_records", Value::Integer(3000)),
         ("backpressure.enabled", Value::Boolean(false)),
@@ -247,8 +248,8 @@ async fn output(description: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn a_sql_job_produces_the_same_output_as_its_toml_equivalent() {
-    let said = job(include_str!("../../../examples/flights.sql.toml")).unwrap();
-    let rows = output(said.as_toml()).await;
+    let sql_job = job(include_str!("../../../examples/flights.sql.toml")).unwrap();
+    let rows = output(sql_job.as_toml()).await;
     assert!(rows.len() > 300, "{} rows", rows.len());
     assert_eq!(rows, output(include_str!("../../../examples/flights.toml")).await);
 }
