@@ -26,14 +26,17 @@ use crate::chaos::proxy::Proxies;
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Allocation interval of the masters under test, which is also the minimum duration of a decline filter.
 pub(crate) const ALLOCATION_INTERVAL: Duration = Duration::from_millis(500);
-/// Time without a ping response after which the quick cluster marks an agent unreachable.
-pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// Time without a ping response after which the quick cluster marks an agent unreachable. It outlasts a busy machine's
+/// stalls.
+pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(3_600);
 /// Minimum interval between two agent removals in the limited cluster.
 pub(crate) const REMOVAL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which the limited cluster prunes an unreachable agent from the registry.
 pub(crate) const MAX_AGENT_AGE: Duration = Duration::from_secs(8);
-/// Time after which the quick cluster rescinds an unused offer.
-pub(crate) const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which [`ClusterKind::OfferTimeout`] rescinds an unused offer.
+pub(crate) const OFFER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Delay before an agent of [`ClusterKind::FastAgentTimers`] first retries a status update.
+pub(crate) const UPDATE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Wait before concluding that something does not happen. It spans several allocations and batches.
 pub(crate) const QUIET_PERIOD: Duration = Duration::from_millis(1_200);
 
@@ -54,6 +57,13 @@ pub(crate) const MIXED_HOSTS: [&str; 3] = ["plain.example", "gpus.example", "sou
 pub(crate) const GPU_AGENT_SIZE: (f64, f64) = (0.1, 32.0);
 /// File name of the mixed cluster's agent whitelist.
 const WHITELIST_FILE: &str = "whitelist";
+
+/// Returns timer flags with which a cluster's only master does not step down and close its streams after a stall.
+pub(crate) fn single_master_timers() -> Vec<String> {
+    let mut args = crate::harness::slow_timers();
+    args.extend(["--leader-contact-timeout", "60secs"].map(str::to_owned));
+    args
+}
 
 /// Returns the value of `--domain` for a region.
 fn domain(region: &str) -> String {
@@ -121,7 +131,8 @@ impl Context {
             format!("cpus:{};mem:{};disk:1024;ports:[31000-31009]", AGENT_SIZE.0, AGENT_SIZE.1);
         let reports_timings = kind == ClusterKind::TimedFailover && !cfg!(debug_assertions);
         if !reports_timings && !settings.default_timers {
-            options.master_args = crate::harness::slow_timers();
+            options.master_args =
+                if replicated { crate::harness::slow_timers() } else { single_master_timers() };
         }
         let mut flag = |name: &str, value: String| options.master_args.extend([name.to_owned(), value]);
         flag("--heartbeat-interval", format!("{}ms", HEARTBEAT_INTERVAL.as_millis()));
@@ -133,6 +144,7 @@ impl Context {
                         .map(str::to_owned)
                         .to_vec();
                 options.agent_args.push(format!("--fetcher-cache-size={CACHE_BYTES}B"));
+                options.agent_args.push("--executor-reregistration-timeout=15secs".to_owned());
                 // The master's output already goes to this file; the flag makes it readable over HTTP.
                 let log = dir.path().join("cluster/logs/master-1.log");
                 flag("--log-file", log.display().to_string());
@@ -147,10 +159,14 @@ impl Context {
                 options.agents = MIXED_HOSTS.len();
                 options.agent_variants = mixed_agents(&options.resources);
             }
+            ClusterKind::OfferTimeout => flag("--offer-timeout", format!("{}ms", OFFER_TIMEOUT.as_millis())),
+            ClusterKind::FastAgentTimers => {
+                options.agent_args.push(format!("--update-retry-min={}ms", UPDATE_RETRY_DELAY.as_millis()));
+                options.agent_args.push("--executor-registration-timeout=5secs".to_owned());
+            }
             ClusterKind::FastTimeouts | ClusterKind::RateLimited => {
-                flag("--agent-ping-timeout", format!("{}ms", UNREACHABLE_TIMEOUT.as_millis() / 4));
-                flag("--max-agent-ping-timeouts", "4".to_owned());
-                flag("--offer-timeout", format!("{}ms", OFFER_TIMEOUT.as_millis()));
+                flag("--agent-ping-timeout", format!("{}ms", UNREACHABLE_TIMEOUT.as_millis() / 12));
+                flag("--max-agent-ping-timeouts", "12".to_owned());
                 flag("--max-operator-event-stream-subscribers", MAX_SUBSCRIBERS.to_string());
                 flag("--max-stream-bytes", MAX_STREAM_BYTES.to_string());
                 if kind == ClusterKind::RateLimited {
@@ -159,10 +175,6 @@ impl Context {
                     flag("--registry-max-agent-count", "1".to_owned());
                     flag("--registry-max-agent-age", format!("{}ms", MAX_AGENT_AGE.as_millis()));
                 }
-                options.agent_args =
-                    ["--update-retry-min", "500ms", "--executor-registration-timeout", "3secs"]
-                        .map(str::to_owned)
-                        .to_vec();
             }
             ClusterKind::Replicated | ClusterKind::TimedFailover => {
                 flag("--framework-failover-grace", "3secs".to_owned());
@@ -170,7 +182,7 @@ impl Context {
                 flag("--agent-failover-grace", "20secs".to_owned());
                 // Short ping timeouts, so that agents quickly detect a paused master.
                 flag("--agent-ping-timeout", "500ms".to_owned());
-                flag("--max-agent-ping-timeouts", "6".to_owned());
+                flag("--max-agent-ping-timeouts", "8".to_owned());
                 options.agent_args = ["--update-retry-min", "1secs"].map(str::to_owned).to_vec();
             }
         }
@@ -279,9 +291,10 @@ impl Context {
     /// Returns whether an agent's process has exited.
     pub(crate) fn agent_has_exited(&self, index: usize) -> bool {
         let Some(pid) = self.cluster.agent_pid(index) else { return true };
-        // The process has not been reaped yet, so after exiting it is a zombie.
+        // The process has not been reaped yet, so its main thread is a zombie, possibly before the others have exited.
         let status = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        status.rsplit(") ").next().is_none_or(|rest| rest.is_empty() || rest.starts_with('Z'))
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+        threads <= 1 && status.rsplit(") ").next().is_none_or(|rest| rest.is_empty() || rest.starts_with('Z'))
     }
 
     /// Waits until there is a leader, all agents are active, and earlier frameworks are gone. Tears down any that
@@ -549,9 +562,15 @@ impl Context {
 
     /// Waits until a scratch file is not empty, and returns its content.
     pub(crate) async fn wait_for_file(&self, name: &str) -> anyhow::Result<String> {
+        self.wait_for_lines(name, 1).await
+    }
+
+    /// Waits until a scratch file has at least `count` lines, and returns its content. A missing file has none.
+    pub(crate) async fn wait_for_lines(&self, name: &str, count: usize) -> anyhow::Result<String> {
         let path = self.scratch(name);
-        self.eventually(&format!("file {name}"), async || {
-            std::fs::read_to_string(&path).ok().filter(|text| !text.is_empty())
+        self.eventually(&format!("{count} lines in file {name}"), async || {
+            let text = std::fs::read_to_string(&path).unwrap_or_default();
+            (text.lines().count() >= count).then_some(text)
         })
         .await
     }

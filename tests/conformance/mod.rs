@@ -26,12 +26,17 @@ pub use wire::chunks;
 /// Timeout for anything that a scenario expects to happen.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Kind of cluster that a scenario needs.
+/// Kind of cluster that a scenario needs. A scenario gets only the short timeouts that it tests, because any other can
+/// expire on a busy machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClusterKind {
     /// One master and two agents, with long timeouts.
     Standard,
-    /// Like `Standard`, with short timeouts: agents are marked unreachable and offers are rescinded within seconds.
+    /// Like `Standard`, but unused offers are rescinded within seconds.
+    OfferTimeout,
+    /// Like `Standard`, but agents retry status updates and give up on executors within seconds.
+    FastAgentTimers,
+    /// Like `Standard`, but agents are marked unreachable within seconds, and the operator event stream has low limits.
     FastTimeouts,
     /// Like `FastTimeouts`, with three agents, a rate limit on agent removal, and early pruning of unreachable agents.
     RateLimited,

@@ -94,6 +94,8 @@ pub async fn run(settings: &Settings, mut on_report: impl FnMut(&Report)) -> any
     let _lock = tokio::task::block_in_place(harness::MachineLock::shared)?;
     for kind in [
         ClusterKind::Standard,
+        ClusterKind::OfferTimeout,
+        ClusterKind::FastAgentTimers,
         ClusterKind::FastTimeouts,
         ClusterKind::RateLimited,
         ClusterKind::Replicated,

@@ -2,7 +2,9 @@
 
 use std::sync::LazyLock;
 
-use ClusterKind::{FastTimeouts, Mixed, RateLimited, Replicated, Standard, TimedFailover};
+use ClusterKind::{
+    FastAgentTimers, FastTimeouts, Mixed, OfferTimeout, RateLimited, Replicated, Standard, TimedFailover,
+};
 use Encodings::{Both, Json};
 
 use super::scenarios::{
@@ -52,7 +54,7 @@ macro_rules! conformance_scenarios {
             s028_unused_resources_return: built(Standard, Both, b_filters::unused_part_returns);
             s029_teardown_frees_resources: built(Standard, Json, b_offers::teardown_frees);
             s030_task_error_returns_the_offer: built(Standard, Both, b_accept::error_returns_offer);
-            s031_offer_timeout: built(FastTimeouts, Json, b_filters::offer_timeout);
+            s031_offer_timeout: built(OfferTimeout, Json, b_filters::offer_timeout);
             s032_suppress_and_revive: built(Standard, Both, b_filters::suppression);
             s033_equal_shares: built(Standard, Json, b_offers::equal_shares);
             s034_weights: built(Standard, Both, b_allocation::weights);
@@ -73,14 +75,14 @@ macro_rules! conformance_scenarios {
             s048_kill_task: built(Standard, Both, c_kills::killing);
             s049_kill_unknown_task: built(Standard, Both, c_kills::unknown_tasks);
             s050_kill_during_launch: built(Standard, Json, c_executors::killed_during_launch);
-            s051_repeated_updates: built(FastTimeouts, Both, c_tasks::repeated_updates);
-            s052_unacknowledged_end: built(FastTimeouts, Both, c_tasks::unacknowledged_end);
+            s051_repeated_updates: built(FastAgentTimers, Both, c_tasks::repeated_updates);
+            s052_unacknowledged_end: built(FastAgentTimers, Both, c_tasks::unacknowledged_end);
             s053_invalid_tasks: built(Standard, Both, c_executors::invalid);
             s054_executor_reuse: built(Standard, Both, c_executors::reuse);
             s055_framework_message: built(Standard, Both, c_executors::messages);
             s056_shutdown_of_an_executor: built(Standard, Json, c_executors::shutdowns);
             s057_lost_executor: built(Standard, Json, c_executors::lost);
-            s058_executor_timeouts: built(FastTimeouts, Json, c_executors::timeouts);
+            s058_executor_timeouts: built(FastAgentTimers, Json, c_executors::timeouts);
             s059_task_groups: built(Standard, Both, c_containers::groups);
             s060_task_group_validation: built(Standard, Both, c_executors::group_validation);
             s061_max_completion_time: built(Standard, Json, c_tasks::longest_run);
@@ -95,7 +97,7 @@ macro_rules! conformance_scenarios {
             s069_replaced_framework: built(Standard, Both, d_reconnect::replaced);
             s070_failover_timeout: built(Standard, Json, d_reconnect::failover_timeout);
             s071_back_in_time: built(Standard, Json, d_reconnect::back_in_time);
-            s072_missed_update: built(FastTimeouts, Both, d_reconnect::missed_update);
+            s072_missed_update: built(FastAgentTimers, Both, d_reconnect::missed_update);
             s073_changed_on_return: built(Standard, Both, d_frameworks::changed_on_return);
             s074_update_framework: built(Standard, Both, d_frameworks::update_call);
             s075_framework_with_its_own_id: built(Standard, Both, d_reconnect::own_id);

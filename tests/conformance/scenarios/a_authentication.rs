@@ -11,6 +11,7 @@ use tepui_proto::v1::master;
 use tepui_proto::v1::scheduler::{Call, Event, call, event};
 use tepui_proto::wire;
 
+use crate::conformance::context::single_master_timers;
 use crate::conformance::wire::messages::{OptionalId, bare_call, durable, framework_id, subscribe};
 use crate::conformance::wire::{EventStream, SCHEDULER_PATH, next_with_timeout};
 use crate::conformance::{Context, WAIT_TIMEOUT};
@@ -40,7 +41,7 @@ async fn start_authenticating_master(cx: &Context) -> anyhow::Result<(LocalClust
     std::fs::write(&credentials, json.to_string())?;
     let mut options = Options::new(cx.cluster.executable(), cx.scratch("guarded"));
     (options.masters, options.agents) = (1, 0);
-    options.master_args = crate::harness::slow_timers();
+    options.master_args = single_master_timers();
     options.master_args.extend(
         [
             "--authenticate_http_readonly",

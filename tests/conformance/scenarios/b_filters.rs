@@ -88,21 +88,21 @@ pub(crate) async fn odd_filters(cx: &mut Context) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn offer_timeout(cx: &mut Context) -> anyhow::Result<()> {
-    let mut framework = cx.subscribe(info("slow")).await?;
     let start = Instant::now();
+    let mut framework = cx.subscribe(info("slow")).await?;
     let first = framework.offer().await?;
     framework
         .wait("RESCIND", |this| this.rescinded().iter().any(|id| id == first.id.as_str()).then_some(()))
         .await?;
     let elapsed = start.elapsed();
-    anyhow::ensure!(elapsed + Duration::from_millis(500) >= OFFER_TIMEOUT, "rescinded after {elapsed:?}");
+    anyhow::ensure!(elapsed >= OFFER_TIMEOUT, "rescinded after {elapsed:?}");
     let second = framework.offer_of(first.agent_id.as_str()).await?;
     anyhow::ensure!(second.id != first.id, "an offer ID was reused");
-    // An offer that was used or declined is not rescinded later.
-    framework.launch_on(&second, vec![task("used", "true")]).await?;
-    framework.wait_for_state("used", TaskState::TaskFinished).await?;
+    // An offer that was used or declined is not rescinded later. Both agents' offers expired together, so both are new.
     let third = framework.offer().await?;
+    framework.launch_on(&second, vec![task("used", "true")]).await?;
     framework.decline(&third, 3_600.0).await?;
+    framework.wait_for_state("used", TaskState::TaskFinished).await?;
     framework.read_for(OFFER_TIMEOUT + QUIET_PERIOD).await?;
     let rescinded = framework.rescinded();
     for (what, offer) in [("used", &second), ("declined", &third)] {

@@ -60,7 +60,10 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
     };
     let writer = sharing("writer", "echo hello > out/word; exit 0", "out");
     let out = cx.scratch("word");
-    let line = format!("until test -s in/word; do sleep 0.05; done; cat in/word > {}; exit 3", out.display());
+    // The reader's failure kills the group, so it also waits until the writer has finished.
+    let release = cx.scratch("release");
+    let wait = format!("until test -s in/word && test -e {}; do sleep 0.05; done", release.display());
+    let line = format!("{wait}; cat in/word > {}; exit 3", out.display());
     let reader = sharing("reader", &line, "in");
     let bystander = task("bystander", "exec sleep 1000");
     let separate = task("apart", "exec sleep 1000");
@@ -70,6 +73,7 @@ pub(crate) async fn groups(cx: &mut Context) -> anyhow::Result<()> {
     ];
     framework.call(accept(&[&offer], operations)).await?;
     framework.wait_for_state("writer", TaskState::TaskFinished).await?;
+    std::fs::write(release, "")?;
     let failed = framework.wait_for_state("reader", TaskState::TaskFailed).await?;
     anyhow::ensure!(failed.message().contains('3'), "{failed:?}");
     anyhow::ensure!(failed.executor_id.as_str() == "pod", "{failed:?}");
@@ -234,6 +238,7 @@ pub(crate) async fn checks(cx: &mut Context) -> anyhow::Result<()> {
     };
     framework.wait("a changed HTTP status", changed).await?;
     // A check that times out has no result, and a check never kills its task.
+    framework.wait_for_state("hangs", TaskState::TaskRunning).await?;
     let hanging: Vec<_> = framework.updates_of("hangs").cloned().collect();
     anyhow::ensure!(hanging.len() == 2, "STARTING and RUNNING: {hanging:?}");
     anyhow::ensure!(hanging[1].check_status.is_some(), "{hanging:?}");
@@ -260,6 +265,7 @@ pub(crate) async fn limits(cx: &mut Context) -> anyhow::Result<()> {
         let limitation = failed.limitation.clone().unwrap_or_default().resources;
         anyhow::ensure!(limitation.first().is_some_and(|resource| resource.name() == name), "{failed:?}");
     }
+    framework.wait_for_state("modest", TaskState::TaskRunning).await?;
     let states = framework.states_of("modest");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
 

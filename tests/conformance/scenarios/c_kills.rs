@@ -42,12 +42,14 @@ pub(crate) async fn killing(cx: &mut Context) -> anyhow::Result<()> {
         framework.call(kill(&graceful, None, Some(grace(600_000)))).await?;
         framework.wait_for_state(&graceful, TaskState::TaskKilled).await?;
         cx.wait_for_file(&format!("{graceful}.term")).await?;
+        // The short grace period starts only once the trap has run, because SIGKILL could preempt that.
+        framework.call(kill(&stubborn, None, Some(grace(600_000)))).await?;
+        cx.wait_for_file(&format!("{stubborn}.term")).await?;
         let start = Instant::now();
         framework.call(kill(&stubborn, None, Some(grace(700)))).await?;
         framework.wait_for_state(&stubborn, TaskState::TaskKilled).await?;
         let elapsed = start.elapsed();
         anyhow::ensure!(elapsed >= Duration::from_millis(700), "forced after {elapsed:?} instead of 700 ms");
-        cx.wait_for_file(&format!("{stubborn}.term")).await?;
         let announced =
             [&graceful, &stubborn].map(|id| framework.states_of(id).contains(&TaskState::TaskKilling));
         anyhow::ensure!(

@@ -1,6 +1,6 @@
 //! Scenarios 46, 47, 51, 52, 57, 66, 67: the lifecycle of a command task and reliable delivery of its status updates.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,7 +11,7 @@ use tepui_proto::v1::task_status::{Reason, Source};
 use super::c_containers::default_executor;
 use super::c_executors::launch_task_group;
 use crate::conformance::Context;
-use crate::conformance::context::{AGENT_SIZE, QUIET_PERIOD};
+use crate::conformance::context::{AGENT_SIZE, QUIET_PERIOD, UPDATE_RETRY_DELAY};
 use crate::conformance::wire::messages::{
     OptionalId, accept, amount, durable, info, shell, sized, sleeper, task, total_cpus,
 };
@@ -100,15 +100,17 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     framework.launch_on(&offer, vec![task("t", "true")]).await?;
     // Only the first update is in flight. It is retried with backoff until it is acknowledged.
     let first = framework.next_update("t", 0).await?;
-    let start = Instant::now();
+    // Times count from the update's creation, so that a copy that is read late cannot shorten the next interval.
+    let created: SystemTime = UNIX_EPOCH + Duration::try_from_secs_f64(first.timestamp())?;
     framework.next_update("t", 1).await?;
-    let once = start.elapsed();
+    let once = created.elapsed()?;
     framework.next_update("t", 2).await?;
-    let twice = start.elapsed();
+    let twice = created.elapsed()?;
     for again in framework.updates_of("t") {
         anyhow::ensure!(again.uuid == first.uuid && again.state() == TaskState::TaskStarting, "{again:?}");
     }
-    anyhow::ensure!(twice - once >= once.mul_f64(1.5), "repeated after {once:?} and {:?}", twice - once);
+    let backed_off = once >= UPDATE_RETRY_DELAY.mul_f64(0.9) && twice >= UPDATE_RETRY_DELAY.mul_f64(2.9);
+    anyhow::ensure!(backed_off, "repeated {once:?} and {twice:?} after its creation");
     let seen = framework.updates_of("t").count();
     framework.acknowledge(&first).await?;
     // Retries that were already in flight may still arrive.
@@ -117,7 +119,7 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     framework.acknowledge(&second).await?;
     let third = framework.wait_for_state("t", TaskState::TaskFinished).await?;
     framework.acknowledge(&third).await?;
-    framework.read_for(Duration::from_millis(300)).await?;
+    framework.catch_up().await?;
     let final_count = framework.updates_of("t").count();
     framework.read_for(QUIET_PERIOD).await?;
     anyhow::ensure!(
@@ -303,6 +305,7 @@ pub(crate) async fn longest_run(cx: &mut Context) -> anyhow::Result<()> {
     let elapsed = start.elapsed();
     anyhow::ensure!(status.reason() == Reason::MaxCompletionTimeReached, "{status:?}");
     anyhow::ensure!(elapsed >= Duration::from_millis(600), "killed after {elapsed:?} instead of 600 ms");
+    framework.wait_for_state("patient", TaskState::TaskRunning).await?;
     let states = framework.states_of("patient");
     anyhow::ensure!(states.last() == Some(&TaskState::TaskRunning), "{states:?}");
     framework.tear_down().await?;

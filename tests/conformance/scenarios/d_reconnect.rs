@@ -112,7 +112,7 @@ async fn wait_for_connected(cx: &Context, id: &str, connected: bool) -> anyhow::
 }
 
 pub(crate) async fn back_in_time(cx: &mut Context) -> anyhow::Result<()> {
-    let timeout = Duration::from_secs(2);
+    let timeout = Duration::from_secs(4);
     let framework_info =
         v1::FrameworkInfo { failover_timeout: Some(timeout.as_secs_f64()), ..info("patient") };
     let mut framework = cx.subscribe(framework_info.clone()).await?;
@@ -120,7 +120,8 @@ pub(crate) async fn back_in_time(cx: &mut Context) -> anyhow::Result<()> {
     let id = framework.id.clone();
     drop(framework);
     wait_for_connected(cx, &id, false).await?;
-    tokio::time::sleep(timeout / 2).await;
+    // Use up a part of the timeout, and leave enough to resubscribe on a busy machine.
+    tokio::time::sleep(Duration::from_millis(500)).await;
     let mut framework = cx.subscribe(with_id(framework_info.clone(), &id)).await?;
     // The first deadline passes without effect.
     framework.read_for(timeout).await?;

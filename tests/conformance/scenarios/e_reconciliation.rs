@@ -20,7 +20,11 @@ pub(super) async fn reconcile_task(
 ) -> anyhow::Result<v1::TaskStatus> {
     let seen = framework.updates_of(id).count();
     framework.call(reconcile(&[(id, agent)])).await?;
-    let update = framework.next_update(id, seen).await?;
+    // A retry of an earlier update may arrive first if its acknowledgement was slow.
+    let earlier: Vec<_> = framework.updates_of(id).filter_map(|status| status.uuid.clone()).collect();
+    let is_new = |status: &&v1::TaskStatus| status.uuid.as_ref().is_none_or(|uuid| !earlier.contains(uuid));
+    let what = format!("the reconciliation of {id}");
+    let update = framework.wait(&what, |this| this.updates_of(id).skip(seen).find(is_new).cloned()).await?;
     check_reconciliation(&update)?;
     Ok(update)
 }
@@ -36,7 +40,7 @@ fn check_reconciliation(status: &v1::TaskStatus) -> anyhow::Result<()> {
 async fn reconcile_all(framework: &mut Framework) -> anyhow::Result<Vec<(String, TaskState)>> {
     let seen = framework.updates.len();
     framework.call(reconcile(&[])).await?;
-    framework.read_for(QUIET_PERIOD / 2).await?;
+    framework.catch_up().await?;
     let mut states = Vec::new();
     for status in &framework.updates[seen..] {
         check_reconciliation(status)?;

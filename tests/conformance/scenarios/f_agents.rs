@@ -50,7 +50,7 @@ pub(crate) async fn brief_absence(cx: &mut Context) -> anyhow::Result<()> {
     let spurious: Vec<&v1::TaskStatus> =
         framework.updates[seen..].iter().filter(|status| status.state() != TaskState::TaskRunning).collect();
     anyhow::ensure!(spurious.is_empty(), "{spurious:?}");
-    let starts = std::fs::read_to_string(&marker)?.lines().count();
+    let starts = cx.wait_for_file("starts").await?.lines().count();
     anyhow::ensure!(starts == 1, "{starts} starts of one task");
     framework.kill("t").await?;
     framework.wait_for_state("t", TaskState::TaskKilled).await?;

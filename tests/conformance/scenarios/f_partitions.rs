@@ -24,7 +24,7 @@ pub(super) struct FrameworkPair {
 pub(super) async fn launch_pair(cx: &Context, command: &str) -> anyhow::Result<FrameworkPair> {
     let mut aware = cx.subscribe(with_capabilities(durable("aware"), &[PartitionAware])).await?;
     let agent = aware.run(vec![task("t", command)]).await?;
-    aware.decline_all(3_600.0).await?;
+    aware.release_offers().await?;
     let mut plain = cx.subscribe(durable("plain")).await?;
     let offer = plain.offer_of(&agent).await?;
     plain.launch_on(&offer, vec![task("t", command)]).await?;
@@ -79,6 +79,7 @@ pub(crate) async fn partitioned(cx: &mut Context) -> anyhow::Result<()> {
     anyhow::ensure!(tasks.tasks.is_empty(), "{:?}", tasks.tasks);
     anyhow::ensure!(tasks.unreachable_tasks.len() == 2, "{:?}", tasks.unreachable_tasks);
     // The ID of an unreachable task is still in use.
+    pair.plain.release_offers().await?;
     pair.aware.call(revive(&[])).await?;
     let other = pair.aware.offer().await?;
     let seen = pair.aware.updates_of("t").count();
@@ -112,7 +113,7 @@ pub(crate) async fn comes_back(cx: &mut Context) -> anyhow::Result<()> {
     let running = tasks.tasks.iter().filter(|task| task.state() == TaskState::TaskRunning).count();
     anyhow::ensure!(running == 2 && tasks.unreachable_tasks.is_empty(), "{tasks:?}");
     // The tasks were not restarted, and they can still be killed.
-    let starts = std::fs::read_to_string(&marker)?.lines().count();
+    let starts = cx.wait_for_lines("starts", 2).await?.lines().count();
     anyhow::ensure!(starts == 2, "{starts} starts of two tasks");
     for framework in [&mut pair.aware, &mut pair.plain] {
         framework.kill("t").await?;

@@ -35,8 +35,10 @@ pub(crate) async fn recovery(cx: &mut Context) -> anyhow::Result<()> {
         framework.wait_for_state(id, TaskState::TaskRunning).await?;
     }
 
-    cx.cluster.kill_agent(index);
+    // The scenario speaks for the executors, so only these files show that their processes have started.
+    cx.wait_for_file("lives").await?;
     let pid: i32 = cx.wait_for_file("dies").await?.trim().parse()?;
+    cx.cluster.kill_agent(index);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
     // An update that the executor produced while the agent was down.
     let unhealthy =

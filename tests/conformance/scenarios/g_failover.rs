@@ -45,13 +45,14 @@ pub(super) async fn resubscribe(
     Framework::subscribe(&cx.http, leader, &subscribe(info)).await
 }
 
-/// Counts the starts of each task in a file to which every start appends the task's ID.
-fn count_starts(path: &std::path::Path) -> BTreeMap<String, usize> {
+/// Counts the starts of each task in the file `starts`, to which every start appends the task's ID. Waits for `running`
+/// lines first, because TASK_RUNNING is sent as soon as a shell starts.
+async fn count_starts(cx: &Context, running: usize) -> anyhow::Result<BTreeMap<String, usize>> {
     let mut counted = BTreeMap::new();
-    for line in std::fs::read_to_string(path).unwrap_or_default().lines() {
+    for line in cx.wait_for_lines("starts", running).await?.lines() {
         *counted.entry(line.to_owned()).or_default() += 1;
     }
-    counted
+    Ok(counted)
 }
 
 pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
@@ -115,7 +116,7 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
             anyhow::ensure!(states == [TaskState::TaskRunning], "{id}: {states:?}");
         }
     }
-    let counted = count_starts(&marker);
+    let counted = count_starts(cx, 20).await?;
     anyhow::ensure!(counted.len() == 20 && counted.values().all(|count| *count == 1), "{counted:?}");
     anyhow::ensure!(agent_ids(cx).await? == agents_before, "agents changed: {agents_before:?}");
     for framework in &mut reconnected {
@@ -166,7 +167,8 @@ pub(crate) async fn killed_after_accept(cx: &mut Context) -> anyhow::Result<()> 
         (states.len() == 5 && states.iter().all(decided)).then_some(states)
     });
     let states = polling.await?;
-    let counted = count_starts(&marker);
+    let running = states.iter().filter(|state| **state == TaskState::TaskRunning).count();
+    let counted = count_starts(cx, running).await?;
     for (number, state) in states.iter().enumerate() {
         let count = counted.get(&format!("t{number}")).copied().unwrap_or(0);
         match state {
@@ -216,7 +218,10 @@ pub(crate) async fn killed_during_acknowledgement(cx: &mut Context) -> anyhow::R
             "the task does not complete: {all:?}"
         );
     }
+    // The agent may have missed a committed acknowledgement. It then resends the update when it re-registers.
+    wait_for_agents(cx, 2).await?;
     framework.read_for(Duration::from_secs(2)).await?;
+    framework.catch_up().await?;
     let after = framework.updates_of("t").count();
     framework.read_for(QUIET_PERIOD).await?;
     anyhow::ensure!(framework.updates_of("t").count() == after, "updates after the acknowledgement");
@@ -224,7 +229,7 @@ pub(crate) async fn killed_during_acknowledgement(cx: &mut Context) -> anyhow::R
 }
 
 pub(crate) async fn deadline_survives(cx: &mut Context) -> anyhow::Result<()> {
-    let brief = v1::FrameworkInfo { failover_timeout: Some(3.0), ..durable("brief") };
+    let brief = v1::FrameworkInfo { failover_timeout: Some(5.0), ..durable("brief") };
     let mut framework = cx.subscribe(brief.clone()).await?;
     framework.run(vec![sleeper("t")]).await?;
     let id = framework.id.clone();
@@ -240,7 +245,7 @@ pub(crate) async fn deadline_survives(cx: &mut Context) -> anyhow::Result<()> {
     })
     .await?;
     let elapsed = disconnected_at.elapsed();
-    anyhow::ensure!(elapsed >= Duration::from_secs(3), "removed after {elapsed:?} instead of 3 s");
+    anyhow::ensure!(elapsed >= Duration::from_secs(5), "removed after {elapsed:?} instead of 5 s");
     let reason =
         cx.subscribe_error(&subscribe(v1::FrameworkInfo { id: Some(framework_id(&id)), ..brief })).await?;
     anyhow::ensure!(!reason.is_empty(), "rejected without a reason");

@@ -38,7 +38,8 @@ fn kinds(seen: &[Event]) -> Vec<&'static str> {
 }
 
 pub(crate) async fn check_event_stream(cx: &mut Context) -> anyhow::Result<()> {
-    let earlier = cx.subscribe(durable("earlier")).await?;
+    let mut earlier = cx.subscribe(durable("earlier")).await?;
+    earlier.release_offers().await?;
     let mut stream = cx.operator_stream().await?;
     anyhow::ensure!(stream.header("mesos-stream-id").is_none(), "the operator stream has a stream ID");
     let mut seen = Vec::new();

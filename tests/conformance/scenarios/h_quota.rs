@@ -64,6 +64,7 @@ pub(in crate::conformance) async fn quotas(cx: &Context) -> anyhow::Result<Vec<Q
 /// Collects offers for a quiet period and returns the CPUs of those that were not rescinded.
 pub(super) async fn offered_cpus(framework: &mut Framework) -> anyhow::Result<f64> {
     framework.read_for(QUIET_PERIOD).await?;
+    framework.catch_up().await?;
     let rescinded = framework.rescinded();
     let is_outstanding = |offer: &&v1::Offer| {
         !rescinded.iter().any(|id| offer.id.as_ref().is_some_and(|offer_id| offer_id.value() == id))
@@ -112,6 +113,7 @@ async fn check_guarantees_and_limits(cx: &Context) -> anyhow::Result<()> {
     let left = offered_cpus(&mut greedy).await?;
     anyhow::ensure!(left <= 1.0, "{left} CPUs are offered to others");
     let mut dev = cx.subscribe(in_roles(info("dev"), &["dev/inner"])).await?;
+    dev.wait("the guaranteed CPUs", |this| (total_cpus(&this.offers) >= all - 1.0).then_some(())).await?;
     let got = offered_cpus(&mut dev).await?;
     anyhow::ensure!(got >= all - 1.0, "{got} of the guaranteed CPUs are offered");
     greedy.tear_down().await?;
@@ -119,6 +121,7 @@ async fn check_guarantees_and_limits(cx: &Context) -> anyhow::Result<()> {
     // A limit applies to the role's whole subtree.
     set_quota(cx, vec![quota_config("dev", &[], &[("cpus", 1.0)])]).await?;
     let mut dev = cx.subscribe(in_roles(info("dev"), &["dev", "dev/inner"])).await?;
+    dev.wait("CPUs up to the limit", |this| (total_cpus(&this.offers) >= 1.0).then_some(())).await?;
     let got = offered_cpus(&mut dev).await?;
     anyhow::ensure!(got == 1.0, "{got} CPUs are offered with a limit of 1");
     set_quota(cx, vec![quota_config("dev", &[], &[])]).await?;

@@ -78,7 +78,9 @@ async fn check_slow_subscriber(cx: &Context) -> anyhow::Result<()> {
         chunks::post(&cx.leader().await?, "/api/v1", &headers, &wire::encode(cx.media, &call)).await?;
     anyhow::ensure!(stalled.status() == Some(200), "{}", stalled.head);
     let mut reader = open_stream(cx).await?;
-    anyhow::ensure!(subscriber_count(cx).await? == 2.0, "expected two subscribers");
+    // The gauge is updated after SUBSCRIBED is sent.
+    cx.eventually("two subscribers", async || (subscriber_count(cx).await.ok()? == 2.0).then_some(()))
+        .await?;
 
     let mut framework = cx.subscribe(durable("talkative")).await?;
     let mut sent = 0;

@@ -132,6 +132,12 @@ async fn check_summary_and_roles(cx: &Context, master: &str) -> anyhow::Result<(
     let in_role = |entry: &Value| entry["allocation_info"]["role"] == "eng/web" && entry["role"] == "*";
     anyhow::ensure!(used.iter().any(in_role), "nothing is in use in the role: {used:?}");
 
+    // A background task counts state transitions after their commit.
+    cx.eventually("the failed task in the metrics", async || {
+        let metrics = cx.http.get_json(master, "/metrics/snapshot").await.ok()?;
+        (metrics["master/tasks_failed"].as_f64() > before["master/tasks_failed"].as_f64()).then_some(())
+    })
+    .await?;
     let after = cx.http.get_json(master, "/metrics/snapshot?timeout=10secs").await?;
     for name in METRICS {
         anyhow::ensure!(after[name].is_number(), "{name} is missing in {after}");

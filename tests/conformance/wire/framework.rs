@@ -12,12 +12,17 @@ use tepui_proto::v1::scheduler::{Call, Event, event};
 use super::http::{HttpClient, HttpResponse};
 use super::messages::{
     OptionalId, accept, acknowledge, amount, bare_call, decline, filters, framework_id, kill, launch,
+    reconcile, suppress,
 };
 use super::stream::EventStream;
 use crate::conformance::WAIT_TIMEOUT;
 
 /// Path of the scheduler API.
 pub(crate) const SCHEDULER_PATH: &str = "/api/v1/scheduler";
+
+/// ID of the unknown task that [`Framework::catch_up`] reconciles. Queued requests are served in ID order,
+/// and this one sorts last.
+const BARRIER_TASK: &str = "~barrier";
 
 /// A subscribed framework.
 #[derive(Debug)]
@@ -155,6 +160,15 @@ impl Framework {
         Ok(())
     }
 
+    /// Reads all events that the master has sent so far, by waiting for the response to a new RECONCILE. That response
+    /// is not recorded.
+    pub(crate) async fn catch_up(&mut self) -> anyhow::Result<()> {
+        self.call(reconcile(&[(BARRIER_TASK, Some("unknown"))])).await?;
+        self.next_update(BARRIER_TASK, 0).await?;
+        self.updates.retain(|status| status.task_id.as_str() != BARRIER_TASK);
+        Ok(())
+    }
+
     /// Reads until the stream ends.
     pub(crate) async fn wait_for_end(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -255,6 +269,13 @@ impl Framework {
             self.decline(offer, seconds).await?;
         }
         Ok(())
+    }
+
+    /// Leaves all free resources to other frameworks until the next REVIVE, including those of offers still in flight.
+    pub(crate) async fn release_offers(&mut self) -> anyhow::Result<()> {
+        self.call(suppress(&[])).await?;
+        self.catch_up().await?;
+        self.decline_all(3_600.0).await
     }
 
     /// Kills a task using its own kill policy.

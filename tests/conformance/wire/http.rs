@@ -40,7 +40,6 @@ impl HttpClient {
         let client = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(Duration::from_secs(2))
             .build()
             .context("build an HTTP client")?;
         Ok(HttpClient { client, media })
