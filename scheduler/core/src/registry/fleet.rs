@@ -1,8 +1,8 @@
 //! Operations and records for agent and machine administration: draining, deactivation, maintenance, pruning and fast
 //! re-registration.
 //!
-//! The operations are applied in `apply/fleet.rs`, `apply/machines.rs` and `apply/fast_reregistration.rs`. The queries here only
-//! read the records.
+//! The operations are applied in `apply/fleet.rs`, `apply/machines.rs` and `apply/fast_reregistration.rs`. The queries
+//! here only read the records.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::records::AgentRecord;
 use super::tables::Registry;
 use crate::ids::{DRIVERS_FRAMEWORK, FrameworkId};
 
-/// Maximum number of machines in a maintenance schedule.
+/// Maximum number of machines in a maintenance schedule. `apply` enforces it, so a change needs a feature level.
 pub const MAX_MACHINES: usize = 20_000;
 
 /// The drain state of an agent that is draining or drained.

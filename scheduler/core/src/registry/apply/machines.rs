@@ -5,26 +5,35 @@
 //!  ▲                   │
 //!  └──omitted from a new schedule
 //! ```
+//!
+//! The checks of schedules and machine lists repeat those in `validation` on purpose. They decide whether a committed
+//! entry takes effect, so they never change without a feature level: old and new masters would diverge, and a replay of
+//! the log would give another state. The checks of requests may become stricter at any time.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use tepui_proto::v1::{self, TaskState, task_status::Reason};
+use tepui_proto::v1::{self, TaskState, maintenance::Window, task_status::Reason};
 
 use super::ApplyContext;
 use super::fleet::TerminalStatus;
 use crate::ids::AgentId;
 use crate::registry::fleet::{
-    MaintenanceRecord, StartMaintenance, StopMaintenance, UpdateSchedule, machine_key,
+    MAX_MACHINES, MaintenanceRecord, StartMaintenance, StopMaintenance, UpdateSchedule, machine_key,
 };
 use crate::registry::outcome::{Change, Outcome, RejectReason};
-use crate::validation;
+
+const MAX_HOSTNAME_BYTES: usize = 255;
 
 impl ApplyContext<'_> {
     pub(super) fn update_schedule(&mut self, update: &UpdateSchedule) -> Result<Outcome, RejectReason> {
         let schedule = update.schedule.as_ref().ok_or(RejectReason::Malformed)?;
-        validation::validate_schedule(schedule).map_err(|_| RejectReason::Malformed)?;
         let named = schedule.windows.iter().flat_map(|window| &window.machine_ids);
-        let named: std::collections::BTreeSet<_> = named.map(machine_key).collect();
+        if !schedule.windows.iter().all(is_valid_window) || !are_valid_machines(named.clone()) {
+            return Err(RejectReason::Malformed);
+        }
+        let named: BTreeSet<_> = named.map(machine_key).collect();
         if self.tables.maintenance.down.iter().any(|id| !named.contains(&machine_key(id))) {
             return Err(RejectReason::MachineDown);
         }
@@ -57,7 +66,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn stop_maintenance(&mut self, stop: &StopMaintenance) -> Result<Outcome, RejectReason> {
         self.check_machines(&stop.machines, true)?;
-        let up: std::collections::BTreeSet<_> = stop.machines.iter().map(machine_key).collect();
+        let up: BTreeSet<_> = stop.machines.iter().map(machine_key).collect();
         let mut record = MaintenanceRecord::clone(&self.tables.maintenance);
         record.down.retain(|id| !up.contains(&machine_key(id)));
         if let Some(schedule) = &mut record.schedule {
@@ -77,7 +86,9 @@ impl ApplyContext<'_> {
 
     /// Checks that every machine is in the schedule and that its mode matches `down`.
     fn check_machines(&self, ids: &[v1::MachineId], down: bool) -> Result<(), RejectReason> {
-        validation::validate_machines(ids).map_err(|_| RejectReason::Malformed)?;
+        if ids.is_empty() || !are_valid_machines(ids) {
+            return Err(RejectReason::Malformed);
+        }
         let fits =
             |id| self.tables.machines.get(&machine_key(id)).is_some_and(|machine| machine.down == down);
         if ids.iter().all(fits) { Ok(()) } else { Err(RejectReason::WrongMachineMode) }
@@ -87,5 +98,30 @@ impl ApplyContext<'_> {
         self.tables.maintenance = Arc::new(record);
         self.tables.index_machines();
         self.changes.push(Change::Cluster);
+    }
+}
+
+/// Returns whether a window has machines, a start, and no negative duration.
+fn is_valid_window(window: &Window) -> bool {
+    let Some(unavailability) = &window.unavailability else { return false };
+    let duration = unavailability.duration.and_then(|duration| duration.nanoseconds);
+    !window.machine_ids.is_empty()
+        && unavailability.start.and_then(|start| start.nanoseconds).is_some()
+        && duration.is_none_or(|nanoseconds| nanoseconds >= 0)
+}
+
+/// Returns whether the machines are well-formed, distinct and at most `MAX_MACHINES`.
+fn are_valid_machines<'a>(ids: impl IntoIterator<Item = &'a v1::MachineId>) -> bool {
+    let mut seen = BTreeSet::new();
+    ids.into_iter()
+        .all(|id| is_valid_machine(id) && seen.insert(machine_key(id)) && seen.len() <= MAX_MACHINES)
+}
+
+fn is_valid_machine(id: &v1::MachineId) -> bool {
+    match (id.hostname(), id.ip()) {
+        ("", "") => false,
+        (hostname, ip) => {
+            hostname.len() <= MAX_HOSTNAME_BYTES && (ip.is_empty() || ip.parse::<IpAddr>().is_ok())
+        }
     }
 }

@@ -6,6 +6,9 @@
 //!
 //! Messages that these modules write into records (task statuses, operation statuses, driver messages) enter the state
 //! hash. They must stay byte for byte the same, or old and new masters diverge during a rolling upgrade.
+//!
+//! For the same reason, the checks and limits that decide whether an entry takes effect never change without a feature
+//! level. So these modules do not use `validation`, whose checks of requests may change in any release.
 
 mod agents;
 pub(super) mod conversions;

@@ -177,6 +177,45 @@ fn machines_go_down_and_come_up() {
 }
 
 #[test]
+fn malformed_schedules_and_machine_lists_are_rejected() {
+    let mut fixture = Fixture::new();
+    let malformed = Outcome::Rejected(RejectReason::Malformed);
+    let mut apply = |windows| {
+        fixture.apply(Operation::UpdateSchedule(UpdateSchedule { schedule: Some(Schedule { windows }) }))
+    };
+    let timed = |start, duration, machine_ids| Window {
+        machine_ids,
+        unavailability: Some(v1::Unavailability {
+            start: Some(v1::TimeInfo { nanoseconds: start }),
+            duration: Some(v1::DurationInfo { nanoseconds: duration }),
+        }),
+    };
+    let window = |machine_ids| timed(Some(7), Some(0), machine_ids);
+    let at = |ip: &str| v1::MachineId { hostname: None, ip: Some(ip.to_owned()) };
+    let many = |count: usize| (0..count).map(|index| machine(&format!("m{index}"))).collect::<Vec<_>>();
+    let cases = [
+        vec![Window { machine_ids: many(1), unavailability: None }],
+        vec![timed(None, None, many(1))],
+        vec![timed(Some(7), Some(-1), many(1))],
+        vec![window(many(1)), window(Vec::new())],
+        vec![window(vec![machine("")])],
+        vec![window(vec![machine(&"x".repeat(256))])],
+        vec![window(vec![at("ten")])],
+        vec![window(vec![machine("a")]), window(vec![machine("A")])],
+        vec![window(many(20_000)), window(vec![machine("a")])],
+    ];
+    for (index, windows) in cases.into_iter().enumerate() {
+        assert_eq!(apply(windows), malformed, "case {index}");
+    }
+    assert_eq!(apply(vec![window(many(20_000))]), Outcome::Done);
+    assert_eq!(apply(vec![window(vec![machine("a"), machine(&"x".repeat(255)), at("::1")])]), Outcome::Done);
+    for machines in [&[][..], &[""], &["a", "A"]] {
+        assert_eq!(fixture.apply(start(machines)), malformed, "{machines:?}");
+        assert_eq!(fixture.apply(stop(machines)), malformed, "{machines:?}");
+    }
+}
+
+#[test]
 fn every_field_of_a_scheduled_machine_id_must_match() {
     let mut fixture = setup();
     let unavailability =
