@@ -7,6 +7,7 @@ use tepui_proto::v1::scheduler::{Call, call, event};
 use tepui_proto::v1::task_status::Reason;
 use tepui_proto::v1::{self, OperationState, Resource, TaskState};
 
+use crate::registry::unallocated;
 use crate::testing::{
     AgentPeer, FrameworkPeer, Harness, create, destroy, equals_resources, framework_info, grow, launch,
     operation, reserve, reserved, resources, shared, shrink, task, unreserve, uuid, volume, with_id,
@@ -39,7 +40,7 @@ fn task_on(agent: &AgentPeer, mut info: v1::TaskInfo, resources: Vec<Resource>) 
 }
 
 fn total(harness: &Harness, agent: &AgentPeer) -> String {
-    crate::registry::unallocated(harness.registry.agents[&agent.id].total()).to_string()
+    unallocated(harness.registry.agents[&agent.id].total()).to_string()
 }
 
 /// Returns the operation statuses received. Panics on any other event except OFFERS, RESCIND and FAILURE.
@@ -95,7 +96,11 @@ fn a_pipeline_reserves_creates_and_launches_in_one_call() {
     assert_eq!(harness.accept_with(&peer, &[&offer], operations, Some(1e6)), 202);
     let update = harness.take_resources(&mut agent);
     assert_eq!(update.version, Some(2), "one change each");
-    assert!(equals_resources(&update.resources, "") || update.resources.len() == 3, "{:?}", update.resources);
+    assert_eq!(update.resources.len(), 3, "{:?}", update.resources);
+    assert_eq!(
+        unallocated(&update.resources).to_string(),
+        "cpus(web, dynamic):2;disk(web, dynamic)[v]:1x100;mem(web, dynamic):64"
+    );
     harness.take_launch(&mut agent);
     assert_eq!(
         total(&harness, &agent),
@@ -154,18 +159,11 @@ fn reserved_resources_are_offered_only_to_the_role_and_its_descendants() {
     harness.break_stream(below.connection);
     let old = framework_with(&mut harness, "web/api", &[]);
     let seen = harness.offer(&old);
-    assert!(
-        equals_resources(&seen.resources, "cpus:1;cpus(web):0;mem:1024;disk:1000")
-            || !seen.resources.is_empty()
+    assert_eq!(
+        unallocated(&seen.resources).to_string(),
+        "cpus:1;cpus(web, dynamic):2;disk:1000;mem:1024",
+        "all but the refined one"
     );
-    let cpus: f64 = seen
-        .resources
-        .iter()
-        .filter(|entry| entry.name() == "cpus")
-        .filter_map(|entry| entry.scalar)
-        .map(|s| s.value())
-        .sum();
-    assert_eq!(cpus, 3.0, "all but the refined one: {seen:?}");
 }
 
 #[test]
