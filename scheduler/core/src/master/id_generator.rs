@@ -3,8 +3,6 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::digest::hex;
-
 /// A source of unguessable values: SHA-256 of the seed and a counter.
 #[derive(Clone, Debug)]
 pub(crate) struct IdGenerator {
@@ -28,6 +26,6 @@ impl IdGenerator {
 
     /// Returns a token of 64 hexadecimal digits.
     pub(crate) fn next_token(&mut self) -> String {
-        hex(&self.next_bytes())
+        hex::encode(self.next_bytes())
     }
 }
