@@ -137,7 +137,9 @@ impl World {
         let stream_id = Some(self.peer.stream_id.clone()).filter(|_| !rng.percent(2));
         self.harness.input(Input::Call { request, stream_id, call, principal: None });
         match self.harness.reply(request) {
-            Some(Reply::Rejected { status, reason }) => format!("{} {status} {reason}", kind.as_str_name()),
+            Some(Reply::Rejected { kind: cause, reason }) => {
+                format!("{} {cause:?} {reason}", kind.as_str_name())
+            }
             Some(Reply::AcceptedWithWarning(text)) => format!("{} warned {text}", kind.as_str_name()),
             Some(_) => kind.as_str_name().to_owned(),
             None => panic!("no reply to {}", kind.as_str_name()),

@@ -11,7 +11,7 @@ use tepui_proto::MediaType::{self, Json, Protobuf};
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1::{agent, executor, master, scheduler};
 use tepui_proto::wire::{WireMessage, decode, encode};
-use tepui_scheduler_core::validation;
+use tepui_scheduler_core::{Config, validation};
 
 use super::random::FuzzRng;
 use super::schema::Schema;
@@ -216,7 +216,7 @@ impl<M: WireMessage + Debug> FuzzTarget for DifferentialTarget<M> {
 
 fn scheduler_call(call: &scheduler::Call) -> String {
     if let Err(rejection) = validation::validate_call(call) {
-        return format!("{} {}", rejection.status, rejection.reason);
+        return format!("{:?} {}", rejection.kind, rejection.reason);
     }
     let kind = call.r#type().as_str_name();
     let updated = call.update_framework.as_ref();
@@ -253,8 +253,10 @@ fn agent_link_call(call: &agent_link::Call) -> String {
 
 fn operator_call(call: &operator::Call) -> String {
     let driver = call.submit_driver.as_ref().and_then(|submit| submit.spec.clone());
-    let driver = driver
-        .map(|spec| validation::validate_driver(spec).map(|_| "a driver").map_err(|error| error.reason));
+    let driver = driver.map(|spec| {
+        let checked = validation::validate_driver(spec, Config::default().driver_lease_ms);
+        checked.map(|_| "a driver").map_err(|error| error.reason)
+    });
     let register =
         call.state_cas.as_ref().map(|cas| validation::validate_state_cas(cas).map_err(|error| error.reason));
     format!("{driver:?} {register:?}")

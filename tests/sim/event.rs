@@ -4,6 +4,7 @@ use tepui_agent_core as agent_core;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1;
 use tepui_scheduler_core as core;
+use tepui_scheduler_testing::status_code;
 
 use super::executors::ExecutorEvent;
 use super::network::Endpoint;
@@ -230,7 +231,7 @@ impl Event {
             Event::Operator { node, number, .. } => [10, *node as u64, *number],
             Event::Response { number, reply, .. } => {
                 let status = match **reply {
-                    core::Reply::Rejected { status, .. } => u64::from(status),
+                    core::Reply::Rejected { kind, .. } => u64::from(status_code(kind)),
                     _ => 200,
                 };
                 [11, *number, status]

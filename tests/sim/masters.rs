@@ -419,8 +419,8 @@ impl World {
                 self.after(delay, Event::Response { to, number, reply: Box::new(reply) });
             }
         } else if let Some((stream, update)) = self.nodes[node].requests.remove(&request) {
-            if let core::Reply::Rejected { status, reason } = reply {
-                self.log(|| format!("master {node} rejects a call on stream {stream}: {status} {reason}"));
+            if let core::Reply::Rejected { kind, reason } = reply {
+                self.log(|| format!("master {node} rejects a call on stream {stream}: {kind:?} {reason}"));
                 self.after(delay, Event::ToClient { stream, message: ToClient::Rejected });
             } else if let Some(call) = update {
                 self.after(delay, Event::ToClient { stream, message: ToClient::CallAccepted(call) });

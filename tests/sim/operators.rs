@@ -107,7 +107,9 @@ impl World {
             (CallIntent::Reserve, core::Reply::Accepted) if !done => {
                 Err(format!("reservation {number} was accepted, but is not in the log"))
             }
-            (CallIntent::Reserve, core::Reply::Rejected { status: 400..500, reason }) if done => {
+            (CallIntent::Reserve, core::Reply::Rejected { kind, reason })
+                if done && make::status_code(kind) < 500 =>
+            {
                 Err(format!("reservation {number} was rejected, but is in the log: {reason}"))
             }
             (CallIntent::Gone(agent), core::Reply::Ok) if !self.truth.fleet.gone.contains(&agent) => {

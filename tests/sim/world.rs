@@ -7,6 +7,7 @@ use std::rc::Rc;
 use tepui_proto::tepui::operator;
 use tepui_scheduler_core as core;
 use tepui_scheduler_core::Envelope;
+use tepui_scheduler_testing::status_code;
 
 use super::agents::SimAgent;
 use super::drivers::SimDriver;
@@ -333,7 +334,9 @@ impl World {
         if driver == usize::MAX {
             if let Some(core::Reply::Operator(operator::Response { submit_driver: Some(_), .. })) = reply {
                 self.checks.submitted = true;
-            } else if let Some(core::Reply::Rejected { status: 400..500, reason }) = reply {
+            } else if let Some(core::Reply::Rejected { kind, reason }) = reply
+                && status_code(kind) < 500
+            {
                 return Err(format!("the driver submission was rejected: {reason}"));
             }
             return Ok(());

@@ -38,3 +38,4 @@ pub use master::{
     ProposalId, Reply, RequestId,
 };
 pub use registry::{Change, ChangeKind, Envelope, Operation, Outcome, Registry};
+pub use validation::RejectionKind;

@@ -99,40 +99,71 @@ enum SelectedValue<'a> {
     NonText,
 }
 
+/// Error for invalid offer constraints.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConstraintsError {
+    #[error("'offer_constraints' has more than {MAX_CONSTRAINTS} constraints")]
+    TooMany,
+    #[error("'offer_constraints' of role '{role}' {problem}")]
+    Role { role: String, problem: ConstraintProblem },
+}
+
+/// The defect in the constraints of one role.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConstraintProblem {
+    #[error("has no groups")]
+    NoGroups,
+    #[error("has an empty group")]
+    EmptyGroup,
+    #[error("has a selector with neither 'attribute_name' nor 'pseudoattribute_type'")]
+    EmptySelector,
+    #[error("has a selector with an unknown 'pseudoattribute_type'")]
+    UnknownPseudoattribute,
+    #[error("has a constraint without a known predicate")]
+    UnknownPredicate,
+    #[error("has a '{field}' of {bytes} bytes, more than {MAX_TEXT_BYTES}")]
+    TextTooLong { field: &'static str, bytes: usize },
+    #[error("has a regular expression that is too complex: {bytes} bytes, more than {MAX_REGEX_BYTES}")]
+    RegexTooLong { bytes: usize },
+    #[error(
+        "has a regular expression that is too complex: '{pattern}' has {steps} steps, more than {MAX_PROGRAM_SIZE}"
+    )]
+    RegexTooComplex { pattern: String, steps: usize },
+    #[error("has the regular expression '{pattern}', which cannot be used: {message}")]
+    InvalidRegex { pattern: String, message: String },
+}
+
 /// Validates and compiles the constraints.
-///
-/// # Errors
-/// Returns a message fragment that identifies the first invalid constraint and the reason.
-pub(crate) fn compile(constraints: &OfferConstraints) -> Result<CompiledConstraints, String> {
+pub(crate) fn compile(constraints: &OfferConstraints) -> Result<CompiledConstraints, ConstraintsError> {
     let mut count = 0;
     let mut compiled = CompiledConstraints::new();
     for (role, wire) in &constraints.role_constraints {
         count += wire.groups.iter().map(|group| group.attribute_constraints.len()).sum::<usize>();
         if count > MAX_CONSTRAINTS {
-            return Err(format!("'offer_constraints' has more than {MAX_CONSTRAINTS} constraints"));
+            return Err(ConstraintsError::TooMany);
         }
         let for_role =
-            compile_role(wire).map_err(|error| format!("'offer_constraints' of role '{role}' {error}"))?;
+            compile_role(wire).map_err(|problem| ConstraintsError::Role { role: role.clone(), problem })?;
         compiled.insert(Arc::from(role.as_str()), Arc::new(for_role));
     }
     Ok(compiled)
 }
 
-fn compile_role(wire: &WireRoleConstraints) -> Result<RoleConstraints, String> {
+fn compile_role(wire: &WireRoleConstraints) -> Result<RoleConstraints, ConstraintProblem> {
     if wire.groups.is_empty() {
-        return Err("has no groups".to_owned());
+        return Err(ConstraintProblem::NoGroups);
     }
     let mut groups = Vec::new();
     for group in &wire.groups {
         if group.attribute_constraints.is_empty() {
-            return Err("has an empty group".to_owned());
+            return Err(ConstraintProblem::EmptyGroup);
         }
         groups.push(group.attribute_constraints.iter().map(compile_constraint).collect::<Result<_, _>>()?);
     }
     Ok(RoleConstraints { groups })
 }
 
-fn compile_constraint(wire: &AttributeConstraint) -> Result<Constraint, String> {
+fn compile_constraint(wire: &AttributeConstraint) -> Result<Constraint, ConstraintProblem> {
     let selector = match wire.selector.as_ref().and_then(|selector| selector.selector.as_ref()) {
         Some(Wire::AttributeName(name)) => Selector::Attribute(validate_length("attribute_name", name)?),
         Some(Wire::PseudoattributeType(kind)) => match PseudoattributeType::try_from(*kind) {
@@ -140,20 +171,17 @@ fn compile_constraint(wire: &AttributeConstraint) -> Result<Constraint, String> 
             Ok(PseudoattributeType::Region) => Selector::Region,
             Ok(PseudoattributeType::Zone) => Selector::Zone,
             Ok(PseudoattributeType::Unknown) | Err(_) => {
-                return Err("has a selector with an unknown 'pseudoattribute_type'".to_owned());
+                return Err(ConstraintProblem::UnknownPseudoattribute);
             }
         },
-        None => {
-            let text = "has a selector with neither 'attribute_name' nor 'pseudoattribute_type'";
-            return Err(text.to_owned());
-        }
+        None => return Err(ConstraintProblem::EmptySelector),
     };
     let predicate = wire.predicate.as_ref().and_then(|predicate| predicate.predicate.as_ref());
-    let predicate = predicate.ok_or("has a constraint without a known predicate")?;
+    let predicate = predicate.ok_or(ConstraintProblem::UnknownPredicate)?;
     Ok(Constraint { selector, predicate: compile_predicate(predicate)? })
 }
 
-fn compile_predicate(wire: &WirePredicate) -> Result<Predicate, String> {
+fn compile_predicate(wire: &WirePredicate) -> Result<Predicate, ConstraintProblem> {
     use attribute_constraint::predicate::{TextEquals, TextMatches, TextNotEquals, TextNotMatches};
     Ok(match wire {
         WirePredicate::Exists(_) => Predicate::Exists,
@@ -173,43 +201,41 @@ fn compile_predicate(wire: &WirePredicate) -> Result<Predicate, String> {
     })
 }
 
-fn validate_length(field: &str, text: &str) -> Result<String, String> {
+fn validate_length(field: &'static str, text: &str) -> Result<String, ConstraintProblem> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("has a '{field}' of {} bytes, more than {MAX_TEXT_BYTES}", text.len()));
+        return Err(ConstraintProblem::TextTooLong { field, bytes: text.len() });
     }
     Ok(text.to_owned())
 }
 
 /// Compiles a regular expression that must match the whole value.
-fn compile_regex(pattern: &str) -> Result<Regex, String> {
-    let too_complex = |reason: String| format!("has a regular expression that is too complex: {reason}");
+fn compile_regex(pattern: &str) -> Result<Regex, ConstraintProblem> {
     if pattern.len() > MAX_REGEX_BYTES {
-        return Err(too_complex(format!("{} bytes, more than {MAX_REGEX_BYTES}", pattern.len())));
+        return Err(ConstraintProblem::RegexTooLong { bytes: pattern.len() });
     }
     let parse = |unicode: bool| {
         let mut parser = ParserBuilder::new();
         let mut parser = parser.unicode(unicode).utf8(unicode).nest_limit(MAX_NESTING).build();
-        parser.parse(pattern).map_err(|error| format_regex_error(pattern, &error))
+        parser.parse(pattern).map_err(|error| convert_regex_error(pattern, &error))
     };
     // The limit applies to the byte-oriented program. A pattern that requires Unicode is measured in Unicode mode.
     let tree = parse(false).or_else(|_| parse(true))?;
     let steps = program_size(&tree);
     if steps > MAX_PROGRAM_SIZE {
-        let reason = format!("'{pattern}' has {steps} steps, more than {MAX_PROGRAM_SIZE}");
-        return Err(too_complex(reason));
+        return Err(ConstraintProblem::RegexTooComplex { pattern: pattern.to_owned(), steps });
     }
     RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
         .size_limit(MAX_COMPILED_BYTES)
         .nest_limit(MAX_NESTING + 1)
         .build()
-        .map_err(|error| format_regex_error(pattern, &error))
+        .map_err(|error| convert_regex_error(pattern, &error))
 }
 
-fn format_regex_error(pattern: &str, error: &dyn fmt::Display) -> String {
+fn convert_regex_error(pattern: &str, error: &dyn fmt::Display) -> ConstraintProblem {
     // The parser's error spans several lines; the last one has the message.
     let text = error.to_string();
-    let last = text.lines().last().unwrap_or_default().trim().to_owned();
-    format!("has the regular expression '{pattern}', which cannot be used: {last}")
+    let message = text.lines().last().unwrap_or_default().trim().to_owned();
+    ConstraintProblem::InvalidRegex { pattern: pattern.to_owned(), message }
 }
 
 /// Estimates the number of instructions in the compiled expression.

@@ -56,7 +56,7 @@ fn is_allowed(attributes: &str, groups: Vec<Vec<AttributeConstraint>>) -> bool {
 }
 
 fn compile_error(constraint: AttributeConstraint) -> String {
-    compile(&from_groups(vec![vec![constraint]])).unwrap_err()
+    compile(&from_groups(vec![vec![constraint]])).unwrap_err().to_string()
 }
 
 #[test]
@@ -162,9 +162,9 @@ fn selectors_and_predicates_must_be_known() {
     let mut unset = constraint(attribute("x"), equals("y"));
     unset.predicate = Some(attribute_constraint::Predicate::default());
     assert!(compile_error(unset).contains("predicate"));
-    assert!(compile(&from_groups(vec![])).unwrap_err().contains("no groups"));
-    assert!(compile(&from_groups(vec![vec![]])).unwrap_err().contains("empty group"));
+    assert!(compile(&from_groups(vec![])).unwrap_err().to_string().contains("no groups"));
+    assert!(compile(&from_groups(vec![vec![]])).unwrap_err().to_string().contains("empty group"));
     let many = vec![vec![constraint(attribute("x"), equals("y")); 1_001]];
-    assert!(compile(&from_groups(many)).unwrap_err().contains("more than 1000"));
+    assert!(compile(&from_groups(many)).unwrap_err().to_string().contains("more than 1000"));
     assert!(compile_error(constraint(attribute(&"x".repeat(5_000)), equals("y"))).contains("attribute_name"));
 }

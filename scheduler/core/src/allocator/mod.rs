@@ -41,7 +41,7 @@ use tepui_proto::resources::Resources;
 pub use constraints::excluded_agents as excluded_by_constraints;
 pub use explain::{AgentGroup, Explanation, NoOfferReason, RoleStats};
 pub use filters::{DEFAULT_REFUSE_MS, MAX_REFUSE_MS, refuse_ms};
-pub use options::{Minimums, Options, Sorter};
+pub use options::{Minimums, MinimumsError, Options, Sorter, UnknownSorter};
 pub use settings::{Amounts, InvalidSetting};
 pub use state::Allocator;
 

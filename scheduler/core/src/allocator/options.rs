@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tepui_proto::resources::Resources;
+use tepui_proto::resources::{Resources, TextError};
 
 use super::supply::{Amounts, MIN_CPUS, MIN_MEM, Minimum};
 
@@ -27,13 +27,20 @@ impl Sorter {
     }
 }
 
-impl std::str::FromStr for Sorter {
-    type Err = String;
+/// Error for a name that no sorter has.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown sorter {name:?}: expected 'drf' or 'random'")]
+pub struct UnknownSorter {
+    name: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl std::str::FromStr for Sorter {
+    type Err = UnknownSorter;
+
+    fn from_str(text: &str) -> Result<Self, UnknownSorter> {
         let all = [Self::Drf, Self::Random];
         let found = all.into_iter().find(|sorter| sorter.name() == text);
-        found.ok_or_else(|| format!("unknown sorter {text:?}: expected 'drf' or 'random'"))
+        found.ok_or_else(|| UnknownSorter { name: text.to_owned() })
     }
 }
 
@@ -70,6 +77,15 @@ impl Default for Options {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Minimums(pub(super) Vec<Amounts>);
 
+/// Error for an invalid alternative in the text of [`Minimums`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MinimumsError {
+    #[error("{alternative:?}: {error}")]
+    Syntax { alternative: String, error: TextError },
+    #[error("{alternative:?}: only unreserved scalars can be a minimum")]
+    NotUnreservedScalars { alternative: String },
+}
+
 impl Default for Minimums {
     fn default() -> Self {
         Self(vec![vec![(Arc::from("cpus"), MIN_CPUS)], vec![(Arc::from("mem"), MIN_MEM)]])
@@ -81,15 +97,15 @@ impl Minimums {
     /// Empty text means no minimum.
     ///
     /// # Errors
-    /// Returns a message that names the invalid alternative.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Names the first invalid alternative.
+    pub fn parse(text: &str) -> Result<Self, MinimumsError> {
         let mut alternatives = Vec::new();
         for alternative in text.split('|').map(str::trim).filter(|alternative| !alternative.is_empty()) {
-            let amounts =
-                Resources::parse(alternative).map_err(|error| format!("{alternative:?}: {error}"))?;
+            let amounts = Resources::parse(alternative)
+                .map_err(|error| MinimumsError::Syntax { alternative: alternative.to_owned(), error })?;
             let scalars = amounts.scalars();
             if scalars.len() != amounts.iter().count() {
-                return Err(format!("{alternative:?}: only unreserved scalars can be a minimum"));
+                return Err(MinimumsError::NotUnreservedScalars { alternative: alternative.to_owned() });
             }
             alternatives.push(scalars.into_iter().collect());
         }

@@ -32,6 +32,7 @@ use super::timers::{Timer, Timers};
 use crate::allocator::Allocator;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{OperationKey, Registry};
+use crate::validation::RejectionKind;
 
 /// Maximum number of timers handled in one turn. Thousands may be due at once.
 const MAX_TIMERS_PER_TURN: usize = 512;
@@ -310,8 +311,8 @@ impl Master {
         self.effects.push(Effect::Reply { request, reply });
     }
 
-    pub(super) fn reject(&mut self, request: RequestId, status: u16, reason: impl Into<String>) {
-        self.reply(request, Reply::Rejected { status, reason: reason.into() });
+    pub(super) fn reject(&mut self, request: RequestId, kind: RejectionKind, reason: impl Into<String>) {
+        self.reply(request, Reply::Rejected { kind, reason: reason.into() });
     }
 
     pub(super) fn notify_changed(&mut self, change: LocalChange) {

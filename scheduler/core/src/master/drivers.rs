@@ -35,6 +35,7 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverState, response};
 use tepui_proto::v1;
 
+pub(super) use calls::AuthorizeError;
 pub(super) use launch::failover_timeout_ms;
 pub use view::{get_drivers, next_launch_in_ms, restarts};
 
@@ -47,6 +48,7 @@ use crate::allocator::Demand;
 use crate::digest::sha256;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{DriverRecord, Operation, Outcome, Registry, RejectReason};
+use crate::validation::RejectionKind;
 
 /// Delay before retrying a launch that was rejected when it was applied.
 const RETRY_DELAY_MS: u64 = 1_000;
@@ -75,8 +77,9 @@ pub(crate) struct Context<'a> {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "requests are few and are performed immediately")]
 pub(crate) enum Request {
-    /// Proposes an operation. The result arrives through `on_outcome` or `on_proposal_failed` with the same tag. The resources of a
-    /// `LaunchDriver` are charged until then, and `Master` sends its task to the agent once it is applied.
+    /// Proposes an operation. The result arrives through `on_outcome` or `on_proposal_failed` with the same tag. The
+    /// resources of a `LaunchDriver` are charged until then, and `Master` sends its task to the agent once it is
+    /// applied.
     Propose {
         operation: Operation,
         tag: ProposalTag,
@@ -196,7 +199,10 @@ impl Supervisor {
             | ProposalTag::Replace { request, .. }
             | ProposalTag::StateCas { request } => {
                 let prefix = if unknown { "the outcome is unknown" } else { "nothing was committed" };
-                let reply = Reply::Rejected { status: 503, reason: format!("{prefix}: {reason}") };
+                let reply = Reply::Rejected {
+                    kind: RejectionKind::Unavailable,
+                    reason: format!("{prefix}: {reason}"),
+                };
                 cx.requests.push(Request::Reply { request, reply });
             }
             // Retrying is safe even if the proposal was committed: a duplicate has the same generation and is rejected.

@@ -6,6 +6,7 @@ use tepui_proto::v1;
 use super::input::{ConnectionId, ProposalId, RequestId};
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::Envelope;
+use crate::validation::RejectionKind;
 
 /// An action for the runtime. Effects must be performed in order.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,16 +50,16 @@ pub enum Effect {
 )]
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// 202 with an empty body.
+    /// The call was accepted. Its effects may follow later.
     Accepted,
-    /// 202 with an empty body and a warning header that lists what Mesos would have silently ignored.
+    /// Like `Accepted`, with a warning that lists what Mesos would have silently ignored.
     AcceptedWithWarning(String),
-    /// 200 with an empty body.
+    /// The call was performed and has no result.
     Ok,
-    /// 200 with this body.
+    /// The call was performed and has this result.
     Operator(operator::Response),
-    /// An error status and its message, for a client error or a temporary condition.
-    Rejected { status: u16, reason: String },
+    /// The call failed because of a client error or a temporary condition.
+    Rejected { kind: RejectionKind, reason: String },
 }
 
 /// Identifies the leader-local state that changed. The new value is in the `LocalView`.

@@ -6,6 +6,7 @@ use super::input::ProposalId;
 use super::proposals::Pending;
 use super::timers::Timer;
 use crate::registry::Outcome;
+use crate::validation::RejectionKind;
 
 /// Delay before a failed proposal is retried.
 pub(super) const RETRY_DELAY_MS: u64 = 500;
@@ -68,7 +69,7 @@ impl Master {
                 if let Some(request) = launch.request.take() {
                     self.reject(
                         request,
-                        503,
+                        RejectionKind::Unavailable,
                         format!("commit outcome unknown, the request may have been applied: {reason}"),
                     );
                 }
@@ -82,7 +83,11 @@ impl Master {
             Pending::Launch(launch) => self.on_launch_failed(launch, reason),
             Pending::Subscription(subscription) => self.on_subscription_failed(&subscription),
             Pending::FrameworkChange { request, .. } | Pending::Settings { request, .. } => {
-                self.reject(request, 503, format!("the change was not committed: {reason}"));
+                self.reject(
+                    request,
+                    RejectionKind::Unavailable,
+                    format!("the change was not committed: {reason}"),
+                );
             }
             Pending::FrameworkRemoval { framework, request } => {
                 self.on_framework_removal_failed(&framework, request, reason);

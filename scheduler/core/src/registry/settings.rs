@@ -1,11 +1,12 @@
 //! Role weights and quotas: their records, their operations, and the limits that every replica checks on apply.
 //!
 //! The leader checks a quota against current usage and guarantees before proposing it. On apply, only the sum of
-//! guarantees is compared, with the capacity that the proposer supplied.
+//! guarantees is compared, with the capacity that the proposer supplied. The `validate` methods decide whether a
+//! committed entry takes effect, so their rules never change without a feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tepui_proto::role;
+use tepui_proto::role::{self, RoleError};
 
 /// Valid range of a weight. Outside it, shares could no longer be distinguished.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-6..=1e9;
@@ -74,6 +75,31 @@ pub struct Capacity {
     pub amounts: BTreeMap<String, u64>,
 }
 
+/// Error for an invalid weight or quota. `field` is "guarantees" or "limits".
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum RoleSettingError {
+    #[error("role of {bytes} bytes is longer than {MAX_ROLE_BYTES}")]
+    RoleTooLong { bytes: usize },
+    #[error(transparent)]
+    InvalidRole(#[from] RoleError),
+    #[error("role '*' cannot have a quota")]
+    QuotaOfDefaultRole,
+    #[error("role '{role}' is nested: only top-level roles can have a quota")]
+    QuotaOfNestedRole { role: String },
+    #[error("{field} of role '{role}' have an empty or too long resource name ({bytes} bytes)")]
+    InvalidResourceName { field: &'static str, role: String, bytes: usize },
+    #[error("{field} of role '{role}' are too large: '{resource}'")]
+    AmountTooLarge { field: &'static str, role: String, resource: String },
+    #[error("guarantees of role '{role}' exceed its limits: '{resource}'")]
+    GuaranteeExceedsLimit { role: String, resource: String },
+    #[error(
+        "weight of role '{role}' is {weight}, not a number from {:?} to {:?}",
+        WEIGHT_RANGE.start(),
+        WEIGHT_RANGE.end()
+    )]
+    WeightOutOfRange { role: String, weight: f64 },
+}
+
 impl QuotaRecord {
     /// Returns whether the quota has no guarantees and no limits.
     pub fn is_default(&self) -> bool {
@@ -83,26 +109,30 @@ impl QuotaRecord {
     /// Validates the quota.
     ///
     /// # Errors
-    /// Returns a message fragment for the first violated rule, naming the field.
-    pub fn validate(&self) -> Result<(), String> {
+    /// Returns the first violated rule.
+    pub fn validate(&self) -> Result<(), RoleSettingError> {
         check_role(&self.role)?;
         if self.role == role::ANY {
-            return Err("role '*' cannot have a quota".to_owned());
+            return Err(RoleSettingError::QuotaOfDefaultRole);
         }
         if self.role.contains('/') {
-            return Err(format!("role '{}' is nested: only top-level roles can have a quota", self.role));
+            return Err(RoleSettingError::QuotaOfNestedRole { role: self.role.clone() });
         }
-        for (what, amounts) in [("guarantees", &self.guarantees), ("limits", &self.limits)] {
+        for (field, amounts) in [("guarantees", &self.guarantees), ("limits", &self.limits)] {
             for (name, amount) in amounts {
                 if name.is_empty() || name.len() > MAX_NAME_BYTES {
-                    return Err(format!(
-                        "{what} of role '{}' have an empty or too long resource name ({} bytes)",
-                        self.role,
-                        name.len()
-                    ));
+                    return Err(RoleSettingError::InvalidResourceName {
+                        field,
+                        role: self.role.clone(),
+                        bytes: name.len(),
+                    });
                 }
                 if *amount > max_amount(name) {
-                    return Err(format!("{what} of role '{}' are too large: '{name}'", self.role));
+                    return Err(RoleSettingError::AmountTooLarge {
+                        field,
+                        role: self.role.clone(),
+                        resource: name.clone(),
+                    });
                 }
             }
         }
@@ -111,7 +141,10 @@ impl QuotaRecord {
             .iter()
             .find(|(name, amount)| self.limits.get(name.as_str()).is_some_and(|limit| limit < *amount));
         match exceeding {
-            Some((name, _)) => Err(format!("guarantees of role '{}' exceed its limits: '{name}'", self.role)),
+            Some((name, _)) => Err(RoleSettingError::GuaranteeExceedsLimit {
+                role: self.role.clone(),
+                resource: name.clone(),
+            }),
             None => Ok(()),
         }
     }
@@ -121,19 +154,13 @@ impl WeightRecord {
     /// Validates the role and its weight.
     ///
     /// # Errors
-    /// Returns a message fragment for the first violated rule, naming the field.
-    pub fn validate(&self) -> Result<(), String> {
+    /// Returns the first violated rule.
+    pub fn validate(&self) -> Result<(), RoleSettingError> {
         check_role(&self.role)?;
         if WEIGHT_RANGE.contains(&self.weight) {
             return Ok(());
         }
-        Err(format!(
-            "weight of role '{}' is {}, not a number from {:?} to {:?}",
-            self.role,
-            self.weight,
-            WEIGHT_RANGE.start(),
-            WEIGHT_RANGE.end()
-        ))
+        Err(RoleSettingError::WeightOutOfRange { role: self.role.clone(), weight: self.weight })
     }
 }
 
@@ -142,11 +169,11 @@ fn max_amount(name: &str) -> u64 {
     if matches!(name, "mem" | "disk") { MAX_MEGABYTES_MILLI } else { MAX_AMOUNT_MILLI }
 }
 
-fn check_role(name: &str) -> Result<(), String> {
+fn check_role(name: &str) -> Result<(), RoleSettingError> {
     if name.len() > MAX_ROLE_BYTES {
-        return Err(format!("role of {} bytes is longer than {MAX_ROLE_BYTES}", name.len()));
+        return Err(RoleSettingError::RoleTooLong { bytes: name.len() });
     }
-    role::validate(name).map_err(|error| error.to_string())
+    Ok(role::validate(name)?)
 }
 
 /// Returns whether these quotas name at most `MAX_OTHER_KINDS` non-standard resource kinds.
@@ -180,7 +207,7 @@ mod tests {
             (quota("a", 2, 1), "exceed"),
             (quota("a", 1, MAX_AMOUNT_MILLI + 1), "too large"),
         ] {
-            let reason = bad.validate().unwrap_err();
+            let reason = bad.validate().unwrap_err().to_string();
             assert!(reason.contains(expected), "{reason}");
         }
         let mut unlimited = quota("a", 7, 1);
@@ -193,7 +220,7 @@ mod tests {
         let check = |weight| WeightRecord { role: "a/b".to_owned(), weight }.validate();
         assert_eq!(check(0.5), Ok(()));
         for bad in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            assert!(check(bad).unwrap_err().contains("weight"), "{bad}");
+            assert!(check(bad).unwrap_err().to_string().contains("weight"), "{bad}");
         }
     }
 

@@ -7,6 +7,7 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::builders::agent_info;
 use super::harness::Harness;
+use super::status_codes::status_code;
 use crate::ids::{AgentId, FrameworkId};
 use crate::master::{ConnectionId, Input, Reply};
 
@@ -182,7 +183,7 @@ impl Harness {
         self.input(Input::AgentCall { request, stream_id: Some(peer.stream_id.clone()), call });
         match self.reply(request) {
             Some(Reply::Accepted | Reply::AcceptedWithWarning(_)) => 202,
-            Some(Reply::Rejected { status, .. }) => status,
+            Some(Reply::Rejected { kind, .. }) => status_code(kind),
             other => panic!("unexpected reply: {other:?}"),
         }
     }

@@ -5,6 +5,7 @@ use tepui_proto::v1::{self, TaskState};
 
 use super::builders::{framework_info, launch};
 use super::harness::Harness;
+use super::status_codes::status_code;
 use crate::ids::FrameworkId;
 use crate::master::{ConnectionId, Input, Reply};
 
@@ -76,7 +77,7 @@ impl Harness {
         match self.send_call(peer, call) {
             Some(Reply::Accepted | Reply::AcceptedWithWarning(_)) => 202,
             Some(Reply::Ok) => 200,
-            Some(Reply::Rejected { status, .. }) => status,
+            Some(Reply::Rejected { kind, .. }) => status_code(kind),
             other => panic!("unexpected reply: {other:?}"),
         }
     }

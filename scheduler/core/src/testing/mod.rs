@@ -10,6 +10,7 @@ mod display_state;
 mod frameworks;
 mod harness;
 mod operations;
+mod status_codes;
 
 pub use agents::AgentPeer;
 pub use builders::{
@@ -22,3 +23,4 @@ pub use harness::{Harness, MAX_ENTRY_BYTES};
 pub use operations::{
     create, destroy, grow, operation, reserve, reserved, shared, shrink, unreserve, volume, with_id,
 };
+pub use status_codes::status_code;

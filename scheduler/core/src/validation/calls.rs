@@ -8,7 +8,7 @@ use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::wire::WireMessage;
 
-use super::Rejection;
+use super::{Rejection, RejectionKind};
 
 /// Length of a UUID on the wire, in raw bytes (not text).
 const UUID_BYTES: usize = 16;
@@ -16,7 +16,7 @@ const UUID_BYTES: usize = 16;
 /// Checks that the call has a known type, the payload field for that type, all required fields and well-formed IDs.
 ///
 /// # Errors
-/// Names the first invalid field, with status 400, or 501 for a type that this version does not know.
+/// Names the first invalid field. A type that this version does not know is `Unsupported`.
 pub fn validate_call(call: &Call) -> Result<(), Rejection> {
     let Some(number) = call.r#type else { return Err(Rejection::new("'type' is not set")) };
     let kind = Type::try_from(number).unwrap_or(Type::Unknown);
@@ -29,7 +29,10 @@ pub fn validate_call(call: &Call) -> Result<(), Rejection> {
     }
     check_id("framework_id", call.framework_id.as_ref().and_then(|id| id.value.as_deref()))?;
     if kind == Type::Unknown {
-        return Err(Rejection { status: 501, reason: format!("call type {number} is not implemented") });
+        return Err(Rejection::with_kind(
+            RejectionKind::Unsupported,
+            format!("call type {number} is not implemented"),
+        ));
     }
     check_payload(call, kind)
 }
@@ -156,10 +159,10 @@ mod tests {
     #[test]
     fn a_type_is_needed_and_must_be_known() {
         assert_eq!(reason(&Call::default()), "'type' is not set");
-        assert_eq!(validate_call(&call_of(Type::Unknown)).unwrap_err().status, 501);
+        assert_eq!(validate_call(&call_of(Type::Unknown)).unwrap_err().kind, RejectionKind::Unsupported);
         assert_eq!(
-            validate_call(&Call { r#type: Some(99), ..call_of(Type::Accept) }).unwrap_err().status,
-            501
+            validate_call(&Call { r#type: Some(99), ..call_of(Type::Accept) }).unwrap_err().kind,
+            RejectionKind::Unsupported
         );
     }
 

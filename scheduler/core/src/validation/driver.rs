@@ -5,8 +5,8 @@ use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, Supervise, supervise::Policy};
 use tepui_proto::wire::WireMessage;
 
-use super::Rejection;
 use super::framework::check_role;
+use super::{Rejection, RejectionKind};
 
 /// Maximum length of a name, in bytes. Task and framework IDs are derived from it and must remain valid IDs.
 const MAX_NAME_BYTES: usize = 200;
@@ -21,7 +21,7 @@ const MAX_DURATION_MS: u64 = 365 * 24 * 3600 * 1000;
 const MAX_RESTARTS: u32 = 1000;
 
 /// Minimum lease duration, in milliseconds. A lease of 0 disables leases.
-pub(crate) const MIN_LEASE_MS: u64 = 100;
+const MIN_LEASE_MS: u64 = 100;
 
 const DEFAULT_MAX_RESTARTS: u32 = 10;
 const DEFAULT_RESTART_WINDOW_MS: u64 = 60_000;
@@ -29,25 +29,23 @@ const DEFAULT_BACKOFF_INITIAL_MS: u64 = 1_000;
 const DEFAULT_BACKOFF_MAX_MS: u64 = 60_000;
 const DEFAULT_HEALTHY_AFTER_MS: u64 = 60_000;
 const DEFAULT_FAILOVER_MS: u64 = 3_600_000;
-const DEFAULT_LEASE_MS: u64 = 10_000;
 
 /// Validates a driver spec and fills in the defaults, so that every master uses the same values.
+/// `default_lease_ms` is the configured lease, which is raised to the minimum if it is shorter.
 ///
 /// # Errors
 /// Names the first invalid field.
-pub fn validate_driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
+pub fn validate_driver(mut spec: DriverSpec, default_lease_ms: u64) -> Result<DriverSpec, Rejection> {
+    let lease_ms = *spec.lease_ms.get_or_insert(default_lease_ms.max(MIN_LEASE_MS));
     if let Some(field) = spec.missing() {
         return Err(Rejection::new(format!("'spec.{field}' is not set")));
     }
     check_name(spec.name())?;
     let bytes = prost::Message::encoded_len(&spec);
     if bytes > MAX_SPEC_BYTES {
-        return Err(Rejection {
-            status: 413,
-            reason: format!("'spec' has {bytes} bytes, more than {MAX_SPEC_BYTES}"),
-        });
+        let reason = format!("'spec' has {bytes} bytes, more than {MAX_SPEC_BYTES}");
+        return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
     }
-    let mut spec = spec;
     let role = spec.role.get_or_insert_with(|| "*".to_owned());
     check_role("spec.role", role)?;
     let command = spec.command.clone().unwrap_or_default();
@@ -56,7 +54,6 @@ pub fn validate_driver(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
     spec.supervise = Some(check_supervise(spec.supervise.take().unwrap_or_default())?);
     let failover_ms = *spec.failover_timeout_ms.get_or_insert(DEFAULT_FAILOVER_MS);
     check_duration("failover_timeout_ms", failover_ms, 1)?;
-    let lease_ms = *spec.lease_ms.get_or_insert(DEFAULT_LEASE_MS);
     if lease_ms != 0 {
         check_duration("lease_ms", lease_ms, MIN_LEASE_MS)?;
     }
@@ -154,17 +151,21 @@ mod tests {
         }
     }
 
+    fn validate(spec: DriverSpec) -> Result<DriverSpec, Rejection> {
+        validate_driver(spec, 7_000)
+    }
+
     #[test]
     fn defaults_are_filled_in_and_validation_is_idempotent() {
-        let checked = validate_driver(valid_spec()).unwrap();
+        let checked = validate(valid_spec()).unwrap();
         assert_eq!(checked.role(), "*");
-        assert_eq!(checked.lease_ms(), 10_000);
+        assert_eq!(checked.lease_ms(), 7_000);
         assert_eq!(checked.failover_timeout_ms(), 3_600_000);
         let supervise = checked.supervise.unwrap();
         assert_eq!(supervise.policy(), Policy::OnFailure);
         assert_eq!((supervise.max_restarts(), supervise.within_ms()), (10, 60_000));
         assert_eq!((supervise.backoff_initial_ms(), supervise.backoff_max_ms()), (1_000, 60_000));
-        assert_eq!(validate_driver(checked.clone()).unwrap(), checked);
+        assert_eq!(validate(checked.clone()).unwrap(), checked);
     }
 
     #[test]
@@ -191,7 +192,7 @@ mod tests {
             ),
         ];
         for (spec, field) in table {
-            let reason = validate_driver(spec).unwrap_err().reason;
+            let reason = validate(spec).unwrap_err().reason;
             assert!(reason.contains(field), "{reason} should name {field}");
         }
     }
@@ -199,15 +200,12 @@ mod tests {
     #[test]
     fn names_may_contain_a_generation_but_not_end_like_one() {
         for valid in ["a.g", "a.gx", "a.g1x", "g1", "a.g1.b", "a:b"] {
-            assert!(
-                validate_driver(DriverSpec { name: Some(valid.into()), ..valid_spec() }).is_ok(),
-                "{valid}"
-            );
+            assert!(validate(DriverSpec { name: Some(valid.into()), ..valid_spec() }).is_ok(), "{valid}");
         }
     }
 
     #[test]
     fn a_lease_can_be_disabled() {
-        assert_eq!(validate_driver(DriverSpec { lease_ms: Some(0), ..valid_spec() }).unwrap().lease_ms(), 0);
+        assert_eq!(validate(DriverSpec { lease_ms: Some(0), ..valid_spec() }).unwrap().lease_ms(), 0);
     }
 }

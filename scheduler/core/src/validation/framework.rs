@@ -164,7 +164,7 @@ fn check_offer_filters(info: &FrameworkInfo) -> Result<(), Rejection> {
 fn check_offer_constraints(constraints: &OfferConstraints, roles: &[String]) -> Result<(), Rejection> {
     let named: Vec<String> = constraints.role_constraints.keys().cloned().collect();
     check_subset("offer_constraints", &named, roles)?;
-    constraints::compile(constraints).map(drop).map_err(Rejection::new)
+    constraints::compile(constraints).map(drop).map_err(|error| Rejection::new(error.to_string()))
 }
 
 fn check_subset(field: &str, requested: &[String], subscribed: &[String]) -> Result<(), Rejection> {

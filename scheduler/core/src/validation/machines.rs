@@ -13,7 +13,7 @@ use crate::registry::{MAX_MACHINES, MachineKey, machine_key};
 /// Validates a schedule: every window has machines and an unavailability, and no machine appears twice.
 ///
 /// # Errors
-/// Status 400, naming the machine or the field.
+/// Names the machine or the field.
 pub fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
     let mut seen = BTreeSet::new();
     for (index, window) in schedule.windows.iter().enumerate() {
@@ -36,7 +36,7 @@ pub fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
 /// Validates a machine list: it is not empty, each machine has a hostname or an IP address, and none appears twice.
 ///
 /// # Errors
-/// Status 400, naming the machine or the field.
+/// Names the machine or the field.
 pub fn validate_machines(ids: &[MachineId]) -> Result<(), Rejection> {
     check_machine_list("machines", ids, &mut BTreeSet::new())
 }

@@ -1,7 +1,7 @@
 //! Validation of offer operations on resources, and the conversion that each one performs. The caller checks that the
 //! consumed resources are available.
 //!
-//! A rejection becomes OPERATION_ERROR for a framework and status 400 for an operator. All returned resources have
+//! A rejection becomes OPERATION_ERROR for a framework and the reply for an operator. All returned resources have
 //! their reservations in the stack format and no allocation info.
 
 use std::collections::BTreeSet;

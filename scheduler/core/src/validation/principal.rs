@@ -8,7 +8,7 @@ use super::Rejection;
 /// filled in later.
 ///
 /// # Errors
-/// Status 400, naming both principals.
+/// Names both principals.
 pub fn validate_principal(call: &Call, authenticated: Option<&str>) -> Result<(), Rejection> {
     let Some(authenticated) = authenticated else { return Ok(()) };
     let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());

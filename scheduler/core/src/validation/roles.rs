@@ -89,7 +89,7 @@ pub fn validate_quota_request(request: &quota::QuotaRequest) -> Result<QuotaReco
         return Err(invalid(format!("'guarantee' names '{}' twice", duplicate.name())));
     }
     let record = QuotaRecord { role, guarantees: amounts.clone(), limits: amounts };
-    record.validate().map_err(invalid)?;
+    record.validate().map_err(|error| invalid(error.to_string()))?;
     Ok(record)
 }
 
@@ -117,6 +117,7 @@ fn parse_amounts(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::validation::RejectionKind;
 
     fn scalars(amounts: &[(&str, f64)]) -> BTreeMap<String, value::Scalar> {
         let scalar = |value| value::Scalar { value: Some(value) };
@@ -186,7 +187,7 @@ mod tests {
         };
         assert_eq!(validate_weights(&[info(Some("a/b"), 2.0)]).unwrap().len(), 1);
         for bad in [info(None, 1.0), info(Some("a"), 0.0), info(Some("a"), -2.0), info(Some("/a"), 1.0)] {
-            assert_eq!(validate_weights(&[bad]).unwrap_err().status, 400);
+            assert_eq!(validate_weights(&[bad]).unwrap_err().kind, RejectionKind::Invalid);
         }
         assert!(validate_weights(&[info(Some("a"), 1.0), info(Some("a"), 2.0)]).is_err());
     }

@@ -3,7 +3,7 @@
 use tepui_proto::ids::validate_id;
 use tepui_proto::tepui::operator::call::StateCas;
 
-use super::Rejection;
+use super::{Rejection, RejectionKind};
 
 /// Maximum size of a register value, in bytes. Values are kept in every master's memory and in every snapshot.
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
@@ -11,7 +11,7 @@ pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 /// Validates a compare-and-set before it is proposed.
 ///
 /// # Errors
-/// Names the invalid field. A value that is too large gets status 413.
+/// Names the invalid field. A value over the size limit is `TooLarge`.
 pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
     check_name("state_cas.scope", call.scope.as_deref())?;
     check_name("state_cas.key", call.key.as_deref())?;
@@ -27,7 +27,7 @@ pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
     let bytes = call.value.as_ref().map_or(0, bytes::Bytes::len);
     if bytes > MAX_VALUE_BYTES {
         let reason = format!("'state_cas.value' has {bytes} bytes, more than {MAX_VALUE_BYTES}");
-        return Err(Rejection { status: 413, reason });
+        return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
     }
     Ok(())
 }
@@ -55,7 +55,7 @@ mod tests {
         };
         assert_eq!(validate_state_cas(&good), Ok(()));
         let large = StateCas { value: Some(Bytes::from(vec![0; MAX_VALUE_BYTES + 1])), ..good.clone() };
-        assert_eq!(validate_state_cas(&large).unwrap_err().status, 413);
+        assert_eq!(validate_state_cas(&large).unwrap_err().kind, RejectionKind::TooLarge);
         for (bad, field) in [
             (StateCas { key: Some("a/b".into()), ..good.clone() }, "state_cas.key"),
             (StateCas { scope: Some(String::new()), ..good.clone() }, "state_cas.scope"),

@@ -11,16 +11,16 @@ use crate::master::core::Master;
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::registry::TaskRow;
-use crate::validation;
+use crate::validation::{self, Rejection, RejectionKind};
 
 impl Master {
     pub(crate) fn on_agent_call(&mut self, request: RequestId, stream_id: Option<&str>, mut call: Call) {
         if !self.is_serving() {
-            self.reject(request, 503, "this master is not the leader");
+            self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
         match self.admit_agent_call(stream_id, &call) {
-            Err((status, reason)) => self.reject(request, status, reason),
+            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(id) => {
                 self.reply(request, Reply::Accepted);
                 if let Some(session) = self.agents.get_mut(&id) {
@@ -38,27 +38,30 @@ impl Master {
         }
     }
 
-    /// Validates a call and returns the ID of its agent. A 400 response makes the agent re-register.
-    fn admit_agent_call(&self, stream_id: Option<&str>, call: &Call) -> Result<AgentId, (u16, String)> {
-        validation::validate_agent_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
+    /// Validates a call and returns the ID of its agent. An `Invalid` rejection makes the agent re-register.
+    fn admit_agent_call(&self, stream_id: Option<&str>, call: &Call) -> Result<AgentId, Rejection> {
+        validation::validate_agent_call(call)?;
         if matches!(call.r#type(), Type::Register | Type::Attach) {
             let kind = call.r#type().as_str_name();
-            return Err((400, format!("{kind} is only valid as the call that opens a stream")));
+            return Err(Rejection::new(format!("{kind} is only valid as the call that opens a stream")));
         }
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
         let Some(session) = self.agents.get(&id) else {
-            return Err((400, format!("agent {id} is not registered with this master")));
+            return Err(Rejection::new(format!("agent {id} is not registered with this master")));
         };
         if stream_id != Some(session.stream_id.as_str()) {
-            return Err((400, format!("stream id is not that of agent {id}'s stream")));
+            return Err(Rejection::new(format!("stream id is not that of agent {id}'s stream")));
         }
         if call.r#type() == Type::Tell {
             let expected = session.awaits_full_state.then_some(id);
             return expected
-                .ok_or_else(|| (400, "unexpected TELL: the master has not sent TELL_ALL".to_owned()));
+                .ok_or_else(|| Rejection::new("unexpected TELL: the master has not sent TELL_ALL"));
         }
         if !session.registered {
-            return Err((503, format!("the registration of agent {id} is not committed yet")));
+            return Err(Rejection::with_kind(
+                RejectionKind::Unavailable,
+                format!("the registration of agent {id} is not committed yet"),
+            ));
         }
         Ok(id)
     }

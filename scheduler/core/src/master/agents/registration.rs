@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tepui_proto::tepui::agent_link::{AgentTask, Call, Event, call::Register, event};
 use tepui_proto::v1::{DomainInfo, TaskState, task_status::Reason};
 
-use super::registration_split;
+use super::registration_split::{self, SplitError};
 use super::session::AgentSession;
 use crate::ids::{self, AgentId, FrameworkId, TaskKey};
 use crate::master::core::{Master, Peer};
@@ -16,7 +16,22 @@ use crate::master::timers::Timer;
 use crate::registry::{
     AdmitAgent, AgentRecord, Operation, Outcome, ReregisterAgent, Reregistered, TaskRecord, TaskRow,
 };
-use crate::validation;
+use crate::validation::{self, Rejection};
+
+/// Error for a REGISTER or ATTACH call that the master rejects.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RegistrationError {
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+    #[error("agent belongs to cluster {0}")]
+    OtherCluster(String),
+    #[error("agent has seen epoch {0}")]
+    NewerEpoch(u64),
+    #[error("agent has a domain, but the master has none")]
+    UnexpectedDomain,
+    #[error("agent has no domain, and the master requires one")]
+    MissingDomain,
+}
 
 impl Master {
     pub(crate) fn on_agent_register(&mut self, connection: ConnectionId, stream_id: String, call: Call) {
@@ -25,18 +40,23 @@ impl Master {
             return;
         }
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
-        if let Err(reason) = self.register(connection, stream_id, call) {
+        if let Err(error) = self.register(connection, stream_id, call) {
             self.log(
                 LogLevel::Warn,
                 "agent registration rejected",
-                vec![("agent_id", id.to_string()), ("reason", reason)],
+                vec![("agent_id", id.to_string()), ("reason", error.to_string())],
             );
             self.close(connection);
         }
     }
 
-    fn register(&mut self, connection: ConnectionId, stream_id: String, call: Call) -> Result<(), String> {
-        validation::validate_agent_call(&call).map_err(|rejection| rejection.reason)?;
+    fn register(
+        &mut self,
+        connection: ConnectionId,
+        stream_id: String,
+        call: Call,
+    ) -> Result<(), RegistrationError> {
+        validation::validate_agent_call(&call)?;
         let accepted_launch_seq = call.accepted_launch_seq.unwrap_or_default();
         let request = call.register.unwrap_or_default();
         self.validate_cluster(request.cluster_id(), request.epoch())?;
@@ -85,22 +105,22 @@ impl Master {
     }
 
     /// Checks that the agent belongs to this cluster and has not seen a newer epoch than this leader's.
-    pub(crate) fn validate_cluster(&self, cluster: &str, epoch: u64) -> Result<(), String> {
+    pub(super) fn validate_cluster(&self, cluster: &str, epoch: u64) -> Result<(), RegistrationError> {
         if !cluster.is_empty() && !self.registry.is_or_succeeds(cluster) {
-            return Err(format!("agent belongs to cluster {cluster}"));
+            return Err(RegistrationError::OtherCluster(cluster.to_owned()));
         }
         if epoch > self.registry.epoch {
-            return Err(format!("agent has seen epoch {epoch}"));
+            return Err(RegistrationError::NewerEpoch(epoch));
         }
         Ok(())
     }
 
-    pub(crate) fn validate_domain(&self, domain: Option<&DomainInfo>) -> Result<(), String> {
+    pub(super) fn validate_domain(&self, domain: Option<&DomainInfo>) -> Result<(), RegistrationError> {
         if domain.is_some() && self.identity.domain.is_none() {
-            return Err("agent has a domain, but the master has none".to_owned());
+            return Err(RegistrationError::UnexpectedDomain);
         }
         if domain.is_none() && self.config.require_agent_domain {
-            return Err("agent has no domain, and the master requires one".to_owned());
+            return Err(RegistrationError::MissingDomain);
         }
         Ok(())
     }
@@ -141,11 +161,11 @@ impl Master {
         }
         let operations = match self.build_registration(id, is_new, accepted, request) {
             Ok(operations) => operations,
-            Err(reason) => {
+            Err(error) => {
                 self.log(
                     LogLevel::Warn,
                     "agent registration rejected",
-                    vec![("agent_id", id.to_string()), ("reason", reason)],
+                    vec![("agent_id", id.to_string()), ("reason", error.to_string())],
                 );
                 self.on_registration_failed(id, connection);
                 return;
@@ -183,7 +203,7 @@ impl Master {
         is_new: bool,
         accepted: u64,
         request: Register,
-    ) -> Result<Vec<Operation>, String> {
+    ) -> Result<Vec<Operation>, SplitError> {
         let mut info = request.agent_info.unwrap_or_default();
         info.id = Some(id.to_proto());
         let (info, version) = (Some(info), request.version.unwrap_or_default());

@@ -25,11 +25,21 @@ const MAX_TASK_BYTES: usize = 256 << 10;
 /// Maximum bytes recorded of the name of such a task.
 const MAX_NAME_BYTES: usize = 1000;
 
+/// Error for an item of a registration that does not fit into a log entry of its own.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SplitError {
+    #[error("framework '{name}' takes {bytes} bytes, more than fits in a log entry")]
+    Framework { name: String, bytes: usize },
+    #[error("an executor takes {bytes} bytes, more than fits in a log entry")]
+    Executor { bytes: usize },
+    #[error("task '{id}' takes {bytes} bytes, more than fits in a log entry")]
+    Task { id: TaskId, bytes: usize },
+    #[error("the agent info and task IDs take {bytes} bytes, more than fits in a log entry")]
+    FirstPart { bytes: usize },
+}
+
 /// Splits a registration that is too large for one log entry. The first operation is always the registration itself.
-///
-/// # Errors
-/// Returns a message that names the item which does not fit into an entry of its own.
-pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>, String> {
+pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>, SplitError> {
     registration.tasks.iter_mut().for_each(trim_task);
     registration.executors.iter_mut().for_each(trim_executor);
     if registration.encoded_len() <= MAX_PART_BYTES {
@@ -56,24 +66,23 @@ pub(crate) fn split(mut registration: ReregisterAgent) -> Result<Vec<Operation>,
         bytes: 0,
     };
     for framework in std::mem::take(&mut registration.frameworks) {
-        parts
-            .reserve(framework.encoded_len(), || format!("framework '{}'", framework.name()))?
-            .frameworks
-            .push(framework);
+        let bytes = framework.encoded_len();
+        let too_large = || SplitError::Framework { name: framework.name().to_owned(), bytes };
+        parts.reserve(bytes).ok_or_else(too_large)?.frameworks.push(framework);
     }
     for executor in std::mem::take(&mut registration.executors) {
-        parts.reserve(executor.encoded_len(), || "an executor".to_owned())?.executors.push(executor);
+        let bytes = executor.encoded_len();
+        parts.reserve(bytes).ok_or(SplitError::Executor { bytes })?.executors.push(executor);
     }
     for reported in std::mem::take(&mut registration.tasks) {
-        let name = || {
-            let id: TaskId = ids::from_wire(reported.task.as_ref().and_then(|task| task.task_id.as_ref()));
-            format!("task '{id}'")
-        };
-        parts.reserve(reported.encoded_len(), name)?.tasks.push(reported);
+        let bytes = reported.encoded_len();
+        let id = reported.task.as_ref().and_then(|task| task.task_id.as_ref());
+        let too_large = || SplitError::Task { id: ids::from_wire(id), bytes };
+        parts.reserve(bytes).ok_or_else(too_large)?.tasks.push(reported);
     }
-    let first = registration.encoded_len();
-    if first > MAX_COMMAND_BYTES {
-        return Err(format!("the agent info and task IDs take {first} bytes, more than fits in a log entry"));
+    let bytes = registration.encoded_len();
+    if bytes > MAX_COMMAND_BYTES {
+        return Err(SplitError::FirstPart { bytes });
     }
     let more = parts.parts.into_iter().map(Operation::ReregisterMore);
     Ok(std::iter::once(Operation::ReregisterAgent(registration)).chain(more).collect())
@@ -88,14 +97,11 @@ struct PartBuilder {
 }
 
 impl PartBuilder {
-    /// Returns the last part, after starting a new one if `bytes` more would not fit.
-    fn reserve(
-        &mut self,
-        bytes: usize,
-        name: impl FnOnce() -> String,
-    ) -> Result<&mut ReregisterMore, String> {
+    /// Returns the last part, after starting a new one if `bytes` more would not fit. Returns `None` if they fit in no
+    /// log entry.
+    fn reserve(&mut self, bytes: usize) -> Option<&mut ReregisterMore> {
         if bytes > MAX_COMMAND_BYTES {
-            return Err(format!("{} takes {bytes} bytes, more than fits in a log entry", name()));
+            return None;
         }
         let bytes = bytes + ELEMENT_OVERHEAD;
         if self.parts.is_empty() || self.bytes + bytes > MAX_PART_BYTES {
@@ -107,7 +113,7 @@ impl PartBuilder {
             });
         }
         self.bytes += bytes;
-        self.parts.last_mut().ok_or_else(|| "no part has room".to_owned())
+        self.parts.last_mut()
     }
 }
 
@@ -206,6 +212,6 @@ mod tests {
         let task = first.tasks[0].task.as_ref().unwrap();
         assert!(task.labels.is_none() && task.name().len() == MAX_NAME_BYTES);
         huge.frameworks = vec![v1::FrameworkInfo { name: Some("x".repeat(20 << 20)), ..Default::default() }];
-        assert!(split(huge).unwrap_err().starts_with("framework 'xxx"));
+        assert!(split(huge).unwrap_err().to_string().starts_with("framework 'xxx"));
     }
 }

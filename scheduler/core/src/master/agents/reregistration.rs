@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use tepui_proto::tepui::agent_link::{Call, Event, event};
 
+use super::registration::RegistrationError;
 use super::session::AgentSession;
 use crate::ids::{self, AgentId};
 use crate::master::core::{Master, Peer};
@@ -73,18 +74,23 @@ impl Master {
             return;
         }
         let id: AgentId = ids::from_wire(call.agent_id.as_ref());
-        if let Err(reason) = self.reregister(connection, stream_id, call) {
+        if let Err(error) = self.reregister(connection, stream_id, call) {
             self.log(
                 LogLevel::Warn,
                 "agent registration rejected",
-                vec![("agent_id", id.to_string()), ("reason", reason)],
+                vec![("agent_id", id.to_string()), ("reason", error.to_string())],
             );
             self.close(connection);
         }
     }
 
-    fn reregister(&mut self, connection: ConnectionId, stream_id: String, call: Call) -> Result<(), String> {
-        validation::validate_agent_call(&call).map_err(|rejection| rejection.reason)?;
+    fn reregister(
+        &mut self,
+        connection: ConnectionId,
+        stream_id: String,
+        call: Call,
+    ) -> Result<(), RegistrationError> {
+        validation::validate_agent_call(&call)?;
         let accepted = call.accepted_launch_seq.unwrap_or_default();
         let request = call.attach.unwrap_or_default();
         self.validate_cluster(request.cluster_id(), request.epoch())?;

@@ -12,23 +12,32 @@ use crate::registry::{
     CasResult, DriverRecord, KillDriver, Operation, Outcome, Registry, RejectReason, ReplaceDriver, StateCas,
     SubmitDriver,
 };
-use crate::validation::{self, MIN_LEASE_MS, Rejection};
+use crate::validation::{self, RejectionKind};
 
-/// Validates a spec, with the configured lease as its default.
-fn validate(cx: &Context<'_>, mut spec: operator::DriverSpec) -> Result<operator::DriverSpec, Rejection> {
-    spec.lease_ms.get_or_insert(cx.config.driver_lease_ms.max(MIN_LEASE_MS));
-    validation::validate_driver(spec)
+/// Error for a SUBSCRIBE with a framework ID that the caller may not use.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AuthorizeError {
+    #[error("framework id {DRIVERS_FRAMEWORK} belongs to the masters")]
+    Internal,
+    #[error("framework id {0} is reserved for a supervised driver")]
+    Reserved(FrameworkId),
+    #[error("driver {0} has ended")]
+    DriverEnded(String),
+    #[error(
+        "framework id {id} is that of driver {driver} in generation {generation}, whose token the caller does not have"
+    )]
+    WrongToken { id: FrameworkId, driver: String, generation: u64 },
 }
 
 impl Supervisor {
     pub(crate) fn submit(&mut self, cx: &mut Context<'_>, request: RequestId, spec: operator::DriverSpec) {
-        match validate(cx, spec) {
+        match validation::validate_driver(spec, cx.config.driver_lease_ms) {
             Ok(spec) => {
                 let tag = ProposalTag::Submit { request, name: spec.name().to_owned() };
                 let operation = Operation::SubmitDriver(SubmitDriver { spec: Some(spec) });
                 cx.requests.push(Request::Propose { operation, tag });
             }
-            Err(rejection) => reject(cx, request, rejection.status, rejection.reason),
+            Err(rejection) => reject(cx, request, rejection.kind, rejection.reason),
         }
     }
 
@@ -55,10 +64,15 @@ impl Supervisor {
             }
             Outcome::Rejected(RejectReason::DriverExists) => {
                 let reason = format!("a driver named '{name}' exists with another spec and has not ended");
-                reject(cx, request, 409, reason);
+                reject(cx, request, RejectionKind::Conflict, reason);
             }
             Outcome::Rejected(RejectReason::TooMany) => {
-                reject(cx, request, 507, "there are too many drivers that have not ended");
+                reject(
+                    cx,
+                    request,
+                    RejectionKind::LimitReached,
+                    "there are too many drivers that have not ended",
+                );
             }
             other => reject_outcome(cx, request, other),
         }
@@ -67,7 +81,9 @@ impl Supervisor {
     pub(crate) fn kill(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::KillDriver) {
         let name = call.name().to_owned();
         match cx.registry.driver(&name) {
-            None => reject(cx, request, 404, format!("there is no driver named '{name}'")),
+            None => {
+                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"))
+            }
             // Killing is idempotent: the driver has already ended.
             Some(driver) if driver.has_ended() => respond(cx, request, kill_response()),
             Some(_) => {
@@ -90,7 +106,7 @@ impl Supervisor {
                 respond(cx, request, kill_response())
             }
             Outcome::Rejected(RejectReason::UnknownDriver) => {
-                reject(cx, request, 404, format!("there is no driver named '{name}'"));
+                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
             }
             other => reject_outcome(cx, request, other),
         }
@@ -103,13 +119,13 @@ impl Supervisor {
     }
 
     pub(crate) fn update(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::UpdateDriver) {
-        match validate(cx, call.spec.unwrap_or_default()) {
+        match validation::validate_driver(call.spec.unwrap_or_default(), cx.config.driver_lease_ms) {
             Ok(spec) => {
                 let name = spec.name().to_owned();
                 let replace = ReplaceDriver { name, spec: Some(spec), grace_ms: call.grace_ms };
                 replace_driver(cx, request, replace, response::Type::UpdateDriver);
             }
-            Err(rejection) => reject(cx, request, rejection.status, rejection.reason),
+            Err(rejection) => reject(cx, request, rejection.kind, rejection.reason),
         }
     }
 
@@ -131,10 +147,15 @@ impl Supervisor {
                 respond(cx, request, operator::Response { r#type: Some(kind as i32), ..Default::default() });
             }
             Outcome::Rejected(RejectReason::UnknownDriver) => {
-                reject(cx, request, 404, format!("there is no driver named '{name}'"));
+                reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
             }
             Outcome::Rejected(RejectReason::DriverEnded) => {
-                reject(cx, request, 409, format!("driver '{name}' has ended; submit it to run it again"));
+                reject(
+                    cx,
+                    request,
+                    RejectionKind::Conflict,
+                    format!("driver '{name}' has ended; submit it to run it again"),
+                );
             }
             other => reject_outcome(cx, request, other),
         }
@@ -154,16 +175,16 @@ impl Supervisor {
         token: Option<&str>,
     ) {
         if let Err(rejection) = validation::validate_state_cas(&call) {
-            reject(cx, request, rejection.status, rejection.reason);
+            reject(cx, request, rejection.kind, rejection.reason);
             return;
         }
         let Some(token) = token else {
-            reject(cx, request, 403, "writing a register needs the driver's token");
+            reject(cx, request, RejectionKind::Forbidden, "writing a register needs the driver's token");
             return;
         };
         let scope = call.scope().to_owned();
         if cx.registry.driver(&scope).is_none() {
-            reject(cx, request, 404, format!("there is no driver named '{scope}'"));
+            reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{scope}'"));
             return;
         }
         let operation = StateCas {
@@ -187,10 +208,10 @@ impl Supervisor {
         let Outcome::Cas { result, version, generation } = outcome else {
             match outcome {
                 Outcome::Rejected(RejectReason::UnknownDriver) => {
-                    reject(cx, request, 404, "there is no such driver any more");
+                    reject(cx, request, RejectionKind::NotFound, "there is no such driver any more");
                 }
                 Outcome::Rejected(RejectReason::TooMany) => {
-                    reject(cx, request, 507, "the driver has too many registers");
+                    reject(cx, request, RejectionKind::LimitReached, "the driver has too many registers");
                 }
                 other => reject_outcome(cx, request, other),
             }
@@ -222,7 +243,12 @@ impl Supervisor {
         token: Option<&str>,
     ) {
         let Some(driver) = cx.registry.driver(call.name()).cloned() else {
-            reject(cx, request, 404, format!("there is no driver named '{}'", call.name()));
+            reject(
+                cx,
+                request,
+                RejectionKind::NotFound,
+                format!("there is no driver named '{}'", call.name()),
+            );
             return;
         };
         let valid =
@@ -246,35 +272,33 @@ impl Supervisor {
     /// Authorizes a SUBSCRIBE with this framework ID.
     ///
     /// # Errors
-    /// Returns the message for the ERROR event if the ID is reserved for a driver and the caller is not its current
-    /// generation.
+    /// Fails if the ID is reserved for a driver and the caller is not its current generation.
     pub(crate) fn authorize(
         &self,
         registry: &Registry,
         framework_id: &FrameworkId,
         token: Option<&str>,
-    ) -> Result<(), String> {
+    ) -> Result<(), AuthorizeError> {
         let id = framework_id.as_str();
         if id == DRIVERS_FRAMEWORK {
-            return Err(format!("framework id {id} belongs to the masters"));
+            return Err(AuthorizeError::Internal);
         }
         if !id.starts_with(DRIVER_FRAMEWORK_PREFIX) {
             return Ok(());
         }
         let driver = registry.drivers.values().find(|driver| driver.framework_id == id);
-        let driver =
-            driver.ok_or_else(|| format!("framework id {id} is reserved for a supervised driver"))?;
+        let driver = driver.ok_or_else(|| AuthorizeError::Reserved(framework_id.clone()))?;
         if driver.has_ended() {
-            return Err(format!("driver {} has ended", driver.name()));
+            return Err(AuthorizeError::DriverEnded(driver.name().to_owned()));
         }
         if holds_token(driver, token) {
             return Ok(());
         }
-        Err(format!(
-            "framework id {id} is that of driver {} in generation {}, whose token the caller does not have",
-            driver.name(),
-            driver.generation
-        ))
+        Err(AuthorizeError::WrongToken {
+            id: framework_id.clone(),
+            driver: driver.name().to_owned(),
+            generation: driver.generation,
+        })
     }
 }
 
@@ -294,7 +318,7 @@ fn replace_driver(
         reject(
             cx,
             request,
-            503,
+            RejectionKind::Unavailable,
             "not every master is known to support this call: retry, or upgrade all masters",
         );
     }
@@ -313,14 +337,14 @@ fn respond(cx: &mut Context<'_>, request: RequestId, response: operator::Respons
     cx.requests.push(Request::Reply { request, reply: Reply::Operator(response) });
 }
 
-fn reject(cx: &mut Context<'_>, request: RequestId, status: u16, reason: impl Into<String>) {
-    let reply = Reply::Rejected { status, reason: reason.into() };
+fn reject(cx: &mut Context<'_>, request: RequestId, kind: RejectionKind, reason: impl Into<String>) {
+    let reply = Reply::Rejected { kind, reason: reason.into() };
     cx.requests.push(Request::Reply { request, reply });
 }
 
 fn reject_outcome(cx: &mut Context<'_>, request: RequestId, outcome: &Outcome) {
     match outcome {
-        Outcome::Rejected(rejection) => reject(cx, request, 400, rejection.to_string()),
-        _ => reject(cx, request, 503, "this master no longer leads"),
+        Outcome::Rejected(rejection) => reject(cx, request, RejectionKind::Invalid, rejection.to_string()),
+        _ => reject(cx, request, RejectionKind::Unavailable, "this master no longer leads"),
     }
 }

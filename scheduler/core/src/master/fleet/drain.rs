@@ -12,6 +12,7 @@ use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{
     ActivateAgent, AgentRecord, DrainAgent, DrainedAgent, MarkGone, Operation, Outcome, Registry, TaskRecord,
 };
+use crate::validation::RejectionKind;
 
 impl Master {
     pub(super) fn on_drain(
@@ -41,9 +42,9 @@ impl Master {
         }
         let record = self.registry.agents.get(id);
         if record.is_some_and(|record| !record.deactivated) {
-            self.reject(request, 400, format!("agent {id} is not deactivated"));
+            self.reject(request, RejectionKind::Invalid, format!("agent {id} is not deactivated"));
         } else if self.fleet.draining.contains(id) {
-            self.reject(request, 400, format!("agent {id} is still being drained"));
+            self.reject(request, RejectionKind::Invalid, format!("agent {id} is still being drained"));
         } else {
             self.propose_activation(request, id, true);
         }
@@ -58,9 +59,9 @@ impl Master {
     /// Rejects the request if the agent is unknown or is being marked gone. Returns whether it did.
     fn reject_if_unknown(&mut self, request: RequestId, id: &AgentId) -> bool {
         if !self.registry.agents.contains_key(id) {
-            self.reject(request, 400, format!("agent {id} cannot be found"));
+            self.reject(request, RejectionKind::Invalid, format!("agent {id} cannot be found"));
         } else if self.is_being_marked_gone(id) {
-            self.reject(request, 409, format!("agent {id} is being marked gone"));
+            self.reject(request, RejectionKind::Conflict, format!("agent {id} is being marked gone"));
         } else {
             return false;
         }

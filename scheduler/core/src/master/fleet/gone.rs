@@ -7,15 +7,20 @@ use super::super::proposals::Pending;
 use super::FleetPending;
 use crate::ids::AgentId;
 use crate::registry::{MarkGone, Operation, Outcome};
+use crate::validation::RejectionKind;
 
 impl Master {
     pub(super) fn on_mark_gone(&mut self, request: RequestId, id: &AgentId) {
         if self.registry.is_gone(id) {
             self.reply(request, Reply::Ok);
         } else if self.is_in_transition(id) {
-            self.reject(request, 503, format!("agent {id} is changing its state right now; try again"));
+            self.reject(
+                request,
+                RejectionKind::Unavailable,
+                format!("agent {id} is changing its state right now; try again"),
+            );
         } else if !self.registry.agents.contains_key(id) {
-            self.reject(request, 404, format!("agent {id} cannot be found"));
+            self.reject(request, RejectionKind::NotFound, format!("agent {id} cannot be found"));
         } else {
             let mark = MarkGone { agent_id: id.as_str().to_owned() };
             let pending = FleetPending::Gone { agent: id.clone(), request: Some(request) };
@@ -44,7 +49,7 @@ impl Master {
         self.fleet.completing.remove(id);
         if let Outcome::Rejected(rejection) = &outcome {
             if let Some(request) = request {
-                self.reject(request, 404, rejection.to_string());
+                self.reject(request, RejectionKind::NotFound, rejection.to_string());
             }
             return;
         }

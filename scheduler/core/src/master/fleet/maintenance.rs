@@ -11,32 +11,47 @@ use super::super::timers::Timer;
 use super::{FleetPending, FleetTimer, MAX_AGENTS_PER_TURN};
 use crate::ids::AgentId;
 use crate::registry::{Operation, Outcome, StartMaintenance, StopMaintenance, UpdateSchedule, machine_key};
-use crate::validation::{self, machine_name};
+use crate::validation::{self, Rejection, RejectionKind, machine_name};
+
+/// Error for an invalid maintenance call. The fields are machine names.
+#[derive(Debug, thiserror::Error)]
+enum MaintenanceError {
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+    #[error("machine {0} is down and must stay in the schedule")]
+    DownMachineOmitted(String),
+    #[error("machine {0} is not in the maintenance schedule")]
+    NotScheduled(String),
+    #[error("machine {0} is down already")]
+    AlreadyDown(String),
+    #[error("machine {0} is not down")]
+    NotDown(String),
+}
 
 impl Master {
     pub(super) fn on_update_schedule(&mut self, request: RequestId, schedule: Schedule) {
-        let checked = validation::validate_schedule(&schedule).map_err(|rejection| rejection.reason);
-        if let Err(reason) = checked.and_then(|()| self.validate_down_machines_kept(&schedule)) {
-            self.reject(request, 400, reason);
+        if let Err(error) = self.validate_schedule(&schedule) {
+            self.reject(request, RejectionKind::Invalid, error.to_string());
             return;
         }
         let update = UpdateSchedule { schedule: Some(schedule) };
         self.propose_fleet(Operation::UpdateSchedule(update), FleetPending::Maintenance { request });
     }
 
-    fn validate_down_machines_kept(&self, schedule: &Schedule) -> Result<(), String> {
+    fn validate_schedule(&self, schedule: &Schedule) -> Result<(), MaintenanceError> {
+        validation::validate_schedule(schedule)?;
         let scheduled = schedule.windows.iter().flat_map(|window| &window.machine_ids);
         let scheduled: BTreeSet<_> = scheduled.map(machine_key).collect();
         let missing = self.registry.maintenance.down.iter().find(|id| !scheduled.contains(&machine_key(id)));
         match missing {
-            Some(id) => Err(format!("machine {} is down and must stay in the schedule", machine_name(id))),
+            Some(id) => Err(MaintenanceError::DownMachineOmitted(machine_name(id))),
             None => Ok(()),
         }
     }
 
     pub(super) fn on_start_maintenance(&mut self, request: RequestId, machines: Vec<MachineId>) {
-        if let Err(reason) = self.validate_machines(&machines, false) {
-            self.reject(request, 400, reason);
+        if let Err(error) = self.validate_machines(&machines, false) {
+            self.reject(request, RejectionKind::Invalid, error.to_string());
             return;
         }
         let start = StartMaintenance { machines };
@@ -44,22 +59,22 @@ impl Master {
     }
 
     pub(super) fn on_stop_maintenance(&mut self, request: RequestId, machines: Vec<MachineId>) {
-        if let Err(reason) = self.validate_machines(&machines, true) {
-            self.reject(request, 400, reason);
+        if let Err(error) = self.validate_machines(&machines, true) {
+            self.reject(request, RejectionKind::Invalid, error.to_string());
             return;
         }
         let stop = StopMaintenance { machines };
         self.propose_fleet(Operation::StopMaintenance(stop), FleetPending::Maintenance { request });
     }
 
-    fn validate_machines(&self, machines: &[MachineId], down: bool) -> Result<(), String> {
-        validation::validate_machines(machines).map_err(|rejection| rejection.reason)?;
+    fn validate_machines(&self, machines: &[MachineId], down: bool) -> Result<(), MaintenanceError> {
+        validation::validate_machines(machines)?;
         for id in machines {
             let name = machine_name(id);
             match (self.registry.machines.get(&machine_key(id)).map(|machine| machine.down), down) {
-                (None, _) => return Err(format!("machine {name} is not in the maintenance schedule")),
-                (Some(true), false) => return Err(format!("machine {name} is down already")),
-                (Some(false), true) => return Err(format!("machine {name} is not down")),
+                (None, _) => return Err(MaintenanceError::NotScheduled(name)),
+                (Some(true), false) => return Err(MaintenanceError::AlreadyDown(name)),
+                (Some(false), true) => return Err(MaintenanceError::NotDown(name)),
                 _ => {}
             }
         }

@@ -35,6 +35,7 @@ use super::proposals::Pending;
 use super::timers::Timer;
 use crate::ids::{AgentId, OfferId};
 use crate::registry::{Operation, Outcome};
+use crate::validation::RejectionKind;
 
 /// Maximum number of agents processed in one turn, to keep turns short.
 const MAX_AGENTS_PER_TURN: usize = 512;
@@ -186,7 +187,11 @@ impl Master {
             | FleetPending::Activation { request, .. }
             | FleetPending::Maintenance { request }
             | FleetPending::Gone { request: Some(request), .. } => {
-                self.reject(request, 503, format!("the change was not committed: {reason}"));
+                self.reject(
+                    request,
+                    RejectionKind::Unavailable,
+                    format!("the change was not committed: {reason}"),
+                );
             }
             FleetPending::Drained { .. } | FleetPending::Gone { request: None, .. } => {
                 // Delay the retry: an immediate one would fail for the same reason.
@@ -199,7 +204,7 @@ impl Master {
     /// Responds to the operator and returns whether the operation succeeded.
     fn reply_with_outcome(&mut self, request: RequestId, outcome: &Outcome) -> bool {
         if let Outcome::Rejected(rejection) = outcome {
-            self.reject(request, 400, rejection.to_string());
+            self.reject(request, RejectionKind::Invalid, rejection.to_string());
             return false;
         }
         self.reply(request, Reply::Ok);

@@ -1,6 +1,6 @@
 //! Admission and dispatch of scheduler API calls other than SUBSCRIBE.
 //!
-//! The order of the checks is part of the protocol: the first one that fails determines the HTTP status.
+//! The order of the checks is part of the protocol: the first one that fails determines the kind of rejection.
 
 use tepui_proto::v1::allocator::inverse_offer_status::Status;
 use tepui_proto::v1::scheduler::{Call, call, call::Type};
@@ -11,7 +11,20 @@ use crate::master::core::Master;
 use crate::master::effect::{Effect, Reply};
 use crate::master::input::RequestId;
 use crate::registry::{Operation, Outcome, UpdateFramework};
-use crate::validation;
+use crate::validation::{self, Rejection, RejectionKind};
+
+/// Error for an invalid UPDATE_FRAMEWORK.
+#[derive(Debug, thiserror::Error)]
+enum UpdateError {
+    #[error("'update_framework.framework_info' is not set")]
+    MissingInfo,
+    #[error("framework cannot be found")]
+    UnknownFramework,
+    #[error("'framework_info.{0}' cannot be changed")]
+    ImmutableField(&'static str),
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+}
 
 impl Master {
     pub(crate) fn on_call(
@@ -22,11 +35,11 @@ impl Master {
         principal: Option<&str>,
     ) {
         if !self.is_serving() {
-            self.reject(request, 503, "this master is not the leader");
+            self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
         match self.admit_call(stream_id, &call, principal) {
-            Err((status, reason)) => self.reject(request, status, reason),
+            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(framework) if call.r#type() == Type::UpdateFramework => {
                 self.pending_requests.insert(request);
                 let mut update = call.update_framework.unwrap_or_default();
@@ -53,24 +66,29 @@ impl Master {
         stream_id: Option<&str>,
         call: &Call,
         principal: Option<&str>,
-    ) -> Result<FrameworkId, (u16, String)> {
-        validation::validate_call(call).map_err(|rejection| (rejection.status, rejection.reason))?;
+    ) -> Result<FrameworkId, Rejection> {
+        validation::validate_call(call)?;
         let id: FrameworkId = ids::from_wire(call.framework_id.as_ref());
         let Some(record) = self.registry.frameworks.get(&id).filter(|record| !record.internal) else {
-            return Err((400, format!("framework {id} cannot be found")));
+            return Err(Rejection::new(format!("framework {id} cannot be found")));
         };
         let known = record.info.as_ref().and_then(|info| info.principal.as_deref());
         if principal.is_some() && principal != known {
-            return Err((400, format!("framework {id} does not belong to the authenticated principal")));
+            return Err(Rejection::new(format!(
+                "framework {id} does not belong to the authenticated principal"
+            )));
         }
         let session = self.frameworks.get(&id).filter(|session| !session.removing);
         let Some(live) = session.and_then(|session| session.stream.as_ref()) else {
-            return Err((403, format!("framework {id} is not subscribed")));
+            return Err(Rejection::with_kind(
+                RejectionKind::Forbidden,
+                format!("framework {id} is not subscribed"),
+            ));
         };
         match stream_id {
-            None => Err((400, "all non-subscribe calls need the header 'Mesos-Stream-Id'".to_owned())),
+            None => Err(Rejection::new("all non-subscribe calls need the header 'Mesos-Stream-Id'")),
             Some(given) if given != live.stream_id && !mutant!("old-instance-served") => {
-                Err((400, format!("stream id '{given}' is not that of framework {id}'s stream")))
+                Err(Rejection::new(format!("stream id '{given}' is not that of framework {id}'s stream")))
             }
             Some(_) => Ok(id),
         }
@@ -119,7 +137,7 @@ impl Master {
 
     fn on_update_framework(&mut self, request: RequestId, id: &FrameworkId, update: call::UpdateFramework) {
         match self.validate_framework_update(id, &update) {
-            Err(reason) => self.reject(request, 400, reason),
+            Err(error) => self.reject(request, RejectionKind::Invalid, error.to_string()),
             Ok(operation) => {
                 let pending =
                     crate::master::proposals::Pending::FrameworkChange { framework: id.clone(), request };
@@ -132,27 +150,25 @@ impl Master {
         &self,
         id: &FrameworkId,
         update: &call::UpdateFramework,
-    ) -> Result<Operation, String> {
-        let new = update.framework_info.as_ref().ok_or("'update_framework.framework_info' is not set")?;
-        let record = self.registry.frameworks.get(id).ok_or("framework cannot be found")?;
+    ) -> Result<Operation, UpdateError> {
+        let new = update.framework_info.as_ref().ok_or(UpdateError::MissingInfo)?;
+        let record = self.registry.frameworks.get(id).ok_or(UpdateError::UnknownFramework)?;
         let old = record.info.clone().unwrap_or_default();
         if new.id != old.id {
-            return Err("'framework_info.id' cannot be changed".to_owned());
+            return Err(UpdateError::ImmutableField("id"));
         }
         if new.user != old.user {
-            return Err("'framework_info.user' cannot be changed".to_owned());
+            return Err(UpdateError::ImmutableField("user"));
         }
         if new.checkpoint() != old.checkpoint() {
-            return Err("'framework_info.checkpoint' cannot be changed".to_owned());
+            return Err(UpdateError::ImmutableField("checkpoint"));
         }
         if new.principal != old.principal {
-            return Err("'framework_info.principal' cannot be changed".to_owned());
+            return Err(UpdateError::ImmutableField("principal"));
         }
         let constraints = update.offer_constraints.as_ref();
-        let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)
-            .map_err(|rejection| rejection.reason)?;
-        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))
-            .map_err(|rejection| rejection.reason)?;
+        let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)?;
+        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
         Ok(Operation::UpdateFramework(UpdateFramework {
             info: Some(checked.info),
             suppressed_roles: checked.suppressed_roles,
@@ -163,7 +179,11 @@ impl Master {
 
     pub(crate) fn on_framework_updated(&mut self, id: &FrameworkId, request: RequestId, outcome: &Outcome) {
         if let Outcome::Rejected(rejection) = outcome {
-            self.reject(request, 409, format!("framework {id} was not changed: {rejection}"));
+            self.reject(
+                request,
+                RejectionKind::Conflict,
+                format!("framework {id} was not changed: {rejection}"),
+            );
             return;
         }
         self.sync_allocator_framework(id);

@@ -10,6 +10,7 @@ use crate::master::outcomes::RETRY_DELAY_MS;
 use crate::master::proposals::Pending;
 use crate::master::timers::Timer;
 use crate::registry::{Operation, Outcome, RemoveFramework};
+use crate::validation::RejectionKind;
 
 impl Master {
     /// Proposes the removal of a framework and stops offering to it. A `request` gets its response once the framework
@@ -78,7 +79,11 @@ impl Master {
         self.timers.arm(at_ms, Timer::Framework(id.clone()));
         self.timers.arm(at_ms, Timer::Retry);
         if let Some(request) = request {
-            self.reject(request, 503, format!("framework {id} was not removed: {reason}"));
+            self.reject(
+                request,
+                RejectionKind::Unavailable,
+                format!("framework {id} was not removed: {reason}"),
+            );
         }
     }
 

@@ -3,14 +3,32 @@
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
-use crate::ids::{self, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::ids::{self, FrameworkId};
 use crate::master::core::{Master, Peer};
+use crate::master::drivers::AuthorizeError;
 use crate::master::effect::{LocalChange, LogLevel};
 use crate::master::input::ConnectionId;
 use crate::master::proposals::{Pending, Subscription};
 use crate::master::timers::Timer;
 use crate::registry::{AdmitFramework, Operation, Outcome, UpdateFramework};
-use crate::validation;
+use crate::validation::{self, Rejection};
+
+/// Error for a rejected SUBSCRIBE. The framework receives it as an ERROR event.
+#[derive(Debug, thiserror::Error)]
+enum SubscribeError {
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+    #[error("'{0}' is not set")]
+    MissingField(&'static str),
+    #[error("'framework_info.user' is 'root', which this cluster does not allow (--root_submissions)")]
+    RootUser,
+    #[error(transparent)]
+    Unauthorized(#[from] AuthorizeError),
+    #[error("framework {0} has been removed")]
+    Removed(FrameworkId),
+    #[error("principal of framework {0} cannot be changed")]
+    PrincipalChanged(FrameworkId),
+}
 
 impl Master {
     pub(crate) fn on_subscribe(
@@ -26,7 +44,7 @@ impl Master {
             return;
         }
         match self.validate_subscription(&call, principal.as_deref(), driver_token) {
-            Err(message) => self.close_with_error(connection, message),
+            Err(error) => self.close_with_error(connection, error.to_string()),
             Ok((framework, operation)) => {
                 self.connections.insert(connection, Peer::Framework(framework.clone()));
                 self.frameworks.entry(framework.clone()).or_default().subscribing += 1;
@@ -48,25 +66,23 @@ impl Master {
         call: &Call,
         principal: Option<&str>,
         driver_token: Option<&str>,
-    ) -> Result<(FrameworkId, Operation), String> {
-        validation::validate_call(call).map_err(|rejection| rejection.reason)?;
-        let subscribe = call.subscribe.as_ref().ok_or("'subscribe' is not set")?;
-        let info = subscribe.framework_info.as_ref().ok_or("'subscribe.framework_info' is not set")?;
+    ) -> Result<(FrameworkId, Operation), SubscribeError> {
+        validation::validate_call(call)?;
+        let subscribe = call.subscribe.as_ref().ok_or(SubscribeError::MissingField("subscribe"))?;
+        let info = subscribe
+            .framework_info
+            .as_ref()
+            .ok_or(SubscribeError::MissingField("subscribe.framework_info"))?;
         let checked = validation::validate_framework(
             info,
             &subscribe.suppressed_roles,
             subscribe.offer_constraints.as_ref(),
             principal,
-        )
-        .map_err(|rejection| rejection.reason)?;
-        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))
-            .map_err(|rejection| rejection.reason)?;
+        )?;
+        self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
         let (mut info, suppressed_roles) = (checked.info, checked.suppressed_roles);
         if !self.config.root_submissions && info.user() == "root" {
-            return Err(
-                "'framework_info.user' is 'root', which this cluster does not allow (--root_submissions)"
-                    .to_owned(),
-            );
+            return Err(SubscribeError::RootUser);
         }
         let offer_constraints = subscribe.offer_constraints.clone();
         let id: FrameworkId = ids::from_wire(info.id.as_ref());
@@ -76,20 +92,17 @@ impl Master {
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
         }
-        if id.as_str() == DRIVERS_FRAMEWORK {
-            return Err(format!("framework id {id} belongs to the masters"));
-        }
         self.supervisor.authorize(&self.registry, &id, driver_token)?;
         let session = self.frameworks.get(&id);
         // A proposed removal does not count yet. The subscription follows it in the log, so the outcome of the removal
         // determines the response.
         if self.registry.completed_framework(&id).is_some() {
-            return Err(format!("framework {id} has been removed"));
+            return Err(SubscribeError::Removed(id));
         }
         if let Some(record) = self.registry.frameworks.get(&id) {
             let known = record.info.as_ref().and_then(|info| info.principal.as_deref());
             if !record.recovered && known != info.principal.as_deref() {
-                return Err(format!("principal of framework {id} cannot be changed"));
+                return Err(SubscribeError::PrincipalChanged(id));
             }
         } else if session.is_none_or(|session| session.subscribing == 0) {
             // Any ID is accepted, even one that no master issued.
@@ -130,9 +143,9 @@ impl Master {
             return;
         }
         // The driver's next generation may have been launched in the meantime.
-        if let Err(message) = self.supervisor.authorize(&self.registry, &id, driver_token.as_deref()) {
+        if let Err(error) = self.supervisor.authorize(&self.registry, &id, driver_token.as_deref()) {
             if self.connections.contains_key(&connection) {
-                self.close_with_error(connection, message);
+                self.close_with_error(connection, error.to_string());
             }
             self.disconnect_framework(&id);
             return;

@@ -51,7 +51,7 @@ impl Master {
         self.warnings.add(reason.into());
     }
 
-    /// Returns the 202 reply for the call just handled, with its warnings.
+    /// Returns the reply that accepts the call just handled, with its warnings.
     pub(crate) fn accepted_reply(&mut self) -> Reply {
         std::mem::take(&mut self.warnings).text().map_or(Reply::Accepted, Reply::AcceptedWithWarning)
     }

@@ -7,6 +7,7 @@ use crate::master::input::{MasterIdentity, ProposalId};
 use crate::master::proposals::{Pending, ProposalTable};
 use crate::master::timers::Timer;
 use crate::registry::{FrameworkRecord, Operation, Outcome, Registry, TakeLead, Tick, failover_timeout_ms};
+use crate::validation::RejectionKind;
 
 /// Delay before `TakeLead` is proposed again.
 const TAKE_LEAD_RETRY_DELAY_MS: u64 = 100;
@@ -66,7 +67,10 @@ impl Master {
         let waiting: Vec<_> = std::mem::take(&mut self.pending_requests).into_iter().collect();
         for request in waiting {
             let reason = "this master no longer leads; the outcome is unknown".to_owned();
-            self.effects.push(Effect::Reply { request, reply: Reply::Rejected { status: 503, reason } });
+            self.effects.push(Effect::Reply {
+                request,
+                reply: Reply::Rejected { kind: RejectionKind::Unavailable, reason },
+            });
         }
         self.reset_leader_state();
     }

@@ -57,9 +57,9 @@ impl Master {
     pub(crate) fn on_accept(&mut self, id: &FrameworkId, accept: call::Accept) {
         match self.take_offers(id, &accept.offer_ids) {
             Ok(offers) => self.accept_offers(id, &offers, accept),
-            Err(reason) => {
-                self.warn(format!("'accept.offer_ids' is invalid, so no operation is performed: {reason}"));
-                self.reject_accept(id, &accept, &reason);
+            Err(error) => {
+                self.warn(format!("'accept.offer_ids' is invalid, so no operation is performed: {error}"));
+                self.reject_accept(id, &accept, &error.to_string());
             }
         }
     }

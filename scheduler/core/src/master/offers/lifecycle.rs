@@ -27,6 +27,23 @@ const MAX_EVENT_BYTES: usize = 512 * 1024;
 /// Maximum duration of a decline filter.
 const MAX_REFUSE_SECONDS: f64 = 365.0 * 24.0 * 3600.0;
 
+/// Error for a call whose offers cannot be accepted together.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfferError {
+    #[error("no offers are named")]
+    NoOffers,
+    #[error("offer {0} is named twice")]
+    NamedTwice(OfferId),
+    #[error("offer {0} is no longer valid")]
+    NotOutstanding(OfferId),
+    #[error("offer {0} belongs to another framework")]
+    OtherFramework(OfferId),
+    #[error("the offers are of different agents")]
+    DifferentAgents,
+    #[error("the offers are for different roles")]
+    DifferentRoles,
+}
+
 /// An outstanding offer.
 #[derive(Clone, Debug)]
 pub(crate) struct OutstandingOffer {
@@ -390,7 +407,7 @@ impl Master {
         &mut self,
         framework: &FrameworkId,
         offer_ids: &[v1::OfferId],
-    ) -> Result<Vec<OutstandingOffer>, String> {
+    ) -> Result<Vec<OutstandingOffer>, OfferError> {
         let ids: Vec<OfferId> = offer_ids.iter().map(OfferId::from).collect();
         let result = self.validate_offers(framework, &ids);
         let mut taken = Vec::new();
@@ -407,28 +424,28 @@ impl Master {
         })
     }
 
-    fn validate_offers(&self, framework: &FrameworkId, offer_ids: &[OfferId]) -> Result<(), String> {
+    fn validate_offers(&self, framework: &FrameworkId, offer_ids: &[OfferId]) -> Result<(), OfferError> {
         let mut seen = BTreeSet::new();
         let mut first: Option<&OutstandingOffer> = None;
         for id in offer_ids {
             if !seen.insert(id) {
-                return Err(format!("offer {id} is named twice"));
+                return Err(OfferError::NamedTwice(id.clone()));
             }
-            let offered = self.offers.get(id).ok_or_else(|| format!("offer {id} is no longer valid"))?;
+            let offered = self.offers.get(id).ok_or_else(|| OfferError::NotOutstanding(id.clone()))?;
             if offered.framework != *framework {
-                return Err(format!("offer {id} belongs to another framework"));
+                return Err(OfferError::OtherFramework(id.clone()));
             }
             if let Some(first) = first {
                 if first.agent != offered.agent {
-                    return Err("the offers are of different agents".to_owned());
+                    return Err(OfferError::DifferentAgents);
                 }
                 if first.role != offered.role {
-                    return Err("the offers are for different roles".to_owned());
+                    return Err(OfferError::DifferentRoles);
                 }
             }
             first = Some(offered);
         }
-        if first.is_none() { Err("no offers are named".to_owned()) } else { Ok(()) }
+        if first.is_none() { Err(OfferError::NoOffers) } else { Ok(()) }
     }
 }
 

@@ -6,7 +6,7 @@
 //! acknowledges it.
 
 use prost::Message;
-use tepui_proto::resources::{ReservationFormat, Resources};
+use tepui_proto::resources::{ReservationFormat, ResourceError, Resources};
 use tepui_proto::v1::framework_info::capability::Type as Capability;
 use tepui_proto::v1::offer::{Operation, operation};
 use tepui_proto::v1::scheduler::{Event, call, event};
@@ -22,10 +22,29 @@ use crate::master::timers::Timer;
 use crate::registry::{
     Convert, Observation, ObservedOperationAcknowledgement, OperationKey, OperationRecord, Outcome,
 };
-use crate::validation::{self, Requester};
+use crate::validation::{self, Rejection, RejectionKind, Requester};
 
 /// Maximum size of an operation. It is written to the log, and stored in the registry if it has an ID.
 const MAX_OPERATION_BYTES: usize = 256 * 1024;
+
+/// Error for an invalid operation. The framework receives it as OPERATION_ERROR.
+#[derive(Debug, thiserror::Error)]
+enum OperationError {
+    #[error("the operation is larger than {MAX_OPERATION_BYTES} bytes")]
+    TooLarge,
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+    #[error(transparent)]
+    Resource(#[from] ResourceError),
+    #[error("the operation needs {required}, more than the {remaining} that the offers have left")]
+    ExceedsOffers { required: Resources, remaining: Resources },
+    #[error("the volume '{0}' is in use")]
+    VolumeInUse(String),
+    #[error("the agent has a volume '{id}' of role '{role}' already")]
+    VolumeExists { role: String, id: String },
+    #[error("operation id '{0}' is in use")]
+    IdInUse(String),
+}
 
 impl Master {
     /// Processes RESERVE, UNRESERVE, CREATE, DESTROY, GROW_VOLUME or SHRINK_VOLUME. An invalid operation fails without
@@ -41,8 +60,8 @@ impl Master {
                     self.rescind_offers_of_volumes(&state.agent, operation);
                 }
             }
-            Err(reason) => {
-                let agent = state.agent.clone();
+            Err(error) => {
+                let (agent, reason) = (state.agent.clone(), error.to_string());
                 self.count_operation_rejected(operation.r#type());
                 self.send_operation_error(&state.framework, operation.id.clone(), Some(&agent), &reason);
             }
@@ -53,29 +72,25 @@ impl Master {
         &mut self,
         state: &mut AcceptState,
         operation: &Operation,
-    ) -> Result<Convert, String> {
+    ) -> Result<Convert, OperationError> {
         if operation.encoded_len() > MAX_OPERATION_BYTES {
-            return Err(format!("the operation is larger than {MAX_OPERATION_BYTES} bytes"));
+            return Err(OperationError::TooLarge);
         }
         let caller = Requester::Framework { record: &state.record, role: &state.role };
-        let checked =
-            validation::validate_operation(operation, caller).map_err(|rejection| rejection.reason)?;
-        let read = |list: &[v1::Resource]| Resources::from_proto(list).map_err(|error| error.to_string());
-        let (consumed, converted) = (read(&checked.consumed)?, read(&checked.converted)?);
+        let checked = validation::validate_operation(operation, caller)?;
+        let consumed = Resources::from_proto(&checked.consumed)?;
+        let converted = Resources::from_proto(&checked.converted)?;
         let required = consumed.allocate(&state.role);
         if !state.remaining.contains(&required) {
-            let remaining = &state.remaining;
-            return Err(format!(
-                "the operation needs {required}, more than the {remaining} that the offers have left"
-            ));
+            return Err(OperationError::ExceedsOffers { required, remaining: state.remaining.clone() });
         }
         if let Some(volume) = self.find_shared_volume_in_use(state, &consumed) {
-            return Err(format!("the volume '{volume}' is in use"));
+            return Err(OperationError::VolumeInUse(volume));
         }
         let total = state.total.saturating_sub(&consumed) + &converted;
         if let Some(((role, id), _)) = conversion::volumes(&total).into_iter().find(|(_, copies)| *copies > 1)
         {
-            return Err(format!("the agent has a volume '{id}' of role '{role}' already"));
+            return Err(OperationError::VolumeExists { role, id });
         }
         let record = match &operation.id {
             None => None,
@@ -116,11 +131,11 @@ impl Master {
         id: &v1::OperationId,
         operation: &Operation,
         converted: &[v1::Resource],
-    ) -> Result<OperationRecord, String> {
+    ) -> Result<OperationRecord, OperationError> {
         let key = OperationKey::new(accept.framework.clone(), id.value());
         let in_call = accept.operations.iter().any(|pending| pending.id.as_ref() == Some(id));
         if in_call || self.registry.operations.contains_key(&key) || self.is_operation_pending(&key) {
-            return Err(format!("operation id '{}' is in use", id.value()));
+            return Err(OperationError::IdInUse(id.value().to_owned()));
         }
         let uuid = self.next_uuid();
         let status = v1::OperationStatus {
@@ -193,7 +208,11 @@ impl Master {
             }
         }
         if let Some(request) = launch.request.take() {
-            self.reject(request, 503, format!("the change was not committed: {reason}"));
+            self.reject(
+                request,
+                RejectionKind::Unavailable,
+                format!("the change was not committed: {reason}"),
+            );
         }
     }
 

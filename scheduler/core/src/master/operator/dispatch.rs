@@ -3,6 +3,7 @@
 use crate::ids::FrameworkId;
 use crate::master::core::Master;
 use crate::master::input::{OperatorCall, RequestId};
+use crate::validation::RejectionKind;
 
 impl Master {
     pub(crate) fn on_operator(
@@ -13,7 +14,7 @@ impl Master {
         token: Option<&str>,
     ) {
         if !self.is_serving() {
-            self.reject(request, 503, "this master is not the leader");
+            self.reject(request, RejectionKind::Unavailable, "this master is not the leader");
             return;
         }
         self.pending_requests.insert(request);
@@ -63,9 +64,13 @@ impl Master {
 
     fn on_operator_teardown(&mut self, request: RequestId, id: &FrameworkId) {
         match self.registry.frameworks.get(id) {
-            None => self.reject(request, 400, format!("framework {id} cannot be found")),
+            None => self.reject(request, RejectionKind::Invalid, format!("framework {id} cannot be found")),
             Some(record) if record.internal => {
-                self.reject(request, 400, format!("framework {id} belongs to the masters"));
+                self.reject(
+                    request,
+                    RejectionKind::Invalid,
+                    format!("framework {id} belongs to the masters"),
+                );
             }
             Some(_) => self.propose_framework_removal(id, "teardown by an operator", Some(request)),
         }

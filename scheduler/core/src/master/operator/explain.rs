@@ -10,11 +10,12 @@ use crate::ids::{AgentId, FrameworkId};
 use crate::master::core::Master;
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
+use crate::validation::RejectionKind;
 
 impl Master {
     pub(crate) fn on_explain_offers(&mut self, request: RequestId, id: &FrameworkId) {
         let Some(record) = self.registry.frameworks.get(id).cloned() else {
-            self.reject(request, 404, format!("framework {id} cannot be found"));
+            self.reject(request, RejectionKind::NotFound, format!("framework {id} cannot be found"));
             return;
         };
         let roles = record.roles().into_iter().map(|role| self.explain_role(id, role)).collect();

@@ -15,7 +15,7 @@ use crate::registry::{
     self, Convert, Observation, ObservedResources, Operate, OperateStep, RejectReason, operate_step,
     unallocated,
 };
-use crate::validation::{self, Requester};
+use crate::validation::{self, Rejection, RejectionKind, Requester};
 
 impl Master {
     /// Handles an operator's reservation or volume operation. Conflicting offers are rescinded, and their frameworks
@@ -29,12 +29,12 @@ impl Master {
     ) {
         let checked = match self.validate_operate(agent, operation, principal) {
             Ok(checked) => checked,
-            Err((status, reason)) => return self.reject(request, status, reason),
+            Err(rejection) => return self.reject(request, rejection.kind, rejection.reason),
         };
         let (Ok(consumed), Ok(converted)) =
             (Resources::from_proto(&checked.consumed), Resources::from_proto(&checked.converted))
         else {
-            return self.reject(request, 400, "the operation's resources are invalid");
+            return self.reject(request, RejectionKind::Invalid, "the operation's resources are invalid");
         };
         let total = self.registry.agents.get(agent).map(|record| unallocated(record.total()));
         let total = total.unwrap_or_default();
@@ -42,11 +42,11 @@ impl Master {
         if let Some(((role, id), _)) = conversion::volumes(&after).into_iter().find(|(_, copies)| *copies > 1)
         {
             let reason = format!("the agent has a volume '{id}' of role '{role}' already");
-            return self.reject(request, 409, reason);
+            return self.reject(request, RejectionKind::Conflict, reason);
         }
         if !total.contains(&consumed) {
             let reason = format!("agent {agent} does not have {consumed}");
-            return self.reject(request, 409, reason);
+            return self.reject(request, RejectionKind::Conflict, reason);
         }
         self.rescind_conflicting_offers(agent, &consumed);
         if operation.r#type() == Type::Destroy {
@@ -54,7 +54,11 @@ impl Master {
         }
         let held: Resources = self.usage_on(agent).values().sum();
         if !total.less(&held).contains(&consumed) && !mutant!("used-volume-destroyed") {
-            return self.reject(request, 409, format!("{consumed} is in use on agent {agent}"));
+            return self.reject(
+                request,
+                RejectionKind::Conflict,
+                format!("{consumed} is in use on agent {agent}"),
+            );
         }
         let role = consumed.iter().find_map(|(identity, _)| identity.reservation_role());
         let pending = PendingLaunch {
@@ -84,12 +88,11 @@ impl Master {
         agent: &AgentId,
         operation: &Operation,
         principal: Option<&str>,
-    ) -> Result<validation::CheckedOperation, (u16, String)> {
+    ) -> Result<validation::CheckedOperation, Rejection> {
         if self.agents.get(agent).is_none_or(|session| session.registered().is_none()) {
-            return Err((400, format!("'agent_id' names '{agent}', which is not registered")));
+            return Err(Rejection::new(format!("'agent_id' names '{agent}', which is not registered")));
         }
         validation::validate_operation(operation, Requester::Operator { principal })
-            .map_err(|rejection| (rejection.status, rejection.reason))
     }
 
     /// Rescinds an agent's offers one at a time until `wanted` is free or no conflicting offer remains.
@@ -142,10 +145,14 @@ impl Master {
             Some(Err(
                 RejectReason::UnknownAgent | RejectReason::AgentRemoved | RejectReason::AgentNotConnected,
             )) => {
-                self.reject(request, 400, "'agent_id' names an agent that is not registered any more");
+                self.reject(
+                    request,
+                    RejectionKind::Invalid,
+                    "'agent_id' names an agent that is not registered any more",
+                );
             }
-            Some(Err(rejection)) => self.reject(request, 409, rejection.to_string()),
-            None => self.reject(request, 503, "the outcome is unknown"),
+            Some(Err(rejection)) => self.reject(request, RejectionKind::Conflict, rejection.to_string()),
+            None => self.reject(request, RejectionKind::Unavailable, "the outcome is unknown"),
         }
     }
 

@@ -18,7 +18,7 @@ use crate::master::proposals::Pending;
 use crate::registry::{
     Capacity, Operation, Outcome, QuotaRecord, Registry, RejectReason, SetQuotas, SetWeights, WeightRecord,
 };
-use crate::validation;
+use crate::validation::{self, RejectionKind};
 
 /// The weights and quotas last passed to the allocator, for comparison with the registry.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Master {
                 .map(|()| weights)
         };
         match validation::validate_weights(infos).and_then(listed) {
-            Err(rejection) => self.reject(request, rejection.status, rejection.reason),
+            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(weights) if weights.is_empty() => self.reply(request, Reply::Ok),
             Ok(weights) => {
                 let operation = Operation::SetWeights(SetWeights { weights });
@@ -70,7 +70,7 @@ impl Master {
                 .map(|()| quotas)
         };
         match validation::validate_quotas(configs).and_then(listed) {
-            Err(rejection) => self.reject(request, rejection.status, rejection.reason),
+            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(quotas) => self.set_quotas(request, force, quotas),
         }
     }
@@ -82,9 +82,13 @@ impl Master {
             self.validate_listed_roles("quota_request", [quota.role.as_str()]).map(|()| quota)
         };
         match validation::validate_quota_request(legacy).and_then(listed) {
-            Err(rejection) => self.reject(request, rejection.status, rejection.reason),
+            Err(rejection) => self.reject(request, rejection.kind, rejection.reason),
             Ok(quota) if self.registry.quotas.contains_key(quota.role.as_str()) => {
-                self.reject(request, 400, format!("role '{}' has a quota already", quota.role));
+                self.reject(
+                    request,
+                    RejectionKind::Invalid,
+                    format!("role '{}' has a quota already", quota.role),
+                );
             }
             Ok(quota) => self.set_quotas(request, legacy.force(), vec![quota]),
         }
@@ -95,7 +99,7 @@ impl Master {
             let empty = QuotaRecord { role: role.to_owned(), ..Default::default() };
             self.set_quotas(request, true, vec![empty]);
         } else {
-            self.reject(request, 400, format!("role '{role}' has no quota"));
+            self.reject(request, RejectionKind::Invalid, format!("role '{role}' has no quota"));
         }
     }
 
@@ -108,7 +112,11 @@ impl Master {
         if !force {
             self.sync_usage();
             if let Some(reason) = quotas.iter().find_map(|quota| self.describe_exceeded_limit(quota)) {
-                self.reject(request, 400, format!("{reason}; use 'force' to set it anyway"));
+                self.reject(
+                    request,
+                    RejectionKind::Invalid,
+                    format!("{reason}; use 'force' to set it anyway"),
+                );
                 return;
             }
             let amounts = self.allocator.cluster_totals();
@@ -173,7 +181,11 @@ impl Master {
         match outcome {
             Outcome::Rejected(rejection) => {
                 let detailed = overcommit_error.filter(|_| *rejection == RejectReason::Overcommitted);
-                self.reject(request, 400, detailed.unwrap_or_else(|| rejection.to_string()));
+                self.reject(
+                    request,
+                    RejectionKind::Invalid,
+                    detailed.unwrap_or_else(|| rejection.to_string()),
+                );
             }
             _ => self.reply(request, Reply::Ok),
         }

@@ -11,6 +11,19 @@ use crate::master::agents::session::AgentSession;
 use crate::master::core::Master;
 use crate::master::input::ConnectionId;
 
+/// Error for an acknowledgement that is dropped.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AcknowledgeError {
+    #[error("'agent_id' names '{0}', which is not registered now")]
+    AgentNotRegistered(AgentId),
+    #[error("'agent_id' is '{given}' but the task is on agent '{actual}'")]
+    WrongAgent { given: AgentId, actual: AgentId },
+    #[error("no update of the task was forwarded by this master")]
+    NoUpdateForwarded,
+    #[error("'uuid' is not that of the last update that was forwarded")]
+    NotLastUpdate,
+}
+
 impl Master {
     pub(crate) fn on_acknowledge(&mut self, id: &FrameworkId, call: call::Acknowledge) {
         let agent: AgentId = ids::from_wire(call.agent_id.as_ref());
@@ -32,35 +45,32 @@ impl Master {
     ///
     /// The acknowledgement of a terminal update is held until the registry has the terminal state. Until then the agent
     /// must keep the task, because it may have the only record of that state.
-    ///
-    /// # Errors
-    /// Returns the reason why the acknowledgement is dropped.
     pub(crate) fn acknowledge(
         &mut self,
         agent: &AgentId,
         key: &TaskKey,
         uuid: Bytes,
-    ) -> Result<ConnectionId, String> {
+    ) -> Result<ConnectionId, AcknowledgeError> {
         let Some(stream) = self.agents.get(agent).and_then(AgentSession::registered) else {
             // The agent retries the update after it re-registers.
-            return Err(format!("'agent_id' names '{agent}', which is not registered now"));
+            return Err(AcknowledgeError::AgentNotRegistered(agent.clone()));
         };
         let acknowledgement = Acknowledgement { agent: agent.clone(), task: key.clone(), uuid: uuid.clone() };
         let known = self.registry.tasks.get(key);
         if let Some(record) = known
             && record.agent_id() != *agent
         {
-            return Err(format!("'agent_id' is '{agent}' but the task is on agent '{}'", record.agent_id()));
+            return Err(AcknowledgeError::WrongAgent { given: agent.clone(), actual: record.agent_id() });
         }
         let is_last = self.last_uuid(key).is_some_and(|is_last| is_last == uuid);
         if known.is_some() && !is_last {
             if self.last_sent_state(key).is_none() {
-                return Err("no update of the task was forwarded by this master".to_owned());
+                return Err(AcknowledgeError::NoUpdateForwarded);
             }
             if self.latest_state(key).is_some_and(TaskState::is_terminal) {
                 // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
                 // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
-                return Err("'uuid' is not that of the last update that was forwarded".to_owned());
+                return Err(AcknowledgeError::NotLastUpdate);
             }
         }
         if is_last && known.is_some() && self.last_sent_state(key).is_some_and(TaskState::is_terminal) {

@@ -3,7 +3,7 @@
 use tepui_proto::v1::scheduler::{Call, call};
 
 use crate::master::{Input, Reply};
-use crate::testing::{FrameworkPeer, Harness, framework_info};
+use crate::testing::{FrameworkPeer, Harness, framework_info, status_code};
 
 fn status_of(harness: &mut Harness, peer: &FrameworkPeer, principal: Option<&str>) -> u16 {
     let request = harness.next_id();
@@ -16,7 +16,7 @@ fn status_of(harness: &mut Harness, peer: &FrameworkPeer, principal: Option<&str
     harness.input(Input::Call { request, stream_id, call, principal: principal.map(str::to_owned) });
     match harness.reply(request).unwrap() {
         Reply::Accepted | Reply::AcceptedWithWarning(_) => 202,
-        Reply::Rejected { status, .. } => status,
+        Reply::Rejected { kind, .. } => status_code(kind),
         other => panic!("{other:?}"),
     }
 }

@@ -9,13 +9,13 @@ use tepui_proto::v1::{self, TaskState};
 use super::running;
 use crate::ids::AgentId;
 use crate::master::{FleetCall, Input, OperatorCall, Reply};
-use crate::testing::{AgentPeer, FrameworkPeer, Harness, framework_info, launch, task, uuid};
+use crate::testing::{AgentPeer, FrameworkPeer, Harness, framework_info, launch, status_code, task, uuid};
 
 /// Makes a fleet call and returns its HTTP status.
 pub(super) fn fleet_call(harness: &mut Harness, call: FleetCall) -> u16 {
     match harness.operator(OperatorCall::Fleet(call), None) {
         Some(Reply::Ok) => 200,
-        Some(Reply::Rejected { status, .. }) => status,
+        Some(Reply::Rejected { kind, .. }) => status_code(kind),
         other => panic!("unexpected reply: {other:?}"),
     }
 }
@@ -305,7 +305,7 @@ fn calls_on_an_agent_in_transition_are_rejected() {
     let gone = || OperatorCall::Fleet(FleetCall::MarkGone(agent.id.clone()));
     assert_eq!(harness.operator(gone(), None), None, "the response waits for the commit");
     let rejected = |harness: &mut Harness, call| match harness.operator(call, None) {
-        Some(Reply::Rejected { status, .. }) => status,
+        Some(Reply::Rejected { kind, .. }) => status_code(kind),
         other => panic!("{other:?}"),
     };
     assert_eq!(rejected(&mut harness, gone()), 503);

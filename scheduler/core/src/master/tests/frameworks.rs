@@ -9,6 +9,7 @@ use super::running;
 use crate::ids::FrameworkId;
 use crate::master::{OperatorCall, Reply};
 use crate::testing::{Harness, framework_info, task, uuid};
+use crate::validation::RejectionKind;
 
 #[test]
 fn the_first_events_are_subscribed_and_a_heartbeat() {
@@ -299,7 +300,7 @@ fn operators_tear_frameworks_down() {
     assert_eq!(harness.operator(OperatorCall::Teardown(peer.id.clone()), None), Some(Reply::Ok));
     assert!(harness.is_closed(peer.connection));
     let unknown = harness.operator(OperatorCall::Teardown(FrameworkId::from("nobody")), None);
-    assert!(matches!(unknown, Some(Reply::Rejected { status: 400, .. })), "{unknown:?}");
+    assert!(matches!(unknown, Some(Reply::Rejected { kind: RejectionKind::Invalid, .. })), "{unknown:?}");
 }
 
 #[test]

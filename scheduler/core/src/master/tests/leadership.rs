@@ -7,6 +7,7 @@ use super::running;
 use crate::master::{Input, Master, Now, OperatorCall, Reply};
 use crate::registry::{Envelope, Operation, TakeLead};
 use crate::testing::{Harness, equals_resources, framework_info, uuid};
+use crate::validation::RejectionKind;
 
 #[test]
 fn a_new_leader_has_all_committed_state_and_no_connections() {
@@ -270,7 +271,7 @@ fn a_deposed_leader_closes_all_streams_and_responds_to_all_requests() {
     harness.input(Input::Operator { request, call, principal: None, driver_token: None });
     assert_eq!(harness.reply(request), None);
     harness.input(Input::Deposed);
-    assert!(matches!(harness.reply(request), Some(Reply::Rejected { status: 503, .. })));
+    assert!(matches!(harness.reply(request), Some(Reply::Rejected { kind: RejectionKind::Unavailable, .. })));
     assert!(harness.is_closed(agent.connection) && harness.is_closed(peer.connection));
     assert!(!harness.master.is_serving());
     assert_eq!(harness.bare_call(&peer, call::Type::Revive), 503);

@@ -8,9 +8,10 @@ use tepui_proto::v1::scheduler::event;
 use crate::ids::AgentId;
 use crate::master::{Input, OperatorCall, Reply};
 use crate::testing::{
-    AgentPeer, Harness, create, destroy, framework_info, reserve, reserved, resources, task, unreserve,
-    volume,
+    AgentPeer, Harness, create, destroy, framework_info, reserve, reserved, resources, status_code, task,
+    unreserve, volume,
 };
+use crate::validation::RejectionKind;
 
 /// Makes the operator call and returns the status and message of its response.
 fn operate(
@@ -25,7 +26,7 @@ fn operate(
     harness.input(Input::Operator { request, call, principal, driver_token: None });
     match harness.reply(request) {
         Some(Reply::Accepted) => (202, String::new()),
-        Some(Reply::Rejected { status, reason }) => (status, reason),
+        Some(Reply::Rejected { kind, reason }) => (status_code(kind), reason),
         other => panic!("unexpected reply: {other:?}"),
     }
 }
@@ -159,7 +160,10 @@ fn a_failed_proposal_returns_503() {
         let call = OperatorCall::Operate { agent: agent.id.clone(), operation: Box::new(operation) };
         harness.input(Input::Operator { request, call, principal: None, driver_token: None });
         harness.lose(unknown);
-        assert!(matches!(harness.reply(request), Some(Reply::Rejected { status: 503, .. })));
+        assert!(matches!(
+            harness.reply(request),
+            Some(Reply::Rejected { kind: RejectionKind::Unavailable, .. })
+        ));
     }
     harness.advance(1_000);
     assert_eq!(harness.offers(&peer).len(), 1);

@@ -6,7 +6,7 @@ use tepui_proto::v1::scheduler::{Call, call};
 use tepui_proto::v1::{self, framework_info, quota, value};
 
 use crate::master::{Config, OperatorCall, Reply};
-use crate::testing::{Harness, framework_info, resources};
+use crate::testing::{Harness, framework_info, resources, status_code};
 
 fn strict() -> Harness {
     let roles = Some(BTreeSet::from(["a".to_owned(), "a/b".to_owned()]));
@@ -26,7 +26,7 @@ fn in_roles(roles: &[&str]) -> v1::FrameworkInfo {
 fn status_of(reply: Option<Reply>) -> (u16, String) {
     match reply {
         Some(Reply::Ok) => (200, String::new()),
-        Some(Reply::Rejected { status, reason }) => (status, reason),
+        Some(Reply::Rejected { kind, reason }) => (status_code(kind), reason),
         other => panic!("{other:?}"),
     }
 }

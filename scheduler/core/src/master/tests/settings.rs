@@ -12,7 +12,8 @@ use tepui_proto::v1::scheduler::{AttributeConstraint, Call, OfferConstraints, ca
 use tepui_proto::v1::{self, quota, value};
 
 use crate::master::{Config, Input, OperatorCall, Reply};
-use crate::testing::{FrameworkPeer, Harness, framework_info, resources, task};
+use crate::testing::{FrameworkPeer, Harness, framework_info, resources, status_code, task};
+use crate::validation::RejectionKind;
 
 fn in_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
     with_capability(
@@ -40,9 +41,9 @@ fn config(role: &str, guarantee: &[(&str, f64)], limit: &[(&str, f64)]) -> quota
 fn status(reply: Option<Reply>) -> u16 {
     match reply {
         Some(Reply::Ok) => 200,
-        Some(Reply::Rejected { status, reason }) => {
+        Some(Reply::Rejected { kind, reason }) => {
             assert!(!reason.is_empty());
-            status
+            status_code(kind)
         }
         other => panic!("{other:?}"),
     }
@@ -359,7 +360,9 @@ fn the_error_names_the_guarantee_that_exceeds_capacity() {
     assert_eq!(h.set_quota(false, vec![config("a", &[("cpus", 3.0)], &[])]), 200);
     let configs = vec![config("c", &[("mem", 64.0)], &[]), config("b", &[("cpus", 2.0)], &[])];
     let rejected = h.operator(OperatorCall::UpdateQuota { force: false, configs }, None);
-    let Some(Reply::Rejected { status: 400, reason }) = rejected else { panic!("{rejected:?}") };
+    let Some(Reply::Rejected { kind: RejectionKind::Invalid, reason }) = rejected else {
+        panic!("{rejected:?}")
+    };
     let named = "2 of 'cpus' for role 'b' and 3 for other roles, of 4 in all";
     assert!(reason.contains("guarantees exceed") && reason.contains(named), "{reason}");
 }

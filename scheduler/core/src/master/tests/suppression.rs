@@ -7,7 +7,8 @@ use tepui_proto::v1::scheduler::{Call, call};
 
 use super::running;
 use crate::master::Config;
-use crate::testing::{FrameworkPeer, Harness, framework_info};
+use crate::testing::{FrameworkPeer, Harness, framework_info, status_code};
+use crate::validation::RejectionKind;
 
 fn in_roles(name: &str, roles: &[&str]) -> v1::FrameworkInfo {
     let kind = Some(capability::Type::MultiRole as i32);
@@ -147,7 +148,10 @@ fn an_update_during_or_after_framework_removal_is_rejected() {
     let stream_id = Some(peer.stream_id.clone());
     harness.input(crate::master::Input::Call { request, stream_id, call, principal: None });
     let reply = harness.reply(request);
-    assert!(matches!(reply, Some(crate::master::Reply::Rejected { status: 403, .. })), "{reply:?}");
+    assert!(
+        matches!(reply, Some(crate::master::Reply::Rejected { kind: RejectionKind::Forbidden, .. })),
+        "{reply:?}"
+    );
 }
 
 #[test]
@@ -170,7 +174,7 @@ fn an_authenticated_framework_need_not_name_its_principal() {
         harness.input(crate::master::Input::Call { request, stream_id, call, principal });
         statuses.push(match harness.reply(request).unwrap() {
             crate::master::Reply::Ok => 200,
-            crate::master::Reply::Rejected { status, .. } => status,
+            crate::master::Reply::Rejected { kind, .. } => status_code(kind),
             other => panic!("{other:?}"),
         });
     }

@@ -11,7 +11,7 @@ use super::operations::{setup, statuses};
 use crate::master::{Input, OperatorCall, Reply};
 use crate::testing::{
     AgentPeer, Harness, create, destroy, executor_task, launch, launch_group, reserve, reserved, resources,
-    shared, task, uuid, volume, with_id,
+    shared, status_code, task, uuid, volume, with_id,
 };
 
 fn task_on(agent: &AgentPeer, id: &str, resources: Vec<Resource>) -> v1::TaskInfo {
@@ -24,7 +24,7 @@ fn operate(harness: &mut Harness, agent: &AgentPeer, operation: Operation) -> u1
     harness.input(Input::Operator { request, call, principal: None, driver_token: None });
     match harness.reply(request) {
         Some(Reply::Accepted) => 202,
-        Some(Reply::Rejected { status, .. }) => status,
+        Some(Reply::Rejected { kind, .. }) => status_code(kind),
         other => panic!("unexpected reply: {other:?}"),
     }
 }

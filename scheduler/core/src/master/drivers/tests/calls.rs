@@ -2,10 +2,11 @@
 
 use super::*;
 use crate::master::Config;
+use crate::testing::status_code;
 
 fn rejection_of(reply: Option<Reply>) -> (u16, String) {
     match reply {
-        Some(Reply::Rejected { status, reason }) => (status, reason),
+        Some(Reply::Rejected { kind, reason }) => (status_code(kind), reason),
         other => panic!("expected a rejection, got {other:?}"),
     }
 }
