@@ -42,6 +42,23 @@ pub(crate) struct BucketConfig {
     pub(crate) ca_file: Option<PathBuf>,
 }
 
+/// Why one attempt of a request failed.
+#[derive(Debug, thiserror::Error)]
+enum BucketError {
+    #[error("checkpoint.{key} ({}): {error}", path.display())]
+    Read { key: &'static str, path: PathBuf, error: io::Error },
+    #[error("checkpoint.ca_file ({}): {}", path.display(), root_cause(error))]
+    Certificates { path: PathBuf, error: Error },
+    #[error("checkpoint.credentials_file ({}): missing line `{name} = …`", path.display())]
+    MissingCredential { path: PathBuf, name: &'static str },
+    #[error("{}", root_cause(.0))]
+    Store(Error),
+    #[error("{0}")]
+    Runtime(&'static io::Error),
+    #[error("the request task ended without a result")]
+    TaskLost,
+}
+
 /// A blocking S3 client that retries. Paths are full URIs: `s3://bucket/key`.
 pub(crate) struct Bucket {
     pub(crate) config: BucketConfig,
@@ -134,16 +151,15 @@ impl Bucket {
         stalls.inspect(|stalls| stalls.begin(StallReason::Bucket));
         loop {
             let response = self.client().and_then(|client| block_on(request.clone()(client, key.clone())));
-            stalls.inspect(|stalls| {
-                stalls.set(StallReason::Bucket, response.as_ref().err().map(String::as_str))
-            });
-            let reason = match response {
+            let reason = response.as_ref().err().map(BucketError::to_string);
+            stalls.inspect(|stalls| stalls.set(StallReason::Bucket, reason.as_deref()));
+            let error = match response {
                 Ok(response) => return Ok(response),
-                Err(reason) => reason,
+                Err(error) => error,
             };
             *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
             if stalls.is_none() && start.elapsed() >= RETRY_TIMEOUT {
-                return Err(io::Error::new(ErrorKind::TimedOut, reason));
+                return Err(io::Error::new(ErrorKind::TimedOut, error));
             }
             if !std::mem::replace(&mut logged, true) {
                 warn!(path = %path.display(), reason, "bucket request failed; retrying");
@@ -152,7 +168,7 @@ impl Bucket {
         }
     }
 
-    fn client(&self) -> Result<AmazonS3, String> {
+    fn client(&self) -> Result<AmazonS3, BucketError> {
         let mut cached = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         match &*cached {
             Some(client) => Ok(client.clone()),
@@ -162,7 +178,7 @@ impl Bucket {
 }
 
 impl BucketConfig {
-    fn build_client(&self) -> Result<AmazonS3, String> {
+    fn build_client(&self) -> Result<AmazonS3, BucketError> {
         install_crypto();
         let plain = self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
         let mut options = ClientOptions::new()
@@ -171,10 +187,13 @@ impl BucketConfig {
             // Plain HTTP must work on a host without CA certificates.
             .with_no_system_certificates(plain || self.ca_file.is_some());
         if let Some(path) = &self.ca_file {
-            let with_context = |reason: String| format!("checkpoint.ca_file ({}): {reason}", path.display());
-            let text = std::fs::read(path).map_err(|error| with_context(error.to_string()))?;
-            let trusted =
-                Certificate::from_pem_bundle(&text).map_err(|error| with_context(root_cause(&error)))?;
+            let text = std::fs::read(path).map_err(|error| BucketError::Read {
+                key: "ca_file",
+                path: path.clone(),
+                error,
+            })?;
+            let trusted = Certificate::from_pem_bundle(&text)
+                .map_err(|error| BucketError::Certificates { path: path.clone(), error })?;
             options = trusted.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
         let mut builder = AmazonS3Builder::new()
@@ -186,11 +205,14 @@ impl BucketConfig {
             builder = builder.with_endpoint(url.as_str());
         }
         if let Some(path) = &self.credentials_file {
-            let with_context =
-                |reason: String| format!("checkpoint.credentials_file ({}): {reason}", path.display());
-            let text = std::fs::read_to_string(path).map_err(|error| with_context(error.to_string()))?;
+            let text = std::fs::read_to_string(path).map_err(|error| BucketError::Read {
+                key: "credentials_file",
+                path: path.clone(),
+                error,
+            })?;
             let needed = |name| {
-                credential(&text, name).ok_or_else(|| with_context(format!("missing line `{name} = …`")))
+                credential(&text, name)
+                    .ok_or_else(|| BucketError::MissingCredential { path: path.clone(), name })
             };
             builder = builder
                 .with_access_key_id(needed("aws_access_key_id")?)
@@ -199,7 +221,7 @@ impl BucketConfig {
                 builder = builder.with_token(token);
             }
         }
-        builder.build().map_err(|error| root_cause(&error))
+        builder.build().map_err(BucketError::Store)
     }
 }
 
@@ -258,16 +280,13 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 /// Runs a request on a dedicated runtime, so that any thread can block on it.
 fn block_on<T: Send + 'static>(
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, BucketError> {
     static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
     let start = || Builder::new_multi_thread().worker_threads(1).thread_name("bucket").enable_all().build();
-    let runtime = RUNTIME.get_or_init(start).as_ref().map_err(io::Error::to_string)?;
+    let runtime = RUNTIME.get_or_init(start).as_ref().map_err(BucketError::Runtime)?;
     let (sender, receiver) = mpsc::sync_channel(1);
     runtime.spawn(async move { drop(sender.send(request.await)) });
-    receiver
-        .recv()
-        .map_err(|_| "the request task ended without a result")?
-        .map_err(|error| root_cause(&error))
+    receiver.recv().map_err(|_| BucketError::TaskLost)?.map_err(BucketError::Store)
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, raise};
 use tepui_sdk::v1;
 
-use super::driver::probe::{Point, Probe, Stopped};
 use crate::environment;
+use crate::probe::{Point, Probe, Stopped};
 
 const ENV_VAR: &str = "TEPUI_STREAM_FAIL_POINTS";
 const APPENDED: &str = "Appended";

@@ -260,15 +260,7 @@ pub(crate) fn remove_if_present(path: &Path) -> Result<(), FileFault> {
 /// Returns the SHA-256 of `content` in lowercase hexadecimal.
 pub(crate) fn hex_sha256(content: &[u8]) -> String {
     // Everything written is hashed, and `ring` is faster than `sha2` on CPUs without SHA instructions.
-    hex(digest(&SHA256, content).as_ref())
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(digest(&SHA256, content))
 }
 
 #[cfg(test)]

@@ -4,32 +4,38 @@
 //! special role in the cluster: it is an ordinary framework whose driver the masters supervise.
 //!
 //! ```text
-//! job       TOML → validated job        batch     plan, run and commit one batch (pure parts)
-//! source    replayable inputs           register  the job's document in the masters' log
-//! ops       filter … aggregate          driver    engine, framework scheduler, executor connections
-//! state     keyed state files           executor  runs slots for the driver
-//! sink      exactly-once outputs        local     the same engine in one process, and its tests
-//! submit    job → driver specification  kafka     connections, for source and sink
-//! savepoint a copy of a job's last commit, from which another job can start
-//! storage   storage location (directory or bucket) of state and staged output
-//! shared_dirs checks that executors share the driver's directories
-//! stall     reports why a stream is stalled
-//! program   user-defined functions, in the user's own executable
+//! job/        TOML → validated job                  batch/      plan, run and commit one batch
+//! source/     replayable inputs                     register/   the job's document in the masters' log
+//! receiver/   HTTP and TCP input, and its WALs      driver/     engine, framework scheduler, executor pool
+//! ops/        filter … aggregate                    executor/   runs slots for the driver
+//! state/      keyed state files                     wire/       the protocol between driver and executors
+//! sink/       outputs                               local/      the same engine in one process
+//! savepoint/  copies of a job's last commit         program/    user-defined functions in the user's executable
+//!
+//! submit.rs, environment.rs   job → driver specification; the environment of drivers and executors
+//! storage.rs, bucket.rs       storage location (directory or bucket) of state and staged output; S3 client
+//! files.rs, names.rs          durable, immutable files and their names
+//! shared_dirs.rs              checks that executors share the driver's directories
+//! stall.rs                    reports why a stream is stalled
+//! value.rs, time.rs           column types and values; timestamps
+//! kafka.rs                    connections, for source and sink
+//! probe.rs, fail_point.rs     named points and injected faults, for crash tests
+//! testing/                    servers and recounts for tests
 //! ```
 
 mod batch;
 mod bucket;
-mod digits;
 pub mod driver;
 mod environment;
 pub mod executor;
-pub(crate) mod fail_point;
+mod fail_point;
 mod files;
 pub mod job;
 mod kafka;
 pub mod local;
 mod names;
 mod ops;
+mod probe;
 mod program;
 pub mod receiver;
 pub mod register;

@@ -37,7 +37,7 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
             format!("must be absolute, because the driver and executors run on other hosts ({path})");
         return Err(JobError::single(key, message));
     }
-    job.validate_functions(&job.program)?;
+    job.validate_functions()?;
     let command = environment::command("stream-driver", [(environment::JOB, environment::encode(job))]);
     Ok(DriverSpec {
         name: Some(job.name.clone()),

@@ -1,8 +1,16 @@
 //! Parsing and formatting of timestamps, represented as milliseconds since the Unix epoch. Never reads a clock.
+//!
+//! `chrono` provides the calendar. The text is handled here, because its RFC 3339 parser requires seconds and accepts
+//! longer fractions, and its formatter covers fewer years.
 
 use std::fmt::Write as _;
 
-use crate::digits::{push_ascii, write_digits};
+use chrono::{Datelike, NaiveDate};
+
+/// The day number of 1970-01-01, where 0001-01-01 is day 1.
+const EPOCH_DAYS_FROM_CE: i32 = 719_163;
+/// The Gregorian calendar repeats after an era of 400 years.
+const ERA_DAYS: i64 = 146_097;
 
 /// Parses `2013-01-01T10:00:00Z`, with an optional fraction, a `Z` or `±HH:MM` offset, and `T`, `t` or a space between
 /// date and time. Returns `None` for anything else. A leap second maps to the following second.
@@ -34,12 +42,12 @@ pub(crate) fn format_rfc3339_ms(ms: i64) -> String {
 pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
     let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
     let (year, month, day) = civil_of_days(days);
-    match u64::try_from(year) {
-        Ok(year) => write_digits(year, 4, out),
-        Err(_) => {
-            // Writing to a String cannot fail.
-            let _ = write!(out, "{year:04}");
-        }
+    let mut number = itoa::Buffer::new();
+    if year >= 1000 {
+        out.push_str(number.format(year));
+    } else {
+        // Writing to a String cannot fail.
+        let _ = write!(out, "{year:04}");
     }
     let mut rest = *b"-00-00T00:00:00";
     let parts = [month, day, in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60];
@@ -48,11 +56,12 @@ pub(crate) fn write_rfc3339_ms(ms: i64, out: &mut String) {
         digits[1] += part / 10;
         digits[2] += part % 10;
     }
-    push_ascii(&rest, out);
+    out.push_str(str::from_utf8(&rest).unwrap_or_default());
     let milli = (in_day % 1000).unsigned_abs();
     if milli != 0 {
         out.push('.');
-        write_digits(milli, 3, out);
+        // The leading 1 preserves leading zeros.
+        out.push_str(&number.format(1000 + milli)[1..]);
     }
     out.push('Z');
 }
@@ -64,7 +73,7 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
     }
     let (year, month, day) =
         (parse_digits(bytes, 0, 4)?, parse_digits(bytes, 5, 2)?, parse_digits(bytes, 8, 2)?);
-    if bytes[13] != b':' || !(1..=12).contains(&month) || day < 1 || day > days_in_month(year, month) {
+    if bytes[13] != b':' {
         return None;
     }
     let (hour, minute) = (parse_digits(bytes, 11, 2)?, parse_digits(bytes, 14, 2)?);
@@ -88,7 +97,7 @@ fn parse_date_time(text: &str) -> Option<(i64, &str)> {
     if hour > 23 || minute > 59 || second > 60 {
         return None;
     }
-    let days = days_of_civil(year, month, day);
+    let days = days_of_civil(year, month, day)?;
     let ms = days * 86_400_000 + hour * 3_600_000 + minute * 60_000 + second * 1000 + milli;
     Some((ms, text.get(end..)?))
 }
@@ -112,39 +121,18 @@ fn parse_digits(bytes: &[u8], at: usize, digits: usize) -> Option<i64> {
     slice.iter().try_fold(0i64, |sum, b| b.is_ascii_digit().then(|| sum * 10 + i64::from(b - b'0')))
 }
 
-fn is_leap(year: i64) -> bool {
-    year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
+/// Returns the days since 1970 of a date, or `None` if there is no such date.
+fn days_of_civil(year: i64, month: i64, day: i64) -> Option<i64> {
+    let date = NaiveDate::from_ymd_opt(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?)?;
+    Some(i64::from(date.num_days_from_ce() - EPOCH_DAYS_FROM_CE))
 }
 
-fn days_in_month(year: i64, month: i64) -> i64 {
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if is_leap(year) => 29,
-        2 => 28,
-        _ => 31,
-    }
-}
-
-// Returns the days since 1970 of a date in the proleptic Gregorian calendar. Years start in March, so that the leap day
-// comes last. An era is 400 years, or 146,097 days.
-fn days_of_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, in_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let from_march = (month + 9) % 12;
-    let day_of_year = (153 * from_march + 2) / 5 + day - 1;
-    era * 146_097 + in_era * 365 + in_era / 4 - in_era / 100 + day_of_year - 719_468
-}
-
+/// Returns the year, month and day of a day since 1970. `NaiveDate` covers a thousandth of the range of timestamps, so
+/// whole eras are counted separately.
 fn civil_of_days(days: i64) -> (i64, i64, i64) {
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, month, day)
+    let day_of_era = i32::try_from(days.rem_euclid(ERA_DAYS)).unwrap_or_default();
+    let date = NaiveDate::from_num_days_from_ce_opt(EPOCH_DAYS_FROM_CE + day_of_era).unwrap_or_default();
+    (i64::from(date.year()) + days.div_euclid(ERA_DAYS) * 400, date.month().into(), date.day().into())
 }
 
 #[cfg(test)]
@@ -182,10 +170,23 @@ mod tests {
         assert_eq!(parse_date_time_utc_ms("2013-01-01 10:00:00Z"), None);
     }
 
+    /// Reference implementation of the calendar. Years start in March, so that the leap day comes last.
+    fn reference_date(days: i64) -> (i64, i64, i64) {
+        let shifted = days + 719_468;
+        let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
+        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+        let from_march = (5 * day_of_year + 2) / 153;
+        let day = day_of_year - (153 * from_march + 2) / 5 + 1;
+        let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
+        let year = year_of_era + era * 400 + i64::from(month <= 2);
+        (year, month, day)
+    }
+
     /// Reference implementation of the format.
     fn reference_format(ms: i64) -> String {
         let (days, in_day) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
-        let (year, month, day) = civil_of_days(days);
+        let (year, month, day) = reference_date(days);
         let (hour, minute, second) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60);
         let milli = if in_day % 1000 == 0 { String::new() } else { format!(".{:03}", in_day % 1000) };
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{milli}Z")

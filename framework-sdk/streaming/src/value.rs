@@ -8,7 +8,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::digits::write_digits;
 use crate::time;
 
 /// Number of decimal places in a decimal.
@@ -117,12 +116,7 @@ impl Value {
         match self {
             Self::Null => {}
             Self::Bool(v) => out.push_str(if *v { "true" } else { "false" }),
-            Self::Int(v) => {
-                if *v < 0 {
-                    out.push('-');
-                }
-                write_digits(v.unsigned_abs(), 1, out);
-            }
+            Self::Int(v) => out.push_str(itoa::Buffer::new().format(*v)),
             Self::Decimal(v) => write_decimal(*v, out),
             Self::Time(v) => time::write_rfc3339_ms(*v, out),
             Self::Text(v) => out.push_str(v),
@@ -198,28 +192,22 @@ pub(crate) fn parse_decimal(text: &str) -> Option<i128> {
 }
 
 fn write_decimal(value: i128, out: &mut String) {
-    use fmt::Write as _;
     if value < 0 {
         out.push('-');
     }
     let magnitude = value.unsigned_abs();
     let one = DECIMAL_ONE.unsigned_abs();
-    match u64::try_from(magnitude / one) {
-        Ok(whole) => write_digits(whole, 1, out),
-        // Only a sum gets this large. Writing to a `String` cannot fail.
-        Err(_) => {
-            let _ = write!(out, "{}", magnitude / one);
-        }
-    }
-    let mut fraction = u64::try_from(magnitude % one).unwrap_or_default();
-    if fraction != 0 {
-        let mut width = DECIMAL_DIGITS as usize;
-        while fraction.is_multiple_of(10) {
-            fraction /= 10;
-            width -= 1;
-        }
+    let mut digits = itoa::Buffer::new();
+    // Only a sum needs the slower 128-bit formatting.
+    out.push_str(match u64::try_from(magnitude / one) {
+        Ok(whole) => digits.format(whole),
+        Err(_) => digits.format(magnitude / one),
+    });
+    if !magnitude.is_multiple_of(one) {
+        // The leading 1 preserves the fraction's leading zeros.
+        let padded = u64::try_from(one + magnitude % one).unwrap_or_default();
         out.push('.');
-        write_digits(fraction, width, out);
+        out.push_str(digits.format(padded)[1..].trim_end_matches('0'));
     }
 }
 

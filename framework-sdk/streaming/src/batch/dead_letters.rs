@@ -8,6 +8,7 @@ use std::io;
 
 use serde::Serialize;
 
+use super::bad_record::{FatalRecordError, RecordError};
 use super::task::SlotTask;
 use crate::files::{Disk, FileFault, remove_if_present};
 use crate::job::Job;
@@ -37,16 +38,20 @@ impl DeadLetters {
     ///
     /// # Errors
     /// If the slot has too many dead letters.
-    pub(super) fn add(&mut self, file: &str, offset: u64, reason: &str, record: &[u8]) -> Result<(), String> {
+    pub(super) fn add(
+        &mut self,
+        file: &str,
+        offset: u64,
+        error: Box<RecordError>,
+        record: &[u8],
+    ) -> Result<(), FatalRecordError> {
         if self.count == MAX_DEAD_LETTERS {
-            return Err(format!(
-                "{reason}; the limit of {MAX_DEAD_LETTERS} dead letters per slot is reached"
-            ));
+            return Err(FatalRecordError::DeadLetterLimit { error, limit: MAX_DEAD_LETTERS });
         }
         let record = String::from_utf8_lossy(record);
         let record = record.trim_matches(['\r', '\n']);
-        let line = DeadLetter { file, offset, reason, record };
-        serde_json::to_writer(&mut self.lines, &line).map_err(|error| error.to_string())?;
+        let line = DeadLetter { file, offset, reason: &error.to_string(), record };
+        serde_json::to_writer(&mut self.lines, &line).expect("plain data always serializes to JSON");
         self.lines.push(b'\n');
         self.count += 1;
         Ok(())

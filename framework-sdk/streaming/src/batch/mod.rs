@@ -4,12 +4,14 @@
 //! plan.rs          plans what the next batch reads (pure)
 //! task.rs          slot tasks and their results
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
+//! bad_record.rs    why a record is bad
 //! dead_letters.rs  stores a slot's bad records
 //! commit.rs        slot results → next register (pure)
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
 //! ```
 
 pub(crate) mod backpressure;
+mod bad_record;
 mod commit;
 mod dead_letters;
 mod plan;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::DeadLetters;
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::files::Disk;
@@ -12,10 +13,9 @@ use crate::names;
 use crate::ops::{Aggregator, Observed, PartialAggregates, Pipeline};
 use crate::sink::files::FileSink;
 use crate::sink::{EncodedRows, rejection_reason};
-use crate::source::decode::{CsvDecoder, Row};
-use crate::source::files::reader::RangeData;
+use crate::source::decode::{CsvDecoder, DecodeError, Row};
 use crate::source::kafka::{Message, MessageDecoder};
-use crate::source::{Range, RangeReader, RawRecords, SourceError};
+use crate::source::{Range, RangeData, RangeReader, RawRecords, SourceError};
 use crate::state::{self, StateError};
 use crate::storage::StorageLocation;
 use crate::value::Value;
@@ -140,16 +140,16 @@ impl SlotRunner {
         let mut newest_ms = None;
         for message in messages {
             progress.bytes += message.bytes();
-            let decoded = decoder.decode(message).and_then(|row| {
+            let decoded = decoder.decode(message).map_err(decode_error).and_then(|row| {
                 let event_ms = row.event_ms;
                 self.process_row(row, task, progress)?;
                 newest_ms = newest_ms.max(event_ms);
                 Ok(())
             });
-            if let Err(detail) = decoded {
+            if let Err(error) = decoded {
                 let (partition, offset) = (range.file.clone(), message.offset);
-                self.handle_bad_record(&partition, offset, detail, message.text(), progress)
-                    .map_err(|detail| SourceError::BadMessage { partition, offset, detail })
+                self.handle_bad_record(&partition, offset, error, message.text(), progress)
+                    .map_err(|error| SourceError::BadMessage { partition, offset, detail: error.to_string() })
                     .map_err(source_failure)?;
             }
             self.check_output_size(progress)?;
@@ -185,18 +185,21 @@ impl SlotRunner {
                     return Err(SlotFailure::fatal(format!("{}, byte {offset}: {error}", range.file)));
                 }
             }
-            let decoded = decoder.decode(&record).and_then(|row| self.process_row(row, task, progress));
+            let decoded = decoder
+                .decode(&record)
+                .map_err(decode_error)
+                .and_then(|row| self.process_row(row, task, progress));
             match decoded {
                 Ok(()) => {}
-                Err(detail) => {
+                Err(error) => {
                     let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
                     let text = content.data.get(start..end).unwrap_or_default();
                     // The CSV reader attributes a line ending and blank lines to the following record.
                     let before = text.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
                     let (text, offset) = (&text[before..], offset + before as u64);
                     let file = range.file.clone();
-                    self.handle_bad_record(&file, offset, detail, text, progress)
-                        .map_err(|detail| SourceError::BadRecord { file, offset, detail })
+                    self.handle_bad_record(&file, offset, error, text, progress)
+                        .map_err(|error| SourceError::BadRecord { file, offset, detail: error.to_string() })
                         .map_err(source_failure)?;
                 }
             }
@@ -224,28 +227,34 @@ impl SlotRunner {
     /// Handles a bad record according to `source.on_bad_record`.
     ///
     /// # Errors
-    /// The reason, if the job is to fail.
+    /// If the job is to fail.
     fn handle_bad_record(
         &self,
         file: &str,
         offset: u64,
-        detail: String,
+        error: Box<RecordError>,
         text: &[u8],
         progress: &mut SlotProgress,
-    ) -> Result<(), String> {
+    ) -> Result<(), FatalRecordError> {
         progress.bad += 1;
         match self.job.source.on_bad_record {
             OnBadRecord::Skip => Ok(()),
-            OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, &detail, text),
-            OnBadRecord::Fail => Err(detail),
+            OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, error, text),
+            OnBadRecord::Fail => Err(FatalRecordError::NotTolerated(error)),
         }
     }
 
-    fn process_row(&self, row: Row, task: &SlotTask, progress: &mut SlotProgress) -> Result<(), String> {
+    fn process_row(
+        &self,
+        row: Row,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
         let Row { values, event_ms } = row;
         let mut rows = std::mem::take(&mut progress.rows);
         rows.clear();
-        let applied = self.pipeline.apply(values, &mut rows);
+        let applied =
+            self.pipeline.apply(values, &mut rows).map_err(|error| RecordError::Operator(error).into());
         let added = applied.and_then(|()| self.add_rows(&rows, event_ms, task, progress));
         progress.rows = rows;
         added
@@ -253,16 +262,13 @@ impl SlotRunner {
 
     /// Rejects an event time far in the future. The watermark is monotonic, so one such record would close all windows
     /// permanently.
-    fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), String> {
+    fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), Box<RecordError>> {
         if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
             && event_ms > now_ms
             && let (Some(_), Some(time)) = (&self.aggregator, &self.job.source.event_time)
             && u128::from(event_ms.abs_diff(now_ms)) > time.max_ahead.as_millis()
         {
-            return Err(format!(
-                "column `{}` is further in the future than `source.event_time.max_ahead` allows",
-                time.column
-            ));
+            return Err(RecordError::TooFarAhead { column: time.column.clone() }.into());
         }
         Ok(())
     }
@@ -274,7 +280,7 @@ impl SlotRunner {
         event_ms: Option<i64>,
         task: &SlotTask,
         progress: &mut SlotProgress,
-    ) -> Result<(), String> {
+    ) -> Result<(), Box<RecordError>> {
         let event_time = event_ms.filter(|_| self.aggregator.is_some()).map(Value::Time);
         let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
         for values in rows {
@@ -287,7 +293,7 @@ impl SlotRunner {
                 None => values.iter().find_map(rejection_of),
             };
             if let Some(reason) = reason {
-                return Err(reason.to_owned());
+                return Err(RecordError::Unwritable(reason).into());
             }
         }
         // Check filtered records too, since their event time also advances the watermark.
@@ -300,17 +306,21 @@ impl SlotRunner {
                 for values in rows {
                     observed = aggregator
                         .observe(&mut progress.groups, values, event_ms, task.watermark_ms)
-                        .map_err(|overflow| overflow.to_string())?;
+                        .map_err(RecordError::Overflow)?;
                 }
                 progress.late += u64::from(observed == Observed::Late);
             }
-            (Some(_), None) if !rows.is_empty() => return Err("the record has no event time".to_owned()),
+            (Some(_), None) if !rows.is_empty() => return Err(RecordError::NoEventTime.into()),
             (Some(_), None) => {}
             (None, _) => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
         }
         progress.max_event_ms = progress.max_event_ms.max(event_ms);
         Ok(())
     }
+}
+
+fn decode_error(error: Box<DecodeError>) -> Box<RecordError> {
+    Box::new(RecordError::Decode(error))
 }
 
 fn source_failure(error: SourceError) -> SlotFailure {

@@ -21,7 +21,6 @@ use tracing::{debug, info, warn};
 use super::error::EngineError;
 use super::history::BatchHistory;
 use super::merge::Merger;
-use super::probe::{Point, Probe};
 use super::publisher::Publisher;
 use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure, plan_next};
 use crate::environment::DriverOptions;
@@ -29,15 +28,14 @@ use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::names;
 use crate::ops::{Aggregator, watermark_event_ms, watermark_ms};
+use crate::probe::{Point, Probe};
 use crate::register::{
     self, BatchStats, CasOutcome, DriverAddress, Plan, Register, RegisterStore, StateRefs, StoreError,
 };
 use crate::savepoint::{Savepoint, SavepointError};
 use crate::shared_dirs;
 use crate::sink::files::FileSink;
-use crate::source::files::enumerator::ScanLimits;
-use crate::source::files::listing;
-use crate::source::{Scan, SourceError, SplitEnumerator};
+use crate::source::{self, Scan, ScanLimits, SourceError, SplitEnumerator};
 use crate::stall::{StallReason, StallTracker};
 use crate::state::{ShardedState, StateError};
 
@@ -363,7 +361,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         };
         let scan = scan?;
         self.check_source(&scan)?;
-        self.enumerator.update_estimates(&results);
+        let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
+        self.enumerator.update_estimates(sum(|result| result.records), sum(|result| result.bytes));
         batch::validate_results(&plan, &results)?;
         let merging = Instant::now();
         self.stalls.begin(StallReason::Checkpoint);
@@ -404,7 +403,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             return failure.into();
         }
         let (dir, slots) = (dir.path.clone(), plan.slots.clone());
-        match blocking(move || listing::find_deleted(&dir, slots.iter().flatten())).await {
+        match blocking(move || source::find_deleted(&dir, slots.iter().flatten())).await {
             Ok(Some(file)) => SourceError::Missing { file }.into(),
             _ => failure.into(),
         }

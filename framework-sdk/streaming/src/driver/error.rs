@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::probe::Stopped;
 use crate::batch::{Inconsistent, SlotFailure};
 use crate::files::FileFault;
 use crate::job::Uncomputable;
+use crate::probe::Stopped;
 use crate::register::{CodecError, StoreError};
 use crate::savepoint::SavepointError;
 use crate::sink::Refused;

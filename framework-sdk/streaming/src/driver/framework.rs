@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tepui_proto::resources::Resources;
 use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
-use tepui_sdk::scheduler::{DriverGone, Event, Events, Handle, Outcome};
+use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
 use tepui_sdk::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval};
@@ -60,6 +60,20 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
 fn user() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid());
     user.ok().flatten().map_or_else(|| "nobody".to_owned(), |user| user.name)
+}
+
+/// Why the framework scheduler stopped before the job finished.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FrameworkError {
+    /// The message of the master's `ERROR` event.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("the subscription has ended")]
+    SubscriptionEnded,
+    #[error(transparent)]
+    Subscription(#[from] DriverError),
+    #[error(transparent)]
+    DriverGone(#[from] DriverGone),
 }
 
 /// Keeps executors running through a scheduler driver.
@@ -123,20 +137,24 @@ impl FrameworkScheduler {
     ///
     /// # Errors
     /// If the master rejects this framework.
-    pub(super) async fn run(mut self, mut events: Events, finished: CancellationToken) -> Result<(), String> {
+    pub(super) async fn run(
+        mut self,
+        mut events: Events,
+        finished: CancellationToken,
+    ) -> Result<(), FrameworkError> {
         let mut ticks = interval(TICK_INTERVAL);
         let mut changes = self.connected.changes();
         loop {
             tokio::select! {
                 event = events.next() => {
-                    let Some(event) = event else { return Err("the subscription has ended".to_owned()) };
+                    let Some(event) = event else { return Err(FrameworkError::SubscriptionEnded) };
                     self.on_event(event).await?;
                 }
                 _ = ticks.tick() => {}
                 _ = changes.changed() => {}
                 () = finished.cancelled() => break,
             }
-            self.tick().await.map_err(driver_gone)?;
+            self.tick().await?;
         }
         self.shut_down(&mut events).await;
         Ok(())
@@ -146,7 +164,7 @@ impl FrameworkScheduler {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn on_event(&mut self, event: Event) -> Result<(), String> {
+    async fn on_event(&mut self, event: Event) -> Result<(), FrameworkError> {
         match event {
             Event::Subscribed { again, .. } => {
                 let wait = if self.environment.generation > 1 { RECONCILE_DELAY } else { Duration::ZERO };
@@ -155,7 +173,7 @@ impl FrameworkScheduler {
                 self.revived = false;
                 info!(again, "subscribed");
             }
-            Event::Offers(offers) => self.on_offers(offers).await.map_err(driver_gone)?,
+            Event::Offers(offers) => self.on_offers(offers).await?,
             Event::Update(status) => {
                 let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
                 let agent = status.agent_id.as_ref().map(|id| id.value().to_owned());
@@ -186,7 +204,7 @@ impl FrameworkScheduler {
                     }
                 }
             }
-            Event::Error(reason) => return Err(reason),
+            Event::Error(reason) => return Err(FrameworkError::Rejected(reason)),
             Event::Disconnected { reason } => info!(reason, "disconnected from the master"),
             other => debug!(?other, "event"),
         }
@@ -379,8 +397,4 @@ fn was_killed(status: &v1::TaskStatus) -> bool {
     let message = status.message();
     let signaled = message.contains("terminated with signal") && !message.ends_with("SIGTERM");
     status.state() == v1::TaskState::TaskFailed && (limited || signaled)
-}
-
-fn driver_gone(error: DriverGone) -> String {
-    error.to_string()
 }

@@ -2,6 +2,7 @@
 //! concurrently until one of them ends.
 
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 
 use anyhow::Context;
 use futures::future::BoxFuture;
@@ -15,7 +16,7 @@ use tracing::{error, info, warn};
 
 use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
-use super::framework::{self, FrameworkScheduler};
+use super::framework::{self, FrameworkError, FrameworkScheduler};
 use super::masters_register::MastersRegister;
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::environment::{self, DriverOptions};
@@ -23,6 +24,7 @@ use crate::fail_point::FailPoint;
 use crate::files::Disk;
 use crate::job::Job;
 use crate::program::Program;
+use crate::stall::StallTracker;
 use crate::wire::auth::JobKey;
 
 /// The job has finished: the masters do not launch the driver again.
@@ -61,7 +63,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         error!(key, path = %path.display(), "path must be absolute");
         return Ok(EXIT_DATA);
     }
-    let job = match job.with_program(program) {
+    let job = match job.with_functions(program.functions()) {
         Ok(job) => job,
         Err(error) => {
             error!(%error, "this program cannot run the job");
@@ -82,10 +84,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     let probe = FailPoint::from_env(environment.generation)?;
     let publish_only = options.publish_only;
-    let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
-        .await
-        .context("listen for executors")?;
-    let address = listener.local_addr().context("get the listen address")?.to_string();
+    let (listener, address) = listen().await?;
     let (pool_events, inbox) = pool::event_channel();
     let connected = ConnectedExecutors::default();
     let store = || anyhow::Ok(MastersRegister::new(RegisterClient::from_environment(environment)?, probe));
@@ -99,15 +98,9 @@ pub(super) async fn run(
         address: Some(address),
         options,
     });
-    let (lease, stalls, stall_store) = (Lease::from_environment(environment)?, engine.stalls(), store()?);
-    // Lease renewal and stall reporting must continue while the engine is blocked.
-    let lease = async {
-        tokio::select! {
-            code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
-            never = stalls.run_reporter(&stall_store, environment.generation) => match never {},
-        }
-    };
-    tokio::pin!(lease);
+    let stalls = engine.stalls();
+    let lease = Lease::from_environment(environment)?;
+    let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
     let checkpoint = job.checkpoint.location();
     if let Some(bucket) = &checkpoint.bucket {
         bucket.retry_forever(stalls.clone());
@@ -146,52 +139,85 @@ pub(super) async fn run(
             .masters(environment.masters.clone())
             .driver_token(environment.token.clone())
             .build()?;
-    let finished = CancellationToken::new();
     let mark = engine.register().driver.as_ref().and_then(|driver| driver.mark.clone());
     let framework =
         FrameworkScheduler::new(job, environment, mark, connected, stalls.clone(), pool_events, handle);
     let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
-    let framework = framework.run(events, finished.clone());
-    let work = async {
-        let result = engine.run().await;
-        if result.is_ok() {
-            finished.cancel();
-        }
-        result
-    };
-    // Only a finished job shuts down its executors. In every other case the next generation reuses them.
-    let scheduling = async {
-        tokio::select! {
-            ended = framework => ended,
-            ended = subscription.run() => match ended {
-                Err(rejection) => Err(rejection.to_string()),
-                Ok(()) => Ok(()),
-            },
-        }
-    };
-    let listening = listener.run();
-    tokio::pin!(scheduling, listening);
+    let finished = CancellationToken::new();
+    let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
+    Ok(run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe).await)
+}
+
+/// Binds the port for executors, and returns it with its address.
+async fn listen() -> anyhow::Result<(TcpListener, String)> {
+    let listener = TcpListener::bind(SocketAddr::new(environment::own_address().await, 0))
+        .await
+        .context("listen for executors")?;
+    let address = listener.local_addr().context("get the listen address")?.to_string();
+    Ok((listener, address))
+}
+
+/// Runs the framework scheduler and its subscription until one of them ends.
+async fn schedule(
+    framework: FrameworkScheduler,
+    subscription: scheduler::Driver,
+    events: scheduler::Events,
+    finished: CancellationToken,
+) -> Result<(), FrameworkError> {
+    tokio::select! {
+        ended = framework.run(events, finished) => ended,
+        ended = subscription.run() => Ok(ended?),
+    }
+}
+
+/// Runs the engine of a claimed job until it ends or the driver must stop, and returns the exit code.
+///
+/// Only a finished job shuts down its executors, by canceling `finished`. Otherwise the next generation reuses them.
+async fn run_with_executors(
+    engine: &mut Engine<MastersRegister, PoolSlots<FailPoint>, FailPoint>,
+    listener: Listener,
+    mut scheduling: Pin<&mut impl Future<Output = Result<(), FrameworkError>>>,
+    mut lease: Pin<&mut impl Future<Output = u8>>,
+    finished: &CancellationToken,
+    probe: FailPoint,
+) -> u8 {
+    let mut listening = pin!(listener.run());
     let result = tokio::select! {
-        result = work => result,
-        code = &mut lease => return Ok(code),
+        result = engine.run() => result,
+        code = &mut lease => return code,
         ended = probe.suppress_if_paused(&mut scheduling) => {
-            warn!(reason = ended.err().unwrap_or_default(), "the master rejected this driver");
-            return Ok(EXIT_REPLACED);
+            let reason = ended.err().map(|error| error.to_string()).unwrap_or_default();
+            warn!(reason, "the master rejected this driver");
+            return EXIT_REPLACED;
         }
-        () = &mut listening => return Ok(EXIT_FAILED),
+        () = &mut listening => return EXIT_FAILED,
     };
-    let code = exit_code(result);
-    if code == EXIT_FINISHED {
+    if result.is_ok() {
+        finished.cancel();
         tokio::select! {
-            ended = scheduling => if let Err(reason) = ended {
+            ended = scheduling => if let Err(error) = ended {
                 // The work is done, and the masters remove the framework with its remaining tasks.
-                info!(reason, "could not confirm that all executors exited");
+                info!(reason = error.to_string(), "could not confirm that all executors exited");
             },
             _ = lease => {}
             () = listening => {}
         }
     }
-    Ok(code)
+    exit_code(result)
+}
+
+/// Renews the lease and reports stalls, both of which must continue while the engine is blocked. Returns an exit code.
+async fn keep_lease_and_report(
+    lease: Lease,
+    stalls: &StallTracker,
+    store: MastersRegister,
+    generation: u64,
+    probe: FailPoint,
+) -> u8 {
+    tokio::select! {
+        code = probe.suppress_if_paused(Box::pin(keep_lease(lease))) => code,
+        never = stalls.run_reporter(&store, generation) => match never {},
+    }
 }
 
 /// Renews the lease, and returns an exit code only when the driver must stop. Unreachable masters block commits but do

@@ -8,7 +8,8 @@
 //! masters_register.rs  the register in the masters' log
 //! pool/                executor connections and slot scheduling
 //! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
-//! probe.rs             named points between the steps, for crash tests and fail points
+//! resources.rs         the resources of drivers and executors
+//! history.rs           the history of recent batches
 //! error.rs             errors that stop the engine
 //! ```
 
@@ -21,7 +22,6 @@ mod main;
 mod masters_register;
 mod merge;
 pub(crate) mod pool;
-pub(crate) mod probe;
 mod publisher;
 mod resources;
 #[cfg(test)]
@@ -30,5 +30,6 @@ mod tests;
 pub(crate) use engine::{BatchWork, Engine, EngineSetup, SlotExecutor};
 pub use error::EngineError;
 pub use main::{EXIT_DATA, EXIT_FAILED, EXIT_FINISHED, EXIT_REPLACED, driver_main};
-pub use probe::{NoProbe, Point, Probe, Stopped};
 pub(crate) use resources::scalars;
+
+pub use crate::probe::{NoProbe, Point, Probe, Stopped};

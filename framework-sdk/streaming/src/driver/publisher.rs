@@ -5,9 +5,9 @@ use tokio::task::JoinSet;
 
 use super::engine::blocking;
 use super::error::EngineError;
-use super::probe::{Point, Probe};
 use crate::files::Disk;
 use crate::job::{Job, SinkTarget};
+use crate::probe::{Point, Probe};
 use crate::register::{OutputFile, Register, RegisterStore};
 use crate::sink::PublishRetry;
 use crate::sink::files::FileSink;

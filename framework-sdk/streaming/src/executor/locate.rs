@@ -3,7 +3,7 @@
 use std::future::Future;
 
 use serde::Deserialize;
-use tepui_sdk::operator::Client;
+use tepui_sdk::operator::{Client, OperatorError};
 
 use crate::register::REGISTER_KEY;
 
@@ -22,10 +22,19 @@ pub(crate) enum DriverLocation {
     Finished,
 }
 
+/// Why the driver's location is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LocateError {
+    #[error(transparent)]
+    Masters(#[from] OperatorError),
+    #[error("failed to parse the register: {0}")]
+    Parse(serde_json::Error),
+}
+
 /// Finds the driver.
 pub(crate) trait DriverLocator: Send + Sync {
-    /// Returns the driver's location, or why the lookup failed.
-    fn locate(&self) -> impl Future<Output = Result<DriverLocation, String>> + Send;
+    /// Returns the driver's location.
+    fn locate(&self) -> impl Future<Output = Result<DriverLocation, LocateError>> + Send;
 }
 
 /// Reads the job's register at the masters.
@@ -41,9 +50,8 @@ impl MastersLocator {
 }
 
 impl DriverLocator for MastersLocator {
-    async fn locate(&self) -> Result<DriverLocation, String> {
-        let found =
-            self.client.state_get(&self.job, REGISTER_KEY).await.map_err(|error| error.to_string())?;
+    async fn locate(&self) -> Result<DriverLocation, LocateError> {
+        let found = self.client.state_get(&self.job, REGISTER_KEY).await?;
         if found.version.unwrap_or(0) == 0 {
             return Ok(DriverLocation::Unknown);
         }
@@ -52,7 +60,7 @@ impl DriverLocator for MastersLocator {
 }
 
 /// Parses only the register fields that executors need, since the rest may be in a newer format.
-fn parse_location(value: &[u8]) -> Result<DriverLocation, String> {
+fn parse_location(value: &[u8]) -> Result<DriverLocation, LocateError> {
     #[derive(Deserialize)]
     struct RegisterFields {
         driver: Option<Driver>,
@@ -64,8 +72,7 @@ fn parse_location(value: &[u8]) -> Result<DriverLocation, String> {
         generation: u64,
         mark: Option<String>,
     }
-    let part: RegisterFields =
-        serde_json::from_slice(value).map_err(|error| format!("failed to parse the register: {error}"))?;
+    let part: RegisterFields = serde_json::from_slice(value).map_err(LocateError::Parse)?;
     Ok(match part.driver {
         _ if part.finished => DriverLocation::Finished,
         None => DriverLocation::Unknown,
@@ -79,7 +86,7 @@ mod tests {
 
     #[test]
     fn the_driver_location_is_read_from_the_register() {
-        let at = |text: &str| parse_location(text.as_bytes());
+        let at = |text: &str| parse_location(text.as_bytes()).map_err(|error| error.to_string());
         let found = at(r#"{"format":9,"finished":false,"driver":{"address":"h:1","generation":3},"new":1}"#);
         assert_eq!(found, Ok(DriverLocation::Driver { address: "h:1".into(), generation: 3, mark: None }));
         let found = at(r#"{"finished":false,"driver":{"address":"h:1","generation":3,"mark":"m"}}"#);

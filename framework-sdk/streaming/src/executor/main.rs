@@ -61,7 +61,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let variable =
         |name: &str| std::env::var(name).with_context(|| format!("environment variable {name} is not set"));
     let job = environment::job().context("read the job")?;
-    let job = job.with_program(program).context("find the functions that the job calls")?;
+    let job = job.with_functions(program.functions()).context("find the functions that the job calls")?;
     let scope = variable(DRIVER_NAME)?;
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
@@ -143,7 +143,7 @@ pub(crate) async fn serve_driver(
                 }
             }
             Ok(location) => debug!(?location, "no driver yet"),
-            Err(reason) => debug!(reason, "failed to read the job's register"),
+            Err(error) => debug!(reason = error.to_string(), "failed to read the job's register"),
         }
         tokio::time::sleep(backoff.next(rand::random())).await;
     }

@@ -18,7 +18,7 @@ use crate::files::Disk;
 use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{
-    FrameError, FromExecutor, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, ToExecutor, read_frame, write_frame,
+    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame, write_frame,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ impl Worker {
         Self { job: job.clone(), name: name.to_owned(), capacity, disk, idle: Arc::default() }
     }
 
-    /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` once the handshake has succeeded.
+    /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` after the handshake.
     pub(super) async fn serve(
         &self,
         address: &str,
@@ -68,7 +68,7 @@ impl Worker {
                 on_authenticated();
                 self.run_session(stream, generation).await
             }
-            Ok(Err(reason)) => SessionEnd::Lost(reason),
+            Ok(Err(error)) => SessionEnd::Lost(error.to_string()),
             Err(_) => SessionEnd::Lost("the handshake with the driver timed out".to_owned()),
         }
     }
@@ -77,15 +77,8 @@ impl Worker {
         &self,
         mut stream: TcpStream,
         highest: &mut HighestGeneration,
-    ) -> Result<(TcpStream, u64), String> {
-        let frame_error = |error: FrameError| error.to_string();
-        let key = self
-            .job
-            .checkpoint
-            .location()
-            .run_blocking(JobKey::load)
-            .await
-            .map_err(|error| error.to_string())?;
+    ) -> Result<(TcpStream, u64), HandshakeError> {
+        let key = self.job.checkpoint.location().run_blocking(JobKey::load).await?;
         let own_nonce = auth::nonce();
         let hello = FromExecutor::Hello {
             job: self.job.name.clone(),
@@ -96,20 +89,20 @@ impl Worker {
             highest_generation: highest.get(),
             nonce: own_nonce.clone(),
         };
-        write_frame(&mut stream, &hello).await.map_err(frame_error)?;
-        let welcome = read_frame(&mut stream).await.map_err(frame_error)?;
+        write_frame(&mut stream, &hello).await?;
+        let welcome = read_frame(&mut stream).await?;
         let ToExecutor::Welcome { generation, nonce: peer_nonce, mac } = welcome else {
-            return Err("the driver's first message is not Welcome".to_owned());
+            return Err(HandshakeError::ExpectedWelcome);
         };
         let text = generation.to_string();
         if !key.verify(&auth::driver_mac_input(&self.job.name, &text, &own_nonce, &peer_nonce), &mac) {
-            return Err("the driver does not have the job key".to_owned());
+            return Err(HandshakeError::UnauthenticatedDriver);
         }
-        if !highest.raise(generation).map_err(|error| error.to_string())? {
-            return Err(format!("driver generation {generation} is stale, already saw {}", highest.get()));
+        if !highest.raise(generation)? {
+            return Err(HandshakeError::StaleDriver { generation, highest: highest.get() });
         }
         let mac = key.mac(&auth::executor_mac_input(&self.job.name, &self.name, &peer_nonce, &own_nonce));
-        write_frame(&mut stream, &FromExecutor::Proof { mac }).await.map_err(frame_error)?;
+        write_frame(&mut stream, &FromExecutor::Proof { mac }).await?;
         Ok((stream, generation))
     }
 

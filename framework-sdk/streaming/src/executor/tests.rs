@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use super::HighestGeneration;
-use super::locate::{DriverLocation, DriverLocator};
+use super::locate::{DriverLocation, DriverLocator, LocateError};
 use super::main::{ExecutorExit, serve_driver};
 use crate::driver::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::driver::{Engine, EngineError, EngineSetup, Point, Probe, Stopped};
@@ -62,10 +62,10 @@ impl Probe for AwaitExecutor<'_> {
 struct MemoryLocator(MemoryRegister);
 
 impl DriverLocator for MemoryLocator {
-    async fn locate(&self) -> Result<DriverLocation, String> {
-        let found = self.0.writer(0).get().await.map_err(|error| error.to_string())?;
+    async fn locate(&self) -> Result<DriverLocation, LocateError> {
+        let found = self.0.writer(0).get().await.unwrap();
         let Some(found) = found else { return Ok(DriverLocation::Unknown) };
-        let register: Register = serde_json::from_slice(&found.value).map_err(|error| error.to_string())?;
+        let register: Register = serde_json::from_slice(&found.value).map_err(LocateError::Parse)?;
         Ok(match register.driver {
             _ if register.finished => DriverLocation::Finished,
             Some(DriverAddress { address, generation, mark }) => {
@@ -212,7 +212,7 @@ async fn a_lost_executors_slots_are_run_by_the_others() {
 struct RelayLocator(MemoryLocator, String);
 
 impl DriverLocator for RelayLocator {
-    async fn locate(&self) -> Result<DriverLocation, String> {
+    async fn locate(&self) -> Result<DriverLocation, LocateError> {
         Ok(match self.0.locate().await? {
             DriverLocation::Driver { generation, mark, .. } => {
                 DriverLocation::Driver { address: self.1.clone(), generation, mark }
@@ -391,7 +391,7 @@ async fn a_driver_of_a_lower_generation_is_rejected() {
 struct SentinelLocator(String);
 
 impl DriverLocator for SentinelLocator {
-    async fn locate(&self) -> Result<DriverLocation, String> {
+    async fn locate(&self) -> Result<DriverLocation, LocateError> {
         Ok(DriverLocation::Driver {
             address: "127.0.0.1:1".into(),
             generation: 1,

@@ -10,6 +10,7 @@ use std::cmp::Ordering;
 
 use serde::Serialize;
 
+use self::parser::ParseError;
 use self::term::{Term, Uncomputable};
 use crate::value::{Column, Value};
 
@@ -62,8 +63,8 @@ impl Operator {
 }
 
 impl Expr {
-    /// Parses a predicate over `columns`. The error describes what was expected and where.
-    pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, String> {
+    /// Parses a predicate over `columns`.
+    pub(crate) fn parse(text: &str, columns: &[Column]) -> Result<Self, ParseError> {
         parser::parse_predicate(text, columns)
     }
 

@@ -8,9 +8,11 @@
 //! spec/        the validated job, with the types and validation of each section
 //!   source.rs, sink.rs, checkpoint.rs   the source, the sink, and where state is stored
 //!   kafka.rs, receiver.rs               Kafka clusters and topics; HTTP and TCP sources
+//!   generator.rs, restart.rs            generated sources; restart policies
 //!   join.rs, split.rs, call.rs          lookup joins, the split operator, user-defined functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
 //! expr/        predicates, value expressions and their parser
+//! functions.rs the registry of user-defined functions
 //! topology.rs  the hash of the settings that committed state depends on
 //! explain.rs   the human-readable plan
 //! error.rs     validation errors
@@ -19,6 +21,7 @@
 mod error;
 mod explain;
 pub(crate) mod expr;
+mod functions;
 mod parse;
 mod spec;
 #[cfg(test)]
@@ -29,21 +32,30 @@ pub use error::{JobError, Problem};
 pub use explain::Step;
 pub use expr::Expr;
 pub use expr::term::{Term, Uncomputable};
+pub(crate) use functions::{CallError, CallResult, Function, FunctionRegistry};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
+pub use spec::generator::Generator;
+#[cfg(test)]
+pub(crate) use spec::generator::NEXMARK_COLUMNS;
 pub use spec::guarantee::Guarantee;
 pub use spec::join::{Join, LookupTable, Missing};
 pub use spec::kafka::{
     Begin, KafkaCluster, KafkaLogin, KafkaMechanism, KafkaTopic, MessageFormat, OnGap, Taken,
 };
 pub use spec::receiver::{Protocol, Receiver};
+pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub use spec::selection::{Selection, Top};
 pub use spec::sink::{KafkaTarget, PostgresTable, Sink, SinkFormat, SinkTarget, Webhook};
-pub use spec::source::{Compression, EventTime, Folder, Generator, Input, OnBadRecord, Source, TimeFormat};
+pub use spec::source::{Compression, Directory, EventTime, Input, OnBadRecord, Source, TimeFormat};
 pub use spec::split::Split;
 pub use spec::{
     Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, Executors, Job, Operator, Projection,
     Window,
 };
+
+// Names from release 0.1.0.
+#[deprecated(note = "renamed to `Directory`")]
+pub use spec::source::Directory as Folder; // released

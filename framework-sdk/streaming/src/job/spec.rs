@@ -2,10 +2,12 @@
 
 pub(super) mod call;
 pub(super) mod checkpoint;
+pub(super) mod generator;
 pub(super) mod guarantee;
 pub(super) mod join;
 pub(super) mod kafka;
 pub(super) mod receiver;
+pub(super) mod restart;
 pub(super) mod selection;
 pub(super) mod sink;
 pub(super) mod source;
@@ -19,10 +21,11 @@ use serde::Serialize;
 use super::expr::Expr;
 use super::expr::term::Term;
 use super::parse::validate;
-use super::{Call, Checkpoint, Guarantee, JobError, Join, Selection, Sink, Source, Split, edit, topology};
+use super::{
+    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Selection, Sink, Source,
+    Split, edit, topology,
+};
 use crate::files::hex_sha256;
-use crate::program::Program;
-use crate::receiver::RestartPolicy;
 use crate::value::{Column, Type};
 
 /// A validated streaming job.
@@ -46,8 +49,8 @@ pub struct Job {
     pub supervision: RestartPolicy,
     /// URI from which agents fetch the program that runs the job. If `None`, they run `tepui`.
     pub binary: Option<String>,
-    /// Provides the user-defined functions that the job calls.
-    pub(crate) program: Program,
+    /// The user-defined functions that the job calls.
+    pub(crate) functions: FunctionRegistry,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
     pub(crate) text: String,
 }
@@ -72,7 +75,7 @@ impl Job {
             .collect();
         let changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
         let job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
-        Ok(Self { program: self.program.clone(), ..job })
+        Ok(Self { functions: self.functions.clone(), ..job })
     }
 
     /// Returns the first relative path, with its key. A job that has one cannot run on other hosts.

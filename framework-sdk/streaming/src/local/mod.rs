@@ -69,7 +69,7 @@ pub async fn check(job: &Job) -> Result<Register, EngineError> {
 }
 
 async fn run_standalone(job: &Job, slots: impl SlotExecutor) -> Result<Register, EngineError> {
-    job.validate_functions(&job.program).map_err(|error| SlotFailure::fatal(error.to_string()))?;
+    job.validate_functions().map_err(|error| SlotFailure::fatal(error.to_string()))?;
     let register = MemoryRegister::default();
     let generation = register.next_generation();
     Box::pin(run_engine(job, &register, generation, slots, NoProbe, Disk::DURABLE, DriverOptions::default()))

@@ -17,4 +17,4 @@ pub use accumulate::Overflow;
 pub(crate) use aggregate::{
     Aggregator, GroupKey, KeyedState, Observed, PartialAggregates, watermark_event_ms, watermark_ms,
 };
-pub(crate) use pipeline::Pipeline;
+pub(crate) use pipeline::{OperatorError, Pipeline};

@@ -1,12 +1,28 @@
 //! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
 
 use super::lookup::{Lookup, LookupError};
-use crate::job::{Call, Expr, Job, Missing, Operator, Term};
-use crate::program::Function;
+use crate::job::{Call, CallError, Expr, Function, Job, Missing, Operator, Term, Uncomputable};
 use crate::value::{Column, Type, Value};
 
 /// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
 const MAX_SPLIT_BYTES: usize = 64 << 20;
+
+/// Why an operator cannot process a record. Returned in a box, to keep the per-record result small.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OperatorError {
+    #[error("filter: {0}")]
+    Filter(Uncomputable),
+    #[error("column `{column}`: {error}")]
+    Map { column: String, error: Uncomputable },
+    #[error("splitting the record produces too much data")]
+    SplitTooLarge,
+    #[error("{function}: {error}")]
+    Call { function: String, error: Box<CallError> },
+    #[error("{function}: the function returned too much data")]
+    CallTooLarge { function: String },
+    #[error("column `{column}`: `{text}` cannot be converted to {kind}")]
+    Cast { column: String, text: String, kind: Type },
+}
 
 enum Step {
     Filter(Expr),
@@ -55,7 +71,7 @@ impl Pipeline {
                     steps.push(Step::Split(index_of(&columns, &split.column), split.separator.clone()));
                 }
                 Operator::Call(call) => steps.push(Step::Call {
-                    function: job.program.get(&call.function).expect("validated with the job").clone(),
+                    function: job.functions.get(&call.function).expect("validated with the job").clone(),
                     columns: columns.clone(),
                     call: call.clone(),
                 }),
@@ -87,8 +103,12 @@ impl Pipeline {
     /// Runs `row` through the operators and appends the results to `rows`: none if filtered, several if split.
     ///
     /// # Errors
-    /// Names the column that cannot be converted or computed. The caller must then discard the appended rows.
-    pub(crate) fn apply(&self, row: Vec<Value>, rows: &mut Vec<Vec<Value>>) -> Result<(), String> {
+    /// If an operator fails. The caller must then discard the appended rows.
+    pub(crate) fn apply(
+        &self,
+        row: Vec<Value>,
+        rows: &mut Vec<Vec<Value>>,
+    ) -> Result<(), Box<OperatorError>> {
         let mut bytes_left = MAX_SPLIT_BYTES;
         run_steps(&self.steps, row, rows, &mut bytes_left)
     }
@@ -99,16 +119,18 @@ fn run_steps(
     mut row: Vec<Value>,
     rows: &mut Vec<Vec<Value>>,
     bytes_left: &mut usize,
-) -> Result<(), String> {
+) -> Result<(), Box<OperatorError>> {
     for (index, step) in steps.iter().enumerate() {
         match step {
             Step::Filter(expr) => {
-                if !expr.accepts(&row).map_err(|error| format!("filter: {error}"))? {
+                if !expr.accepts(&row).map_err(OperatorError::Filter)? {
                     return Ok(());
                 }
             }
             Step::Map { term, index: to, name } => {
-                let value = term.evaluate(&row).map_err(|error| format!("column `{name}`: {error}"))?;
+                let value = term
+                    .evaluate(&row)
+                    .map_err(|error| OperatorError::Map { column: name.clone(), error })?;
                 let value = value.into_owned();
                 match row.get_mut(*to) {
                     Some(old) => *old = value,
@@ -121,9 +143,9 @@ fn run_steps(
                     return Ok(());
                 };
                 let bytes = row.iter().map(memory_bytes).sum::<usize>();
-                let part = |part: &str| -> Result<(), String> {
+                let part = |part: &str| -> Result<(), Box<OperatorError>> {
                     let left = bytes_left.checked_sub(bytes + part.len());
-                    *bytes_left = left.ok_or("splitting the record produces too much data")?;
+                    *bytes_left = left.ok_or(OperatorError::SplitTooLarge)?;
                     let mut row = row.clone();
                     row[*column] = Value::Text(part.to_owned());
                     run_steps(&steps[index + 1..], row, rows, bytes_left)
@@ -137,11 +159,12 @@ fn run_steps(
             }
             Step::Call { function, columns, call } => {
                 let output = (function.call)(columns, row, &call.columns);
-                let output = output.map_err(|error| format!("{}: {error}", call.function))?;
-                return output.into_iter().try_for_each(|row| -> Result<(), String> {
+                let output =
+                    output.map_err(|error| OperatorError::Call { function: call.function.clone(), error })?;
+                return output.into_iter().try_for_each(|row| -> Result<(), Box<OperatorError>> {
                     let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
-                    *bytes_left = left
-                        .ok_or_else(|| format!("{}: the function returned too much data", call.function))?;
+                    *bytes_left =
+                        left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
                     run_steps(&steps[index + 1..], row, rows, bytes_left)
                 });
             }
@@ -150,7 +173,7 @@ fn run_steps(
                     let value = row.get(*index).unwrap_or(&Value::Null);
                     value.cast(column.kind).ok_or_else(|| cast_error(value, column))
                 };
-                row = project.iter().map(cast).collect::<Result<_, String>>()?;
+                row = project.iter().map(cast).collect::<Result<_, _>>()?;
             }
             Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
                 Some(found) => row.extend_from_slice(found),
@@ -172,12 +195,11 @@ fn memory_bytes(value: &Value) -> usize {
     size_of::<Value>() + if let Value::Text(text) = value { text.len() } else { 0 }
 }
 
-fn cast_error(value: &Value, column: &Column) -> String {
+fn cast_error(value: &Value, column: &Column) -> Box<OperatorError> {
     let mut text = String::new();
     value.write_text(&mut text);
     let text: String = text.chars().take(60).collect();
-    let kind: Type = column.kind;
-    format!("column `{}`: `{text}` cannot be converted to {kind}", column.name)
+    Box::new(OperatorError::Cast { column: column.name.clone(), text, kind: column.kind })
 }
 
 #[cfg(test)]
@@ -193,7 +215,7 @@ mod tests {
         ))
         .unwrap();
         let mut rows = Vec::new();
-        Pipeline::new(&job).apply(row.to_vec(), &mut rows)?;
+        Pipeline::new(&job).apply(row.to_vec(), &mut rows).map_err(|error| error.to_string())?;
         assert!(rows.iter().all(|row| row.len() == job.pipeline_columns().len()));
         let text = |row: &Vec<Value>| {
             let mut text = String::new();

@@ -7,7 +7,6 @@ use anyhow::Context;
 use sha2::{Digest, Sha256};
 use tepui_sdk::v1;
 
-use crate::files::hex;
 use crate::job::Job;
 
 /// File name of the program in the sandbox.
@@ -26,7 +25,7 @@ pub(super) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
     let mut digest = Sha256::new();
     let read = File::open(&executable).and_then(|mut file| io::copy(&mut file, &mut digest));
     read.with_context(|| format!("read {}", executable.display()))?;
-    Ok(format!("{address}{DIGEST_PREFIX}{}", hex(&digest.finalize())))
+    Ok(format!("{address}{DIGEST_PREFIX}{}", hex::encode(digest.finalize())))
 }
 
 /// Changes `command` to run the job's program, if it has one, instead of the agent's executable.

@@ -4,7 +4,7 @@
 //! in any other job.
 //!
 //! ```text
-//! function.rs      type-erased functions and their return types
+//! function.rs      type erasure of functions, and their return types
 //! record.rs        rows ⇄ records
 //! binary.rs        how agents fetch and run the executable
 //! command_line.rs  the command-line interface, for users and masters
@@ -15,16 +15,14 @@ mod command_line;
 mod function;
 mod record;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::process::ExitCode;
 
 use serde::de::DeserializeOwned;
 
-use crate::job::{Job, JobError};
+use crate::job::{FunctionRegistry, Job, JobError};
 
 pub(crate) use binary::attach_program;
-pub(crate) use function::Function;
 pub use function::IntoRecords;
 
 /// A program whose functions jobs can call, using `[[operators]]` with `call` and `columns`.
@@ -33,7 +31,7 @@ pub use function::IntoRecords;
 /// It must therefore be deterministic: it must not depend on the time, on randomness, or on earlier records.
 #[derive(Clone, Default)]
 pub struct Program {
-    functions: BTreeMap<String, Function>,
+    functions: FunctionRegistry,
 }
 
 impl Program {
@@ -54,7 +52,7 @@ impl Program {
         I: DeserializeOwned + 'static,
         R: IntoRecords + 'static,
     {
-        let previous = self.functions.insert(name.to_owned(), Function::new(function));
+        let previous = self.functions.insert(name, function::erase(function));
         assert!(previous.is_none(), "duplicate function `{name}`");
         self
     }
@@ -64,7 +62,7 @@ impl Program {
     /// # Errors
     /// All problems found, each with its key.
     pub fn job(&self, text: &str) -> Result<Job, JobError> {
-        Job::from_toml_str(text)?.with_program(self)
+        Job::from_toml_str(text)?.with_functions(&self.functions)
     }
 
     /// Parses the command line and runs the subcommand. See `submit --help` for the options.
@@ -73,26 +71,14 @@ impl Program {
         command_line::main(self)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&Function> {
-        self.functions.get(name)
-    }
-
-    /// Returns the error message for an unknown function, listing the known ones.
-    pub(crate) fn unknown_function_error(&self, name: &str) -> String {
-        let known: Vec<String> = self.functions.keys().map(|name| format!("`{name}`")).collect();
-        match known.as_slice() {
-            [] => format!(
-                "this program has no function `{name}`; submit the job with the program that defines it \
-                 (`./program submit job.toml`)"
-            ),
-            known => format!("this program has no function `{name}`, only {}", known.join(", ")),
-        }
+    pub(crate) fn functions(&self) -> &FunctionRegistry {
+        &self.functions
     }
 }
 
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.functions.keys()).finish()
+        self.functions.fmt(f)
     }
 }
 

@@ -21,30 +21,32 @@ use serde::de::{
 use serde::{Serialize, forward_to_deserialize_any};
 use serde_json::Value as Json;
 
+use crate::job::CallError;
 use crate::value::{Column, Type, Value, parse_decimal};
 
 /// Deserializes a row into a record. Columns without a matching field are ignored.
-pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> Result<T, String> {
-    T::deserialize(&mut RowDeserializer::new(columns, row)).map_err(|error| error.to_string())
+pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> Result<T, Box<CallError>> {
+    T::deserialize(&mut RowDeserializer::new(columns, row))
+        .map_err(|error| CallError::Serde(error.into()).into())
 }
 
 /// Serializes a record into a row. NaN, which JSON cannot represent, becomes null.
-pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<Value>, String> {
+pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<Value>, Box<CallError>> {
     let mut fields = match serde_json::to_value(record) {
         Ok(Json::Object(fields)) => fields,
-        Ok(_) => return Err("the function returned a record without named fields".to_owned()),
-        Err(error) => return Err(error.to_string()),
+        Ok(_) => return Err(CallError::NoNamedFields.into()),
+        Err(error) => return Err(CallError::Serde(error.into()).into()),
     };
     let mut row = Vec::with_capacity(columns.len());
     for Column { name, kind } in columns {
         let field = fields.remove(name).unwrap_or_default();
         row.push(
             json_to_value(field, *kind)
-                .ok_or_else(|| format!("column `{name}`: the returned value is not a valid {kind}"))?,
+                .ok_or_else(|| CallError::InvalidValue { column: name.clone(), kind: *kind })?,
         );
     }
     match fields.keys().next() {
-        Some(name) => Err(format!("the function returned the field `{name}`, which is not a column")),
+        Some(name) => Err(CallError::UnknownField(name.clone()).into()),
         None => Ok(row),
     }
 }
@@ -343,23 +345,26 @@ mod tests {
         let with = |index: usize, value: Value| {
             let mut row = row.clone();
             row[index] = value;
-            read::<AllTypes>(&columns, row).unwrap_err()
+            read::<AllTypes>(&columns, row).unwrap_err().to_string()
         };
         assert_eq!(with(0, Value::Null), "column `text` (text): absent, expected a string");
         assert!(
             with(1, Value::Text("blue".into())).starts_with("column `light` (text): unknown variant `blue`")
         );
         assert!(with(3, Value::Int(-1)).starts_with("column `small` (int): invalid value"));
-        let written = |record: &AllTypes| write(record, &columns).unwrap_err();
+        let written = |record: &AllTypes| write(record, &columns).unwrap_err().to_string();
         let mut record: AllTypes = read(&columns, row.clone()).unwrap();
         record.exact = "1.2345678".to_owned();
         assert_eq!(written(&record), "column `exact`: the returned value is not a valid decimal");
         record.exact = "1".to_owned();
         assert_eq!(
-            write(&record, &columns[1..]).unwrap_err(),
+            write(&record, &columns[1..]).unwrap_err().to_string(),
             "the function returned the field `text`, which is not a column"
         );
-        assert_eq!(write(&1, &columns).unwrap_err(), "the function returned a record without named fields");
+        assert_eq!(
+            write(&1, &columns).unwrap_err().to_string(),
+            "the function returned a record without named fields"
+        );
     }
 
     #[test]

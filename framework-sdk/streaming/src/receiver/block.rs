@@ -62,16 +62,17 @@ pub(crate) enum WalLine<'a> {
     Record(&'a [u8]),
 }
 
+/// A header line that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid block header: {0}")]
+pub(crate) struct InvalidBlockHeader(serde_json::Error);
+
 /// Iterates over the complete lines in a slice of a WAL.
-///
-/// # Errors
-/// An item is an error if it is a header line that cannot be parsed.
-pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'_>, String>> {
+pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'_>, InvalidBlockHeader>> {
     let complete_len = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     bytes[..complete_len].split_inclusive(|byte| *byte == b'\n').map(|line| match line {
         [HEADER_MARKER, header @ ..] => {
-            let header =
-                serde_json::from_slice(header).map_err(|error| format!("invalid block header: {error}"))?;
+            let header = serde_json::from_slice(header).map_err(InvalidBlockHeader)?;
             Ok(WalLine::Block(header, line.len()))
         }
         _ => Ok(WalLine::Record(&line[..line.len() - 1])),

@@ -15,7 +15,7 @@ use super::wal_server::{self, CurrentWal};
 use super::wal_store::WalStore;
 use super::wal_writer::WalWriter;
 use super::{http, tcp};
-use crate::files::Disk;
+use crate::files::{Disk, FileFault};
 use crate::job::{Job, Protocol, Receiver};
 
 /// Retry interval while another process holds the WAL directory or the port.
@@ -43,7 +43,7 @@ pub(crate) async fn run_receiver(
     let dir = receiver.wal_dir(agent).join(&job.name);
     let store = match open_store(&dir, disk).await {
         Ok(store) => Arc::new(store),
-        Err(reason) => return reason,
+        Err(error) => return error.to_string(),
     };
     let client = match WalClient::new(job) {
         Ok(client) => client,
@@ -80,16 +80,23 @@ pub(crate) async fn run_receiver(
     supervise(receiver.restarts, components, stopped).await
 }
 
+/// Why the WAL store cannot be opened.
+#[derive(Debug, thiserror::Error)]
+enum OpenStoreError {
+    #[error(transparent)]
+    File(#[from] FileFault),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// Opens the agent's WAL store, waiting while another executor on this agent holds its lock.
-async fn open_store(dir: &Path, disk: Disk) -> Result<WalStore, String> {
+async fn open_store(dir: &Path, disk: Disk) -> Result<WalStore, OpenStoreError> {
     loop {
         let path = dir.to_owned();
-        match tokio::task::spawn_blocking(move || WalStore::open(&path, disk)).await {
-            Ok(Ok(Some(store))) => return Ok(store),
-            Ok(Ok(None)) => debug!("another executor on this agent holds the WAL directory"),
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(error) => return Err(error.to_string()),
+        if let Some(store) = tokio::task::spawn_blocking(move || WalStore::open(&path, disk)).await?? {
+            return Ok(store);
         }
+        debug!("another executor on this agent holds the WAL directory");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

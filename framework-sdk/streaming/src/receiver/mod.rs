@@ -9,6 +9,7 @@
 //!    ▲                              │                           ▲
 //!    └── 200 ◀── on both disks ─────┴─▶ wal_store.rs            └── wal_client.rs ◀── driver and executors
 //!
+//! main.rs        entry point: opens the WAL store and starts the components
 //! block.rs       WAL block format: one block per request
 //! wal_store.rs   WAL store: the WALs on one disk
 //! wal_writer.rs  WAL writer: many requests share one replica write and one fsync
@@ -35,11 +36,12 @@ mod wal_writer;
 
 #[cfg(test)]
 pub(crate) use block::encode;
-pub(crate) use block::{WalLine, parse_lines};
+pub(crate) use block::{InvalidBlockHeader, WalLine, parse_lines};
 pub(crate) use main::run_receiver;
 pub(crate) use supervision::{ComponentError, RestartDecision, RestartTracker};
-pub use supervision::{OnExhausted, RestartPolicy, Strategy};
 pub(crate) use wal_client::{WalClient, WalClientError, WalEndpoint, WalInfo, read_endpoints};
+
+pub use crate::job::{OnExhausted, RestartPolicy, Strategy};
 
 /// Maximum size of one request from a sender, in bytes.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;

@@ -15,34 +15,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
+use crate::job::{OnExhausted, RestartPolicy, Strategy};
+
 const MIN_BACKOFF_MS: u64 = 200;
 const MAX_BACKOFF_MS: u64 = 10_000;
-
-/// Limits how often components are restarted, and sets what happens after that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestartPolicy {
-    pub max_restarts: u64,
-    /// The sliding window in which restarts are counted.
-    pub within: Duration,
-    pub on_exhausted: OnExhausted,
-    pub strategy: Strategy,
-}
-
-/// What happens when the restart limit is reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnExhausted {
-    /// The executor exits. For a slot, the driver exits.
-    Escalate,
-    /// The component stays down. For a slot, the job stops.
-    Stop,
-}
-
-/// Which components are restarted when one fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Strategy {
-    OneForOne,
-    AllForOne,
-}
 
 /// Why a component stopped: a transient or permanent error.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::io::Read;
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
-use crate::files::{FileFault, hex};
+use crate::files::FileFault;
 use crate::register::OutputFile;
 use crate::storage::{StorageLocation, StoredFile};
 
@@ -53,7 +53,7 @@ impl<'a> StagedReader<'a> {
             return Ok(Some(chunk.into()));
         }
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256)).finish();
-        if self.bytes_read != self.expected.bytes || hex(hash.as_ref()) != self.expected.sha256 {
+        if self.bytes_read != self.expected.bytes || hex::encode(hash) != self.expected.sha256 {
             return Err(FileFault::corrupt(&path, "length or SHA-256 mismatch"));
         }
         Ok(None)

@@ -4,13 +4,12 @@
 use std::time::Duration;
 
 use super::error::SourceError;
-use super::files::enumerator::{FileEnumerator, Scan, ScanLimits};
-use super::files::reader::{FileRangeReader, RangeData};
+use super::files::{FileEnumerator, FileRangeReader};
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::position::{Position, Range};
 use super::received::{WalEnumerator, WalRangeReader};
-use crate::batch::SlotResult;
+use super::scan::{RangeData, Scan, ScanLimits};
 use crate::job::{Generator, Input, Job};
 use crate::stall::{StallReason, StallTracker};
 
@@ -67,9 +66,7 @@ impl SplitEnumerator {
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
     }
-}
 
-impl SplitEnumerator {
     /// Polls the source's availability and reports it to `stalls` until dropped. Slots that lose the source after the
     /// scan would report that only after a minute.
     pub(crate) async fn watch_availability(&mut self, stalls: &StallTracker) {
@@ -85,11 +82,10 @@ impl SplitEnumerator {
         }
     }
 
-    /// Updates size estimates from the slots' results.
-    pub(crate) fn update_estimates(&mut self, results: &[SlotResult]) {
+    /// Updates size estimates from the number and total size of the records in a batch.
+    pub(crate) fn update_estimates(&mut self, records: u64, bytes: u64) {
         if let Self::Kafka(kafka) = self {
-            let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
-            kafka.update_message_size(sum(|result| result.records), sum(|result| result.bytes));
+            kafka.update_message_size(records, bytes);
         }
     }
 }

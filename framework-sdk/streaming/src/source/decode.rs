@@ -12,6 +12,33 @@ pub(crate) struct Row {
     pub(crate) event_ms: Option<i64>,
 }
 
+/// Why a record or message cannot be decoded. Returned in a box, to keep the per-field result small.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("column `{column}`: `{text}` is not a valid {kind}")]
+    InvalidValue { column: String, text: String, kind: Type },
+    #[error("column `{column}`: `{text}` is not a timestamp in format {}", format_name(*.time_format))]
+    InvalidEventTime { column: String, text: String, time_format: TimeFormat },
+    #[error("the record has {fields} fields; column `{column}` is missing")]
+    MissingField { fields: usize, column: String },
+    #[error("column `{0}` is not UTF-8")]
+    ColumnNotUtf8(String),
+    #[error("the key is not UTF-8")]
+    KeyNotUtf8,
+    #[error("it is not UTF-8")]
+    MessageNotUtf8,
+    #[error("the message is not a JSON object: {0}")]
+    NotJsonObject(serde_json::Error),
+    #[error(transparent)]
+    JsonString(serde_json::Error),
+    #[error(transparent)]
+    Csv(csv::Error),
+    #[error("the message has more than one line")]
+    MultipleLines,
+    #[error("the message has {found} fields, but the job reads {expected} columns")]
+    FieldCount { found: usize, expected: usize },
+}
+
 /// Parses text fields according to the declared columns.
 pub(crate) struct FieldParser<'a> {
     source: &'a Source,
@@ -32,8 +59,8 @@ impl<'a> FieldParser<'a> {
         &self.source.columns
     }
 
-    /// Parses `text` as the value of column `index`. The error names the column.
-    pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, String> {
+    /// Parses `text` as the value of column `index`.
+    pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
         let column = &self.source.columns[index];
         // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
         let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);
@@ -42,21 +69,23 @@ impl<'a> FieldParser<'a> {
         }
         let value = column.kind.parse(text);
         value.ok_or_else(|| {
-            format!("column `{}`: `{}` is not a valid {}", column.name, truncate(text), column.kind)
+            Box::new(DecodeError::InvalidValue {
+                column: column.name.clone(),
+                text: truncate(text),
+                kind: column.kind,
+            })
         })
     }
 
     /// Builds a row from `values` and extracts its event time.
-    pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, String> {
+    pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, Box<DecodeError>> {
         let event_ms = match self.event_time {
             None => None,
             Some((index, format)) => Some(event_ms(&values[index], format).ok_or_else(|| {
                 let mut text = String::new();
                 values[index].write_text(&mut text);
-                let column = &self.source.columns[index].name;
-                let format = serde_json::json!(format);
-                let format = format.as_str().unwrap_or_default();
-                format!("column `{column}`: `{}` is not a timestamp in format {format}", truncate(&text))
+                let column = self.source.columns[index].name.clone();
+                DecodeError::InvalidEventTime { column, text: truncate(&text), time_format: format }
             })?),
         };
         Ok(Row { values, event_ms })
@@ -87,8 +116,8 @@ impl<'a> CsvDecoder<'a> {
         Ok(Self { parser: FieldParser::new(source), indices })
     }
 
-    /// Decodes one record. The error names the invalid column.
-    pub(crate) fn decode(&self, record: &csv::ByteRecord) -> Result<Row, String> {
+    /// Decodes one record.
+    pub(crate) fn decode(&self, record: &csv::ByteRecord) -> Result<Row, Box<DecodeError>> {
         // Validating UTF-8 once per record is cheaper than per field. On failure, check each field, since the invalid
         // one may be unused.
         let utf8 = std::str::from_utf8(record.as_slice()).ok();
@@ -96,11 +125,11 @@ impl<'a> CsvDecoder<'a> {
         for (number, index) in self.indices.iter().enumerate() {
             let column = &self.parser.columns()[number].name;
             let Some(field) = record.get(*index) else {
-                return Err(format!("the record has {} fields; column `{column}` is missing", record.len()));
+                return Err(DecodeError::MissingField { fields: record.len(), column: column.clone() }.into());
             };
             let checked = utf8.and_then(|utf8| utf8.get(record.range(*index)?));
             let Ok(text) = checked.map_or_else(|| std::str::from_utf8(field), Ok) else {
-                return Err(format!("column `{column}` is not UTF-8"));
+                return Err(DecodeError::ColumnNotUtf8(column.clone()).into());
             };
             values.push(self.parser.parse_value(number, text)?);
         }
@@ -119,6 +148,11 @@ fn event_ms(value: &Value, format: TimeFormat) -> Option<i64> {
         }
         _ => None,
     }
+}
+
+/// Returns the name of `format` in job files.
+fn format_name(format: TimeFormat) -> String {
+    serde_json::json!(format).as_str().unwrap_or_default().to_owned()
 }
 
 fn truncate(text: &str) -> String {

@@ -12,34 +12,17 @@ use std::fmt::Write as _;
 
 use tokio::time::Instant;
 
-use super::files::enumerator::{Chunk, Scan, ScanLimits};
-use super::files::reader::RangeData;
 use super::nexmark;
 use super::position::{FilePosition, Position, Range};
+use super::scan::{Chunk, RangeData, Scan, ScanLimits};
 use crate::job::Generator;
 use crate::time::format_rfc3339_ms;
-use crate::value::{Column, Type};
 
 /// Used in place of a file name in positions and ranges.
 const POSITION_KEY: &str = "generator";
 const KEY_COUNT: u64 = 997;
 /// Upper bound on the size of a record as CSV.
 const MAX_RECORD_BYTES: u64 = 100;
-
-/// Returns the columns of the generated records.
-pub(crate) fn columns(generator: &Generator) -> Vec<Column> {
-    if generator.nexmark_seed.is_some() {
-        return nexmark::columns();
-    }
-    let columns = [
-        ("partition", Type::Int),
-        ("seq", Type::Int),
-        ("key", Type::Int),
-        ("amount", Type::Int),
-        ("time", Type::Time),
-    ];
-    columns.map(|(name, kind)| Column { name: name.to_owned(), kind }).to_vec()
-}
 
 /// Split enumerator for the generator. Makes records available at the configured rate, counted from its first scan.
 pub(crate) struct GeneratorEnumerator {
@@ -94,7 +77,7 @@ pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{partition},{seq},{},{seq},{}", seq % KEY_COUNT, format_rfc3339_ms(time_ms));
     }
-    RangeData { header: columns(&generator).into_iter().map(|c| c.name).collect(), data: text.into_bytes() }
+    RangeData { header: generator.columns().into_iter().map(|c| c.name).collect(), data: text.into_bytes() }
 }
 
 #[cfg(test)]

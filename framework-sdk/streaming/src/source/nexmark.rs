@@ -21,7 +21,6 @@
 use std::fmt::Write as _;
 
 use crate::time::format_rfc3339_ms;
-use crate::value::{Column, Type};
 
 /// Length of the cycle of event kinds: one person, then auctions, then bids.
 const CYCLE_EVENTS: u64 = 50;
@@ -38,25 +37,6 @@ const PRICES: [u64; 6] = [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000];
 const FIRST_NAMES: [&str; 8] = ["Ada", "Bela", "Clara", "David", "Emma", "Felix", "Greta", "Hugo"];
 const LAST_NAMES: [&str; 8] = ["Adler", "Baker", "Cook", "Dyer", "Fisher", "Mason", "Smith", "Weaver"];
 const STATES: [&str; 6] = ["AZ", "CA", "ID", "OR", "WA", "WY"];
-
-/// Returns the columns shared by all events.
-pub(super) fn columns() -> Vec<Column> {
-    let columns = [
-        ("kind", Type::Text),
-        // The new person, the seller or the bidder.
-        ("person", Type::Int),
-        ("auction", Type::Int),
-        // The bid or the auction's opening price, in cents.
-        ("price", Type::Int),
-        // Auctions only.
-        ("category", Type::Int),
-        // `name` and `state`: people only.
-        ("name", Type::Text),
-        ("state", Type::Text),
-        ("time", Type::Time),
-    ];
-    columns.map(|(name, kind)| Column { name: name.to_owned(), kind }).to_vec()
-}
 
 /// Appends event `number`, from 0, as a line of CSV.
 pub(super) fn write_event(text: &mut String, seed: u64, number: u64, time_ms: i64) {
@@ -155,7 +135,7 @@ mod tests {
         for number in 0..20_000 {
             let line = line(1, number);
             let fields: Vec<&str> = line.split(',').collect();
-            assert_eq!(fields.len(), columns().len(), "{line}");
+            assert_eq!(fields.len(), crate::job::NEXMARK_COLUMNS.len(), "{line}");
             let id = |index: usize| fields[index].parse::<u64>().unwrap() - FIRST_ID;
             match fields[0] {
                 "person" => {

@@ -7,7 +7,7 @@ use std::io;
 
 use sha2::{Digest, Sha256};
 
-use crate::files::{Disk, FileFault, hex};
+use crate::files::{Disk, FileFault};
 use crate::storage::StorageLocation;
 
 const KEY_FILE: &str = "stream.key";
@@ -21,7 +21,7 @@ pub(crate) struct JobKey(Vec<u8>);
 impl JobKey {
     /// Reads the key, or creates it if this is the job's first driver.
     pub(crate) fn load_or_create(location: &StorageLocation) -> Result<Self, FileFault> {
-        let fresh = format!("1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()));
+        let fresh = format!("1 {}\n", hex::encode(rand::random::<[u8; KEY_BYTES]>()));
         Disk::DURABLE.write_if_absent(location, KEY_FILE, fresh.as_bytes())?;
         Self::load(location)
     }
@@ -54,7 +54,7 @@ impl JobKey {
         }
         let mut outer = Sha256::new_with_prefix(block.map(|b| b ^ 0x5c));
         outer.update(inner.finalize());
-        hex(&outer.finalize())
+        hex::encode(outer.finalize())
     }
 
     /// Verifies `mac` against `parts` in constant time.
@@ -67,7 +67,7 @@ impl JobKey {
 
 /// Returns a random nonce.
 pub(crate) fn nonce() -> String {
-    hex(&rand::random::<[u8; 16]>())
+    hex::encode(rand::random::<[u8; 16]>())
 }
 
 /// Returns the input of the driver's MAC.

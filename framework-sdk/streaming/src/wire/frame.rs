@@ -1,4 +1,6 @@
 //! Framing of the driver-executor protocol: length-prefixed JSON with a size limit and a leading format version.
+//!
+//! `LengthDelimitedCodec` would save no code, and it reads ahead, so the handshake could not pass on the bare stream.
 
 use std::io;
 

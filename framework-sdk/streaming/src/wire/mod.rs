@@ -13,9 +13,11 @@
 
 pub(crate) mod auth;
 mod frame;
+mod handshake;
 mod message;
 
 pub(crate) use frame::{FrameError, read_frame, write_frame};
+pub(crate) use handshake::HandshakeError;
 pub(crate) use message::{FromExecutor, ToExecutor};
 
 use std::time::Duration;

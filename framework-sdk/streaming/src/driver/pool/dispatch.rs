@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ConnectionId;
 use crate::batch::{SlotFailure, SlotResult, SlotTask};
-use crate::receiver::{ComponentError, RestartDecision, RestartPolicy, RestartTracker};
+use crate::job::RestartPolicy;
+use crate::receiver::{ComponentError, RestartDecision, RestartTracker};
 
 /// The batch fails once this many executors have been killed while running the same slot.
 const MAX_EXECUTOR_KILLS: u32 = 3;

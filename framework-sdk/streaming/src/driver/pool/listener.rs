@@ -14,7 +14,7 @@ use super::connection::Connection;
 use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
 use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
-use crate::wire::{FrameError, FromExecutor, HANDSHAKE_TIMEOUT, ToExecutor, read_frame, write_frame};
+use crate::wire::{FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, ToExecutor, read_frame, write_frame};
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 2048;
@@ -118,10 +118,9 @@ async fn serve(
     }
 }
 
-async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<AdmittedExecutor, String> {
-    let frame_error = |error: FrameError| error.to_string();
+async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<AdmittedExecutor, HandshakeError> {
     drop(stream.set_nodelay(true));
-    let hello = read_frame(&mut stream).await.map_err(frame_error)?;
+    let hello = read_frame(&mut stream).await?;
     let FromExecutor::Hello {
         job,
         job_hash,
@@ -132,7 +131,7 @@ async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<Admit
         nonce: peer_nonce,
     } = hello
     else {
-        return Err("the executor's first message is not Hello".to_owned());
+        return Err(HandshakeError::ExpectedHello);
     };
     let rejection = if job != admission.job {
         Some((format!("the executor belongs to job {job}"), false))
@@ -148,21 +147,19 @@ async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<Admit
     let mac =
         admission.key.mac(&auth::driver_mac_input(&admission.job, &generation, &peer_nonce, &own_nonce));
     let welcome = ToExecutor::Welcome { generation: admission.generation, nonce: own_nonce.clone(), mac };
-    write_frame(&mut stream, &welcome).await.map_err(frame_error)?;
-    let FromExecutor::Proof { mac } = read_frame(&mut stream).await.map_err(frame_error)? else {
-        return Err("the executor's second message is not Proof".to_owned());
+    write_frame(&mut stream, &welcome).await?;
+    let FromExecutor::Proof { mac } = read_frame(&mut stream).await? else {
+        return Err(HandshakeError::ExpectedProof);
     };
     if !admission
         .key
         .verify(&auth::executor_mac_input(&admission.job, &executor, &own_nonce, &peer_nonce), &mac)
     {
-        return Err("the executor does not have the job key".to_owned());
+        return Err(HandshakeError::UnauthenticatedExecutor);
     }
     if let Some((reason, exit)) = rejection {
-        write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit })
-            .await
-            .map_err(frame_error)?;
-        return Err(reason);
+        write_frame(&mut stream, &ToExecutor::Stop { reason: reason.clone(), exit }).await?;
+        return Err(HandshakeError::Rejected(reason));
     }
     Ok(AdmittedExecutor { executor, capacity: capacity.clamp(1, 1024), stream })
 }

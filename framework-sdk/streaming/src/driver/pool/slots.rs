@@ -11,7 +11,7 @@ use super::dispatch::SlotScheduler;
 use super::{ConnectedExecutors, ConnectionId, PoolEvent};
 use crate::batch::{SlotFailure, SlotResult};
 use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
-use crate::receiver::RestartPolicy;
+use crate::job::RestartPolicy;
 use crate::stall::{StallReason, StallTracker};
 use crate::wire::ToExecutor;
 

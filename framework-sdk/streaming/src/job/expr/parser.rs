@@ -22,30 +22,35 @@ const MAX_DEPTH: usize = 32;
 /// Maximum number of arithmetic operators. Each can add a level to the evaluated tree.
 const MAX_OPERATIONS: usize = 64;
 
-/// Parses a predicate over `columns`. The error describes what was expected and where.
-pub(crate) fn parse_predicate(text: &str, columns: &[Column]) -> Result<Expr, String> {
+/// A syntax or type error in an expression. Describes what was expected and where.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ParseError(String);
+
+/// Parses a predicate over `columns`.
+pub(crate) fn parse_predicate(text: &str, columns: &[Column]) -> Result<Expr, ParseError> {
     parse(text, columns, |parser| parser.or(0))
 }
 
 /// Parses a value expression over `columns` and returns it with its type.
-pub(crate) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), String> {
+pub(crate) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), ParseError> {
     parse(text, columns, |parser| parser.sum(0))
 }
 
 fn parse<T>(
     text: &str,
     columns: &[Column],
-    rule: impl FnOnce(&mut Parser<'_>) -> Result<T, String>,
-) -> Result<T, String> {
+    rule: impl FnOnce(&mut Parser<'_>) -> Result<T, ParseError>,
+) -> Result<T, ParseError> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("expression is longer than {MAX_TEXT_BYTES} bytes"));
+        return Err(ParseError(format!("expression is longer than {MAX_TEXT_BYTES} bytes")));
     }
     let tokens = lex(text)?;
     let mut parser = Parser { tokens: &tokens, position: 0, columns, operations: 0 };
     let parsed = rule(&mut parser)?;
     match parser.peek() {
         None => Ok(parsed),
-        Some(token) => Err(format!("unexpected `{}`", token.as_str())),
+        Some(token) => Err(ParseError(format!("unexpected `{}`", token.as_str()))),
     }
 }
 
@@ -75,7 +80,7 @@ impl Token {
     }
 }
 
-fn lex(text: &str) -> Result<Vec<Token>, String> {
+fn lex(text: &str) -> Result<Vec<Token>, ParseError> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -83,8 +88,9 @@ fn lex(text: &str) -> Result<Vec<Token>, String> {
         let length = match first {
             '\'' | '"' => {
                 let body = &rest[1..];
-                let end =
-                    body.find(first).ok_or_else(|| format!("unterminated string starting at `{rest}`"))?;
+                let end = body
+                    .find(first)
+                    .ok_or_else(|| ParseError(format!("unterminated string starting at `{rest}`")))?;
                 tokens.push(Token::Text(body[..end].to_owned()));
                 end + 2
             }
@@ -101,7 +107,7 @@ fn lex(text: &str) -> Result<Vec<Token>, String> {
             _ => {
                 let symbols = ["==", "!=", "<=", ">=", "=", "<", ">", "(", ")", "+", "-", "*", "/", "%"];
                 let symbol = symbols.into_iter().find(|s| rest.starts_with(s));
-                let symbol = symbol.ok_or_else(|| format!("unexpected character `{first}`"))?;
+                let symbol = symbol.ok_or_else(|| ParseError(format!("unexpected character `{first}`")))?;
                 tokens.push(Token::Symbol(symbol));
                 symbol.len()
             }
@@ -124,12 +130,12 @@ impl Parser<'_> {
         self.tokens.get(self.position)
     }
 
-    fn next(&mut self, expected: &str) -> Result<Token, String> {
+    fn next(&mut self, expected: &str) -> Result<Token, ParseError> {
         let token = self
             .tokens
             .get(self.position)
             .cloned()
-            .ok_or_else(|| format!("expected {expected}, found the end of the expression"))?;
+            .ok_or_else(|| ParseError(format!("expected {expected}, found the end of the expression")))?;
         self.position += 1;
         Ok(token)
     }
@@ -140,9 +146,9 @@ impl Parser<'_> {
         found
     }
 
-    fn or(&mut self, depth: usize) -> Result<Expr, String> {
+    fn or(&mut self, depth: usize) -> Result<Expr, ParseError> {
         if depth > MAX_DEPTH {
-            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
+            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
         }
         let mut parts = vec![self.and(depth)?];
         while self.take_word("or") {
@@ -151,7 +157,7 @@ impl Parser<'_> {
         Ok(single_or(parts, Expr::Or))
     }
 
-    fn and(&mut self, depth: usize) -> Result<Expr, String> {
+    fn and(&mut self, depth: usize) -> Result<Expr, ParseError> {
         let mut parts = vec![self.unary(depth)?];
         while self.take_word("and") {
             parts.push(self.unary(depth)?);
@@ -159,9 +165,9 @@ impl Parser<'_> {
         Ok(single_or(parts, Expr::And))
     }
 
-    fn unary(&mut self, depth: usize) -> Result<Expr, String> {
+    fn unary(&mut self, depth: usize) -> Result<Expr, ParseError> {
         if depth > MAX_DEPTH {
-            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
+            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
         }
         if self.take_word("not") {
             return Ok(Expr::Not(Box::new(self.unary(depth + 1)?)));
@@ -191,14 +197,14 @@ impl Parser<'_> {
         true
     }
 
-    fn expect_close(&mut self) -> Result<(), String> {
+    fn expect_close(&mut self) -> Result<(), ParseError> {
         match self.next("`)`")? {
             Token::Symbol(")") => Ok(()),
-            other => Err(format!("expected `)`, found `{}`", other.as_str())),
+            other => Err(ParseError(format!("expected `)`, found `{}`", other.as_str()))),
         }
     }
 
-    fn comparison(&mut self, depth: usize) -> Result<Expr, String> {
+    fn comparison(&mut self, depth: usize) -> Result<Expr, ParseError> {
         let (left, kind) = self.sum(depth)?;
         let columns = self.columns;
         let column = match left {
@@ -212,7 +218,7 @@ impl Parser<'_> {
             return if self.take_word("null") {
                 Ok(Expr::IsNull { column, negated })
             } else {
-                Err(format!("expected `null` after `{name} is`"))
+                Err(ParseError(format!("expected `null` after `{name} is`")))
             };
         }
         let operator = match self.next("a comparison")? {
@@ -222,20 +228,23 @@ impl Parser<'_> {
             Token::Symbol("<=") => Operator::LessOrEqual,
             Token::Symbol(">") => Operator::Greater,
             Token::Symbol(">=") => Operator::GreaterOrEqual,
-            other => return Err(format!("expected a comparison, found `{}`", other.as_str())),
+            other => return Err(ParseError(format!("expected a comparison, found `{}`", other.as_str()))),
         };
         if let Some((column, name)) = column
             && self.is_lone_literal(kind)
         {
             let token = self.next("a value")?;
             let literal = parse_literal(&token, kind).ok_or_else(|| {
-                format!("`{}` is not a valid value for column `{name}` of type {kind}", token.as_str())
+                ParseError(format!(
+                    "`{}` is not a valid value for column `{name}` of type {kind}",
+                    token.as_str()
+                ))
             })?;
             return Ok(Expr::Compare { column, operator, literal });
         }
         let (right, other) = self.sum(depth)?;
         if kind != other && Arithmetic::result_type(kind, other).is_none() {
-            return Err(format!("{kind} cannot be compared with {other}"));
+            return Err(ParseError(format!("{kind} cannot be compared with {other}")));
         }
         Ok(Expr::CompareTerms { left, operator, right })
     }
@@ -253,7 +262,7 @@ impl Parser<'_> {
         }
     }
 
-    fn sum(&mut self, depth: usize) -> Result<(Term, Type), String> {
+    fn sum(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
         let mut left = self.product(depth)?;
         while let Some(symbol) = self.take_symbol(&["+", "-"]) {
             let right = self.product(depth)?;
@@ -262,7 +271,7 @@ impl Parser<'_> {
         Ok(left)
     }
 
-    fn product(&mut self, depth: usize) -> Result<(Term, Type), String> {
+    fn product(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
         let mut left = self.factor(depth)?;
         while let Some(symbol) = self.take_symbol(&["*", "/", "%"]) {
             let right = self.factor(depth)?;
@@ -271,9 +280,9 @@ impl Parser<'_> {
         Ok(left)
     }
 
-    fn factor(&mut self, depth: usize) -> Result<(Term, Type), String> {
+    fn factor(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
         if depth > MAX_DEPTH {
-            return Err(format!("expression is nested deeper than {MAX_DEPTH} levels"));
+            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
         }
         match self.next("a column")? {
             Token::Symbol("(") => {
@@ -283,15 +292,17 @@ impl Parser<'_> {
             }
             Token::Word(name) => match self.columns.iter().position(|c| c.name == name) {
                 Some(index) => Ok((Term::Column(index), self.columns[index].kind)),
-                None => Err(format!("unknown column `{name}`{}", available_columns(self.columns))),
+                None => {
+                    Err(ParseError(format!("unknown column `{name}`{}", available_columns(self.columns))))
+                }
             },
             Token::Text(text) => Ok((Term::Literal(Value::Text(text)), Type::Text)),
             token @ Token::Number(_) => {
                 let mut kinds = [Type::Int, Type::Decimal].into_iter();
                 let number = kinds.find_map(|kind| Some((Term::Literal(parse_literal(&token, kind)?), kind)));
-                number.ok_or_else(|| format!("`{}` is not a valid number", token.as_str()))
+                number.ok_or_else(|| ParseError(format!("`{}` is not a valid number", token.as_str())))
             }
-            other => Err(format!("expected a column, found `{}`", other.as_str())),
+            other => Err(ParseError(format!("expected a column, found `{}`", other.as_str()))),
         }
     }
 
@@ -311,16 +322,18 @@ impl Parser<'_> {
         (left, left_type): (Term, Type),
         symbol: &str,
         (right, right_type): (Term, Type),
-    ) -> Result<(Term, Type), String> {
+    ) -> Result<(Term, Type), ParseError> {
         self.operations += 1;
         if self.operations > MAX_OPERATIONS {
-            return Err(format!("expression has more than {MAX_OPERATIONS} arithmetic operators"));
+            return Err(ParseError(format!(
+                "expression has more than {MAX_OPERATIONS} arithmetic operators"
+            )));
         }
         let output = Arithmetic::result_type(left_type, right_type);
         let (Some(function), Some(output)) = (Arithmetic::from_symbol(symbol), output) else {
-            return Err(format!(
+            return Err(ParseError(format!(
                 "`{symbol}` needs int or decimal operands, not {left_type} and {right_type}"
-            ));
+            )));
         };
         Ok((Term::Compute { function, left: Box::new(left), right: Box::new(right) }, output))
     }
@@ -382,7 +395,7 @@ mod tests {
             (&format!("1{}", " + 1".repeat(65)), "has more than 64 arithmetic operators"),
             (&format!("{}1{}", "(".repeat(99), ")".repeat(99)), "nested deeper"),
         ] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(message), "{text}: {error}");
         }
     }
@@ -405,12 +418,14 @@ mod tests {
             ("delay + 1 is null", "expected a comparison, found `is`"),
             ("(delay + 1)", "expected a comparison, found the end"),
         ] {
-            let error = Expr::parse(text, &columns()).unwrap_err();
+            let error = Expr::parse(text, &columns()).unwrap_err().to_string();
             assert!(error.contains(message), "{text}: {error}");
         }
         let deep = format!("{}delay == 1{}", "(".repeat(100), ")".repeat(100));
-        assert!(Expr::parse(&deep, &columns()).unwrap_err().contains("nested deeper"));
-        assert!(Expr::parse(&"not ".repeat(200), &columns()).unwrap_err().contains("nested deeper"));
+        assert!(Expr::parse(&deep, &columns()).unwrap_err().to_string().contains("nested deeper"));
+        assert!(
+            Expr::parse(&"not ".repeat(200), &columns()).unwrap_err().to_string().contains("nested deeper")
+        );
     }
 
     proptest! {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use toml::Table;
 
 use super::section::Section;
+use crate::job::FunctionRegistry;
 use crate::job::error::JobError;
 use crate::job::expr::parser;
 use crate::job::expr::{self, Expr};
@@ -18,7 +19,6 @@ use crate::job::spec::sink::read_sink;
 use crate::job::spec::source::{Input, read_source};
 use crate::job::spec::split::Split;
 use crate::job::spec::*;
-use crate::program::Program;
 use crate::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
@@ -87,7 +87,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         );
     }
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
-    let supervision = root.section("supervision", crate::job::spec::receiver::read_one_for_one);
+    let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
     root.finish();
     Job {
@@ -104,7 +104,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         back_pressure,
         supervision,
         binary,
-        program: Program::new(),
+        functions: FunctionRegistry::default(),
         text: text.to_owned(),
     }
 }
@@ -159,7 +159,7 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
             match Expr::parse(&text, columns) {
                 Ok(expr) => return Some(Operator::Filter(expr)),
                 Err(_) if text.is_empty() => {}
-                Err(message) => section.report("filter", message),
+                Err(error) => section.report("filter", error.to_string()),
             }
         }
         ["map"] => {
@@ -167,7 +167,7 @@ fn read_operator(section: &mut Section<'_>, columns: &[Column], tables: &[Lookup
             match parser::parse_term(&text, columns) {
                 Ok((term, kind)) => return Some(Operator::Map(Column { name, kind }, term)),
                 Err(_) if text.is_empty() => {}
-                Err(message) => section.report("map", message),
+                Err(error) => section.report("map", error.to_string()),
             }
         }
         ["split"] => return Some(Operator::Split(section.section("split", |s| Split::read(s, columns)))),

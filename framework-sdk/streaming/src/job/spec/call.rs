@@ -4,8 +4,7 @@
 use crate::job::error::{JobError, Problem};
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::{MAX_COLUMNS, read_column_type};
-use crate::job::{Job, Operator};
-use crate::program::Program;
+use crate::job::{FunctionRegistry, Job, Operator};
 use crate::value::{Column, Type};
 
 /// A `call` operator: a user-defined function that maps each record to zero or more records.
@@ -33,7 +32,7 @@ impl Call {
     }
 }
 
-/// Reads `read_binary`, the URI from which agents fetch the job's program.
+/// Reads `binary`, the URI from which agents fetch the job's program.
 pub(crate) fn read_binary(root: &mut Section<'_>) -> Option<String> {
     let uri = root.optional_text("binary")?;
     if !["http://", "https://", "file:///"].iter().any(|scheme| uri.starts_with(scheme)) {
@@ -43,23 +42,24 @@ pub(crate) fn read_binary(root: &mut Section<'_>) -> Option<String> {
 }
 
 impl Job {
-    /// Binds the job to the functions of `program`.
-    pub(crate) fn with_program(self, program: &Program) -> Result<Self, JobError> {
-        self.validate_functions(program)?;
-        Ok(Self { program: program.clone(), ..self })
+    /// Binds the job to the functions of a program.
+    pub(crate) fn with_functions(self, functions: &FunctionRegistry) -> Result<Self, JobError> {
+        let job = Self { functions: functions.clone(), ..self };
+        job.validate_functions()?;
+        Ok(job)
     }
 
-    /// Checks that `program` defines every function that the job calls, with matching input and output columns.
-    pub(crate) fn validate_functions(&self, program: &Program) -> Result<(), JobError> {
+    /// Checks that every function that the job calls is defined, with matching input and output columns.
+    pub(crate) fn validate_functions(&self) -> Result<(), JobError> {
         let mut columns = self.source.columns.clone();
         let mut problems = Vec::new();
         for (index, operator) in self.operators.iter().enumerate() {
             if let Operator::Call(call) = operator {
-                let (input_errors, output_errors) = match program.get(&call.function) {
+                let (input_errors, output_errors) = match self.functions.get(&call.function) {
                     Some(function) => {
                         ((function.check_input)(&columns), (function.check_output)(&call.columns))
                     }
-                    None => (vec![program.unknown_function_error(&call.function)], Vec::new()),
+                    None => (vec![self.functions.unknown_function_error(&call.function)], Vec::new()),
                 };
                 let problem =
                     |key: &str, message| Problem { key: format!("operators[{index}].{key}"), message };

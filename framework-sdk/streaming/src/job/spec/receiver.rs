@@ -1,13 +1,12 @@
-//! Job file settings of the `http` and `tcp` sources (receivers), and restart policies.
+//! Job file settings of the `http` and `tcp` sources (receivers).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use super::kafka::{MessageFormat, OnGap, Taken};
+use super::restart::{RestartPolicy, read_restart_policy};
 use crate::job::parse::section::Section;
-use crate::job::parse::validate::{DAY, read_path};
-use crate::receiver::{OnExhausted, RestartPolicy, Strategy};
+use crate::job::parse::validate::read_path;
 
 /// Placeholder for the agent ID in `source.wal`, so that agents on one host do not share a directory.
 const AGENT_PLACEHOLDER: &str = "{agent}";
@@ -77,30 +76,5 @@ impl Receiver {
     /// Returns the WAL directory of one agent.
     pub(crate) fn wal_dir(&self, agent: &str) -> PathBuf {
         PathBuf::from(self.wal.to_string_lossy().replace(AGENT_PLACEHOLDER, agent))
-    }
-}
-
-fn read_restart_policy(section: &mut Section<'_>) -> RestartPolicy {
-    RestartPolicy {
-        strategy: section.choice(
-            "strategy",
-            &[("one_for_one", Strategy::OneForOne), ("all_for_one", Strategy::AllForOne)],
-            Some(Strategy::OneForOne),
-        ),
-        ..read_one_for_one(section)
-    }
-}
-
-/// Reads a one-for-one restart policy: how many restarts are allowed, and what happens after that.
-pub(crate) fn read_one_for_one(section: &mut Section<'_>) -> RestartPolicy {
-    RestartPolicy {
-        max_restarts: section.integer("max_restarts", 10, 0, 1_000_000),
-        within: section.duration("within", Duration::from_secs(1), DAY).unwrap_or(Duration::from_secs(60)),
-        on_exhausted: section.choice(
-            "on_exhausted",
-            &[("escalate", OnExhausted::Escalate), ("stop", OnExhausted::Stop)],
-            Some(OnExhausted::Escalate),
-        ),
-        strategy: Strategy::OneForOne,
     }
 }

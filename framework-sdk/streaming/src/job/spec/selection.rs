@@ -33,7 +33,7 @@ impl Selection {
         let having = section.has("having").then(|| {
             let text = section.text("having");
             let parsed = Expr::parse(&text, output);
-            parsed.map_err(|message| section.report("having", message)).ok()
+            parsed.map_err(|error| section.report("having", error.to_string())).ok()
         });
         let top = section.has("top").then(|| {
             if matches!(window, Window::Session { .. }) {

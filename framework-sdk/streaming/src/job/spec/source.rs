@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::generator::Generator;
 use super::kafka::{Begin, KafkaTopic, Taken};
 use super::receiver::{Protocol, Receiver};
 use crate::job::expr;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type, read_path};
-use crate::source::generator;
 use crate::value::{Column, Type};
 
 const MAX_PARTITIONS: u64 = 1000;
@@ -36,7 +36,7 @@ pub struct Source {
 /// A replayable input. Received records are made replayable by a WAL.
 #[derive(Clone, Debug)]
 pub enum Input {
-    Files(Folder),
+    Files(Directory),
     Generator(Generator),
     Kafka(Box<KafkaTopic>),
     Received(Box<Receiver>),
@@ -44,27 +44,9 @@ pub enum Input {
 
 /// A directory of CSV files.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct Directory {
     pub path: PathBuf,
     pub compression: Compression,
-}
-
-/// Generates numbered records (`source/generator.rs`) or NEXMark events (`source/nexmark.rs`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Generator {
-    /// Per partition.
-    pub records_per_second: u64,
-    pub partitions: u64,
-    /// Number of records per partition; unbounded if `None`. It does not affect the meaning of positions.
-    #[serde(skip)]
-    pub records: Option<u64>,
-    /// Limit output to `records_per_second`. Otherwise records are generated as fast as they are consumed. Event times
-    /// follow the configured rate either way.
-    #[serde(skip)]
-    pub paced: bool,
-    /// If set, generate NEXMark auction events with this seed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub nexmark_seed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +155,7 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
     Source { input, finite, columns, null_values, event_time, on_bad_record }
 }
 
-fn read_directory(section: &mut Section<'_>) -> Folder {
+fn read_directory(section: &mut Section<'_>) -> Directory {
     let path = read_path(section, "path");
     section.choice("format", &[("csv", ())], Some(()));
     let compression = section.choice(
@@ -181,7 +163,7 @@ fn read_directory(section: &mut Section<'_>) -> Folder {
         &[("auto", Compression::Auto), ("none", Compression::None), ("gzip", Compression::Gzip)],
         Some(Compression::Auto),
     );
-    Folder { path, compression }
+    Directory { path, compression }
 }
 
 fn read_columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
@@ -232,7 +214,7 @@ fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
     Source {
         input: Input::Generator(generator),
         finite: generator.records.is_some(),
-        columns: generator::columns(&generator),
+        columns: generator.columns(),
         // NEXMark events have null columns.
         null_values: if nexmark { vec![String::new()] } else { Vec::new() },
         event_time: Some(EventTime {

@@ -11,7 +11,7 @@
 //!
 //! ```text
 //! publisher.rs  publishes one batch
-//! session.rs    connection setup
+//! session.rs    connection setup; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! error.rs      server errors → transient, or the job file key at fault
 //! ```

@@ -2,16 +2,17 @@
 //! ranges.
 //!
 //! It keeps the current file open, so a compressed file is decompressed once and not once per batch.
-//! [`crate::batch::plan`] then divides the result into slots.
+//! The planner then divides the result into slots.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::listing::{self, InputFile};
 use super::open_file::{OpenFile, RecordReader, is_complete};
-use crate::job::{Compression, Folder};
+use crate::job::{Compression, Directory};
 use crate::source::error::SourceError;
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
+use crate::source::scan::{Chunk, Scan, ScanLimits};
 
 /// Maximum number of files per batch, which bounds the size of the plan in the register.
 const MAX_FILES_PER_SCAN: usize = 64;
@@ -19,43 +20,6 @@ const MAX_FILES_PER_SCAN: usize = 64;
 const MAX_DELETED_FILES: usize = 10_000;
 /// Maximum number of excess names dropped per scan.
 const MAX_TOMBSTONES_PER_SCAN: usize = 1_000;
-
-/// Consecutive records of one file, with their bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Chunk {
-    pub(crate) file: String,
-    /// Offset of the first byte.
-    pub(crate) start: u64,
-    /// Empty if the records are regenerated from their position on every read.
-    pub(crate) data: Vec<u8>,
-    /// End offset of each record, relative to `start`.
-    pub(crate) ends: Vec<usize>,
-    /// Position of the file once this chunk has been consumed.
-    pub(crate) after: FilePosition,
-}
-
-/// The input found after a position, up to the scan limits.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Scan {
-    pub(crate) chunks: Vec<Chunk>,
-    /// All available input has been read.
-    pub(crate) exhausted: bool,
-    /// The position must be committed even if the scan has no records.
-    pub(crate) must_commit: bool,
-    /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
-    pub(crate) source: Option<String>,
-    /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.
-    pub(crate) unread_bytes: Option<u64>,
-    /// Why some input is temporarily unavailable, if it is.
-    pub(crate) stall_reason: Option<String>,
-}
-
-/// Limits of one scan.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ScanLimits {
-    pub(crate) records: u64,
-    pub(crate) bytes: u64,
-}
 
 /// Split enumerator for one directory.
 pub(crate) struct FileEnumerator {
@@ -68,7 +32,7 @@ pub(crate) struct FileEnumerator {
 }
 
 impl FileEnumerator {
-    pub(crate) fn new(dir: &Folder, finite: bool) -> Self {
+    pub(crate) fn new(dir: &Directory, finite: bool) -> Self {
         Self {
             dir: dir.path.clone(),
             compression: dir.compression,
@@ -228,7 +192,7 @@ mod tests {
     use crate::batch::plan_next;
 
     fn new_enumerator(dir: &std::path::Path, finite: bool) -> FileEnumerator {
-        FileEnumerator::new(&Folder { path: dir.to_owned(), compression: Compression::Auto }, finite)
+        FileEnumerator::new(&Directory { path: dir.to_owned(), compression: Compression::Auto }, finite)
     }
 
     fn gzip(text: &str) -> Vec<u8> {

@@ -1,6 +1,17 @@
-//! The file source: lists a directory of CSV files, finds record boundaries for the driver, and reads ranges for slots.
+//! The file source: the CSV files of a directory.
+//!
+//! ```text
+//! listing.rs     directory listing
+//! open_file.rs   an open, decompressed input file
+//! enumerator.rs  split enumerator: finds record boundaries (driver)
+//! reader.rs      reads and verifies exactly one range (executors)
+//! ```
 
-pub(crate) mod enumerator;
-pub(crate) mod listing;
-pub(super) mod open_file;
-pub(crate) mod reader;
+mod enumerator;
+mod listing;
+mod open_file;
+mod reader;
+
+pub(super) use enumerator::FileEnumerator;
+pub(crate) use listing::find_deleted;
+pub(super) use reader::FileRangeReader;

@@ -5,18 +5,13 @@ use std::path::PathBuf;
 
 use super::listing::InputFile;
 use super::open_file::OpenFile;
-use crate::job::{Compression, Folder};
+use crate::job::{Compression, Directory};
 use crate::source::error::SourceError;
 use crate::source::position::Range;
+use crate::source::scan::RangeData;
 
 /// Maximum number of compressed files kept open for the next range.
 const MAX_OPEN_FILES: usize = 4;
-
-/// The bytes of a range, and the header of its file.
-pub(crate) struct RangeData {
-    pub(crate) header: Vec<String>,
-    pub(crate) data: Vec<u8>,
-}
 
 /// Reads ranges from one directory. Keeps a few compressed files open, because they can only be read forward.
 pub(crate) struct FileRangeReader {
@@ -26,7 +21,7 @@ pub(crate) struct FileRangeReader {
 }
 
 impl FileRangeReader {
-    pub(crate) fn new(dir: &Folder) -> Self {
+    pub(crate) fn new(dir: &Directory) -> Self {
         Self { dir: dir.path.clone(), compression: dir.compression, open: Vec::new() }
     }
 

@@ -11,8 +11,8 @@ use super::partition_name;
 use crate::job::{Begin, KafkaTopic, OnGap};
 use crate::kafka::{KafkaFault, connect, describe_topic, list_offsets};
 use crate::source::SourceError;
-use crate::source::files::enumerator::{Chunk, Scan, ScanLimits};
 use crate::source::position::{FilePosition, Position};
+use crate::source::scan::{Chunk, Scan, ScanLimits};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -9,7 +9,7 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::job::{MessageFormat, Source, Taken};
-use crate::source::decode::{FieldParser, Row};
+use crate::source::decode::{DecodeError, FieldParser, Row};
 use crate::value::Value;
 
 /// The parts of a message that a job can read.
@@ -51,6 +51,9 @@ impl Message {
     }
 }
 
+/// The text of each column that is read from a message's value, or `None` for null.
+type Fields<'m> = Vec<Option<Cow<'m, str>>>;
+
 /// Decodes the messages of one source.
 pub(crate) struct MessageDecoder<'a> {
     format: MessageFormat,
@@ -69,8 +72,8 @@ impl<'a> MessageDecoder<'a> {
         Self { format, parts, parser: FieldParser::new(source), names }
     }
 
-    /// Decodes one message. The error names the invalid column.
-    pub(crate) fn decode(&self, message: &Message) -> Result<Row, String> {
+    /// Decodes one message.
+    pub(crate) fn decode(&self, message: &Message) -> Result<Row, Box<DecodeError>> {
         let mut fields = match self.format {
             _ if self.names.is_empty() => Vec::new(),
             MessageFormat::Json => self.json_fields(message)?,
@@ -85,7 +88,10 @@ impl<'a> MessageDecoder<'a> {
                     None => Value::Null,
                 },
                 Taken::Key => match &message.key {
-                    Some(key) => self.parser.parse_value(index, &utf8(key, "the key")?)?,
+                    Some(key) => {
+                        let key = str::from_utf8(key).map_err(|_| DecodeError::KeyNotUtf8)?;
+                        self.parser.parse_value(index, key)?
+                    }
                     None => Value::Null,
                 },
                 Taken::Partition => Value::Int(i64::from(message.partition)),
@@ -97,7 +103,7 @@ impl<'a> MessageDecoder<'a> {
     }
 
     /// Returns the text of each value column from a JSON object, in order. Missing members and `null` both give `None`.
-    fn json_fields<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
+    fn json_fields<'m>(&self, message: &'m Message) -> Result<Fields<'m>, Box<DecodeError>> {
         if message.value.is_none() {
             return Ok(vec![None; self.names.len()]);
         }
@@ -105,21 +111,21 @@ impl<'a> MessageDecoder<'a> {
         let members = (&mut json)
             .deserialize_map(MembersVisitor { names: &self.names })
             .and_then(|found| json.end().map(|()| found));
-        let members = members.map_err(|error| format!("the message is not a JSON object: {error}"))?;
+        let members = members.map_err(DecodeError::NotJsonObject)?;
         members
             .into_iter()
             .map(|raw| match raw.map(RawValue::get) {
                 None | Some("null") => Ok(None),
                 Some(text) if text.starts_with('"') => serde_json::from_str(text)
                     .map(|text: String| Some(Cow::Owned(text)))
-                    .map_err(|e| e.to_string()),
+                    .map_err(|error| DecodeError::JsonString(error).into()),
                 // Keep the raw JSON, so that numbers are not rounded and text columns can hold objects and arrays.
                 Some(text) => Ok(Some(Cow::Borrowed(text))),
             })
             .collect()
     }
 
-    fn csv_fields<'m>(&self, message: &'m Message) -> Result<Vec<Option<Cow<'m, str>>>, String> {
+    fn csv_fields<'m>(&self, message: &'m Message) -> Result<Fields<'m>, Box<DecodeError>> {
         let expected = self.names.len();
         if message.value.is_none() {
             return Ok(vec![None; expected]);
@@ -130,24 +136,18 @@ impl<'a> MessageDecoder<'a> {
             .buffer_capacity(message.text().len().max(16))
             .from_reader(message.text());
         let mut record = csv::ByteRecord::new();
-        reader.read_byte_record(&mut record).map_err(|error| error.to_string())?;
+        reader.read_byte_record(&mut record).map_err(DecodeError::Csv)?;
         let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
         let rest = message.text().get(end..).unwrap_or_default();
         if rest.iter().any(|byte| !matches!(byte, b'\r' | b'\n')) {
-            return Err("the message has more than one line".to_owned());
+            return Err(DecodeError::MultipleLines.into());
         }
         if record.len() != expected {
-            return Err(format!(
-                "the message has {} fields, but the job reads {expected} columns",
-                record.len()
-            ));
+            return Err(DecodeError::FieldCount { found: record.len(), expected }.into());
         }
-        record.iter().map(|field| utf8(field, "it").map(|text| Some(Cow::Owned(text.into_owned())))).collect()
+        let texts = record.iter().map(|field| str::from_utf8(field).map_err(|_| DecodeError::MessageNotUtf8));
+        texts.map(|text| Ok(Some(Cow::Owned(text?.to_owned())))).collect()
     }
-}
-
-fn utf8<'a>(bytes: &'a [u8], what: &str) -> Result<Cow<'a, str>, String> {
-    std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|_| format!("{what} is not UTF-8"))
 }
 
 /// Serde visitor that extracts the named members of an object and skips the rest.
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
     use crate::job::{Input, Job};
 
-    fn decode(format: &str, value: Option<&'static str>) -> Result<Row, String> {
+    fn decode(format: &str, value: Option<&'static str>) -> Result<Row, Box<DecodeError>> {
         let text = format!(
             "name = 'a'\n[source]\nkind = 'kafka'\nbrokers = 'h:1'\ntopic = 't'\nformat = '{format}'\n\
              columns = [{{ name = 'n', type = 'int' }}, {{ name = 'k', from = 'key' }}, {{ name = 'd', type = 'decimal' }}, \
@@ -245,7 +245,7 @@ mod tests {
             (r#"{"n":1}x"#, "not a JSON object"),
             (r#"{"n":1.5}"#, "column `n`: `1.5` is not a valid int"),
         ] {
-            let error = decode("json", Some(bad)).map(drop).unwrap_err();
+            let error = decode("json", Some(bad)).map(drop).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -254,8 +254,20 @@ mod tests {
     fn fields_of_a_line_become_columns() {
         let row = decode("csv", Some("1,2.5,\"a,b\"\n")).unwrap();
         assert_eq!(row.values, values(Value::Int(1), Value::Decimal(2_500_000), Value::Text("a,b".into())));
-        assert!(decode("csv", Some("1,2")).map(drop).unwrap_err().contains("the message has 2 fields"));
-        assert!(decode("csv", Some("1,2,a\r\n3,4,b")).map(drop).unwrap_err().contains("more than one line"));
+        assert!(
+            decode("csv", Some("1,2"))
+                .map(drop)
+                .unwrap_err()
+                .to_string()
+                .contains("the message has 2 fields")
+        );
+        assert!(
+            decode("csv", Some("1,2,a\r\n3,4,b"))
+                .map(drop)
+                .unwrap_err()
+                .to_string()
+                .contains("more than one line")
+        );
         assert!(decode("csv", Some("1,2,a\r\n\r\n")).is_ok());
     }
 }

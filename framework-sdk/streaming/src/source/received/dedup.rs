@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ENDED_PREFIX, SENDER_PREFIX, UNSEEN_KEY};
-use crate::receiver::{WalLine, parse_lines};
+use crate::receiver::{InvalidBlockHeader, WalLine, parse_lines};
 use crate::source::SourceError;
-use crate::source::files::enumerator::{Chunk, ScanLimits};
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
+use crate::source::scan::{Chunk, ScanLimits};
 
 /// Maximum number of senders whose sequence numbers are tracked.
 const MAX_SENDERS: usize = 10_000;
@@ -144,7 +144,10 @@ impl WalCursor {
     ) -> Result<Option<SequenceGap>, SourceError> {
         let base = self.offset;
         let file = self.name.clone();
-        let changed = move |detail: String| SourceError::Changed { file: file.clone(), detail };
+        let changed = move |error: InvalidBlockHeader| SourceError::Changed {
+            file: file.clone(),
+            detail: error.to_string(),
+        };
         let (mut from, mut at, mut ends, mut gap) = (0, 0, Vec::new(), None);
         while at < bytes.len() && left.records > 0 && left.bytes > 0 {
             let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n').map(|end| end + 1) else {

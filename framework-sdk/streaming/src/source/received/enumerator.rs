@@ -17,8 +17,8 @@ use super::{ENDED_PREFIX, is_log};
 use crate::job::{Job, OnGap, Receiver};
 use crate::receiver::{MAX_READ_BYTES, MAX_REQUEST_BYTES, WalClient, WalEndpoint};
 use crate::source::SourceError;
-use crate::source::files::enumerator::{Chunk, Scan, ScanLimits};
 use crate::source::position::Position;
+use crate::source::scan::{Chunk, Scan, ScanLimits};
 
 /// How long to keep looking for missing data once every server responds. A server may have only just come back.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);

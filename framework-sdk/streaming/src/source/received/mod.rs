@@ -12,6 +12,7 @@
 //! enumerator.rs   split enumerator: queries all WAL servers and reads ahead (driver)
 //! discovery.rs    which server has which WALs
 //! replication.rs  the replicas of a WAL, and re-replication
+//! grace.rs        grace periods for unreachable WAL servers
 //! dedup.rs        deduplication and ordering of requests (pure)
 //! reader.rs       reads exactly one range from any replica (executors)
 //! ```

@@ -127,7 +127,8 @@ async fn read_replica(
 fn parse_records(range: &Range, bytes: &Bytes) -> Result<Vec<Message>, SourceError> {
     let mut messages = Vec::new();
     for item in parse_lines(bytes) {
-        let item = item.map_err(|detail| SourceError::Changed { file: range.file.clone(), detail })?;
+        let item = item
+            .map_err(|error| SourceError::Changed { file: range.file.clone(), detail: error.to_string() })?;
         if let WalLine::Record(record) = item {
             let offset = record.as_ptr().addr() - bytes.as_ptr().addr();
             messages.push(Message::from_line(range.start + offset as u64, bytes.slice_ref(record)));

@@ -1,0 +1,46 @@
+//! Scan results and range data: what the split enumerators and range readers of all sources return.
+
+use super::position::FilePosition;
+
+/// Consecutive records of one file, with their bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Chunk {
+    pub(crate) file: String,
+    /// Offset of the first byte.
+    pub(crate) start: u64,
+    /// Empty if the records are regenerated from their position on every read.
+    pub(crate) data: Vec<u8>,
+    /// End offset of each record, relative to `start`.
+    pub(crate) ends: Vec<usize>,
+    /// Position of the file once this chunk has been consumed.
+    pub(crate) after: FilePosition,
+}
+
+/// The input found after a position, up to the scan limits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Scan {
+    pub(crate) chunks: Vec<Chunk>,
+    /// All available input has been read.
+    pub(crate) exhausted: bool,
+    /// The position must be committed even if the scan has no records.
+    pub(crate) must_commit: bool,
+    /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.
+    pub(crate) source: Option<String>,
+    /// Backlog after the position, regardless of the limits. Only for sources measured in bytes.
+    pub(crate) unread_bytes: Option<u64>,
+    /// Why some input is temporarily unavailable, if it is.
+    pub(crate) stall_reason: Option<String>,
+}
+
+/// Limits of one scan.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScanLimits {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}
+
+/// The bytes of a range, and the header of its file.
+pub(crate) struct RangeData {
+    pub(crate) header: Vec<String>,
+    pub(crate) data: Vec<u8>,
+}
