@@ -310,8 +310,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the resources of the agent that this framework would be offered now, or the reason for no offer. `allowance`
-    /// is the allowance of its role.
+    /// Returns the resources of the agent that this framework would be offered now, or the reason for no offer.
+    /// `allowance` is the allowance of its role.
     pub(super) fn offerable(
         &self,
         supply: &AgentSupply<'_>,
@@ -395,9 +395,9 @@ impl<'a> Planner<'a> {
         quota.map(|(top, quota)| quota.unsatisfied(&top.consumed())).unwrap_or_default()
     }
 
-    /// Returns whether no agent can serve any framework of this role while its allowance is `allowance`. This requires that
-    /// nothing is reserved for the role and nothing is revocable, so that everything it could take counts against the
-    /// allowance.
+    /// Returns whether no agent can serve any framework of this role while its allowance is `allowance`. This requires
+    /// that nothing is reserved for the role and nothing is revocable, so that everything it could take counts against
+    /// the allowance.
     fn is_exhausted(&self, index: usize, node: &RoleNode, allowance: &Quantities) -> bool {
         self.allocator.revocable_agents == 0
             && !self.ledger.top(index).has_reservations()

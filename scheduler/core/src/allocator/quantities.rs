@@ -31,7 +31,8 @@ impl ResourceKinds {
         self.intern_up_to(name, MAX_KINDS - MAX_OTHER_KINDS)
     }
 
-    /// Like [`ResourceKinds::intern`], but may use the slots reserved for quotas. Quotas name few kinds, so they always fit.
+    /// Like [`ResourceKinds::intern`], but may use the slots reserved for quotas. Quotas name few kinds, so they always
+    /// fit.
     pub(crate) fn intern_for_quota(&mut self, name: &str) -> Option<usize> {
         self.intern_up_to(name, MAX_KINDS)
     }

@@ -90,9 +90,9 @@ impl UpdateDeduplicator {
         true
     }
 
-    /// Records that the framework has read this update, and therefore all earlier ones. `ack_stream` is the agent stream
-    /// that carries the acknowledgement, or `None` if it was dropped and the agent must retry. Returns whether retries
-    /// from that stream are filtered out from now on.
+    /// Records that the framework has read this update, and therefore all earlier ones. `ack_stream` is the agent
+    /// stream that carries the acknowledgement, or `None` if it was dropped and the agent must retry. Returns whether
+    /// retries from that stream are filtered out from now on.
     pub(crate) fn record_ack(
         &mut self,
         now_ms: u64,

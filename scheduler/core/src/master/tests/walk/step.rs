@@ -33,8 +33,8 @@ pub(super) enum Step {
         unknown: bool,
         held: bool,
     },
-    /// Fails the leader after `unreported` of its proposals commit without its knowledge. With `same`, the same master is
-    /// re-elected.
+    /// Fails the leader after `unreported` of its proposals commit without its knowledge. With `same`, the same master
+    /// is re-elected.
     Elect {
         unreported: usize,
         same: bool,
