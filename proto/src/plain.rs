@@ -1,7 +1,8 @@
 //! Helpers for the plain HTTP endpoints of masters and agents: query strings, forms, JSONP callbacks and gzip
 //! negotiation.
 //!
-//! These are pure functions, independent of any endpoint or status code.
+//! These are pure functions, independent of any endpoint or status code. Decoding does not use `percent-encoding`,
+//! which passes a malformed escape through: a form must be rejected for it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

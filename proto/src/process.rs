@@ -15,8 +15,8 @@ pub fn url((process, name, _): &Page) -> String {
     if name.is_empty() { format!("/{process}") } else { format!("/{process}/{name}") }
 }
 
-/// Returns the help text for a path under `/help`: all pages, the pages of one process, or a single page. `process` is the
-/// server's process name, which may prefix any path.
+/// Returns the help text for a path under `/help`: all pages, the pages of one process, or a single page. `process` is
+/// the server's process name, which may prefix any path.
 ///
 /// # Errors
 /// No page matches. The error is the requested name.

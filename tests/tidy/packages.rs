@@ -37,16 +37,21 @@ fn packages_depend_only_on_what_they_may() {
         ["tepui-scheduler", "tepui-scheduler-core", "tepui-agent", "tepui-agent-core", "tepui-raft-store"];
     for core in ["scheduler/core/Cargo.toml", "agent/core/Cargo.toml"] {
         assert_never(core, &io_crates);
-        assert_never(core, &["tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"]);
+        assert_never(
+            core,
+            &["tepui-http", "tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"],
+        );
     }
     assert_never("scheduler/core/Cargo.toml", &["tepui-agent-core"]);
     assert_never("agent/core/Cargo.toml", &["tepui-scheduler-core"]);
     assert_never("proto/Cargo.toml", &["tokio", "axum", "reqwest"]);
     assert_never("proto/Cargo.toml", &servers);
-    assert_never("proto/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
+    assert_never("proto/Cargo.toml", &["tepui-http", "tepui-sdk", "tepui-streaming"]);
+    assert_never("proto/http/Cargo.toml", &servers);
+    assert_never("proto/http/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
     assert_never(
         "raft-store/Cargo.toml",
-        &["tepui-proto", "tepui-scheduler", "tepui-scheduler-core", "tepui-sdk"],
+        &["tepui-proto", "tepui-http", "tepui-scheduler", "tepui-scheduler-core", "tepui-sdk"],
     );
     assert_never(
         "scheduler/Cargo.toml",
@@ -56,8 +61,10 @@ fn packages_depend_only_on_what_they_may() {
         "agent/Cargo.toml",
         &["tepui-scheduler", "tepui-scheduler-core", "tepui-raft-store", "tepui-sdk"],
     );
-    assert_never("framework-sdk/Cargo.toml", &servers);
-    assert_never("framework-sdk/streaming/Cargo.toml", &servers);
+    for client in ["framework-sdk/Cargo.toml", "framework-sdk/streaming/Cargo.toml"] {
+        assert_never(client, &servers);
+        assert_never(client, &["tepui-http"]);
+    }
 }
 
 /// Returns every package that `cargo build -p PACKAGE` compiles, each with its features.
