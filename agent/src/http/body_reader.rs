@@ -7,11 +7,12 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt;
+use tepui_http::HttpError;
+use tepui_http::request::{MAX_DRAIN_FACTOR, check_length, next_chunk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::error::HttpError;
+use super::error;
 
 /// Memory budget for all bodies that are being read or whose calls have not been handed over yet.
 const BUDGET_KIB: usize = 512 << 10;
@@ -19,9 +20,6 @@ const BUDGET_KIB: usize = 512 << 10;
 const BUDGET_UNIT_KIB: u32 = 64;
 /// Minimum transfer rate: the timeout grows by one second per this many bytes.
 const BYTES_PER_SECOND: u64 = 256 << 10;
-/// An oversized body is read and discarded up to this multiple of the limit, because a client that is still sending
-/// when the connection closes would miss the response.
-const MAX_DRAIN_FACTOR: usize = 4;
 
 pub(crate) struct BodyReader {
     budget: Arc<Semaphore>,
@@ -65,10 +63,9 @@ impl BodyReader {
             }
             while reserved < length {
                 let permit = self.budget.clone().acquire_many_owned(BUDGET_UNIT_KIB);
-                let permit = tokio::time::timeout(self.timeout / 3, permit)
-                    .await
-                    .map_err(|_| HttpError::overloaded())?;
-                let permit = permit.map_err(|_| HttpError::unavailable())?;
+                let permit =
+                    tokio::time::timeout(self.timeout / 3, permit).await.map_err(|_| error::overloaded())?;
+                let permit = permit.map_err(|_| error::stopping())?;
                 match &mut buffered.permit {
                     Some(held) => held.merge(permit),
                     None => buffered.permit = Some(permit),
@@ -77,10 +74,7 @@ impl BodyReader {
             }
             bytes.extend_from_slice(&data);
         }
-        if length > limit {
-            let reason = format!("the body exceeds {limit} bytes");
-            return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
-        }
+        check_length(length, limit)?;
         Ok(BufferedBody { bytes: bytes.freeze(), ..buffered })
     }
 
@@ -92,18 +86,6 @@ impl BodyReader {
     pub(super) fn timeout_error(&self) -> HttpError {
         let reason = format!("the body did not arrive within {:?} plus one second per 256 KiB", self.timeout);
         HttpError::new(StatusCode::REQUEST_TIMEOUT, reason)
-    }
-}
-
-/// Returns the next data chunk of a body, skipping trailers.
-pub(super) async fn next_chunk(body: &mut Body) -> Result<Option<Bytes>, HttpError> {
-    loop {
-        let Some(frame) = body.frame().await else { return Ok(None) };
-        let frame =
-            frame.map_err(|error| HttpError::bad_request(format!("failed to read the body: {error}")))?;
-        if let Ok(data) = frame.into_data() {
-            return Ok(Some(data));
-        }
     }
 }
 

@@ -7,26 +7,21 @@ pub(super) mod sandbox_api;
 pub(super) mod sandbox_fs;
 pub(super) mod virtual_path;
 
-use std::fs::Metadata;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue};
+use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::Response;
 use serde_json::{Map, Value, json};
-use tokio::io::AsyncReadExt;
-use tokio_util::io::ReaderStream;
+use tepui_http::HttpError;
+use tepui_http::files::{self, FileRange, MAX_READ_BYTES, format_mode};
 
 use self::sandbox_fs::{DirListing, FileKind};
-use super::error::HttpError;
 use super::query::Query;
-use super::{AppState, json, snapshot};
+use super::{AppState, error, json, snapshot};
 
-pub(super) use self::sandbox_fs::{DirEntry, FileRange};
+pub(super) use self::sandbox_fs::DirEntry;
 
-/// Maximum length of one read: 16 pages, as in Mesos.
-pub(super) const MAX_READ_BYTES: u64 = 64 << 10;
 /// Virtual path of the agent's log.
 pub(super) const LOG_PATH: &str = "/slave/log";
 
@@ -43,12 +38,7 @@ pub(super) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response,
     let length = u64::try_from(length).unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
     let length = if start.is_some() { length } else { 0 };
     let range = read_range(app, path, start.unwrap_or(0), length).await?;
-    let value = json!({
-        "data": String::from_utf8_lossy(&range.data),
-        // An offset past the end is clamped to the size.
-        "offset": start.unwrap_or(range.size).min(range.size),
-    });
-    Ok(json(&value, query))
+    Ok(json(&range.to_json(start), query))
 }
 
 pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
@@ -62,7 +52,7 @@ pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Respons
                 "size": metadata.len(),
                 "nlink": metadata.nlink(),
                 "mtime": metadata.mtime(),
-                "mode": format_mode(&metadata),
+                "mode": format_mode(metadata.mode()),
                 "uid": metadata.uid().to_string(),
                 "gid": metadata.gid().to_string(),
             })
@@ -80,18 +70,7 @@ pub(super) async fn download(app: &Arc<AppState>, query: &Query) -> Result<Respo
     let target = virtual_path::resolve(app, query.required("path")?).await?;
     let opened = run_blocking(move || sandbox_fs::open(&target, FileKind::File)).await?;
     let name = opened.path.file_name().and_then(|name| name.to_str()).unwrap_or("file");
-    let name: String = name.chars().filter(|c| c.is_ascii_graphic() && !"\"\\".contains(*c)).collect();
-    // Send only this length: the file may grow, and `Content-Length` is already fixed.
-    let length = opened.metadata.len();
-    let stream = ReaderStream::new(tokio::fs::File::from_std(opened.file).take(length));
-    let mut response = Response::new(Body::from_stream(stream));
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
-    if let Ok(value) = HeaderValue::from_str(&format!("attachment; filename=\"{name}\"")) {
-        headers.insert(CONTENT_DISPOSITION, value);
-    }
-    Ok(response)
+    Ok(files::download(opened.file, name, Some(opened.metadata.len())))
 }
 
 /// Handles `/files/debug`: the map of virtual paths to real paths.
@@ -138,24 +117,5 @@ async fn list_dir(app: &Arc<AppState>, path: &str) -> Result<DirListing, HttpErr
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HttpError> + Send + 'static,
 ) -> Result<T, HttpError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| HttpError::unavailable())?
-}
-
-/// Formats a file mode as `ls -l` does.
-fn format_mode(metadata: &Metadata) -> String {
-    let kind = metadata.file_type();
-    let kind = match () {
-        () if kind.is_dir() => 'd',
-        () if kind.is_symlink() => 'l',
-        () if kind.is_fifo() => 'p',
-        () if kind.is_socket() => 's',
-        () if kind.is_block_device() => 'b',
-        () if kind.is_char_device() => 'c',
-        () => '-',
-    };
-    let bits = metadata.mode();
-    let letters = "rwxrwxrwx".chars().enumerate();
-    std::iter::once(kind)
-        .chain(letters.map(|(index, letter)| if bits & (0o400 >> index) != 0 { letter } else { '-' }))
-        .collect()
+    tokio::task::spawn_blocking(work).await.map_err(|_| error::stopping())?
 }

@@ -5,9 +5,9 @@ use std::time::UNIX_EPOCH;
 
 use axum::response::Response;
 use serde_json::{Map, Value, json};
+use tepui_http::HttpError;
 use tepui_proto::v1;
 
-use super::error::HttpError;
 use super::query::Query;
 use super::snapshot::legacy_json::{
     add_field, allocation_role, attributes, resources, split_by_reservation, task,

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
 use tokio::task::JoinHandle;
 
-use super::error::HttpError;
-use super::{AppState, empty};
+use super::AppState;
 use crate::LogLevelSetter;
 
 /// The current log level and the task that reverts it.

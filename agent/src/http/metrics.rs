@@ -2,18 +2,18 @@
 //! names. Values are computed on request wherever possible.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::Arc;
 
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 use tepui_agent_core::Agent;
+use tepui_http::prometheus::{MetricType, write_header, write_sample};
+use tepui_http::{HttpError, host, response};
 use tepui_proto::v1;
 
-use super::error::HttpError;
 use super::query::Query;
 use super::snapshot::{self, AgentSnapshot, ExecutorPhase, scalar_sum};
-use super::{AppState, json, ok_response};
+use super::{AppState, error, json};
 use crate::runtime::Counter;
 
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
@@ -44,47 +44,30 @@ fn read_core_metrics(agent: &Agent) -> CoreMetrics {
 }
 
 pub(super) async fn prometheus(app: &Arc<AppState>) -> Result<Response, HttpError> {
-    let metrics = app.handle.query(read_core_metrics).await.ok_or_else(HttpError::unavailable)?;
+    let metrics = app.handle.query(read_core_metrics).await.ok_or_else(error::stopping)?;
     let mut text = String::new();
-    let mut line = |name: &str, kind: &str, help: &str, values: &[(String, f64)]| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "# HELP tepui_agent_{name} {help}\n# TYPE tepui_agent_{name} {kind}");
-        for (labels, value) in values {
-            let _ = writeln!(text, "tepui_agent_{name}{labels} {value}");
-        }
+    let mut write = |name: &str, kind: MetricType, help: &str, value: f64| {
+        write_header(&mut text, name, kind, Some(help));
+        write_sample(&mut text, name, &[], value);
     };
-    let single = |value: f64| vec![(String::new(), value)];
-    line(
-        "registered",
-        "gauge",
-        "1 while this agent is registered with a master",
-        &single(f64::from(metrics.registered)),
+    let help = "1 while this agent is registered with a master";
+    write("tepui_agent_registered", MetricType::Gauge, help, f64::from(metrics.registered));
+    let help = "seconds since the agent started";
+    write("tepui_agent_uptime_seconds", MetricType::Gauge, help, app.stats.uptime().as_secs_f64());
+    write("tepui_agent_epoch", MetricType::Gauge, "highest epoch seen", u64_to_f64(metrics.epoch));
+    let help = "highest launch sequence number accepted";
+    write(
+        "tepui_agent_accepted_launch_seq",
+        MetricType::Counter,
+        help,
+        u64_to_f64(metrics.accepted_launch_seq),
     );
-    line(
-        "uptime_seconds",
-        "gauge",
-        "seconds since the agent started",
-        &single(app.stats.uptime().as_secs_f64()),
-    );
-    line("epoch", "gauge", "highest epoch seen", &single(u64_to_f64(metrics.epoch)));
-    line(
-        "accepted_launch_seq",
-        "counter",
-        "highest launch sequence number accepted",
-        &single(u64_to_f64(metrics.accepted_launch_seq)),
-    );
-    let tasks: Vec<(String, f64)> = metrics
-        .tasks
-        .iter()
-        .map(|(state, count)| (format!("{{state=\"{state}\"}}"), u64_to_f64(*count)))
-        .collect();
-    line(
-        "tasks",
-        "gauge",
-        "tasks by their latest state, including those awaiting an acknowledgement",
-        &tasks,
-    );
-    Ok(ok_response(PROMETHEUS_CONTENT_TYPE, text))
+    let help = "tasks by their latest state, including those awaiting an acknowledgement";
+    write_header(&mut text, "tepui_agent_tasks", MetricType::Gauge, Some(help));
+    for (state, count) in metrics.tasks {
+        write_sample(&mut text, "tepui_agent_tasks", &[("state", state.to_owned())], u64_to_f64(count));
+    }
+    Ok(response::body(PROMETHEUS_CONTENT_TYPE, text))
 }
 
 pub(super) async fn snapshot(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
@@ -117,7 +100,7 @@ pub(super) async fn mesos_metrics(app: &Arc<AppState>) -> Result<BTreeMap<String
     add_resource_metrics(&agent, &mut put);
     metrics.insert("gc/path_removals_succeeded".to_owned(), count_of(app, Counter::SandboxesRemoved));
     metrics.insert("gc/path_removals_failed".to_owned(), count_of(app, Counter::SandboxRemovalsFailed));
-    add_host_metrics(&mut metrics);
+    metrics.extend(host::read_metrics());
     Ok(metrics)
 }
 
@@ -180,28 +163,6 @@ fn add_resource_metrics(agent: &AgentSnapshot, put: &mut impl FnMut(&str, f64) -
             put(&format!("{name}_percent"), if total > 0.0 { used / total } else { 0.0 });
         }
     }
-}
-
-/// Adds the host's metrics, omitting those that are unavailable.
-pub(super) fn add_host_metrics(metrics: &mut BTreeMap<String, f64>) {
-    let mut put = |name: &str, number: Option<f64>| {
-        if let Some(number) = number {
-            metrics.insert(format!("system/{name}"), number);
-        }
-    };
-    put("cpus_total", std::thread::available_parallelism().ok().map(|cpus| usize_to_f64(cpus.get())));
-    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let mut load = load.split_whitespace().map(|text| text.parse::<f64>().ok());
-    for name in ["load_1min", "load_5min", "load_15min"] {
-        put(name, load.next().flatten());
-    }
-    let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let bytes = |name: &str| {
-        let rest = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        Some(rest.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
-    };
-    put("mem_total_bytes", bytes("MemTotal"));
-    put("mem_free_bytes", bytes("MemFree"));
 }
 
 #[expect(clippy::cast_precision_loss, reason = "for display, and far below 2^53 in practice")]

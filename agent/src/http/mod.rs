@@ -17,7 +17,6 @@ mod api;
 mod body_reader;
 mod error;
 mod files;
-mod gzip;
 mod legacy;
 mod listener;
 mod logging;
@@ -33,19 +32,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::header::ACCEPT_ENCODING;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
+use tepui_http::{HttpError, gzip, response};
 use tepui_proto::origin::Origin;
 use tepui_proto::plain;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::body_reader::BodyReader;
-use self::error::HttpError;
 use self::logging::LogLevelControl;
 use self::route::Route;
 use crate::LogLevelSetter;
@@ -88,7 +85,7 @@ struct AppState {
     /// Set once recovery has finished.
     nested: OnceLock<Arc<NestedContainers>>,
     started_at: SystemTime,
-    /// Owns the background tasks that outlive a response.
+    /// Owns the connections, and the background tasks that outlive a response.
     tracker: TaskTracker,
     /// Cancelled when the agent stops, which ends all waiting requests.
     stop: CancellationToken,
@@ -128,7 +125,7 @@ impl App {
 
 impl AppState {
     fn nested(&self) -> Result<&Arc<NestedContainers>, HttpError> {
-        self.nested.get().ok_or_else(HttpError::recovering)
+        self.nested.get().ok_or_else(error::recovering)
     }
 }
 
@@ -138,12 +135,19 @@ fn router(app: App) -> Router {
 }
 
 async fn dispatch(State(app): State<App>, request: Request) -> Response {
-    let wants_gzip = gzip::is_accepted(request.headers());
+    let wants_gzip = accepts_gzip(request.headers());
     match handle(&app.inner, request).await {
-        Ok(response) if wants_gzip => gzip::compress(response).await,
+        Ok(response) if wants_gzip && response.status() == StatusCode::OK => {
+            // The body is already in memory, so reading it cannot fail.
+            gzip::compress(response, None).await.unwrap_or_else(|_| error::stopping().into_response())
+        }
         Ok(response) => response,
         Err(error) => error.into_response(),
     }
+}
+
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    headers.get_all(ACCEPT_ENCODING).iter().any(|value| plain::accepts_gzip(value.to_str().ok()))
 }
 
 async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpError> {
@@ -160,13 +164,13 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
         _ => None,
     };
     match route {
-        Route::Health => return Ok(empty(StatusCode::OK)),
+        Route::Health => return Ok(response::empty(StatusCode::OK)),
         Route::Version => return Ok(legacy::version(app, &query)),
-        _ if !app.stats.is_recovered() => return Err(HttpError::recovering()),
+        _ if !app.stats.is_recovered() => return Err(error::recovering()),
         _ => {}
     }
     match route {
-        Route::Health | Route::Version => Err(HttpError::unavailable()),
+        Route::Health | Route::Version => Err(error::stopping()),
         Route::Operator => Box::pin(api::operator::handle(app, request)).await,
         Route::Executor => Box::pin(api::executor::handle(app, request, claims)).await,
         Route::State => legacy::state(app, &query).await,
@@ -186,25 +190,11 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     }
 }
 
-/// Returns a response without a body and therefore without `Content-Type`, which some clients would take for a stream.
-fn empty(status: StatusCode) -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response
-}
-
-/// Returns a 200 response with this content type and body.
-fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response {
-    let mut response = Response::new(Body::from(body.into()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
-
 /// Returns a JSON response, or JSONP if the query names a callback.
 fn json(value: &serde_json::Value, query: &query::Query) -> Response {
     let bytes = tepui_proto::json::to_vec(value).unwrap_or_else(|_| b"{}".to_vec());
     match &query.callback {
-        Some(callback) => ok_response("text/javascript", plain::wrapped(callback, &bytes)),
-        None => ok_response("application/json", bytes),
+        Some(callback) => response::body("text/javascript", plain::wrapped(callback, &bytes)),
+        None => response::body("application/json", bytes),
     }
 }

@@ -1,20 +1,15 @@
 //! Endpoints common to all Mesos processes: host statistics, the log level toggle, and help.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use axum::response::Response;
-use serde_json::json;
-use tepui_proto::process::{self, Page};
+use tepui_http::{HttpError, process};
+use tepui_proto::process::Page;
 use tepui_proto::v1::DurationInfo;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
 
-use super::error::HttpError;
 use super::query::Query;
-use super::{AppState, empty, json, logging, metrics, ok_response};
-
-const TEXT: &str = "text/plain";
+use super::{AppState, json, logging};
 
 /// Help entries. The endpoints of `slave(1)` are also reachable without that prefix.
 const PAGES: &[Page] = &[
@@ -39,30 +34,26 @@ const PAGES: &[Page] = &[
 
 /// Handles `/system/stats.json`: the host's metrics under this endpoint's older names.
 pub(super) fn system(query: &Query) -> Response {
-    let mut values = BTreeMap::new();
-    metrics::add_host_metrics(&mut values);
-    let values: BTreeMap<String, f64> =
-        values.into_iter().map(|(name, number)| (process::system_name(&name), number)).collect();
-    json(&json!(values), query)
+    json(&process::read_system_stats(), query)
 }
 
 /// Handles `/logging/toggle`: returns the log level, or changes it temporarily if `level` and `duration` are given.
 pub(super) fn toggle(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let requested = process::toggle(query.get("level"), query.get("duration"));
-    let Some((level, duration)) = requested.map_err(HttpError::bad_request)? else {
-        return Ok(ok_response(TEXT, format!("{}\n", app.logging.level())));
-    };
-    let nanoseconds = i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
-    let duration = Some(DurationInfo { nanoseconds: Some(nanoseconds) });
-    logging::set(app, Some(SetLoggingLevel { level: Some(level), duration }))?;
-    Ok(empty(StatusCode::OK))
+    process::toggle_logging(
+        query.get("level"),
+        query.get("duration"),
+        app.logging.level(),
+        |level, duration| {
+            let nanoseconds = i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
+            let duration = Some(DurationInfo { nanoseconds: Some(nanoseconds) });
+            logging::set(app, Some(SetLoggingLevel { level: Some(level), duration })).map(drop)
+        },
+    )
 }
 
 /// Handles `/help`: the help for all endpoints, for those of one process, or for one endpoint.
 pub(super) fn help(path: &str) -> Result<Response, HttpError> {
-    let text = process::help(PAGES, "slave(1)", path)
-        .map_err(|name| HttpError::not_found(format!("there is no help for '{name}'")))?;
-    Ok(ok_response(TEXT, text))
+    process::help(PAGES, "slave(1)", path)
 }
 
 #[cfg(test)]
@@ -73,7 +64,7 @@ mod unit {
     #[test]
     fn every_help_page_has_a_route() {
         for page in PAGES {
-            let path = process::url(page);
+            let path = tepui_proto::process::url(page);
             assert!(route::find(&path).is_some(), "{path}");
         }
         for path in ["/help", "/help/files", "/help/slave(1)/state", "/help/system/stats.json"] {

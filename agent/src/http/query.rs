@@ -1,9 +1,8 @@
 //! Query string parsing, with accessors for required and numeric parameters. If a parameter is repeated, the first
 //! value is used.
 
+use tepui_http::HttpError;
 use tepui_proto::plain;
-
-use super::error::HttpError;
 
 pub(crate) struct Query {
     pairs: Vec<(String, String)>,

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tepui_agent_core::checkpoint::Drain;
+use tepui_http::HttpError;
 use tepui_proto::v1;
 
 use self::builder::build;
-use super::AppState;
-use super::error::HttpError;
+use super::{AppState, error};
 
 /// A snapshot of the agent's state.
 #[derive(Clone, Debug)]
@@ -123,7 +123,7 @@ pub(super) fn scalar_sum(resources: &[v1::Resource], name: &str) -> f64 {
 /// The agent is stopping.
 pub(super) async fn take(app: &Arc<AppState>) -> Result<AgentSnapshot, HttpError> {
     let layout = app.settings.layout.clone();
-    app.handle.query(move |agent| build(&layout, agent)).await.ok_or_else(HttpError::unavailable)
+    app.handle.query(move |agent| build(&layout, agent)).await.ok_or_else(error::stopping)
 }
 
 /// Returns the unacknowledged operations on this agent's resources.
@@ -132,7 +132,7 @@ pub(super) async fn take(app: &Arc<AppState>) -> Result<AgentSnapshot, HttpError
 /// The agent is stopping.
 pub(super) async fn operations(app: &Arc<AppState>) -> Result<Vec<v1::Operation>, HttpError> {
     let lookup = app.handle.query(|agent| agent.operations().cloned().collect::<Vec<_>>());
-    let shared = lookup.await.ok_or_else(HttpError::unavailable)?;
+    let shared = lookup.await.ok_or_else(error::stopping)?;
     Ok(shared.iter().map(|operation| v1::Operation::clone(operation)).collect())
 }
 

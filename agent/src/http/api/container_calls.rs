@@ -15,6 +15,8 @@ use axum::response::Response;
 use futures::stream;
 use nix::sys::signal::Signal;
 use tepui_agent_core::{Exit, ResourceLimits, has_own_limits, terminal_status, validate_features};
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::resources::{Millis, Resources};
 use tepui_proto::{MediaType, v1, wire};
 use tokio::sync::mpsc;
@@ -29,9 +31,8 @@ use super::negotiation::{BodyFraming, RecordReader};
 use super::{containers, operator};
 use crate::GroupTask;
 use crate::containerizer::{ContainerIdPath, InputWriter, NestedLaunch, OutputChunk, Session};
-use crate::http::error::HttpError;
 use crate::http::files::follow;
-use crate::http::{AppState, empty};
+use crate::http::{AppState, error};
 use crate::shim::terminal::INPUT_FIFO;
 
 /// Heartbeat interval of an idle output stream, as in Mesos.
@@ -44,7 +45,8 @@ const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Validates a container ID and returns the ID under which the agent knows it.
 fn resolve_id(app: &AppState, container_id: Option<&v1::ContainerId>) -> Result<ContainerIdPath, HttpError> {
     let id = container_id.ok_or_else(|| HttpError::bad_request("expecting 'container_id' to be present"))?;
-    Ok(ContainerIdPath::new(id).map_err(HttpError::bad_request)?.resolve(&app.settings.layout))
+    let id = ContainerIdPath::new(id).map_err(|error| HttpError::bad_request(error.to_string()))?;
+    Ok(id.resolve(&app.settings.layout))
 }
 
 fn not_found(id: &ContainerIdPath) -> HttpError {
@@ -75,7 +77,8 @@ async fn validate_launch(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(HttpError::bad_request("expecting 'command.value' to be present"));
     }
-    validate_features(&command, container.as_ref()).map_err(HttpError::bad_request)?;
+    validate_features(&command, container.as_ref())
+        .map_err(|error| HttpError::bad_request(error.to_string()))?;
     if has_own_limits(container.as_ref()) && limits.is_none() {
         let reason = "'container.linux_info.share_cgroups' can be false for LAUNCH_CONTAINER only";
         return Err(HttpError::bad_request(reason));
@@ -153,7 +156,7 @@ async fn validate_host_paths(
             .find(|volume| !declared.contains(volume))
             .map(|volume| volume.container_path().to_owned())
     });
-    match undeclared.await.ok_or_else(HttpError::unavailable)? {
+    match undeclared.await.ok_or_else(error::stopping)? {
         None => Ok(()),
         Some(at) => {
             let reason = format!("volume at '{at}': no task of container '{id}' declares this host path");
@@ -174,8 +177,8 @@ pub(crate) async fn launch(
     let (id, containers) = (request.id.clone(), app.nested()?);
     let is_new = containers.launch(request).await.map_err(|reason| match app.stop.is_cancelled() {
         // The restarted agent handles the retry.
-        true => HttpError::unavailable(),
-        false => HttpError::bad_request(reason),
+        true => error::stopping(),
+        false => HttpError::bad_request(reason.to_string()),
     })?;
     tracing::info!(container = %id, is_new, "an operator launched a nested container");
     Ok(empty(if is_new { StatusCode::OK } else { StatusCode::ACCEPTED }))
@@ -195,8 +198,8 @@ pub(crate) async fn launch_session(
     let request =
         validate_launch(app, call.container_id.as_ref(), call.command, call.container, None).await?;
     let id = request.id.clone();
-    let chunks = app.nested()?.launch_session(request).await.map_err(HttpError::bad_request)?;
-    match chunks {
+    let chunks = app.nested()?.launch_session(request).await;
+    match chunks.map_err(|error| HttpError::bad_request(error.to_string()))? {
         Some(chunks) => {
             tracing::info!(container = %id, "an operator opened a session");
             Ok(stream_output(framing, chunks))
@@ -217,7 +220,7 @@ pub(crate) async fn wait(
     let nested = app.nested()?;
     let exit = tokio::select! {
         exit = nested.wait(&id) => exit,
-        () = app.stop.cancelled() => return Err(HttpError::unavailable()),
+        () = app.stop.cancelled() => return Err(error::stopping()),
     };
     let Some(exit) = exit else { return containers::wait(app, &id).await };
     let exit_status = match &exit {
@@ -266,7 +269,7 @@ pub(crate) async fn remove(
             false => Ok(empty(StatusCode::OK)),
         };
     }
-    match app.nested()?.remove(&id).await.map_err(running)? {
+    match app.nested()?.remove(&id).await.map_err(|error| running(error.to_string()))? {
         true => Ok(empty(StatusCode::OK)),
         false => Err(not_found(&id)),
     }
@@ -341,7 +344,7 @@ pub(crate) async fn attach_input(
     tokio::select! {
         response = forward => response,
         () = ended => Ok(empty(StatusCode::OK)),
-        () = app.stop.cancelled() => Err(HttpError::unavailable()),
+        () = app.stop.cancelled() => Err(error::stopping()),
     }
 }
 

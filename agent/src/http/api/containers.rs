@@ -11,18 +11,19 @@ use axum::response::Response;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tepui_agent_core::{Agent, TaskView};
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::v1;
 use v1::agent::response::{GetContainers, WaitContainer, get_containers};
 
 use crate::containerizer::{
     ContainerIdPath, NestedContainers, NetworkTraffic, ProcessSample, signal_container,
 };
-use crate::http::error::HttpError;
 use crate::http::files::run_blocking;
 use crate::http::query::Query;
 use crate::http::snapshot::{self, AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot};
-use crate::http::{AppState, empty, json};
-use crate::shim::records::{self, ExitRecord, PriorUsage};
+use crate::http::{AppState, error, json};
+use crate::runtime_dir::records::{self, ExitRecord, PriorUsage};
 
 const MEGABYTE: f64 = 1024.0 * 1024.0;
 
@@ -249,8 +250,7 @@ fn find(agent: &Agent, id: &ContainerIdPath) -> Option<ContainerState> {
 
 async fn container_state(app: &Arc<AppState>, id: &ContainerIdPath) -> Result<ContainerState, HttpError> {
     let target = id.clone();
-    let state =
-        app.handle.query(move |agent| find(agent, &target)).await.ok_or_else(HttpError::unavailable)?;
+    let state = app.handle.query(move |agent| find(agent, &target)).await.ok_or_else(error::stopping)?;
     state.ok_or_else(|| HttpError::not_found(format!("container '{id}' cannot be found")))
 }
 
@@ -272,8 +272,8 @@ pub(crate) async fn wait(app: &Arc<AppState>, id: &ContainerIdPath) -> Result<Wa
             ContainerState::Running { .. } => {}
         }
         tokio::select! {
-            changed = changes.changed() => changed.map_err(|_| HttpError::unavailable())?,
-            () = app.stop.cancelled() => return Err(HttpError::unavailable()),
+            changed = changes.changed() => changed.map_err(|_| error::stopping())?,
+            () = app.stop.cancelled() => return Err(error::stopping()),
         }
     };
     let dir = id.runtime_dir(&app.settings.layout);

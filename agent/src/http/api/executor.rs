@@ -9,12 +9,12 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tepui_agent_core::{ExecutorKey, Input, SubscriptionState, validate_call};
+use tepui_http::HttpError;
 use tepui_proto::v1::executor::{Call, call::Type};
 use tepui_proto::{MediaType, wire};
 
 use crate::executor_tokens::Claims;
-use crate::http::AppState;
-use crate::http::error::HttpError;
+use crate::http::{AppState, error};
 use crate::runtime::Counter;
 
 /// SUBSCRIBE carries tasks with the executor's `data`, which can be 50 MB or more.
@@ -28,13 +28,12 @@ pub(crate) async fn handle(
     request: Request,
     claims: Option<Claims>,
 ) -> Result<Response, HttpError> {
-    let ready =
-        app.handle.query(tepui_agent_core::Agent::is_ready).await.ok_or_else(HttpError::unavailable)?;
+    let ready = app.handle.query(tepui_agent_core::Agent::is_ready).await.ok_or_else(error::stopping)?;
     if !ready {
         return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the agent has not finished recovery"));
     }
     if request.method() != Method::POST {
-        return Err(HttpError::method_not_allowed("POST"));
+        return Err(error::method_not_allowed("POST"));
     }
     let (parts, body) = request.into_parts();
     let content_type = header(&parts.headers, &CONTENT_TYPE)
@@ -52,7 +51,7 @@ pub(crate) async fn handle(
         return Err(HttpError::bad_request(reason));
     }
     let kind = call.r#type();
-    let checked = validate_call(&call).map_err(HttpError::bad_request);
+    let checked = validate_call(&call).map_err(|error| HttpError::bad_request(error.to_string()));
     checked.inspect_err(|_| count_rejected(app, kind))?;
     let mut accept = MediaType::Json;
     if kind == Type::Subscribe {
@@ -99,7 +98,7 @@ async fn admit(
             });
         (agent.subscription_state(&executor), agent.awaits_executors(), authorized, has_capacity)
     });
-    let (state, recovering, authorized, has_capacity) = checked.await.ok_or_else(HttpError::unavailable)?;
+    let (state, recovering, authorized, has_capacity) = checked.await.ok_or_else(error::stopping)?;
     check_access(key, state, recovering, authorized, kind)?;
     if has_capacity {
         Ok(())

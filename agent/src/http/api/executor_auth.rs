@@ -3,10 +3,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use tepui_http::HttpError;
 
 use crate::executor_tokens::{Claims, TokenSigner};
-use crate::http::error::HttpError;
 
 const REALM: &str = "mesos-agent-executor";
 const SCHEME: &str = "Bearer";
@@ -45,7 +46,7 @@ pub(crate) fn authenticate(
 fn unauthorized(reason: &str, challenge: &str) -> HttpError {
     // The reasons are fixed strings that are valid in a header without escaping.
     let challenge = HeaderValue::from_str(challenge).unwrap_or(HeaderValue::from_static(SCHEME));
-    HttpError::unauthorized(reason, (WWW_AUTHENTICATE, challenge))
+    HttpError::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, challenge)
 }
 
 #[cfg(test)]

@@ -8,11 +8,13 @@ use axum::extract::Request;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
+use tepui_http::HttpError;
+use tepui_http::request::{join_header, next_chunk};
 use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 
-use crate::http::body_reader::{BodyReader, next_chunk};
-use crate::http::error::HttpError;
+use crate::http::body_reader::BodyReader;
+use crate::http::error;
 
 const RECORDIO: &str = "application/recordio";
 const MESSAGE_CONTENT_TYPE: &str = "message-content-type";
@@ -42,7 +44,7 @@ pub(crate) struct NegotiatedRequest {
 /// 405, 400, 415 or 406.
 pub(crate) fn negotiate(request: Request) -> Result<NegotiatedRequest, HttpError> {
     if request.method() != Method::POST {
-        return Err(HttpError::method_not_allowed("POST"));
+        return Err(error::method_not_allowed("POST"));
     }
     let content = request_framing(request.headers())?;
     let accept = response_framing(request.headers())?;
@@ -51,9 +53,9 @@ pub(crate) fn negotiate(request: Request) -> Result<NegotiatedRequest, HttpError
 
 fn request_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
     let unsupported = |reason: String| HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
-    let value = header_value(headers, CONTENT_TYPE.as_str());
+    let value = join_header(headers, CONTENT_TYPE.as_str());
     let value = value.ok_or_else(|| HttpError::bad_request("expecting 'Content-Type' to be present"))?;
-    let inner = header_value(headers, MESSAGE_CONTENT_TYPE);
+    let inner = join_header(headers, MESSAGE_CONTENT_TYPE);
     if is_recordio(&value) {
         let inner = inner.ok_or_else(|| {
             HttpError::bad_request(format!("expecting 'Message-Content-Type' to be present with {RECORDIO}"))
@@ -78,8 +80,8 @@ fn request_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
 
 fn response_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
     let not_acceptable = |reason: String| HttpError::new(StatusCode::NOT_ACCEPTABLE, reason);
-    let accept = header_value(headers, ACCEPT.as_str());
-    let inner = header_value(headers, MESSAGE_ACCEPT);
+    let accept = join_header(headers, ACCEPT.as_str());
+    let inner = join_header(headers, MESSAGE_ACCEPT);
     match MediaType::negotiate(accept.as_deref()) {
         Some(media) => match inner {
             None => Ok(BodyFraming::Single(media)),
@@ -102,14 +104,6 @@ fn response_framing(headers: &HeaderMap) -> Result<BodyFraming, HttpError> {
 
 fn is_recordio(content_type: &str) -> bool {
     content_type.split(';').next().is_some_and(|essence| essence.trim().eq_ignore_ascii_case(RECORDIO))
-}
-
-/// Returns a header's value, joining repeated headers with commas. A value that is not text becomes `?`, which matches
-/// no media type.
-fn header_value(headers: &HeaderMap, name: &str) -> Option<String> {
-    let mut values = headers.get_all(name).iter().map(|value| value.to_str().unwrap_or("?"));
-    let first = values.next()?.to_owned();
-    Some(values.fold(first, |all, value| all + "," + value))
 }
 
 /// Reads the records of a RecordIO body.

@@ -7,16 +7,17 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use tepui_http::HttpError;
+use tepui_http::files::MAX_READ_BYTES;
 use tepui_proto::{MediaType, v1, wire};
 use v1::agent::{Call, Response as AgentResponse, call, response};
 
 use super::negotiation::{self, BodyFraming, NegotiatedRequest, RecordReader};
 use super::{container_calls, containers};
-use crate::http::error::HttpError;
 use crate::http::files::{self, DirEntry};
 use crate::http::snapshot::AgentSnapshot;
 use crate::http::snapshot::{self, responses};
-use crate::http::{AppState, logging, metrics, ok_response};
+use crate::http::{AppState, logging, metrics};
 use crate::{MESOS_VERSION, PRODUCT_VERSION};
 
 /// The result of a call.
@@ -62,7 +63,7 @@ pub(crate) fn decode_call(media: MediaType, body: &[u8]) -> Result<Call, HttpErr
 }
 
 fn encode_response(media: MediaType, message: &AgentResponse) -> Response {
-    ok_response(media.as_str(), wire::encode(media, message))
+    tepui_http::response::body(media.as_str(), wire::encode(media, message))
 }
 
 /// Checks the framing: only container input may be a streaming request, and only container I/O calls may get a
@@ -216,7 +217,7 @@ async fn list_files(app: &Arc<AppState>, call: Option<call::ListFiles>) -> Resul
 
 async fn read_file(app: &Arc<AppState>, call: Option<call::ReadFile>) -> Result<Reply, HttpError> {
     let call = call.ok_or_else(|| HttpError::bad_request("expecting 'read_file' to be present"))?;
-    let length = call.length.unwrap_or(files::MAX_READ_BYTES).min(files::MAX_READ_BYTES);
+    let length = call.length.unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
     let range = files::read_range(app, call.path(), call.offset(), length).await?;
     let read = response::ReadFile { size: Some(range.size), data: Some(range.data.into()) };
     message(response::Type::ReadFile, |reply| reply.read_file = Some(read))

@@ -5,16 +5,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tepui_http::HttpError;
+use tepui_http::files::FileRange;
 use tokio::sync::mpsc;
 
 use super::run_blocking;
 use super::sandbox_api;
 use super::sandbox_fs::{self, ConfinedPath};
 use crate::containerizer::{ContainerIdPath, OutputChunk};
-use crate::http::AppState;
 use crate::http::api::container_calls::is_running;
 use crate::http::api::containers;
-use crate::http::error::HttpError;
+use crate::http::{AppState, error};
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -78,7 +79,7 @@ pub(crate) async fn sandboxes(
         let sandbox = runs.join(task.container_id);
         Some((sandbox.clone(), sandbox.join(sandbox_api::task_subdir(task.key, task.info))))
     });
-    let found = lookup.await.ok_or_else(HttpError::unavailable)?;
+    let found = lookup.await.ok_or_else(error::stopping)?;
     found.ok_or_else(|| HttpError::not_found(format!("container '{id}' cannot be found")))
 }
 
@@ -115,7 +116,7 @@ async fn forward_output(
     }
 }
 
-async fn read(path: &ConfinedPath, offset: u64, length: u64) -> Result<sandbox_fs::FileRange, HttpError> {
+async fn read(path: &ConfinedPath, offset: u64, length: u64) -> Result<FileRange, HttpError> {
     let path = path.clone();
     run_blocking(move || sandbox_fs::read(&path, offset, length)).await
 }

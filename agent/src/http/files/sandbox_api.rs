@@ -12,15 +12,15 @@ use std::sync::Arc;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use tepui_agent_core::{Agent, ExecutorKey, TaskKey};
+use tepui_http::{HttpError, response};
 use tepui_proto::v1;
 
 use super::run_blocking;
 use super::sandbox_fs::{self, ConfinedPath};
 use super::virtual_path;
 use crate::GroupTask;
-use crate::http::error::HttpError;
 use crate::http::query::Query;
-use crate::http::{AppState, ok_response};
+use crate::http::{AppState, error};
 
 const DEFAULT_READ_BYTES: u64 = 64 << 10;
 const MAX_READ_BYTES: u64 = 1 << 20;
@@ -54,11 +54,8 @@ pub(crate) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response,
     let offset: u64 = query.number("offset")?.unwrap_or(0);
     let length: u64 = query.number("length")?.unwrap_or(DEFAULT_READ_BYTES).min(MAX_READ_BYTES);
     let task_key = key.clone();
-    let location = app
-        .handle
-        .query(move |agent| locate_task(agent, &task_key))
-        .await
-        .ok_or_else(HttpError::unavailable)?;
+    let location =
+        app.handle.query(move |agent| locate_task(agent, &task_key)).await.ok_or_else(error::stopping)?;
     let is_forgotten = location.container_id.is_none();
     let executor_id = if is_forgotten { executor_id } else { location.executor_id };
     let runs = app.settings.layout.runs(&location.agent_id, &key.framework_id, &executor_id);
@@ -76,7 +73,7 @@ pub(crate) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response,
         Ok((offset, sandbox_fs::read(&target, offset, length)?))
     })
     .await?;
-    let mut response = ok_response("application/octet-stream", range.data);
+    let mut response = response::body("application/octet-stream", range.data);
     let headers = response.headers_mut();
     headers.insert(FILE_SIZE_HEADER, HeaderValue::from(range.size));
     headers.insert(FILE_OFFSET_HEADER, HeaderValue::from(offset));

@@ -4,16 +4,19 @@
 //! The check applies to the location of the opened file, not to what its path pointed to earlier. The only way out of a
 //! sandbox is through the agent's own symlinks to persistent volumes, and access then stays inside that volume. All
 //! functions block.
+//!
+//! `openat2` with `RESOLVE_BENEATH`, and `cap-std`, which emulates it before Linux 5.6, reject paths that must work
+//! here: absolute symlinks that stay inside the sandbox, and `..` that leaves the root and returns to it.
 
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use axum::http::StatusCode;
-
-use crate::http::error::HttpError;
+use tepui_http::HttpError;
+use tepui_http::files::FileRange;
 
 /// Maximum number of directory entries to list.
 const MAX_ENTRIES: usize = 20_000;
@@ -60,13 +63,6 @@ pub(crate) struct OpenedFile {
     /// The real path of the opened file.
     pub(crate) path: PathBuf,
     pub(crate) metadata: Metadata,
-}
-
-/// A byte range of a file, with the file's size.
-#[derive(Debug)]
-pub(crate) struct FileRange {
-    pub(crate) size: u64,
-    pub(crate) data: Vec<u8>,
 }
 
 /// A directory entry.
@@ -129,15 +125,8 @@ pub(crate) fn open(target: &ConfinedPath, kind: FileKind) -> Result<OpenedFile, 
 /// # Errors
 /// Same as [`open`].
 pub(crate) fn read(target: &ConfinedPath, offset: u64, length: u64) -> Result<FileRange, HttpError> {
-    let OpenedFile { mut file, metadata, .. } = open(target, FileKind::File)?;
-    let size = metadata.len();
-    let mut data = Vec::new();
-    if offset < size && length > 0 {
-        let failed = |error: io::Error| to_http_error(target, &error);
-        file.seek(SeekFrom::Start(offset)).map_err(failed)?;
-        file.take(length).read_to_end(&mut data).map_err(failed)?;
-    }
-    Ok(FileRange { size, data })
+    let OpenedFile { file, metadata, .. } = open(target, FileKind::File)?;
+    FileRange::read(file, metadata.len(), offset, length).map_err(|error| to_http_error(target, &error))
 }
 
 /// Returns the first offset with data at or after `offset`, skipping a hole left by trimming.

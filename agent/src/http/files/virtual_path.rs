@@ -6,12 +6,12 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use tepui_agent_core::Agent;
+use tepui_http::HttpError;
 use tepui_proto::v1::Resource;
 
 use super::sandbox_fs::{ConfinedPath, LinkedVolume};
 use super::{LOG_PATH, run_blocking};
-use crate::http::AppState;
-use crate::http::error::HttpError;
+use crate::http::{AppState, error};
 use crate::layout::Layout;
 use crate::volumes;
 
@@ -33,8 +33,7 @@ pub(crate) async fn resolve(app: &Arc<AppState>, path: &str) -> Result<ConfinedP
         let log = log.ok_or_else(|| HttpError::not_found("this agent does not log to a file"))?;
         return Ok(ConfinedPath { root: log.clone(), requested: log.clone(), volumes: Vec::new() });
     }
-    let agent_id =
-        app.handle.query(|agent| agent.agent_id().to_owned()).await.ok_or_else(HttpError::unavailable)?;
+    let agent_id = app.handle.query(|agent| agent.agent_id().to_owned()).await.ok_or_else(error::stopping)?;
     let root = app.settings.layout.sandboxes();
     let path_on_host = match path.strip_prefix("/frameworks/") {
         // With an empty agent ID, the path would start at the directory of all agents.
@@ -75,7 +74,7 @@ pub(crate) async fn linked_volumes(
     let Some(container_id) = container_id.await? else { return Ok(Vec::new()) };
     let layout = app.settings.layout.clone();
     let linked = app.handle.query(move |agent| volumes_of(&layout, agent, &container_id, &sandbox)).await;
-    linked.ok_or_else(HttpError::unavailable)
+    linked.ok_or_else(error::stopping)
 }
 
 fn volumes_of(layout: &Layout, agent: &Agent, container_id: &str, sandbox: &Path) -> Vec<LinkedVolume> {
