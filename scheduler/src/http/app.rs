@@ -1,18 +1,14 @@
 //! Shared state of the HTTP handlers. It holds handles to the master's components, never the components themselves.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use tepui_proto::origin::Origin;
-use tepui_raft_store::NodeId;
+use tepui_http::HttpError;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Authentication, Limits};
-use crate::http::metrics::Metrics;
+use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
-use crate::http::response::error::HttpError;
 use crate::runtime::announcer::EncodedLeaderUpdate;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::consistency_check::CheckResults;
@@ -24,25 +20,7 @@ use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
-use crate::stats::Stats;
-
-/// Information about this master that is constant for the life of the process.
-#[derive(Clone, Debug)]
-pub(crate) struct ProcessInfo {
-    pub(crate) node_id: NodeId,
-    pub(crate) hostname: String,
-    pub(crate) ip: String,
-    pub(crate) port: u16,
-    /// `host:port` at which clients reach this master.
-    pub(crate) api_address: String,
-    pub(crate) cluster: Option<String>,
-    pub(crate) origin: Origin,
-    pub(crate) started_wall_ms: u64,
-    /// Path of the log file, if the process logs to a file.
-    pub(crate) log_file: Option<PathBuf>,
-    /// The configuration as name-value pairs, with secrets redacted.
-    pub(crate) flags: Vec<(String, String)>,
-}
+use crate::stats::{Metrics, Stats};
 
 /// State shared by all handlers.
 pub(crate) struct App {

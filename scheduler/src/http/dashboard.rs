@@ -4,8 +4,8 @@ use axum::response::Response;
 use hyper::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
+use tepui_http::response;
 
-use crate::http::response::respond;
 use crate::http::route::Asset;
 
 const PAGE: &str = include_str!("../../dashboard/index.html");
@@ -20,9 +20,9 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
 /// Serves one static file.
 pub(crate) fn serve_asset(asset: Asset) -> Response {
     let mut response = match asset {
-        Asset::Page => respond::body("text/html; charset=utf-8", PAGE),
-        Asset::Style => respond::body("text/css; charset=utf-8", STYLE),
-        Asset::Script => respond::body("text/javascript; charset=utf-8", SCRIPT),
+        Asset::Page => response::body("text/html; charset=utf-8", PAGE),
+        Asset::Style => response::body("text/css; charset=utf-8", STYLE),
+        Asset::Script => response::body("text/javascript; charset=utf-8", SCRIPT),
     };
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

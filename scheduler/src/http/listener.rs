@@ -1,47 +1,16 @@
-//! HTTP listener: the accept loop for cleartext HTTP/1.1 and HTTP/2 on one port.
-//!
-//! Limits the number of connections, runs each as a tracked task with `TCP_NODELAY`, closes those that stay idle for
-//! too long, and closes all of them at shutdown.
+//! HTTP listener of the master. It exports the number of open connections as a metric.
 
-use std::io;
-use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::Router;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use hyper_util::service::TowerToHyperService;
-use tepui_proto::connections::{Bounds, Watch};
-use tepui_proto::lines::Lines;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
+use tepui_proto::connections::Bounds;
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::http::metrics::Metrics;
+use crate::stats::Metrics;
 
-/// Delay after a failed accept (usually out of file descriptors), so that the loop does not spin.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Rate limit for log lines, so that a connection flood does not flood the log.
-const MAX_LOG_LINES_PER_SECOND: u32 = 1;
-/// Listen backlog; the kernel caps it at `net.core.somaxconn`. All agents connect to a newly started master at once,
-/// and one that finds the queue full retries after a second at best. With the usual 128, 10,000 agents take 12 s or
-/// more.
-const BACKLOG: u32 = 65_535;
-
-/// Binds a listener to `address`.
-///
-/// # Errors
-/// Any error from the operating system.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Lingering connections of the previous run must not block the port.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
-}
+pub(crate) use tepui_http::listener::bind;
 
 /// Serves `router` on `listener` until `stop` is cancelled. Open connections may finish their current requests.
 pub(crate) async fn serve(
@@ -52,179 +21,8 @@ pub(crate) async fn serve(
     tracker: TaskTracker,
     stop: CancellationToken,
 ) {
-    let permits = Arc::new(Semaphore::new(limits.connections));
-    let (start, mut log_limiter) = (Instant::now(), Lines::new(MAX_LOG_LINES_PER_SECOND));
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            }
-        };
-        let Ok(permit) = permits.clone().try_acquire_owned() else {
-            let now_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let more = log_limiter.left_out(now_ms).unwrap_or(0);
-            if log_limiter.pass(now_ms) {
-                tracing::warn!(open = limits.connections, more, "rejected a connection: too many are open");
-            }
-            continue;
-        };
-        let connection = serve_connection(stream, router.clone(), limits, stop.clone());
-        let open = metrics.connections.clone();
-        open.inc();
-        tracker.spawn(async move {
-            connection.await;
-            open.dec();
-            drop(permit);
-        });
-    }
-}
-
-async fn serve_connection(stream: TcpStream, router: Router, limits: Bounds, stop: CancellationToken) {
-    // Events are small and must not be delayed by Nagle's algorithm.
-    if stream.set_nodelay(true).is_err() {
-        return;
-    }
-    let mut builder = Builder::new(TokioExecutor::new());
-    // `Watch` distinguishes a stalled request head from an idle connection; hyper's timeout does not.
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
-    builder.http2().timer(TokioTimer::new());
-    let watch = Watch::new(limits);
-    let service = watch.service(TowerToHyperService::new(router));
-    let mut connection = pin!(builder.serve_connection(watch.stream(TokioIo::new(stream)), service));
-    let result = tokio::select! {
-        result = watch.over(connection.as_mut(), TokioTimer::new()) => result,
-        () = stop.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            Some(connection.await)
-        }
+    let count_open = move |change| {
+        metrics.connections.inc_by(change);
     };
-    match result {
-        Some(Ok(())) => {}
-        Some(Err(error)) => tracing::trace!(%error, "connection closed with an error"),
-        None => tracing::trace!("connection timed out"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    use super::*;
-
-    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
-    /// Test timeout, reached only on failure.
-    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-
-    struct TestServer {
-        address: SocketAddr,
-        metrics: Arc<Metrics>,
-        tracker: TaskTracker,
-        stop: CancellationToken,
-    }
-
-    impl TestServer {
-        async fn start(limits: Bounds) -> Self {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
-            let (metrics, tracker, stop) =
-                (Arc::new(Metrics::new()), TaskTracker::new(), CancellationToken::new());
-            let router = Router::new().fallback(async || "ok");
-            let serving = serve(listener, router, limits, metrics.clone(), tracker.clone(), stop.clone());
-            tracker.spawn(serving);
-            Self { address, metrics, tracker, stop }
-        }
-
-        async fn connect(&self) -> TcpStream {
-            TcpStream::connect(self.address).await.unwrap()
-        }
-
-        /// Stops the server. Clients that are still connected must not delay that.
-        async fn shut_down(self) {
-            self.stop.cancel();
-            self.tracker.close();
-            tokio::time::timeout(TEST_TIMEOUT, self.tracker.wait()).await.expect("all connections close");
-        }
-    }
-
-    /// Returns whether a request on this connection gets a response. If so, the connection stays open.
-    async fn gets_response(stream: &mut TcpStream) -> bool {
-        if stream.write_all(REQUEST).await.is_err() {
-            return false;
-        }
-        let mut response = [0; 1_024];
-        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut response)).await;
-        match read.expect("a response or a closed connection") {
-            Ok(length) => response[..length].starts_with(b"HTTP/1.1 200"),
-            Err(_) => false,
-        }
-    }
-
-    #[tokio::test]
-    async fn the_backlog_holds_hundreds_of_pending_connections() {
-        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-        let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut waiting = Vec::new();
-        for number in 0..allowed.trim().parse::<usize>().unwrap().min(300) {
-            let connected = tokio::time::timeout(TEST_TIMEOUT, TcpStream::connect(address)).await;
-            waiting.push(
-                connected
-                    .unwrap_or_else(|_| panic!("connection {number} did not fit in the backlog"))
-                    .unwrap(),
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn connections_over_the_limit_are_rejected_without_affecting_others() {
-        let server = TestServer::start(Bounds::new(3)).await;
-        let mut held = Vec::new();
-        for _ in 0..3 {
-            let mut stream = server.connect().await;
-            assert!(gets_response(&mut stream).await);
-            held.push(stream);
-        }
-        for _ in 0..50 {
-            assert!(!gets_response(&mut server.connect().await).await);
-        }
-        assert_eq!(server.metrics.connections.get(), 3);
-        for stream in &mut held {
-            assert!(gets_response(stream).await, "existing connections still work");
-        }
-        held.pop();
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while !gets_response(&mut server.connect().await).await {
-            assert!(Instant::now() < deadline, "no slot was freed after a client disconnected");
-        }
-        server.shut_down().await;
-    }
-
-    #[tokio::test]
-    async fn the_header_timeout_closes_stalled_connections_but_not_idle_ones() {
-        let limits = Bounds { head: Duration::from_millis(300), ..Bounds::new(100) };
-        let server = TestServer::start(limits).await;
-        let mut idle = server.connect().await;
-        assert!(gets_response(&mut idle).await);
-        let silent = server.connect().await;
-        let mut half = server.connect().await;
-        half.write_all(&REQUEST[..10]).await.unwrap();
-        let mut second = server.connect().await;
-        assert!(gets_response(&mut second).await);
-        second.write_all(&REQUEST[..10]).await.unwrap();
-        for mut stream in [silent, half, second] {
-            let mut rest = Vec::new();
-            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
-            // A clean close and a reset both count.
-            drop(end.expect("the server closes the connection"));
-        }
-        assert!(gets_response(&mut idle).await, "an idle connection outlives the header timeout");
-        server.shut_down().await;
-    }
+    tepui_http::listener::serve(listener, router, limits, count_open, tracker, stop).await;
 }

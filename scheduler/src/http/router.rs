@@ -7,6 +7,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use hyper::{Method, StatusCode};
+use tepui_http::{HttpError, response};
 
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
@@ -15,8 +16,7 @@ use crate::http::api::{
 };
 use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{auth, gzip, redirect};
-use crate::http::response::error::{HttpError, empty};
-use crate::http::response::{render, respond};
+use crate::http::response::render;
 use crate::http::route::{self, LegacyRead, Route};
 use crate::http::{App, dashboard, metrics};
 
@@ -31,7 +31,7 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
     let gzip = gzip::is_accepted(request.headers());
     let mut response = match route {
         Some(route) => handle(&app, route, request).await.unwrap_or_else(IntoResponse::into_response),
-        None => HttpError::new(StatusCode::NOT_FOUND, "no such endpoint; see /help").into_response(),
+        None => HttpError::not_found("no such endpoint; see /help").into_response(),
     };
     masters::add_header(&app, route, &mut response);
     app.metrics.count_response(response.status());
@@ -54,12 +54,12 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
         Route::Resources(endpoint) => Box::pin(resources::handle(app, endpoint, request, principal)).await,
         Route::Events => events::handle(app, &request),
         Route::Masters => masters::handle(app, &request),
-        Route::Health => Ok(empty(StatusCode::OK)),
+        Route::Health => Ok(response::empty(StatusCode::OK)),
         Route::Version => Ok(legacy::handle_version(app, &request)),
         Route::Redirect => Ok(redirect::handle(&app.role.borrow(), &app.info.api_address)),
         Route::Metrics => {
-            let (text, _) = render::to_bytes(app, |app, view| app.metrics.render(app, view)).await?;
-            Ok(respond::body(metrics::CONTENT_TYPE, text))
+            let (text, _) = render::to_bytes(app, metrics::render).await?;
+            Ok(response::body(metrics::CONTENT_TYPE, text))
         }
         Route::MetricsSnapshot => legacy::handle_metrics(app, request).await,
         Route::Machines(MachineEndpoint::Schedule) if request.method() == Method::GET => {

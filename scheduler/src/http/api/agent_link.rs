@@ -9,6 +9,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link::Call;
 use tepui_proto::tepui::agent_link::call::Type;
@@ -17,7 +18,7 @@ use tepui_scheduler_core::validation;
 
 use crate::http::App;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 use crate::http::response::respond;
 use crate::secret::Secret;
 
@@ -34,14 +35,14 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Http
     }
     check_secret(app.secret.as_ref(), request.headers())?;
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    if admitted.parse_content_type != MediaType::Protobuf {
+    if admitted.media != MediaType::Protobuf {
         return Err(HttpError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             format!("expecting 'Content-Type' of {}", MediaType::Protobuf),
         ));
     }
-    let call: Call = wire::decode(admitted.parse_content_type, &admitted.body)?;
-    validation::validate_agent_call(&call)?;
+    let call: Call = wire::decode(admitted.media, &admitted.body)?;
+    validation::validate_agent_call(&call).map_err(error::from_rejection)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
     let kinds = std::iter::once(&call).chain(&call.more).map(|single| (single, single.r#type()));
     let kinds: Vec<Type> = kinds

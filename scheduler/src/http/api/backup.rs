@@ -12,11 +12,12 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue};
+use tepui_http::HttpError;
 use tepui_raft_store::Backup;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::http::App;
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 
 /// Maximum number of concurrent backup downloads; each holds a file open.
 pub(crate) const MAX_CONCURRENT: usize = 2;
@@ -27,7 +28,7 @@ const INDEX_HEADER: HeaderName = HeaderName::from_static("tepui-backup-index");
 /// Handles one backup request.
 pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, HttpError> {
     if method != Method::GET {
-        return Err(HttpError::method_not_allowed("GET", method));
+        return Err(error::method_not_allowed("GET", method));
     }
     let permit = acquire_permit(&app.backup_permits)?;
     let backup = app.replica.backup().await;

@@ -8,6 +8,8 @@ use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::StatusCode;
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::MediaType;
 use tepui_proto::recordio::{Decoder, RecordError};
 use tepui_proto::tepui::scheduler::Answer;
@@ -20,7 +22,7 @@ use crate::http::App;
 use crate::http::api::scheduler_api;
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error::{HttpError, empty};
+use crate::http::response::error;
 use crate::http::response::respond;
 use crate::runtime::handle::MAX_BATCH_CALLS;
 
@@ -48,7 +50,7 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
         let result = match &rate_limited {
             // The client will retry the rate-limited call, so later calls must not overtake it.
             Some(error) => Err(error.clone()),
-            None => admit_record(app, admitted.parse_content_type, &record, &principal),
+            None => admit_record(app, admitted.media, &record, &principal),
         };
         match result {
             Ok((call, kind, counted)) => {
@@ -137,8 +139,6 @@ fn reply_outcome(index: u32, reply: Reply) -> Option<Outcome> {
             let status = Some(StatusCode::ACCEPTED.as_u16().into());
             Some(Outcome { index: Some(index), status, reason: Some(text) })
         }
-        Reply::Rejected { status, reason } => {
-            Some(rejected_outcome(index, &HttpError::from_core(status, reason)))
-        }
+        Reply::Rejected { kind, reason } => Some(rejected_outcome(index, &error::from_core(kind, reason))),
     }
 }

@@ -7,9 +7,11 @@ use axum::response::Response;
 use futures::StreamExt;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, ORIGIN, VARY};
 use hyper::{HeaderMap, Method, StatusCode};
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 
 use crate::http::App;
-use crate::http::response::error::{HttpError, empty};
+use crate::http::response::error;
 
 /// Handles one subscription request.
 pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError> {
@@ -17,7 +19,7 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError
     match *request.method() {
         Method::GET => {}
         Method::HEAD => return Ok(with_headers(empty(StatusCode::OK), origin)),
-        ref other => return Err(HttpError::method_not_allowed("GET", other)),
+        ref other => return Err(error::method_not_allowed("GET", other)),
     }
     let subscription =
         app.events.subscribe().ok_or_else(|| HttpError::unavailable("too many subscribers"))?;

@@ -4,30 +4,25 @@
 //! No other file is accessible, whatever path is requested.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use hyper::StatusCode;
-use hyper::header::{CONTENT_DISPOSITION, CONTENT_TYPE, HeaderValue};
 use serde_json::json;
+use tepui_http::HttpError;
+use tepui_http::files::{FileRange, MAX_READ_BYTES, download, format_mode};
 use tepui_proto::plain::parameter;
 use tepui_proto::v1::master::{call, response};
 use tepui_proto::v1::{FileInfo, TimeInfo};
-use tokio_util::io::ReaderStream;
 
 use crate::http::App;
 use crate::http::legacy::codec;
-use crate::http::response::error::HttpError;
 use crate::http::route::FileEndpoint;
 
 /// Virtual path of the log file.
 const LOG_PATH: &str = "/master/log";
-/// Maximum size of one read: 16 pages, as in Mesos.
-const MAX_READ_BYTES: u64 = 64 << 10;
 
 /// Handles one request to `/files/*`.
 pub(crate) async fn handle(
@@ -54,7 +49,8 @@ pub(crate) async fn handle(
                 "nlink": info.nlink(),
                 "size": info.size(),
                 "mtime": mtime / 1_000_000_000,
-                "mode": format_mode(info.mode()),
+                // The log is listed as a regular file, even if it is a device or a pipe.
+                "mode": format_mode(info.mode() & 0o777),
                 "uid": info.uid(),
                 "gid": info.gid(),
             });
@@ -72,26 +68,13 @@ pub(crate) async fn handle(
             let offset = number("offset")?.and_then(|offset| u64::try_from(offset).ok());
             let length = number("length")?.and_then(|length| u64::try_from(length).ok());
             let length = if offset.is_some() { length.unwrap_or(MAX_READ_BYTES) } else { 0 };
-            let (size, data) = run_blocking(move || read_range(&file, offset.unwrap_or(0), length)).await?;
-            let response = json!({
-                "data": String::from_utf8_lossy(&data),
-                "offset": offset.map_or(size, |offset| offset.min(size)),
-            });
-            Ok(codec::json_response(query, codec::to_json(&response)))
+            let range = run_blocking(move || read_range(&file, offset.unwrap_or(0), length)).await?;
+            Ok(codec::json_response(query, codec::to_json(&range.to_json(offset))))
         }
         FileEndpoint::Download | FileEndpoint::Debug => {
             let name = file.file_name().and_then(|name| name.to_str()).unwrap_or("log").to_owned();
             let open = run_blocking(move || File::open(&file)).await?;
-            let stream = ReaderStream::new(tokio::fs::File::from_std(open));
-            let mut response = Response::new(Body::from_stream(stream));
-            let headers = response.headers_mut();
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-            let name: String =
-                name.chars().filter(|ch| ch.is_ascii_graphic() && !"\"\\".contains(*ch)).collect();
-            if let Ok(value) = HeaderValue::from_str(&format!("attachment; filename=\"{name}\"")) {
-                headers.insert(CONTENT_DISPOSITION, value);
-            }
-            Ok(response)
+            Ok(download(open, &name, None))
         }
     }
 }
@@ -106,12 +89,12 @@ pub(crate) async fn list(app: &App, call: &call::ListFiles) -> Result<response::
 pub(crate) async fn read(app: &App, call: &call::ReadFile) -> Result<response::ReadFile, HttpError> {
     let file = resolve(app, call.path())?;
     let (offset, length) = (call.offset(), call.length.unwrap_or(MAX_READ_BYTES));
-    let (size, data) = run_blocking(move || read_range(&file, offset, length)).await?;
-    Ok(response::ReadFile { size: Some(size), data: Some(data.into()) })
+    let range = run_blocking(move || read_range(&file, offset, length)).await?;
+    Ok(response::ReadFile { size: Some(range.size), data: Some(range.data.into()) })
 }
 
 fn resolve(app: &App, path: &str) -> Result<PathBuf, HttpError> {
-    let unknown = || HttpError::new(StatusCode::NOT_FOUND, format!("no such file: {path}"));
+    let unknown = || HttpError::not_found(format!("no such file: {path}"));
     if path.trim_end_matches('/') != LOG_PATH {
         return Err(unknown());
     }
@@ -122,8 +105,7 @@ fn resolve(app: &App, path: &str) -> Result<PathBuf, HttpError> {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, HttpError> {
-    let failed =
-        |error: String| HttpError::new(StatusCode::NOT_FOUND, format!("failed to read {LOG_PATH}: {error}"));
+    let failed = |error: String| HttpError::not_found(format!("failed to read {LOG_PATH}: {error}"));
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(|error| failed(error.to_string())),
         Err(error) => Err(failed(error.to_string())),
@@ -144,33 +126,8 @@ fn read_file_info(file: &Path) -> io::Result<FileInfo> {
     })
 }
 
-/// Formats a file mode as `ls -l` does.
-fn format_mode(mode: u32) -> String {
-    let bits = (0..9).rev().zip("rwxrwxrwx".chars());
-    std::iter::once('-')
-        .chain(bits.map(|(bit, letter)| if mode >> bit & 1 == 1 { letter } else { '-' }))
-        .collect()
-}
-
-/// Returns the size of a file and a range of its bytes, which is empty past the end of the file.
-fn read_range(path: &Path, offset: u64, length: u64) -> io::Result<(u64, Vec<u8>)> {
-    let mut file = File::open(path)?;
+fn read_range(path: &Path, offset: u64, length: u64) -> io::Result<FileRange> {
+    let file = File::open(path)?;
     let size = file.metadata()?.len();
-    let mut data = Vec::new();
-    if offset < size && length > 0 {
-        file.seek(SeekFrom::Start(offset))?;
-        file.take(length.min(MAX_READ_BYTES)).read_to_end(&mut data)?;
-    }
-    Ok((size, data))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn modes_are_formatted_like_ls() {
-        assert_eq!(format_mode(0o100_644), "-rw-r--r--");
-        assert_eq!(format_mode(0o750), "-rwxr-x---");
-    }
+    FileRange::read(file, size, offset, length.min(MAX_READ_BYTES))
 }

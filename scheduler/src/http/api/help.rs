@@ -1,13 +1,8 @@
 //! The `/help` endpoint: a one-line description of each endpoint. A test keeps the table in sync with the routes.
 
 use axum::response::Response;
-use hyper::StatusCode;
-use tepui_proto::process::{self, Page};
-
-use crate::http::response::error::HttpError;
-use crate::http::response::respond;
-
-const TEXT_PLAIN: &str = "text/plain";
+use tepui_http::HttpError;
+use tepui_proto::process::Page;
 
 /// Endpoints of `master` are also served without that prefix.
 const PAGES: &[Page] = &[
@@ -58,13 +53,13 @@ const PAGES: &[Page] = &[
 
 /// Returns a page under `/help`: all endpoints, those of one process, or a single endpoint.
 pub(crate) fn page(path: &str) -> Result<Response, HttpError> {
-    let text = process::help(PAGES, "master", path)
-        .map_err(|name| HttpError::new(StatusCode::NOT_FOUND, format!("there is no help for '{name}'")))?;
-    Ok(respond::body(TEXT_PLAIN, text))
+    tepui_http::process::help(PAGES, "master", path)
 }
 
 #[cfg(test)]
 mod tests {
+    use tepui_proto::process;
+
     use super::*;
     use crate::http::route;
 

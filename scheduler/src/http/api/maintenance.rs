@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::{Method, Uri};
 use serde_json::{Value, json};
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_proto::google::protobuf::Duration;
 use tepui_proto::v1::maintenance::Schedule;
@@ -18,7 +19,6 @@ use tepui_scheduler_core::{FleetCall, OperatorCall};
 use crate::http::App;
 use crate::http::legacy::codec;
 use crate::http::middleware::redirect;
-use crate::http::response::error::HttpError;
 use crate::http::response::respond;
 
 /// The legacy endpoints for machine maintenance.

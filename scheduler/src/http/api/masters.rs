@@ -14,12 +14,14 @@ use futures::stream;
 use futures::{Stream, StreamExt};
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::MediaType;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::http::App;
 use crate::http::middleware::admission;
-use crate::http::response::error::{HttpError, empty};
+use crate::http::response::error;
 use crate::http::route::Route;
 use crate::runtime::announcer::EncodedLeaderUpdate;
 
@@ -33,7 +35,7 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError
     match *request.method() {
         Method::GET => {}
         Method::HEAD => return Ok(empty(StatusCode::OK)),
-        ref other => return Err(HttpError::method_not_allowed("GET", other)),
+        ref other => return Err(error::method_not_allowed("GET", other)),
     }
     let media = admission::negotiate_accept(request.headers())?;
     let permit = app.leader_subscribers.clone().try_acquire_owned();

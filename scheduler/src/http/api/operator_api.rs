@@ -10,6 +10,8 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::StatusCode;
+use tepui_http::HttpError;
+use tepui_http::response::empty;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator;
 use tepui_proto::v1::master::call::Type;
@@ -22,11 +24,10 @@ use crate::http::App;
 use crate::http::api::{files, operator_changes};
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error::{HttpError, empty};
 use crate::http::response::large_reads::LargeRead;
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::render::ResponseFormat;
-use crate::http::response::{render, respond};
+use crate::http::response::{error, render, respond};
 use crate::runtime::read_view::ReadView;
 use crate::runtime::verbosity::FixedVerbosity;
 use crate::view;
@@ -46,16 +47,16 @@ pub(crate) async fn handle(
         return Ok(not_serving.clone().response(&uri));
     }
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let call: Call = wire::decode(admitted.parse_content_type, &admitted.body)?;
+    let call: Call = wire::decode(admitted.media, &admitted.body)?;
     let Some(number) = call.r#type else {
-        let unknown = wire::unknown_type(admitted.parse_content_type, &admitted.body);
+        let unknown = wire::unknown_type(admitted.media, &admitted.body);
         return Err(HttpError::bad_request(
             unknown.unwrap_or_else(|| "expecting 'type' to be present".to_owned()),
         ));
     };
     let kind = Type::try_from(number).unwrap_or(Type::Unknown);
     if kind == Type::Unknown {
-        return Err(HttpError::not_implemented(&format!("call type {number}")));
+        return Err(error::not_implemented(&format!("call type {number}")));
     }
     validate_payload(kind, &call)?;
     let media = admission::negotiate_accept(&admitted.parts.headers)?;
@@ -105,7 +106,7 @@ async fn handle_local(
             };
             return match app.verbosity.raise(set.level(), Duration::from_nanos(nanoseconds)) {
                 Ok(()) => Ok(empty(StatusCode::ACCEPTED)),
-                Err(FixedVerbosity) => Err(HttpError::not_implemented("SET_LOGGING_LEVEL")),
+                Err(FixedVerbosity) => Err(error::not_implemented("SET_LOGGING_LEVEL")),
             };
         }
         _ => {
@@ -194,7 +195,7 @@ async fn handle_read(
             }),
             ..typed_response(ResponseType::GetMaintenanceStatus)
         },
-        other => return Err(HttpError::not_implemented(other.as_str_name())),
+        other => return Err(error::not_implemented(other.as_str_name())),
     };
     render::to_response(app, options, format, move |app, view, sink| {
         sink.write_all(&wire::encode(media, &render(app, view)))

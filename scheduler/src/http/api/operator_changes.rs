@@ -1,12 +1,12 @@
 //! Conversion of mutating v1 operator calls to the core's [`OperatorCall`]. The core validates and executes them.
 
+use tepui_http::HttpError;
 use tepui_proto::v1::master::Call;
 use tepui_proto::v1::master::call::Type;
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::api::maintenance;
 use crate::http::api::resources;
-use crate::http::response::error::HttpError;
 
 /// Converts a call to the change that it requests. Returns `None` for a read.
 ///

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
+use tepui_http::HttpError;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, Response as Message};
@@ -14,7 +15,7 @@ use tepui_raft_store::{HandOverError, Leadership, MembershipError, Peer, RaftSto
 
 use crate::http::App;
 use crate::http::middleware::redirect::{self, NotServing};
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 use crate::http::response::respond;
 use crate::runtime::role::Role;
 use axum::response::Response;
@@ -39,7 +40,7 @@ pub(crate) async fn handle(
         return None;
     }
     let Some(store) = app.replica.store() else {
-        return Some(Err(HttpError::not_implemented(kind.as_str_name())));
+        return Some(Err(error::not_implemented(kind.as_str_name())));
     };
     if kind != Type::RaftSnapshot
         && let Some(not_serving) = redirect_target(&store, &app.role.borrow())

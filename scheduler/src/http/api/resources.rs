@@ -5,6 +5,7 @@
 
 use axum::extract::Request;
 use axum::response::Response;
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_proto::resources::one_form;
 use tepui_proto::v1::offer::Operation;
@@ -20,7 +21,6 @@ use crate::http::App;
 use crate::http::legacy::codec;
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::redirect;
-use crate::http::response::error::HttpError;
 use crate::http::response::respond;
 use crate::http::route::ResourceEndpoint;
 

@@ -12,12 +12,13 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap};
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
+use tepui_http::HttpError;
 use tepui_proto::ids::AgentId;
 use tepui_proto::plain;
 use tokio::net::TcpStream;
 
 use crate::http::App;
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 
 /// Maximum number of concurrent requests to agents.
 pub(crate) const MAX_CONCURRENT: usize = 256;
@@ -33,7 +34,7 @@ const HEADER_PREFIX: &str = "tepui-";
 /// Handles one request.
 pub(crate) async fn handle(app: &App, method: &Method, query: Option<&str>) -> Result<Response, HttpError> {
     if method != Method::GET {
-        return Err(HttpError::method_not_allowed("GET", method));
+        return Err(error::method_not_allowed("GET", method));
     }
     let agent_id = plain::parameter(query, "agent_id").filter(|id| !id.is_empty());
     let agent_id = agent_id.ok_or_else(|| HttpError::bad_request("expecting 'agent_id' to be present"))?;

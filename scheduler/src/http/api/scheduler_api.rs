@@ -4,6 +4,7 @@
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{HeaderName, HeaderValue};
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
@@ -14,7 +15,7 @@ use crate::http::App;
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::rate_limit::Caller;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 use crate::http::response::respond;
 
 pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
@@ -27,12 +28,12 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
         return Ok(not_serving.response(request.uri()));
     }
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let (call, kind) = parse_call(admitted.parse_content_type, &admitted.body, &principal)?;
+    let (call, kind) = parse_call(admitted.media, &admitted.body, &principal)?;
     let headers = &admitted.parts.headers;
     let stream_id = admission::header(headers, STREAM_ID_HEADER);
     let media = match kind {
         Type::Subscribe | Type::ReconcileOperations => admission::negotiate_accept(headers)?,
-        _ => admitted.parse_content_type,
+        _ => admitted.media,
     };
     match kind {
         Type::Subscribe => {
@@ -79,8 +80,8 @@ pub(crate) fn parse_call(
     {
         return Err(HttpError::bad_request(reason));
     }
-    validation::validate_call(&call)?;
-    validation::validate_principal(&call, principal.as_deref())?;
+    validation::validate_call(&call).map_err(error::from_rejection)?;
+    validation::validate_principal(&call, principal.as_deref()).map_err(error::from_rejection)?;
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
     Ok((call, kind))
 }

@@ -6,6 +6,7 @@
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::Uri;
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator::call::{StateGet, Type};
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
@@ -19,7 +20,6 @@ use crate::http::api::{operator_api, raft_calls};
 use crate::http::app::unconfirmed_read;
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
-use crate::http::response::error::HttpError;
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
 use crate::runtime::role::Role;
@@ -32,10 +32,9 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     let consistent = ReadOptions::from_request(&request).consistent;
     let local = admission::wants_local(request.headers(), request.uri().query());
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let call: Call = wire::decode(admitted.parse_content_type, &admitted.body).map_err(|error| {
+    let call: Call = wire::decode(admitted.media, &admitted.body).map_err(|error| {
         let untyped = matches!(&error, DecodeError::Missing { field, .. } if field == "type");
-        let unknown =
-            untyped.then(|| wire::unknown_type(admitted.parse_content_type, &admitted.body)).flatten();
+        let unknown = untyped.then(|| wire::unknown_type(admitted.media, &admitted.body)).flatten();
         unknown.map_or_else(|| HttpError::from(error), HttpError::bad_request)
     })?;
     let media = admission::negotiate_accept(&admitted.parts.headers)?;

@@ -6,23 +6,23 @@ use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use serde::Serialize;
+use tepui_http::{HttpError, response};
 use tepui_proto::json::to_vec;
-use tepui_proto::plain::{self, Form, FormError};
+use tepui_proto::plain::{self, Form};
 
 use crate::http::middleware::admission;
-use crate::http::response::error::HttpError;
-use crate::http::response::respond;
+use crate::http::response::error;
 
 /// Returns 200 with JSON, or with JSONP if the query has `?jsonp=`.
 pub(crate) fn json_response(query: Option<&str>, bytes: Bytes) -> Response {
     match plain::callback(query) {
         Some(name) => {
-            let mut response = respond::body("text/javascript", plain::wrapped(&name, &bytes));
+            let mut response = response::body("text/javascript", plain::wrapped(&name, &bytes));
             // Browsers must not sniff another content type.
             response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
             response
         }
-        None => respond::body("application/json", bytes),
+        None => response::body("application/json", bytes),
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) async fn read_body(
 ) -> Result<Bytes, HttpError> {
     if !allowed.iter().any(|(method, _)| method == request.method()) {
         let names = allowed.first().map_or("POST", |(_, names)| *names);
-        return Err(HttpError::method_not_allowed(names, request.method()));
+        return Err(error::method_not_allowed(names, request.method()));
     }
     admission::read_body(request.into_body(), limit).await
 }
@@ -60,12 +60,6 @@ pub(crate) async fn read_body(
 pub(crate) async fn read_form(request: Request, limit: usize) -> Result<Form, HttpError> {
     let body = read_body(request, &[(Method::POST, "POST")], limit).await?;
     Ok(Form::parse(&body)?)
-}
-
-impl From<FormError> for HttpError {
-    fn from(error: FormError) -> HttpError {
-        HttpError::bad_request(error.to_string())
-    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use axum::response::Response;
 use hyper::Method;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use tepui_http::HttpError;
 use tepui_proto::plain::{pairs, parameter};
 use tepui_proto::{duration, json};
 use tepui_scheduler_core::registry::TaskRow;
@@ -19,11 +20,10 @@ use crate::http::legacy::codec;
 use crate::http::legacy::codec::to_json;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::chunked_body::BodySink;
-use crate::http::response::error::HttpError;
 use crate::http::response::lazy_seq::LazySeq;
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::render::ResponseFormat;
-use crate::http::response::{render, respond};
+use crate::http::response::{error, render, respond};
 use crate::http::route::LegacyRead;
 use crate::runtime::read_view::ReadView;
 use crate::view::master::{MESOS_VERSION, PRODUCT_VERSION};
@@ -78,7 +78,7 @@ pub(crate) async fn handle(
         return Ok(not_serving.response(request.uri()));
     }
     if endpoint == LegacyRead::MaintenanceStatus && request.method() != Method::GET {
-        return Err(HttpError::method_not_allowed("GET", request.method()));
+        return Err(error::method_not_allowed("GET", request.method()));
     }
     let options = ReadOptions::from_request(&request);
     drop(request);

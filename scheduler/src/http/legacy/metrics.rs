@@ -33,7 +33,7 @@ pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)>
             report_framework(&view.registry, record, &mut put);
         }
     }
-    all.extend(stats::system_metrics());
+    all.extend(tepui_http::host::read_metrics());
     all.extend(app.stats.metrics(&view.registry));
     all
 }

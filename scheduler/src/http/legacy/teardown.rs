@@ -2,6 +2,7 @@
 
 use axum::extract::Request;
 use axum::response::Response;
+use tepui_http::HttpError;
 use tepui_proto::MediaType;
 use tepui_scheduler_core::OperatorCall;
 
@@ -9,7 +10,6 @@ use crate::http::App;
 use crate::http::legacy::codec;
 use crate::http::middleware::auth::Principal;
 use crate::http::middleware::redirect;
-use crate::http::response::error::HttpError;
 use crate::http::response::respond;
 
 /// Handles one request.

@@ -3,7 +3,10 @@
 //! The variable parts of a metric name (framework, role, state, reason) become labels.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+
+use tepui_http::prometheus::{MetricType, write_header, write_sample};
+
+pub(super) use tepui_http::prometheus::escape_label;
 
 /// One sample of a metric family: its labels and its value.
 type Sample = (Vec<(&'static str, String)>, f64);
@@ -17,19 +20,9 @@ pub(crate) fn render(metrics: &[(String, f64)]) -> String {
     }
     let mut text = String::with_capacity(metrics.len() * 64);
     for (family, samples) in &families {
-        text.push_str(&format!("# TYPE {family} unknown\n"));
-        for (labels, sample) in samples {
-            text.push_str(family);
-            let mut separator = '{';
-            for (label, value) in labels {
-                // Writing to a `String` cannot fail.
-                let _ = write!(text, "{separator}{label}=\"{}\"", escape_label(value));
-                separator = ',';
-            }
-            if !labels.is_empty() {
-                text.push('}');
-            }
-            let _ = writeln!(text, " {sample}");
+        write_header(&mut text, family, MetricType::Unknown, None);
+        for (labels, value) in samples {
+            write_sample(&mut text, family, labels, *value);
         }
     }
     text
@@ -110,10 +103,6 @@ fn split_name(name: &str) -> (String, Vec<(&'static str, String)>) {
 fn sanitize_name(name: &str) -> String {
     let safe = name.chars().map(|ch| if ch.is_ascii_alphanumeric() { ch } else { '_' });
     std::iter::once("mesos_".to_owned()).chain(safe.map(String::from)).collect()
-}
-
-pub(crate) fn escape_label(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 #[cfg(test)]

@@ -7,22 +7,22 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt;
 use hyper::header::{ACCEPT, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
+use tepui_http::HttpError;
+use tepui_http::request::{MAX_DRAIN_FACTOR, check_length, join_header, next_chunk};
 use tepui_proto::MediaType;
 
-use crate::http::response::error::HttpError;
+use crate::http::response::error;
 
-/// An oversized body is drained for at most this long, and up to `DRAIN_LIMIT_FACTOR` times the size limit.
+/// An oversized body is drained for at most this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const DRAIN_LIMIT_FACTOR: usize = 4;
 
 /// A request that has passed admission.
 pub(crate) struct AdmittedRequest {
     pub(crate) parts: Parts,
-    pub(crate) parse_content_type: MediaType,
+    pub(crate) media: MediaType,
     pub(crate) body: Bytes,
 }
 
@@ -32,12 +32,12 @@ pub(crate) struct AdmittedRequest {
 /// In this order: 405 (method), 400 or 415 (`Content-Type`), 413 (size), 400 (unreadable body).
 pub(crate) async fn admit_post(request: Request, limit: usize) -> Result<AdmittedRequest, HttpError> {
     if request.method() != Method::POST {
-        return Err(HttpError::method_not_allowed("POST", request.method()));
+        return Err(error::method_not_allowed("POST", request.method()));
     }
     let media = parse_content_type(request.headers())?;
     let (parts, body) = request.into_parts();
     let body = read_body(body, limit).await?;
-    Ok(AdmittedRequest { parts, parse_content_type: media, body })
+    Ok(AdmittedRequest { parts, media, body })
 }
 
 /// Reads a whole body of at most `limit` bytes. Excess data is drained for a bounded time, because a client that is
@@ -47,15 +47,12 @@ pub(crate) async fn read_body(mut body: Body, limit: usize) -> Result<Bytes, Htt
     let (mut first, mut bytes) = (Bytes::new(), BytesMut::new());
     let mut length = 0_usize;
     let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
-    while length <= limit.saturating_mul(DRAIN_LIMIT_FACTOR) {
-        let frame = match length <= limit {
-            true => body.frame().await,
-            false => tokio::time::timeout_at(deadline, body.frame()).await.unwrap_or(None),
+    while length <= limit.saturating_mul(MAX_DRAIN_FACTOR) {
+        let chunk = match length <= limit {
+            true => next_chunk(&mut body).await?,
+            false => tokio::time::timeout_at(deadline, next_chunk(&mut body)).await.unwrap_or(Ok(None))?,
         };
-        let Some(frame) = frame else { break };
-        let frame =
-            frame.map_err(|error| HttpError::bad_request(format!("failed to read the body: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
+        let Some(data) = chunk else { break };
         length = length.saturating_add(data.len());
         if length > limit {
             (first, bytes) = (Bytes::new(), BytesMut::new());
@@ -66,9 +63,7 @@ pub(crate) async fn read_body(mut body: Body, limit: usize) -> Result<Bytes, Htt
             bytes.extend_from_slice(&data);
         }
     }
-    if length > limit {
-        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds {limit} bytes")));
-    }
+    check_length(length, limit)?;
     Ok(if bytes.is_empty() { first } else { bytes.freeze() })
 }
 
@@ -89,12 +84,7 @@ fn parse_content_type(headers: &HeaderMap) -> Result<MediaType, HttpError> {
 /// # Errors
 /// 406 if the client accepts no supported encoding.
 pub(crate) fn negotiate_accept(headers: &HeaderMap) -> Result<MediaType, HttpError> {
-    let mut values = headers.get_all(ACCEPT).iter();
-    let first = values.next().map(|value| value.to_str().unwrap_or("?").to_owned());
-    // Repeated headers are equivalent to one comma-separated header.
-    let all =
-        values.fold(first, |all, value| all.map(|all| format!("{all},{}", value.to_str().unwrap_or("?"))));
-    MediaType::negotiate(all.as_deref()).ok_or_else(|| {
+    MediaType::negotiate(join_header(headers, ACCEPT.as_str()).as_deref()).ok_or_else(|| {
         HttpError::new(
             StatusCode::NOT_ACCEPTABLE,
             format!("expecting 'Accept' to allow {} or {}", MediaType::Json, MediaType::Protobuf),

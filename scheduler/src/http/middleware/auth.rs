@@ -6,11 +6,11 @@ use hyper::HeaderMap;
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use sha2::{Digest, Sha256};
+use tepui_http::HttpError;
 use tepui_scheduler_core::Registry;
 
 use crate::config::Authentication;
 use crate::http::middleware::admission;
-use crate::http::response::error::HttpError;
 
 const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 

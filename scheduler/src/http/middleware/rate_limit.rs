@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
+use tepui_http::HttpError;
 use tepui_proto::ids::FrameworkId;
 use tepui_proto::v1::scheduler::Call;
 use tepui_scheduler_core::Registry;
@@ -14,7 +15,6 @@ use tepui_scheduler_core::rate_limits::{RateLimiter, RateLimits};
 use tokio::time::Instant;
 
 use crate::http::middleware::auth::Principal;
-use crate::http::response::error::HttpError;
 
 /// Rate limiter in front of the core.
 pub(crate) struct CallLimiter {

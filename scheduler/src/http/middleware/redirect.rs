@@ -6,8 +6,8 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hyper::header::{HeaderValue, LOCATION};
 use hyper::{StatusCode, Uri};
+use tepui_http::HttpError;
 
-use crate::http::response::error::HttpError;
 use crate::runtime::role::Role;
 
 /// Reason why this master does not serve a request.

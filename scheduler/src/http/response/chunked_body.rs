@@ -177,7 +177,8 @@ pub(crate) struct ChunkedBodies {
 }
 
 impl ChunkedBodies {
-    /// Allows `max_rendering` responses to render at a time and `max_in_flight` to be in flight. Cancelling `stop` aborts them all.
+    /// Allows `max_rendering` responses to render at a time and `max_in_flight` to be in flight. Cancelling `stop`
+    /// aborts them all.
     pub(crate) fn new(max_rendering: usize, max_in_flight: usize, stop: CancellationToken) -> ChunkedBodies {
         let semaphore = |count| Arc::new(Semaphore::new(count));
         ChunkedBodies { render_permits: semaphore(max_rendering), slots: semaphore(max_in_flight), stop }

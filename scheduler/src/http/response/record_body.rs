@@ -12,8 +12,8 @@ use hyper::body::{Body as HttpBody, Frame};
 
 use crate::runtime::streams::StreamReceiver;
 
-/// Pulls records from an [`StreamReceiver`] as the socket accepts them. Each record is one frame, which hyper writes as one
-/// chunk.
+/// Pulls records from an [`StreamReceiver`] as the socket accepts them. Each record is one frame, which hyper writes as
+/// one chunk.
 pub(crate) struct RecordBody {
     receiver: StreamReceiver,
 }

@@ -12,11 +12,11 @@ use hyper::StatusCode;
 use hyper::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderValue, VARY, X_CONTENT_TYPE_OPTIONS,
 };
+use tepui_http::HttpError;
 use tepui_proto::plain;
 
 use crate::http::App;
 use crate::http::response::chunked_body::BodySink;
-use crate::http::response::error::HttpError;
 use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
 use crate::runtime::read_view::ReadView;

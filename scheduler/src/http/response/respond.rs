@@ -1,26 +1,19 @@
 //! Builders for successful HTTP responses: their encoding, and the headers that report how fresh the data is.
 
-use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use tepui_http::HttpError;
+use tepui_http::response::{body, empty};
 use tepui_proto::MediaType;
 use tepui_proto::wire::{self, WireMessage};
 use tepui_scheduler_core::Reply;
 
-use crate::http::response::error::{HttpError, empty};
+use crate::http::response::error;
 use crate::http::response::record_body::RecordBody;
 use crate::runtime::handle::Unavailable;
 use crate::runtime::read_view::ReadView;
 use crate::runtime::streams::StreamReceiver;
-
-/// Returns 200 with a body of the given content type.
-pub(crate) fn body(content_type: &'static str, bytes: impl Into<Bytes>) -> Response {
-    let mut response = Response::new(Body::from(bytes.into()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
 
 /// Returns 200 with an encoded message.
 pub(crate) fn message<T: WireMessage>(media: MediaType, message: &T) -> Response {
@@ -44,7 +37,7 @@ pub(crate) fn from_reply(media: MediaType, reply: Result<Reply, Unavailable>) ->
         Ok(Reply::AcceptedWithWarning(text)) => Ok(accepted_with_warning(&text)),
         Ok(Reply::Ok) => Ok(empty(StatusCode::OK)),
         Ok(Reply::Operator(response)) => Ok(message(media, &response)),
-        Ok(Reply::Rejected { status, reason }) => Err(HttpError::from_core(status, reason)),
+        Ok(Reply::Rejected { kind, reason }) => Err(error::from_core(kind, reason)),
         Err(Unavailable) => Err(unavailable()),
     }
 }
