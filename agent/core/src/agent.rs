@@ -39,7 +39,8 @@ pub struct Agent {
     /// Actions that wait for a record to become durable, in record order.
     deferred: VecDeque<(u64, DeferredAction)>,
     pub(crate) link: Link,
-    /// Whether the runtime delivers `Input::CallAccepted`. If so, retry delays start at that input instead of at the send.
+    /// Whether the runtime delivers `Input::CallAccepted`. If so, retry delays start at that input instead of at the
+    /// send.
     pub(crate) reports_accepted_calls: bool,
     pub(crate) frameworks: BTreeMap<String, v1::FrameworkInfo>,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,

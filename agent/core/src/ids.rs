@@ -1,7 +1,5 @@
 //! Deterministic UUID generator, seeded from the configuration. It is the core's only source of randomness.
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 
 /// A xoshiro256** generator.
@@ -39,15 +37,8 @@ impl IdGenerator {
 
     /// Returns a UUID as text.
     pub(crate) fn uuid_text(&mut self) -> String {
-        let mut text = String::with_capacity(36);
-        for (index, byte) in self.uuid().iter().enumerate() {
-            if matches!(index, 4 | 6 | 8 | 10) {
-                text.push('-');
-            }
-            // Writing to a string cannot fail.
-            let _ = write!(text, "{byte:02x}");
-        }
-        text
+        let uuid = self.uuid();
+        [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| hex::encode(&uuid[group])).join("-")
     }
 
     fn next(&mut self) -> u64 {

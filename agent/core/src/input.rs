@@ -56,8 +56,8 @@ pub enum Input {
         tasks: Vec<TaskKey>,
         failure: Option<String>,
     },
-    /// An executor opened a stream with a call that passed [`validate_call`](crate::validate_call). Connection numbers are
-    /// never reused.
+    /// An executor opened a stream with a call that passed [`validate_call`](crate::validate_call). Connection numbers
+    /// are never reused.
     ExecutorSubscribed { executor: ExecutorKey, connection: u64, subscribe: Box<call::Subscribe> },
     /// An executor's stream ended.
     ExecutorDisconnected { executor: ExecutorKey, connection: u64 },
@@ -74,7 +74,8 @@ pub enum Input {
 /// How a command exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// It exited with a raw wait status, as in waitpid(2). `kill_requested` is set if its shim had been asked to kill it.
+    /// It exited with a raw wait status, as in waitpid(2). `kill_requested` is set if its shim had been asked to kill
+    /// it.
     Status { status: i32, kill_requested: bool },
     /// It was killed for exceeding a limit. `status` is the raw wait status.
     Limited { status: i32, exceeded: ExceededLimit },

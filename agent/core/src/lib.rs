@@ -51,16 +51,16 @@ pub use agent::Agent;
 pub use config::Config;
 pub use effect::{Effect, ExposeVolumes, Launch, LaunchExecutor, LogEvent, VolumeName};
 pub use executors::key::ExecutorKey;
-pub use executors::{SubscriptionState, validate_call};
+pub use executors::{InvalidCall, SubscriptionState, validate_call};
 pub use input::{ExceededLimit, Exit, Input, LimitedResource, Now, RecoveredProcess};
 pub use limits::{ResourceLimits, UNLIMITED, has_own_limits};
-pub use reconfiguration::ReconfigurationPolicy;
+pub use reconfiguration::{ReconfigurationError, ReconfigurationPolicy};
 pub use resources::{is_volume, volume_of};
 pub use tasks::checks::{CheckKind, CheckResult, CheckState, CheckVerdict, Probe, ProbeKind};
 pub use tasks::exit::terminal_status;
 pub use tasks::key::TaskKey;
 pub use tasks::task::KillReason;
-pub use tasks::validation::validate_features;
+pub use tasks::validation::{UnsupportedFeature, validate_features};
 pub use view::{CompletedExecutor, CompletedTask, ExecutorView, TaskView};
 
 /// Version of the agent-master protocol that this agent implements.

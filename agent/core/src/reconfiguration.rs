@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use tepui_proto::resources::{Resources, apply_dynamic};
+use tepui_proto::resources::{ResourceError, Resources, apply_dynamic};
 use tepui_proto::v1;
 
 use crate::checkpoint::{State, TaskRecord};
@@ -20,6 +20,25 @@ pub enum ReconfigurationPolicy {
     Additive,
 }
 
+/// A change to the `AgentInfo` that the policy does not allow.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum ReconfigurationError {
+    #[error("hostname was '{before}' and is now '{current}'")]
+    Hostname { before: String, current: String },
+    #[error("resources were '{before}' and are now '{current}'")]
+    Resources { before: Resources, current: Resources },
+    #[error("less {} than frameworks have reserved: the agent now has '{current}'", .names.join(", "))]
+    Reservations { names: Vec<String>, current: Resources },
+    #[error("attribute '{name}' was changed or removed")]
+    Attribute { name: String },
+    #[error("domain changed")]
+    Domain,
+    #[error("attributes or domain changed")]
+    AttributesOrDomain,
+    #[error(transparent)]
+    InvalidResource(#[from] ResourceError),
+}
+
 impl ReconfigurationPolicy {
     /// Returns the policy's name as a flag value.
     pub fn name(self) -> &'static str {
@@ -33,8 +52,13 @@ impl ReconfigurationPolicy {
     /// no task is running.
     ///
     /// # Errors
-    /// Returns a description of the change that is not allowed.
-    pub fn check(self, state: &State, current: &v1::AgentInfo, rebooted: bool) -> Result<(), String> {
+    /// Returns the change that is not allowed.
+    pub fn check(
+        self,
+        state: &State,
+        current: &v1::AgentInfo,
+        rebooted: bool,
+    ) -> Result<(), ReconfigurationError> {
         // The agent has never registered, or last registered with an older build.
         let Some(before) = &state.registered_info else { return Ok(()) };
         let current = stable_info(current);
@@ -42,20 +66,20 @@ impl ReconfigurationPolicy {
             return Ok(());
         }
         match self {
-            Self::Equal => check_unchanged("hostname", before.hostname(), current.hostname())
+            Self::Equal => check_hostname(before, &current)
                 .and_then(|()| check_resources(before, &current, |before, current| before == current))
-                .and_then(|()| Err("attributes or domain changed".to_owned())),
+                .and(Err(ReconfigurationError::AttributesOrDomain)),
             Self::Additive if rebooted || !has_workload(state) => check_reservations(state, &current),
             Self::Additive => {
-                check_unchanged("hostname", before.hostname(), current.hostname())?;
+                check_hostname(before, &current)?;
                 check_resources(before, &current, |before, current| current.covers(before))?;
                 let removed =
                     before.attributes.iter().find(|attribute| !current.attributes.contains(attribute));
                 if let Some(removed) = removed {
-                    return Err(format!("attribute '{}' was changed or removed", removed.name()));
+                    return Err(ReconfigurationError::Attribute { name: removed.name().to_owned() });
                 }
                 match &before.domain {
-                    Some(_) if before.domain != current.domain => Err("domain changed".to_owned()),
+                    Some(_) if before.domain != current.domain => Err(ReconfigurationError::Domain),
                     _ => Ok(()),
                 }
             }
@@ -72,15 +96,15 @@ fn has_workload(state: &State) -> bool {
 }
 
 /// Checks that the reservations and volumes still fit, since they hold data or are promised to a role.
-fn check_reservations(state: &State, current: &v1::AgentInfo) -> Result<(), String> {
-    let base = Resources::from_proto(&current.resources).map_err(|error| error.to_string())?;
+fn check_reservations(state: &State, current: &v1::AgentInfo) -> Result<(), ReconfigurationError> {
+    let base = Resources::from_proto(&current.resources)?;
     let (_, unfit) = apply_dynamic(&base, &state.resources.dynamic);
     let names: BTreeSet<&str> = unfit.iter().map(v1::Resource::name).collect();
     if names.is_empty() {
         return Ok(());
     }
-    let names: Vec<&str> = names.into_iter().collect();
-    Err(format!("less {} than frameworks have reserved: the agent now has '{base}'", names.join(", ")))
+    let names = names.into_iter().map(str::to_owned).collect();
+    Err(ReconfigurationError::Reservations { names, current: base })
 }
 
 /// Returns the part of the `AgentInfo` that masters and frameworks may rely on. The port may change at each start.
@@ -88,22 +112,25 @@ pub(crate) fn stable_info(info: &v1::AgentInfo) -> v1::AgentInfo {
     v1::AgentInfo { id: None, port: None, ..info.clone() }
 }
 
-fn check_unchanged(field: &str, before: &str, current: &str) -> Result<(), String> {
-    if before == current { Ok(()) } else { Err(format!("{field} was '{before}' and is now '{current}'")) }
+fn check_hostname(before: &v1::AgentInfo, current: &v1::AgentInfo) -> Result<(), ReconfigurationError> {
+    let (before, current) = (before.hostname(), current.hostname());
+    if before == current {
+        return Ok(());
+    }
+    Err(ReconfigurationError::Hostname { before: before.to_owned(), current: current.to_owned() })
 }
 
 fn check_resources(
     before: &v1::AgentInfo,
     current: &v1::AgentInfo,
     is_allowed: impl Fn(&Resources, &Resources) -> bool,
-) -> Result<(), String> {
-    let read =
-        |info: &v1::AgentInfo| Resources::from_proto(&info.resources).map_err(|error| error.to_string());
-    let (before, current) = (read(before)?, read(current)?);
+) -> Result<(), ReconfigurationError> {
+    let (before, current) =
+        (Resources::from_proto(&before.resources)?, Resources::from_proto(&current.resources)?);
     if is_allowed(&before, &current) {
         Ok(())
     } else {
-        Err(format!("resources were '{before}' and are now '{current}'"))
+        Err(ReconfigurationError::Resources { before, current })
     }
 }
 
@@ -159,7 +186,7 @@ mod tests {
             let result = policy.check(&recovered_state(busy), current, false);
             assert_eq!(result.is_err(), expected_error.is_some(), "{policy:?} {busy} {result:?}");
             assert!(
-                expected_error.is_none_or(|text| result.unwrap_err().contains(text)),
+                expected_error.is_none_or(|text| result.unwrap_err().to_string().contains(text)),
                 "{expected_error:?}"
             );
         }
@@ -180,7 +207,7 @@ mod tests {
         state.resources.dynamic = reserved("cpus:2");
         assert_eq!(Additive.check(&state, &less, true), Ok(()));
         state.resources.dynamic = reserved("cpus:3");
-        assert!(Additive.check(&state, &less, true).unwrap_err().contains("cpus"));
+        assert!(Additive.check(&state, &less, true).unwrap_err().to_string().contains("cpus"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use tepui_proto::v1;
 
 pub(crate) use launch::NewTask;
 pub(crate) use messages::UnsentMessages;
-pub use validation::validate_call;
+pub use validation::{InvalidCall, validate_call};
 
 use crate::{Config, ExecutorKey, ResourceLimits};
 

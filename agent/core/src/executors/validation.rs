@@ -1,4 +1,4 @@
-//! Stateless validation of executor API calls. The HTTP handler returns the error messages with status 400.
+//! Stateless validation of executor API calls. The HTTP handler returns the error messages to the executor.
 
 use prost::Message as _;
 use tepui_proto::v1;
@@ -11,70 +11,90 @@ const MAX_STATUS_BYTES: usize = 4 << 20;
 /// A message must fit within the master's request size limit, with some margin.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
+/// Why an executor's call is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidCall {
+    #[error("expecting '{0}' to be present")]
+    MissingField(&'static str),
+    #[error("'{field}' has {bytes} bytes, more than {max_bytes}")]
+    TooLarge { field: &'static str, bytes: usize, max_bytes: usize },
+    #[error("not a valid UUID: {bytes} bytes, expecting {UUID_BYTES}")]
+    InvalidUuid { bytes: usize },
+    #[error("ExecutorID in Call: {in_call} does not match ExecutorID in TaskStatus: {in_status}")]
+    ExecutorMismatch { in_call: String, in_status: String },
+    #[error("received call from executor with 'source' that is not SOURCE_EXECUTOR")]
+    WrongSource,
+    #[error("received TASK_STAGING from executor, which is not allowed")]
+    StagingState,
+    #[error("unacknowledged update: {0}")]
+    UnacknowledgedUpdate(Box<InvalidCall>),
+}
+
 /// Validates a call without consulting agent state.
 ///
 /// A SUBSCRIBE without its `subscribe` field is treated as an empty one, because some executors omit it.
 ///
 /// # Errors
-/// Returns a message that describes the problem.
-pub fn validate_call(call: &Call) -> Result<(), String> {
+/// Returns the first problem found.
+pub fn validate_call(call: &Call) -> Result<(), InvalidCall> {
     if call.framework_id.as_ref().is_none_or(|id| id.value().is_empty()) {
-        return Err("expecting 'framework_id' to be present".to_owned());
+        return Err(InvalidCall::MissingField("framework_id"));
     }
     if call.executor_id.as_ref().is_none_or(|id| id.value().is_empty()) {
-        return Err("expecting 'executor_id' to be present".to_owned());
+        return Err(InvalidCall::MissingField("executor_id"));
     }
     match call.r#type() {
-        Type::Unknown => Err("expecting 'type' to be present".to_owned()),
+        Type::Unknown => Err(InvalidCall::MissingField("type")),
         Type::Heartbeat => Ok(()),
         Type::Subscribe => {
             let updates = call.subscribe.iter().flat_map(|subscribe| &subscribe.unacknowledged_updates);
             updates.into_iter().try_for_each(|update| {
                 let checked = validate_status(call, update.status.as_ref());
-                checked.map_err(|reason| format!("unacknowledged update: {reason}"))
+                checked.map_err(|error| InvalidCall::UnacknowledgedUpdate(Box::new(error)))
             })
         }
         Type::Update => {
-            let update = call.update.as_ref().ok_or("expecting 'update' to be present")?;
+            let update = call.update.as_ref().ok_or(InvalidCall::MissingField("update"))?;
             validate_status(call, update.status.as_ref())
         }
         Type::Message => {
-            let message = call.message.as_ref().ok_or("expecting 'message' to be present")?;
+            let message = call.message.as_ref().ok_or(InvalidCall::MissingField("message"))?;
             match message.data().len() {
                 0..=MAX_MESSAGE_BYTES => Ok(()),
-                length => Err(format!("'message.data' has {length} bytes, more than {MAX_MESSAGE_BYTES}")),
+                bytes => {
+                    Err(InvalidCall::TooLarge { field: "message.data", bytes, max_bytes: MAX_MESSAGE_BYTES })
+                }
             }
         }
     }
 }
 
-fn validate_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), String> {
-    let status = status.ok_or("expecting 'update.status' to be present")?;
-    let length = status.encoded_len();
-    if length > MAX_STATUS_BYTES {
-        return Err(format!("'update.status' has {length} bytes, more than {MAX_STATUS_BYTES}"));
+fn validate_status(call: &Call, status: Option<&v1::TaskStatus>) -> Result<(), InvalidCall> {
+    let status = status.ok_or(InvalidCall::MissingField("update.status"))?;
+    let bytes = status.encoded_len();
+    if bytes > MAX_STATUS_BYTES {
+        return Err(InvalidCall::TooLarge { field: "update.status", bytes, max_bytes: MAX_STATUS_BYTES });
     }
-    let uuid = status.uuid.as_ref().ok_or("expecting 'uuid' to be present")?;
+    let uuid = status.uuid.as_ref().ok_or(InvalidCall::MissingField("uuid"))?;
     if uuid.len() != UUID_BYTES {
-        return Err(format!("not a valid UUID: {} bytes, expecting {UUID_BYTES}", uuid.len()));
+        return Err(InvalidCall::InvalidUuid { bytes: uuid.len() });
     }
     if status.task_id.as_ref().is_none_or(|id| id.value().is_empty()) {
-        return Err("expecting 'task_id' to be present".to_owned());
+        return Err(InvalidCall::MissingField("task_id"));
     }
     if let Some(executor_id) = &status.executor_id
         && call.executor_id.as_ref() != Some(executor_id)
     {
-        return Err(format!(
-            "ExecutorID in Call: {} does not match ExecutorID in TaskStatus: {}",
-            call.executor_id.as_ref().map_or("", v1::ExecutorId::value),
-            executor_id.value()
-        ));
+        return Err(InvalidCall::ExecutorMismatch {
+            in_call: call.executor_id.as_ref().map_or("", v1::ExecutorId::value).to_owned(),
+            in_status: executor_id.value().to_owned(),
+        });
     }
     if status.source.is_none() || status.source() != Source::Executor {
-        return Err("received call from executor with 'source' that is not SOURCE_EXECUTOR".to_owned());
+        return Err(InvalidCall::WrongSource);
     }
     if status.state.is_none() || status.state() == v1::TaskState::TaskStaging {
-        return Err("received TASK_STAGING from executor, which is not allowed".to_owned());
+        return Err(InvalidCall::StagingState);
     }
     Ok(())
 }
@@ -134,7 +154,7 @@ mod tests {
             (Call { r#type: Some(Type::Heartbeat.into()), ..update(|_| {}) }, ""),
         ];
         for (call, expected) in cases {
-            match validate_call(&call) {
+            match validate_call(&call).map_err(|error| error.to_string()) {
                 Ok(()) => assert_eq!(expected, ""),
                 Err(reason) => assert!(!expected.is_empty() && reason.contains(expected), "{reason}"),
             }

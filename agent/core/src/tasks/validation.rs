@@ -86,7 +86,7 @@ fn validate_command(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Rejection::error("command is empty"));
     }
-    validate_features(command, container).map_err(Rejection::failed)?;
+    validate_features(command, container).map_err(|error| Rejection::failed(error.to_string()))?;
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
         return Err(Rejection::failed("sharing the agent's PID namespace is not supported yet"));
@@ -98,40 +98,52 @@ fn validate_command(
     Ok(())
 }
 
+/// A feature that agents do not support.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsupportedFeature {
+    #[error("variable {variable}: secrets are not supported by this agent yet")]
+    Secret { variable: String },
+    #[error("docker containers are not supported by this agent yet")]
+    DockerContainer,
+    #[error("container images other than those of type DOCKER are not supported by this agent yet")]
+    ImageType,
+    #[error("container networks are not supported by this agent yet")]
+    Network,
+    #[error("linux settings of containers are not supported by this agent yet")]
+    LinuxSettings,
+}
+
 /// Rejects features that agents do not support, whether the agent or an executor runs the command.
 ///
 /// # Errors
-/// Returns a message that names the first unsupported feature.
+/// Returns the first unsupported feature.
 pub fn validate_features(
     command: &v1::CommandInfo,
     container: Option<&v1::ContainerInfo>,
-) -> Result<(), String> {
+) -> Result<(), UnsupportedFeature> {
     let secret = v1::environment::variable::Type::Secret;
     let mut variables = command.environment.iter().flat_map(|environment| &environment.variables);
     if let Some(variable) = variables.find(|variable| variable.r#type() == secret) {
-        return Err(format!("variable {}: secrets are not supported by this agent yet", variable.name()));
+        return Err(UnsupportedFeature::Secret { variable: variable.name().to_owned() });
     }
-    match container.and_then(unsupported_feature) {
-        Some(feature) => Err(format!("{feature} are not supported by this agent yet")),
-        None => Ok(()),
-    }
+    container.and_then(unsupported_feature).map_or(Ok(()), Err)
 }
 
-fn unsupported_feature(container: &v1::ContainerInfo) -> Option<&'static str> {
+fn unsupported_feature(container: &v1::ContainerInfo) -> Option<UnsupportedFeature> {
     let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref());
     if container.docker.is_some() || container.r#type() == v1::container_info::Type::Docker {
-        Some("docker containers")
+        Some(UnsupportedFeature::DockerContainer)
     } else if image.is_some_and(|image| image.docker.is_none()) {
-        Some("container images other than those of type DOCKER")
+        Some(UnsupportedFeature::ImageType)
     } else if container.network_infos.iter().any(|network| network.name.is_some()) {
         // As in Mesos, an unnamed network is the host network.
-        Some("container networks")
+        Some(UnsupportedFeature::Network)
     } else if container
         .linux_info
         .as_ref()
         .is_some_and(|info| has_unsupported_settings(info, image.is_some()))
     {
-        Some("linux settings of containers")
+        Some(UnsupportedFeature::LinuxSettings)
     } else {
         None
     }
@@ -193,7 +205,11 @@ mod tests {
         let network =
             |name: Option<&str>| v1::NetworkInfo { name: name.map(str::to_owned), ..Default::default() };
         let on = |name| v1::ContainerInfo { network_infos: vec![network(name)], ..linux(shared.clone()) };
-        let rejection_of = |container| validate_features(&v1::CommandInfo::default(), Some(&container)).err();
+        let rejection_of = |container| {
+            validate_features(&v1::CommandInfo::default(), Some(&container))
+                .err()
+                .map(|error| error.to_string())
+        };
         assert_eq!(rejection_of(on(None)), None);
         assert!(rejection_of(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };
