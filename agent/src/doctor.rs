@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::Uid;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -86,14 +86,22 @@ fn check_user() -> Finding {
     }
 }
 
+/// A failed operation on a temporary file in `dir`.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {cause}", .dir.display())]
+struct TempFileError {
+    dir: PathBuf,
+    cause: io::Error,
+}
+
 /// Runs `work` on a temporary file in the nearest existing ancestor of the work directory, where the rest would be
-/// created. The error names that directory.
-fn with_temp_file(work_dir: &Path, work: impl FnOnce(File) -> io::Result<()>) -> Result<(), String> {
+/// created.
+fn with_temp_file(work_dir: &Path, work: impl FnOnce(File) -> io::Result<()>) -> Result<(), TempFileError> {
     let parent = work_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
     let probe = parent.join(format!(".tepui-doctor-{}", std::process::id()));
     let result = File::create(&probe).and_then(work);
     let _gone = fs::remove_file(&probe);
-    result.map_err(|error| format!("{}: {error}", parent.display()))
+    result.map_err(|cause| TempFileError { dir: parent.to_owned(), cause })
 }
 
 fn check_work_dir(work_dir: &Path) -> Finding {

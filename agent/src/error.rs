@@ -1,7 +1,9 @@
-//! The agent's fatal errors and their messages.
+//! The agent's fatal errors, and the formatting of an error's causes.
 
 use std::io;
 use std::path::{Path, PathBuf};
+
+use tepui_agent_core::ReconfigurationError;
 
 /// An error that prevents the agent from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
@@ -10,7 +12,7 @@ pub enum Error {
     #[error("{0}")]
     Config(String),
     #[error("incompatible agent reconfiguration: {0}; drain the agent first, or use a new work directory")]
-    Reconfigured(String),
+    Reconfigured(ReconfigurationError),
     #[error("failed to {action} {}", path.display())]
     File { action: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is in use by another agent", .0.display())]
@@ -34,4 +36,15 @@ impl Error {
         let path = path.to_owned();
         move |source| Self::File { action, path, source }
     }
+}
+
+/// Formats an error with its chain of causes, since libraries often put only the context in the top-level message.
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text = format!("{text}: {error}");
+        cause = error.source();
+    }
+    text
 }

@@ -3,6 +3,9 @@
 //! token is required and how to respond to an invalid one.
 //!
 //! Verification needs only the key, so the tokens of running executors stay valid across agent restarts.
+//!
+//! `jsonwebtoken` is not used: it has no `ring` backend, so this one HMAC would add either `aws-lc-rs` or the RSA and
+//! elliptic-curve crates to the build.
 
 use std::fmt;
 use std::fs;

@@ -2,16 +2,15 @@
 //! become empty. It never touches the sandbox of a task that the agent still tracks.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use nix::fcntl::OFlag;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -80,16 +79,6 @@ fn disk_used_fraction(path: &Path) -> f64 {
     let Ok(stat) = nix::sys::statvfs::statvfs(path) else { return 0.0 };
     let (total, free) = (stat.blocks() as f64, stat.blocks_available() as f64);
     if total > 0.0 { 1.0 - free / total } else { 0.0 }
-}
-
-/// Resets the age of a sandbox to zero. Called when its task terminates, because the task may not have modified the top
-/// level for longer than the garbage collection delay.
-pub(crate) fn reset_age(sandbox: &Path) {
-    // The task may have replaced the directory: opening a FIFO would block, and a symlink could lead anywhere.
-    let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
-    let dir = OpenOptions::new().read(true).custom_flags(flags.bits()).open(sandbox);
-    // On failure the sandbox is collected too early, which is no reason to lose the task's exit status.
-    let _too_early = dir.and_then(|dir: File| dir.set_modified(SystemTime::now()));
 }
 
 /// Numbers of sandboxes that a sweep removed and failed to remove.
@@ -200,7 +189,10 @@ fn remove(run: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
+    use crate::layout::reset_age;
 
     /// Sweeps as if `known` had just been read from the agent.
     fn sweep(layout: &Layout, known: &BTreeSet<String>, delay: Duration) -> SweepResult {

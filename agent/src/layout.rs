@@ -17,15 +17,16 @@
 //!     trash/                          destroyed volumes that await deletion
 //! ```
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use nix::fcntl::OFlag;
 use tepui_agent_core::VolumeName;
 
 use crate::Error;
@@ -206,6 +207,16 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> std::io::Result<()>
     file.sync_all()?;
     fs::rename(&temp, path)?;
     sync_parent_dir(path)
+}
+
+/// Resets the age of a sandbox to zero. Called when its task terminates, because the task may not have modified the top
+/// level for longer than the garbage collection delay.
+pub(crate) fn reset_age(sandbox: &Path) {
+    // The task may have replaced the directory: opening a FIFO would block, and a symlink could lead anywhere.
+    let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
+    let dir = OpenOptions::new().read(true).custom_flags(flags.bits()).open(sandbox);
+    // On failure the sandbox is collected too early, which is no reason to lose the task's exit status.
+    let _too_early = dir.and_then(|dir: File| dir.set_modified(SystemTime::now()));
 }
 
 /// Returns whether an error means that the disk is full or the disk quota is exceeded.

@@ -22,10 +22,12 @@ mod group_task;
 mod http;
 mod images;
 mod isolation;
+mod kernel_files;
 mod layout;
 mod master_link;
 mod resources;
 mod runtime;
+mod runtime_dir;
 mod server;
 mod shim;
 mod volumes;
@@ -39,7 +41,7 @@ pub use group_task::GroupTask;
 pub use isolation::{CgroupMode, Isolation};
 pub use server::Server;
 pub use shim::shim_main;
-pub use tepui_agent_core::ReconfigurationPolicy;
+pub use tepui_agent_core::{ReconfigurationError, ReconfigurationPolicy};
 
 /// The version reported to Mesos clients, some of which require a plain dotted number.
 const MESOS_VERSION: &str = "1.11.0";

@@ -1,5 +1,6 @@
 //! Runs the command, HTTP and TCP probes of task checks and health checks. The core interprets the results.
 
+use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -55,24 +56,22 @@ impl Checker {
     ) -> CheckResult {
         let check = async {
             match kind {
-                CheckKind::Command(command) => run_command(command, dir, enter()).await,
+                CheckKind::Command(command) => {
+                    run_command(command, dir, enter()).await.unwrap_or_else(failed)
+                }
                 CheckKind::Http { scheme, port, path, ipv6 } => {
-                    self.check_http(scheme, *port, path, *ipv6).await
+                    self.check_http(scheme, *port, path, *ipv6).await.unwrap_or_else(failed)
                 }
                 CheckKind::Tcp { port, ipv6 } => {
                     let port = u16::try_from(*port).unwrap_or_default();
-                    Ok(CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok()))
+                    CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok())
                 }
             }
         };
-        let result = match timeout_ms {
-            None => check.await,
-            Some(timeout_ms) => match tokio::time::timeout(Duration::from_millis(timeout_ms), check).await {
-                Ok(result) => result,
-                Err(_) => Err(format!("no result within {timeout_ms} ms")),
-            },
-        };
-        result.unwrap_or_else(|message| CheckResult::Failed { message })
+        let Some(timeout_ms) = timeout_ms else { return check.await };
+        let result = tokio::time::timeout(Duration::from_millis(timeout_ms), check).await;
+        result
+            .unwrap_or_else(|_| CheckResult::Failed { message: format!("no result within {timeout_ms} ms") })
     }
 
     async fn check_http(
@@ -81,14 +80,16 @@ impl Checker {
         port: u32,
         path: &str,
         ipv6: bool,
-    ) -> Result<CheckResult, String> {
+    ) -> reqwest::Result<CheckResult> {
         let host = if ipv6 { "[::1]" } else { "127.0.0.1" };
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let response = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await;
-        response
-            .map(|response| CheckResult::HttpStatus(response.status().as_u16()))
-            .map_err(|error| error.to_string())
+        let response = self.client.get(format!("{scheme}://{host}:{port}{slash}{path}")).send().await?;
+        Ok(CheckResult::HttpStatus(response.status().as_u16()))
     }
+}
+
+fn failed(error: impl std::error::Error) -> CheckResult {
+    CheckResult::Failed { message: error.to_string() }
 }
 
 fn loopback_host(ipv6: bool) -> &'static str {
@@ -100,18 +101,17 @@ pub(super) async fn run_command(
     command: &v1::CommandInfo,
     dir: &Path,
     mut enter: Command,
-) -> Result<CheckResult, String> {
+) -> io::Result<CheckResult> {
     let (program, name, arguments) = command_line(command);
     let variables = command.environment.iter().flat_map(|environment| &environment.variables);
     let environment =
         variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned())).collect();
-    let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment });
-    let request = request.map_err(|error| error.to_string())?;
+    let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment })?;
     enter.arg("enter").arg(dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut child = enter.process_group(0).kill_on_drop(true).spawn().map_err(|error| error.to_string())?;
+    let mut child = enter.process_group(0).kill_on_drop(true).spawn()?;
     let mut group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
     if let Some(mut input) = child.stdin.take() {
-        input.write_all(&request).await.map_err(|error| error.to_string())?;
+        input.write_all(&request).await?;
     }
     // Kill its background processes too. Do so before reaping it: until then its PID, and so its process group ID,
     // cannot be reused.
@@ -121,7 +121,7 @@ pub(super) async fn run_command(
         pidfd.exited().await;
         let _gone = killpg(pid, Signal::SIGKILL);
     }
-    let status = child.wait().await.map_err(|error| error.to_string())?;
+    let status = child.wait().await?;
     group.0 = None;
     Ok(CheckResult::Exited(status.into_raw()))
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 
-use super::nested::id_path::child_dirs;
-use crate::gc;
-use crate::shim::records::{self, ExitRecord, StartRecord};
+use crate::layout::reset_age;
+use crate::runtime_dir::nested::child_dirs;
+use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::{kill_cgroup, processes};
 
 /// Poll interval for a container whose shim is not a child of this agent.
@@ -83,7 +83,7 @@ fn ensure_exit_record(dir: &Path, container_id: &str, reason: &str) -> io::Resul
 pub(super) fn touch_sandbox(dir: &Path) {
     // Without a spec the sandbox path is unknown, and no sandbox was used.
     if let Ok(spec) = records::read_spec(dir) {
-        gc::reset_age(Path::new(&spec.sandbox));
+        reset_age(Path::new(&spec.sandbox));
     }
 }
 

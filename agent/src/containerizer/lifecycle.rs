@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::isolators::{self, Isolator};
+use super::launch::error::LaunchError;
 use super::launch::launcher;
 use super::launch::request::{ContainerOwner, LaunchRequest, requested_image};
 use super::launch::warm_pool::{self, PoolKey, PooledContainer, WarmPool};
@@ -31,12 +32,13 @@ use crate::config::Timers;
 use crate::executor_tokens::TokenSigner;
 use crate::fail_point;
 use crate::fetcher::Fetcher;
-use crate::images::{self, ImageStore};
+use crate::images::{ImageError, ImageStore};
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::runtime::LoopHandle;
+use crate::runtime_dir::records::{self, ExceededLimitRecord, KillRecord, StartRecord};
+use crate::runtime_dir::spec::ContainerSpec;
 use crate::shim::processes;
-use crate::shim::records::{self, ContainerSpec, ExceededLimitRecord, KillRecord, StartRecord};
 use crate::volumes;
 
 /// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
@@ -282,8 +284,8 @@ impl Shared {
         }
     }
 
-    /// Periodically inspects all containers in turn. `begin_round` is called once per round and returns the function to run
-    /// on each container; both may block.
+    /// Periodically inspects all containers in turn. `begin_round` is called once per round and returns the function to
+    /// run on each container; both may block.
     async fn monitor_all<L: Fn(&ContainerOwner, &RunningContainer, &ContainerSpec) + 'static>(
         self: Arc<Self>,
         interval: Duration,
@@ -369,11 +371,11 @@ impl Shared {
         self.launching().remove(&container_id);
         let shim = match started {
             Ok(shim) => shim,
-            Err(LaunchError::Failed(message)) => {
-                self.handle.send_input(owner.launch_failed(message)).await;
+            Err(LaunchError::AgentStopping) => return,
+            Err(error) => {
+                self.handle.send_input(owner.launch_failed(error.to_string())).await;
                 return;
             }
-            Err(LaunchError::AgentStopping) => return,
         };
         let started = shim.started;
         self.track(&owner, &container_id, started);
@@ -409,14 +411,12 @@ impl Shared {
         cancel: CancellationToken,
     ) -> Result<RunningShim, LaunchError> {
         if let Some(name) = requested_image(request.container.as_ref()) {
-            let missing = || LaunchError::Failed(images::NO_IMAGE_DIR.to_owned());
-            let images = self.images.as_ref().ok_or_else(missing)?;
-            let image = tokio::select! {
-                image = images.get(name) => image,
-                () = cancel.cancelled() => Err("killed while its image was being unpacked".to_owned()),
+            let images = self.images.as_ref().ok_or(ImageError::NoImageDir)?;
+            request.image = tokio::select! {
+                image = images.get(name) => Some(image?),
+                () = cancel.cancelled() => return Err(LaunchError::KilledWhileUnpacking),
                 () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
             };
-            request.image = Some(image.map_err(LaunchError::Failed)?);
         }
         let container_id = request.container_id.clone();
         let uris = request.command.uris.clone();
@@ -438,16 +438,10 @@ impl Shared {
                 fail_point::hit("container-prepared");
                 prepared
             }
-            Ok(Some(Err(error))) => {
-                return Err(LaunchError::Failed(format!("failed to prepare the container: {error}")));
-            }
+            Ok(Some(Err(error))) => return Err(LaunchError::Prepare(error)),
             Ok(None) => return Err(LaunchError::AgentStopping),
             // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
-            Err(_) => {
-                return Err(LaunchError::Failed(format!(
-                    "the container was not prepared within {timeout:?}"
-                )));
-            }
+            Err(_) => return Err(LaunchError::PrepareTimeout(timeout)),
         };
         if !uris.is_empty() {
             // Fetching can be slow and does not count towards the limit on concurrent launches.
@@ -457,12 +451,11 @@ impl Shared {
                 command.arg("fetch");
                 command
             };
-            let fetched = tokio::select! {
-                fetched = self.fetcher.fetch(&uris, &spec, helper) => fetched,
-                () = cancel.cancelled() => Err("killed while its files were being fetched".to_owned()),
+            tokio::select! {
+                fetched = self.fetcher.fetch(&uris, &spec, helper) => fetched?,
+                () = cancel.cancelled() => return Err(LaunchError::KilledWhileFetching),
                 () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
-            };
-            fetched.map_err(LaunchError::Failed)?;
+            }
             permit = self.acquire_permit().await?;
         }
         let dir = self.settings.layout.container(&container_id);
@@ -473,7 +466,7 @@ impl Shared {
             started = self.zygote.spawn_shim(&dir, idle, timeout) => started,
         };
         drop(permit);
-        let SpawnError { message, pid } = match started {
+        let SpawnError { cause, pid } = match started {
             Ok(shim) => {
                 fail_point::hit("command-started");
                 return Ok(shim);
@@ -484,9 +477,9 @@ impl Shared {
             // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
             processes::signal(pid, Signal::SIGKILL);
         }
-        let reason = message.clone();
+        let reason = cause.to_string();
         self.run_blocking(move || cleanup::abort_launch(&dir, &container_id, &reason)).await;
-        Err(LaunchError::Failed(message))
+        Err(LaunchError::Shim(cause))
     }
 
     async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, LaunchError> {
@@ -547,10 +540,4 @@ impl Shared {
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         self.tracker.spawn_blocking(work).await.ok()
     }
-}
-
-enum LaunchError {
-    Failed(String),
-    /// The agent is stopping. Its next run finds out how far the launch got.
-    AgentStopping,
 }

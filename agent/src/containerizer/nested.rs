@@ -6,6 +6,7 @@
 //! its parent's limits, user and namespaces, and has its sandbox inside the parent's. It can instead request its own
 //! limits (within the parent's) or an image.
 
+mod error;
 pub(super) mod id_path;
 pub(super) mod layout;
 pub(super) mod rootfs;
@@ -13,7 +14,6 @@ pub(super) mod rootfs;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::error::{NestedError, SandboxError};
 use self::id_path::ContainerIdPath;
 use self::layout::{NestedLayout, container_exists, container_path, create_runtime_dir, nested_sandbox};
 use super::cgroups::{self, Cgroups};
@@ -35,16 +36,15 @@ use super::launch::request::requested_image;
 use super::session::{OutputChunk, Session, SessionStreams};
 use super::{ContainerizerSettings, checks, cleanup, signal_container};
 use crate::fetcher::Fetcher;
-use crate::images::{self, Image, ImageStore};
+use crate::images::{Image, ImageError, ImageStore};
+use crate::runtime_dir::nested::child_dirs;
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
 use crate::shim::namespaces;
 use crate::shim::processes;
-use crate::shim::records::{self, ContainerSpec};
-use crate::shim::streams::StdioMode;
 
 /// Time that a session has to exit by itself after its output has ended.
 const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-const STOPPING: &str = "the agent is stopping";
-const KILLED_BEFORE_START: &str = "killed before it was started";
 
 /// A request to launch a nested container.
 #[derive(Clone, Debug)]
@@ -117,7 +117,7 @@ impl NestedContainers {
     ///
     /// # Errors
     /// Returns the reason why the launch failed. Nothing of the container is left.
-    pub(crate) async fn launch(self: &Arc<Self>, request: NestedLaunch) -> Result<bool, String> {
+    pub(crate) async fn launch(self: &Arc<Self>, request: NestedLaunch) -> Result<bool, NestedError> {
         let this = self.clone();
         // Spawned, so that the launch continues if the caller stops waiting.
         let started = self.tracker.spawn(async move {
@@ -132,7 +132,7 @@ impl NestedContainers {
             });
             Ok(true)
         });
-        started.await.unwrap_or_else(|_| Err(STOPPING.to_owned()))
+        started.await.unwrap_or(Err(NestedError::AgentStopping))
     }
 
     /// Launches an interactive session, which terminates when the returned output receiver is dropped. Returns `None`
@@ -143,12 +143,12 @@ impl NestedContainers {
     pub(crate) async fn launch_session(
         self: &Arc<Self>,
         request: NestedLaunch,
-    ) -> Result<Option<mpsc::Receiver<OutputChunk>>, String> {
+    ) -> Result<Option<mpsc::Receiver<OutputChunk>>, NestedError> {
         let this = self.clone();
         let started = self.tracker.spawn(async move {
-            let connect_error = |error: io::Error| format!("failed to connect the session: {error}");
             let size = request.container.as_ref().and_then(|container| container.tty_info.as_ref());
-            let terminal = size.map(SessionStreams::open_terminal).transpose().map_err(connect_error)?;
+            let terminal =
+                size.map(SessionStreams::open_terminal).transpose().map_err(NestedError::Session)?;
             let streams =
                 terminal.as_ref().map_or(StdioMode::Pipes, |(_, path)| StdioMode::Terminal(path.clone()));
             let Some((claim, spec)) = this.prepare(&request, Some(streams)).await? else { return Ok(None) };
@@ -161,7 +161,7 @@ impl NestedContainers {
                 Ok(connected) => connected,
                 Err(error) => {
                     this.discard(&request.id, "its session was not connected").await;
-                    return Err(connect_error(error));
+                    return Err(NestedError::Session(error));
                 }
             };
             let child = this.start(&request, &spec, &claim).await?;
@@ -182,7 +182,7 @@ impl NestedContainers {
             });
             Ok(Some(chunks))
         });
-        started.await.unwrap_or_else(|_| Err(STOPPING.to_owned()))
+        started.await.unwrap_or(Err(NestedError::AgentStopping))
     }
 
     /// Returns the session that is running in a container, if any.
@@ -237,10 +237,10 @@ impl NestedContainers {
     ///
     /// # Errors
     /// The container is still running.
-    pub(crate) async fn remove(&self, id: &ContainerIdPath) -> Result<bool, String> {
+    pub(crate) async fn remove(&self, id: &ContainerIdPath) -> Result<bool, NestedError> {
         match self.state(id).await {
             NestedState::Unknown => return Ok(false),
-            NestedState::Running => return Err(format!("container '{id}' has not terminated yet")),
+            NestedState::Running => return Err(NestedError::StillRunning(id.clone())),
             NestedState::Exited(_) => {}
         }
         // Delete as the parent container's user, because the path may contain symlinks. If the parent has terminated,
@@ -251,9 +251,9 @@ impl NestedContainers {
                 .map(|parent_spec| container_path(&parent_spec, &nested_sandbox(&parent_spec, &name)))
         };
         if let Some(Ok(path)) = self.run_blocking(path).await
-            && let Err(reason) = self.run_inside(&id.parent(), &["rm", "-rf", "--", &path]).await
+            && let Err(error) = self.run_inside(&id.parent(), &["rm", "-rf", "--", &path]).await
         {
-            tracing::debug!(container = %id, reason, "failed to remove the sandbox of a nested container");
+            tracing::debug!(container = %id, %error, "failed to remove the sandbox of a nested container");
         }
         let dir = id.runtime_dir(&self.settings.layout);
         self.run_blocking(move || fs::remove_dir_all(dir)).await;
@@ -265,7 +265,7 @@ impl NestedContainers {
         let id = v1::ContainerId { value: Some(top_level.to_owned()), parent: None };
         let (mut running, mut pending) = (Vec::new(), Vec::from_iter(ContainerIdPath::new(&id)));
         while let Some(parent) = pending.pop() {
-            for dir in id_path::child_dirs(&parent.runtime_dir(&self.settings.layout)) {
+            for dir in child_dirs(&parent.runtime_dir(&self.settings.layout)) {
                 let Some(name) = dir.file_name().and_then(|name| name.to_str()) else { continue };
                 if let Ok(Some(started)) = records::read_started(&dir)
                     && processes::is_alive(started)
@@ -306,16 +306,16 @@ impl NestedContainers {
         &self,
         request: &NestedLaunch,
         claim: &LaunchClaim<'_>,
-    ) -> Result<Option<Image>, String> {
+    ) -> Result<Option<Image>, NestedError> {
         let Some(name) = requested_image(request.container.as_ref()) else { return Ok(None) };
-        let images = self.images.as_ref().ok_or(images::NO_IMAGE_DIR)?;
-        if !self.run_blocking(namespaces::can_unshare).await.ok_or(STOPPING)? {
-            return Err("images require an agent that runs as root and is allowed to mount".to_owned());
+        let images = self.images.as_ref().ok_or(ImageError::NoImageDir)?;
+        if !self.run_blocking(namespaces::can_unshare).await.ok_or(NestedError::AgentStopping)? {
+            return Err(NestedError::CannotMount);
         }
         tokio::select! {
-            image = images.get(name) => image.map(Some),
-            () = claim.cancel.cancelled() => Err(KILLED_BEFORE_START.to_owned()),
-            () = self.stop.cancelled() => Err(STOPPING.to_owned()),
+            image = images.get(name) => Ok(Some(image?)),
+            () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
+            () = self.stop.cancelled() => Err(NestedError::AgentStopping),
         }
     }
 
@@ -324,11 +324,12 @@ impl NestedContainers {
         &self,
         request: &NestedLaunch,
         streams: Option<StdioMode>,
-    ) -> Result<Option<(LaunchClaim<'_>, ContainerSpec)>, String> {
+    ) -> Result<Option<(LaunchClaim<'_>, ContainerSpec)>, NestedError> {
         let dir = request.id.runtime_dir(&self.settings.layout);
         let claim = self.claim(dir.clone()).await;
-        let exists = self.run_blocking(move || container_exists(&dir)).await.ok_or(STOPPING)?;
-        if exists.map_err(|error| error.to_string())? {
+        let exists =
+            self.run_blocking(move || container_exists(&dir)).await.ok_or(NestedError::AgentStopping)?;
+        if exists.map_err(NestedError::Prepare)? {
             return Ok(None);
         }
         let image = self.get_image(request, &claim).await?;
@@ -336,7 +337,7 @@ impl NestedContainers {
         let (settings, cgroups, launch) = (self.settings.clone(), self.cgroups.clone(), request.clone());
         let work = move || create_runtime_dir(&settings, cgroups.as_ref(), &launch, image.as_ref(), streams);
         let prepared = self.run_blocking(work).await;
-        let prepared = prepared.ok_or(STOPPING)?.map_err(|error| error.to_string())?;
+        let prepared = prepared.ok_or(NestedError::AgentStopping)?.map_err(NestedError::Prepare)?;
         let Some(NestedLayout { spec, needs_chown, dirs, links }) = prepared else { return Ok(None) };
         if in_sandbox {
             let argv: Vec<&str> =
@@ -348,19 +349,19 @@ impl NestedContainers {
                 }
             }
             let created = created.and_then(|()| match needs_chown {
-                true => spec.confinement.chown(Path::new(&spec.sandbox)).map_err(|error| error.to_string()),
+                true => spec.confinement.chown(Path::new(&spec.sandbox)).map_err(SandboxError::Chown),
                 false => Ok(()),
             });
-            if let Err(reason) = created {
+            if let Err(error) = created {
                 self.discard(&request.id, "failed to create its sandbox").await;
-                return Err(format!("failed to create the sandbox: {reason}"));
+                return Err(NestedError::Sandbox(error));
             }
         }
         Ok(Some((claim, spec)))
     }
 
     /// Runs a program in a running container, as its user and in its sandbox.
-    async fn run_inside(&self, id: &ContainerIdPath, argv: &[&str]) -> Result<(), String> {
+    async fn run_inside(&self, id: &ContainerIdPath, argv: &[&str]) -> Result<(), SandboxError> {
         let command = v1::CommandInfo {
             shell: Some(false),
             value: argv.first().map(|name| (*name).to_owned()),
@@ -371,11 +372,13 @@ impl NestedContainers {
         let enter = launcher::helper_command(&self.settings, &id.to_string());
         // The program may never run in a container that is frozen or out of memory.
         let timeout = self.settings.timers.launch_timeout;
-        let argv = argv.join(" ");
-        match tokio::time::timeout(timeout, checks::run_command(&command, &dir, enter)).await {
+        let result = tokio::time::timeout(timeout, checks::run_command(&command, &dir, enter)).await;
+        let command = argv.join(" ");
+        match result {
             Ok(Ok(CheckResult::Exited(0))) => Ok(()),
-            Ok(result) => Err(format!("{argv}: {result:?}")),
-            Err(_) => Err(format!("{argv}: timed out after {timeout:?}")),
+            Ok(Ok(result)) => Err(SandboxError::Failed { command, result }),
+            Ok(Err(cause)) => Err(SandboxError::NotRun { command, cause }),
+            Err(_) => Err(SandboxError::Timeout { command, timeout }),
         }
     }
 
@@ -384,7 +387,7 @@ impl NestedContainers {
         request: &NestedLaunch,
         spec: &ContainerSpec,
         claim: &LaunchClaim<'_>,
-    ) -> Result<Child, String> {
+    ) -> Result<Child, NestedError> {
         let helper = || {
             let mut command = self.helper_command(&request.id);
             command.arg("fetch");
@@ -392,11 +395,11 @@ impl NestedContainers {
         };
         let fetched = tokio::select! {
             biased;
-            () = claim.cancel.cancelled() => Err(KILLED_BEFORE_START.to_owned()),
-            fetched = self.fetcher.fetch(&request.command.uris, spec, helper) => fetched,
+            () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
+            fetched = self.fetcher.fetch(&request.command.uris, spec, helper) => fetched.map_err(NestedError::Fetch),
         };
         let started = match fetched {
-            Err(reason) => Err((reason, None)),
+            Err(error) => Err((error, None)),
             Ok(()) => {
                 let mut command = self.helper_command(&request.id);
                 command.arg(request.id.runtime_dir(&self.settings.layout));
@@ -404,20 +407,20 @@ impl NestedContainers {
                 match launcher::spawn_shim(command, spec.ends_with_agent, timeout).await {
                     // The caller that cancelled the launch may not have found any process to signal yet.
                     Ok(child) if claim.cancel.is_cancelled() => {
-                        Err((KILLED_BEFORE_START.to_owned(), Some(child)))
+                        Err((NestedError::KilledBeforeStart, Some(child)))
                     }
-                    spawned => spawned,
+                    spawned => spawned.map_err(|(error, child)| (error.into(), child)),
                 }
             }
         };
         match started {
             Ok(child) => Ok(child),
-            Err((reason, child)) => {
+            Err((error, child)) => {
                 if let Some(mut child) = child {
                     let _gone = child.kill().await;
                 }
-                self.discard(&request.id, &reason).await;
-                Err(reason)
+                self.discard(&request.id, &error.to_string()).await;
+                Err(error)
             }
         }
     }

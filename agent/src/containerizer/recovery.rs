@@ -16,8 +16,8 @@ use super::cleanup::{self, exit_of};
 use super::launch::request::ContainerOwner;
 use crate::Error;
 use crate::layout::{Layout, is_disk_full, write_atomically};
+use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::processes;
-use crate::shim::records::{self, ExitRecord, StartRecord};
 
 /// Maximum time from a shim taking its lock to writing its first record.
 const START_RECORD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -14,10 +14,11 @@ use super::launch::request::ContainerOwner;
 use super::monitor::deleted_files::DeletedFiles;
 use super::monitor::disk;
 use super::monitor::ports::ListeningSockets;
-use super::nested::id_path::with_descendants;
 use crate::fail_point;
+use crate::runtime_dir::nested::with_descendants;
+use crate::runtime_dir::records::{self, ExceededLimitRecord, KillRecord, StartRecord};
+use crate::runtime_dir::spec::ContainerSpec;
 use crate::shim::processes::{self, SHIM_EXIT_TIMEOUT, STOPPED_SHIM_EXIT_TIMEOUT};
-use crate::shim::records::{self, ContainerSpec, ExceededLimitRecord, KillRecord, StartRecord};
 
 /// A container whose shim is believed to be running.
 #[derive(Clone, Debug)]

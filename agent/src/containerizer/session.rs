@@ -20,8 +20,9 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::runtime_dir::spec::TerminalSize;
 use crate::shim::streams::PIPES;
-use crate::shim::terminal::{self, MAX_INPUT_BYTES, TerminalFrame, TerminalSize};
+use crate::shim::terminal::{self, MAX_INPUT_BYTES, TerminalFrame};
 
 /// Maximum number of chunks queued for an attached reader. A reader that falls further behind is disconnected.
 const READER_QUEUE_CHUNKS: usize = 256;

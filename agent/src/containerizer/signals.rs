@@ -5,7 +5,8 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
-use crate::shim::{processes, records};
+use crate::runtime_dir::records;
+use crate::shim::processes;
 
 /// Signals the processes of the container with this runtime directory. Returns their number. Blocking.
 pub(crate) fn signal_container(dir: &Path, signal: Signal) -> usize {

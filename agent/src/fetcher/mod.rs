@@ -6,8 +6,9 @@
 
 pub(crate) mod cache;
 
+use std::io;
 use std::path::{Component, Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +18,8 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
-use crate::shim::confinement::Confinement;
+use crate::runtime_dir::spec::{Confinement, ContainerSpec};
 use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
-use crate::shim::records::ContainerSpec;
 
 /// Maximum length of the error message read from the fetch helper.
 const MAX_REASON_BYTES: u64 = 4096;
@@ -28,6 +28,46 @@ const DIGEST_PREFIX: &str = "#sha256=";
 
 /// Overall timeout. Without it, a source that trickles data or an unreachable network file system could block forever.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Why a command's files were not fetched.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("failed to fetch {uri}: {cause}")]
+    InvalidUri { uri: String, cause: InvalidUri },
+    #[error("failed to create a cache entry for {uri}: {cause}")]
+    Cache { uri: String, cause: io::Error },
+    #[error("failed to encode the fetch job: {0}")]
+    Encode(serde_json::Error),
+    #[error("failed to run the fetcher: {0}")]
+    Helper(io::Error),
+    /// The message that the helper process printed.
+    #[error("{0}")]
+    Reported(String),
+    /// The helper process failed without a message.
+    #[error("the fetcher failed: {0}")]
+    Exited(ExitStatus),
+    #[error("fetching the command's files timed out after {FETCH_TIMEOUT:?}")]
+    Timeout,
+}
+
+impl FetchError {
+    fn is_too_large(&self) -> bool {
+        matches!(self, Self::Reported(message) if message.ends_with(TOO_LARGE))
+    }
+}
+
+/// Why a URI cannot be fetched at all.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidUri {
+    #[error("the SHA-256 must have 64 hexadecimal digits")]
+    Digest,
+    #[error("unsupported scheme '{0}'; use http, https or file")]
+    Scheme(String),
+    #[error("a relative path requires --frameworks-home on the agent")]
+    RelativePath,
+    #[error("'{0}' is not a file in the sandbox")]
+    FileName(String),
+}
 
 /// Fetches files for containers.
 pub(crate) struct Fetcher {
@@ -51,11 +91,9 @@ impl Fetcher {
         uris: &[Uri],
         spec: &ContainerSpec,
         helper: impl Fn() -> Command,
-    ) -> Result<(), String> {
+    ) -> Result<(), FetchError> {
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch_all(uris, spec, helper)).await;
-        fetched.unwrap_or_else(|_| {
-            Err(format!("fetching the command's files timed out after {FETCH_TIMEOUT:?}"))
-        })
+        fetched.unwrap_or(Err(FetchError::Timeout))
     }
 
     async fn fetch_all(
@@ -63,18 +101,19 @@ impl Fetcher {
         uris: &[Uri],
         spec: &ContainerSpec,
         helper: impl Fn() -> Command,
-    ) -> Result<(), String> {
+    ) -> Result<(), FetchError> {
         let uid = spec.confinement.user.as_ref().map_or_else(|| Uid::effective().as_raw(), |user| user.uid);
         let disk_bytes = spec.disk_bytes.filter(|_| self.enforces_disk_quota);
         let mut items = Vec::new();
         let mut pinned: Vec<CachedFile> = Vec::new();
         for uri in uris {
-            let mut item = self.build_item(uri)?;
+            let mut item = self
+                .build_item(uri)
+                .map_err(|cause| FetchError::InvalidUri { uri: uri.value().to_owned(), cause })?;
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
                 let lookup = cache.look_up(uid, uri.value()).await;
-                let lookup = lookup.map_err(|error| {
-                    format!("failed to create a cache entry for {}: {error}", uri.value())
-                })?;
+                let lookup =
+                    lookup.map_err(|cause| FetchError::Cache { uri: uri.value().to_owned(), cause })?;
                 let file = match lookup {
                     CacheLookup::Hit(file) => file,
                     CacheLookup::Miss(vacant) => {
@@ -85,11 +124,11 @@ impl Fetcher {
                         match self.run_helper(vec![download], spec, Some(max_bytes), &helper).await {
                             Ok(()) => vacant.commit(),
                             // As in Mesos, a file that does not fit into the cache bypasses it.
-                            Err(reason) if reason.ends_with(TOO_LARGE) && disk_bytes != Some(max_bytes) => {
+                            Err(error) if error.is_too_large() && disk_bytes != Some(max_bytes) => {
                                 items.push(item);
                                 continue;
                             }
-                            Err(reason) => return Err(reason),
+                            Err(error) => return Err(error),
                         }
                     }
                 };
@@ -102,7 +141,7 @@ impl Fetcher {
         self.run_helper(items, spec, disk_bytes, &helper).await
     }
 
-    fn build_item(&self, uri: &Uri) -> Result<FetchItem, String> {
+    fn build_item(&self, uri: &Uri) -> Result<FetchItem, InvalidUri> {
         let requested = uri.value();
         let (address, sha256) = match requested.split_once(DIGEST_PREFIX) {
             Some((address, digest)) => (address, Some(digest.to_ascii_lowercase())),
@@ -112,17 +151,15 @@ impl Fetcher {
             .as_ref()
             .is_some_and(|digest| digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
-            return Err(format!("failed to fetch {requested}: the SHA-256 must have 64 hexadecimal digits"));
+            return Err(InvalidUri::Digest);
         }
-        let source = self
-            .resolve_source(address)
-            .map_err(|reason| format!("failed to fetch {requested}: {reason}"))?;
+        let source = self.resolve_source(address)?;
         let path = address.split(['?', '#']).next().unwrap_or_default();
         let last = path.rsplit('/').next().unwrap_or_default();
         let name = uri.output_file.as_deref().filter(|name| !name.is_empty()).unwrap_or(last);
         let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
         if name.is_empty() || !is_inside {
-            return Err(format!("failed to fetch {requested}: '{name}' is not a file in the sandbox"));
+            return Err(InvalidUri::FileName(name.to_owned()));
         }
         Ok(FetchItem {
             uri: requested.to_owned(),
@@ -138,15 +175,15 @@ impl Fetcher {
     }
 
     /// Resolves a URI to an HTTP(S) URL or an absolute path.
-    fn resolve_source(&self, address: &str) -> Result<String, String> {
+    fn resolve_source(&self, address: &str) -> Result<String, InvalidUri> {
         match address.split_once("://") {
             Some(("http" | "https", _)) => Ok(address.to_owned()),
             Some(("file", path)) => Ok(path.strip_prefix("localhost").unwrap_or(path).to_owned()),
-            Some((scheme, _)) => Err(format!("unsupported scheme '{scheme}'; use http, https or file")),
+            Some((scheme, _)) => Err(InvalidUri::Scheme(scheme.to_owned())),
             None if address.starts_with('/') => Ok(address.to_owned()),
             None => match &self.frameworks_home {
                 Some(home) => Ok(home.join(address).display().to_string()),
-                None => Err("a relative path requires --frameworks-home on the agent".to_owned()),
+                None => Err(InvalidUri::RelativePath),
             },
         }
     }
@@ -157,7 +194,7 @@ impl Fetcher {
         spec: &ContainerSpec,
         max_bytes: Option<u64>,
         helper: impl Fn() -> Command,
-    ) -> Result<(), String> {
+    ) -> Result<(), FetchError> {
         if items.is_empty() {
             return Ok(());
         }
@@ -166,16 +203,14 @@ impl Fetcher {
         let confinement = Confinement { read_only: Vec::new(), ..spec.confinement.clone() };
         let sandbox = spec.sandbox.clone();
         let job = FetchJob { confinement, sandbox, items, stall_ms, bytes_max: max_bytes };
-        let job =
-            serde_json::to_vec(&job).map_err(|error| format!("failed to encode the fetch job: {error}"))?;
-        let failed = |error: std::io::Error| format!("failed to run the fetcher: {error}");
+        let job = serde_json::to_vec(&job).map_err(FetchError::Encode)?;
         let mut child = helper()
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
-            .map_err(failed)?;
+            .map_err(FetchError::Helper)?;
         // Keep its stdin open while this agent lives: the helper exits when the pipe closes.
         let mut input = child.stdin.take();
         if let Some(input) = &mut input {
@@ -185,17 +220,17 @@ impl Fetcher {
                 input.write_all(&job).await?;
                 input.flush().await
             };
-            send.await.map_err(failed)?;
+            send.await.map_err(FetchError::Helper)?;
         }
         let mut message = String::new();
         if let Some(output) = child.stdout.take() {
-            output.take(MAX_REASON_BYTES).read_to_string(&mut message).await.map_err(failed)?;
+            output.take(MAX_REASON_BYTES).read_to_string(&mut message).await.map_err(FetchError::Helper)?;
         }
-        let status = child.wait().await.map_err(failed)?;
+        let status = child.wait().await.map_err(FetchError::Helper)?;
         match message.trim() {
             _ if status.success() => Ok(()),
-            "" => Err(format!("the fetcher failed: {status}")),
-            reason => Err(reason.to_owned()),
+            "" => Err(FetchError::Exited(status)),
+            reason => Err(FetchError::Reported(reason.to_owned())),
         }
     }
 }
@@ -239,7 +274,7 @@ mod tests {
             (uri("http://h/a#sha256=12"), "64"),
             (Uri { output_file: Some("../x".to_owned()), ..uri("http://h/a") }, "'../x'"),
         ] {
-            let error = fetcher.build_item(&bad).unwrap_err();
+            let error = fetcher.build_item(&bad).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -37,10 +37,17 @@ struct Termination {
 }
 
 /// Why a call failed.
-enum CallError {
-    /// The agent is unreachable or not ready.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CallError {
+    #[error("the agent is unreachable or not ready")]
     Unavailable,
+    /// The body of the agent's response, or its status if that is empty.
+    #[error("{0}")]
     Rejected(String),
+    #[error(transparent)]
+    Decode(#[from] wire::DecodeError),
+    #[error("unexpected response from the agent")]
+    UnexpectedResponse,
 }
 
 impl ContainerClient {
@@ -48,12 +55,14 @@ impl ContainerClient {
     ///
     /// # Errors
     /// The HTTP client cannot be created.
-    pub(super) fn new(agent: &str, id: v1::ContainerId) -> Result<Self, String> {
+    pub(super) fn new(agent: &str, id: v1::ContainerId) -> reqwest::Result<Self> {
         // Fails only if a provider is already installed.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let client =
-            reqwest::Client::builder().tls_certs_only([]).no_proxy().connect_timeout(CONNECT_TIMEOUT).build();
-        let client = client.map_err(|error| format!("failed to create the HTTP client: {error}"))?;
+        let client = reqwest::Client::builder()
+            .tls_certs_only([])
+            .no_proxy()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build()?;
         Ok(Self { client, url: format!("http://{agent}/api/v1"), id })
     }
 
@@ -66,7 +75,7 @@ impl ContainerClient {
         command: v1::CommandInfo,
         container: v1::ContainerInfo,
         task: &v1::TaskInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), CallError> {
         let launch = call::LaunchContainer {
             container_id: Some(self.id.clone()),
             command: Some(command),
@@ -83,7 +92,10 @@ impl ContainerClient {
     /// Waits for the container to terminate.
     async fn wait(&self) -> Termination {
         let response = self.call_with_retry(&self.wait_call()).await;
-        let unknown = |message| Termination { exit: Exit::Unknown { message }, limit_status: None };
+        let unknown = |error: CallError| Termination {
+            exit: Exit::Unknown { message: error.to_string() },
+            limit_status: None,
+        };
         response.and_then(|response| parse_termination(&response)).unwrap_or_else(unknown)
     }
 
@@ -121,13 +133,12 @@ impl ContainerClient {
                 Ok(Ok(Exit::Status { status, .. } | Exit::Limited { status, .. })) => {
                     CheckResult::Exited(status)
                 }
-                Ok(Ok(Exit::Unknown { message }) | Err(CallError::Rejected(message))) => {
-                    CheckResult::Failed { message }
-                }
+                Ok(Ok(Exit::Unknown { message })) => CheckResult::Failed { message },
                 Ok(Err(CallError::Unavailable)) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
+                Ok(Err(error)) => CheckResult::Failed { message: error.to_string() },
                 Err(_) => CheckResult::Failed { message: format!("no result within {timeout:?}") },
             };
             // A check dies with its container and is reported first. That is not a check result, so never return it.
@@ -155,7 +166,7 @@ impl ContainerClient {
         // The session also ends when the agent stops; this call then fails with `Unavailable`.
         let nested = Self { id: nested, ..self.clone() };
         let response = nested.call_once(&nested.wait_call()).await?;
-        parse_termination(&response).map(|termination| termination.exit).map_err(CallError::Rejected)
+        parse_termination(&response).map(|termination| termination.exit)
     }
 
     fn wait_call(&self) -> Call {
@@ -165,12 +176,11 @@ impl ContainerClient {
     }
 
     /// Retries a call until the agent responds.
-    async fn call_with_retry(&self, call: &Call) -> Result<Bytes, String> {
+    async fn call_with_retry(&self, call: &Call) -> Result<Bytes, CallError> {
         loop {
             match self.call_once(call).await {
-                Ok(response) => return Ok(response),
-                Err(CallError::Rejected(reason)) => return Err(reason),
                 Err(CallError::Unavailable) => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result,
             }
         }
     }
@@ -196,9 +206,9 @@ impl ContainerClient {
     }
 }
 
-fn parse_termination(response: &[u8]) -> Result<Termination, String> {
-    let response: Response = wire::decode(MEDIA_TYPE, response).map_err(|error| error.to_string())?;
-    let waited = response.wait_container.ok_or("unexpected response from the agent")?;
+fn parse_termination(response: &[u8]) -> Result<Termination, CallError> {
+    let response: Response = wire::decode(MEDIA_TYPE, response)?;
+    let waited = response.wait_container.ok_or(CallError::UnexpectedResponse)?;
     let exit = match waited.exit_status {
         Some(status) => Exit::Status { status, kill_requested: false },
         None => Exit::Unknown { message: waited.message.clone().unwrap_or_default() },

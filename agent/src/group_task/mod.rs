@@ -20,8 +20,8 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use tepui_agent_core::{
-    CheckKind, CheckResult, CheckState, CheckVerdict, Exit, KillReason, ProbeKind, has_own_limits,
-    terminal_status, validate_features,
+    CheckKind, CheckResult, CheckState, CheckVerdict, Exit, KillReason, ProbeKind, UnsupportedFeature,
+    has_own_limits, terminal_status, validate_features,
 };
 use tepui_proto::v1;
 use tokio::process::Command;
@@ -31,15 +31,14 @@ use v1::TaskState as State;
 use v1::task_status::Reason;
 use v1::volume::source::{SandboxPath, Type as SourceType, sandbox_path::Type as PathType};
 
-use self::container::{ContainerClient, LaunchedContainer};
+use self::container::{CallError, ContainerClient, LaunchedContainer};
 use self::process::ShimProcess;
 use crate::containerizer::{
-    Checker, NESTED_SANDBOXES_DIR, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
+    Checker, NESTED_SANDBOXES_DIR, ShimError, TOKEN_VARIABLE, command_line, look_up_user, rlimits, spawn_shim,
 };
-use crate::fetcher::Fetcher;
-use crate::shim::confinement::Confinement;
-use crate::shim::records::{self, ContainerSpec};
-use crate::shim::streams::StdioMode;
+use crate::fetcher::{FetchError, Fetcher};
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{Confinement, ContainerSpec, StdioMode};
 
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,6 +65,23 @@ pub struct GroupTask {
     pub shim_command: Vec<OsString>,
     /// Kill grace period if neither the kill request nor the task specifies one.
     pub grace: Duration,
+}
+
+/// Why a task was not launched.
+#[derive(Debug, thiserror::Error)]
+enum TaskLaunchError {
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedFeature),
+    #[error("failed to create the HTTP client: {0}")]
+    Client(reqwest::Error),
+    #[error("failed to prepare the task: {0}")]
+    Prepare(io::Error),
+    #[error(transparent)]
+    Agent(#[from] CallError),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error(transparent)]
+    Shim(ShimError),
 }
 
 /// The task's process, launched either by the executor or by the agent.
@@ -103,13 +119,13 @@ impl GroupTask {
         };
         let status_in = |state: State| v1::TaskStatus { state: Some(state.into()), ..Default::default() };
         send_update(&checks, status_in(State::TaskStarting)).await;
-        let failed = |message| {
+        let failed = |error: TaskLaunchError| {
             let reason = Some(Reason::ContainerLaunchFailed.into());
-            v1::TaskStatus { reason, message: Some(message), ..status_in(State::TaskFailed) }
+            v1::TaskStatus { reason, message: Some(error.to_string()), ..status_in(State::TaskFailed) }
         };
         let container = match self.agent_container() {
             Ok(container) => container,
-            Err(message) => return send_update(&checks, failed(message)).await,
+            Err(error) => return send_update(&checks, failed(error)).await,
         };
         let started = {
             let mut start = pin!(self.start(container.as_ref()));
@@ -136,7 +152,7 @@ impl GroupTask {
         };
         let mut running = match started {
             Ok(runner) => RunningTask { runner, kill: None, sigkill_at: None },
-            Err(message) => return send_update(&checks, failed(message)).await,
+            Err(error) => return send_update(&checks, failed(error)).await,
         };
         let started_at = Instant::now();
         let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -231,23 +247,22 @@ impl GroupTask {
     ///
     /// # Errors
     /// The task requests an unsupported feature.
-    fn agent_container(&self) -> Result<Option<ContainerClient>, String> {
+    fn agent_container(&self) -> Result<Option<ContainerClient>, TaskLaunchError> {
         let container = self.info.container.as_ref();
         validate_features(&self.info.command.clone().unwrap_or_default(), container)?;
         let by_agent =
             self.has_image() || has_own_limits(container) || self.volumes().iter().any(is_read_only);
-        by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone())).transpose()
+        let client = by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone()));
+        client.transpose().map_err(TaskLaunchError::Client)
     }
 
-    async fn start(&self, container: Option<&ContainerClient>) -> Result<TaskRunner, String> {
+    async fn start(&self, container: Option<&ContainerClient>) -> Result<TaskRunner, TaskLaunchError> {
         if let Some(container) = container {
-            let prepared =
-                self.prepare_for_agent().map_err(|error| format!("failed to prepare the task: {error}"));
-            let (command, info) = prepared?;
+            let (command, info) = self.prepare_for_agent().map_err(TaskLaunchError::Prepare)?;
             container.launch(command, info, &self.info).await?;
             return Ok(TaskRunner::Agent(LaunchedContainer::new(container.clone())));
         }
-        let spec = self.prepare().map_err(|error| format!("failed to prepare the task: {error}"))?;
+        let spec = self.prepare().map_err(TaskLaunchError::Prepare)?;
         let uris = self.info.command.as_ref().map(|command| command.uris.as_slice()).unwrap_or_default();
         // Only the agent enforces disk quotas.
         let fetcher = Fetcher {
@@ -266,11 +281,11 @@ impl GroupTask {
         command.arg(&self.runtime_dir);
         match spawn_shim(command, true, LAUNCH_TIMEOUT).await {
             Ok(child) => Ok(TaskRunner::Executor(ShimProcess::new(child, &self.runtime_dir))),
-            Err((reason, child)) => {
+            Err((error, child)) => {
                 if let Some(mut child) = child {
                     let _gone = child.kill().await;
                 }
-                Err(reason)
+                Err(TaskLaunchError::Shim(error))
             }
         }
     }

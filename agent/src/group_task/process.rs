@@ -11,8 +11,8 @@ use tokio::process::{Child, ChildStdin};
 use tokio::time::Instant;
 
 use crate::containerizer::finalize;
+use crate::runtime_dir::records::{self, KillRecord};
 use crate::shim::processes::{self, SHIM_EXIT_TIMEOUT, STOPPED_SHIM_EXIT_TIMEOUT};
-use crate::shim::records::{self, KillRecord};
 
 /// The shim of a running task.
 pub(super) struct ShimProcess {

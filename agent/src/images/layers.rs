@@ -48,7 +48,7 @@ pub(super) fn apply(layer: File, digest: &str, root: &Path) -> io::Result<()> {
     unpack(&mut reader, root)?;
     // Hash the padding after the end of the tar archive too.
     io::copy(&mut reader, &mut io::sink())?;
-    let actual: String = reader.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    let actual = hex::encode(reader.hash.finalize());
     if digest == format!("sha256:{actual}") {
         Ok(())
     } else {

@@ -24,14 +24,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
-use crate::containerizer::with_descendants;
-use crate::gc;
-use crate::layout::Layout;
-use crate::shim::records;
+use crate::error::format_error_chain;
+use crate::layout::{Layout, reset_age};
+use crate::runtime_dir::nested::with_descendants;
+use crate::runtime_dir::records;
 use source::ImageSource;
 
-/// Error message for an agent without an image directory.
-pub(crate) const NO_IMAGE_DIR: &str = "this agent has no image directory; start it with --image-dir";
 /// Longer than unpacking any image takes.
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -65,6 +63,19 @@ pub(crate) struct Image {
     pub(crate) runtime: RuntimeConfig,
 }
 
+/// Why an image is not available.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImageError {
+    #[error("this agent has no image directory; start it with --image-dir")]
+    NoImageDir,
+    #[error("image '{name}': {}", format_error_chain(.cause))]
+    Unpack { name: String, cause: io::Error },
+    #[error("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")]
+    Timeout { name: String },
+    #[error("the agent is stopping")]
+    AgentStopping,
+}
+
 /// The image store of an agent. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ImageStore {
@@ -82,10 +93,10 @@ impl ImageStore {
     /// Returns an image, unpacking it if necessary.
     ///
     /// # Errors
-    /// The image does not exist, is corrupt, or took too long to unpack. The message names the image and the reason.
-    pub(crate) async fn get(&self, name: &str) -> Result<Image, String> {
+    /// The image does not exist, is corrupt, or took too long to unpack.
+    pub(crate) async fn get(&self, name: &str) -> Result<Image, ImageError> {
         let result = tokio::time::timeout(UNPACK_TIMEOUT, self.get_serialized(name)).await;
-        result.unwrap_or_else(|_| Err(format!("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")))
+        result.unwrap_or_else(|_| Err(ImageError::Timeout { name: name.to_owned() }))
     }
 
     /// Removes images that no container uses and that were last used more than `delay` ago. Does nothing while an image
@@ -96,7 +107,7 @@ impl ImageStore {
         }
     }
 
-    async fn get_serialized(&self, name: &str) -> Result<Image, String> {
+    async fn get_serialized(&self, name: &str) -> Result<Image, ImageError> {
         // Held until the blocking work is done, even if the caller stops waiting.
         let guard = self.unpacking.clone().lock_owned().await;
         let (dir, layout, image) = (self.dir.clone(), self.layout.clone(), name.to_owned());
@@ -105,20 +116,9 @@ impl ImageStore {
             get(&dir, &layout, &image)
         };
         let result = tokio::task::spawn_blocking(work).await;
-        let result = result.map_err(|_| "the agent is stopping".to_owned())?;
-        result.map_err(|error| format!("image '{name}': {}", format_error_chain(&error)))
+        let result = result.map_err(|_| ImageError::AgentStopping)?;
+        result.map_err(|cause| ImageError::Unpack { name: name.to_owned(), cause })
     }
-}
-
-/// Formats an error with its chain of causes, since libraries often put only the context in the top-level message.
-fn format_error_chain(error: &io::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.get_ref().and_then(|inner| inner.source());
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }
 
 /// Returns an image, unpacking it if necessary. Blocking.
@@ -138,7 +138,7 @@ fn get(dir: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
         tracing::info!(name, source = %source.path.display(), "image unpacked");
     }
     // Mark it as recently used.
-    gc::reset_age(&image_dir);
+    reset_age(&image_dir);
     let runtime = serde_json::from_slice(&fs::read(image_dir.join("config"))?)?;
     Ok(Image { root: image_dir.join("root"), runtime })
 }
@@ -191,7 +191,7 @@ fn cache_key(source: &ImageSource) -> io::Result<String> {
         metadata.mtime_nsec()
     );
     let digest = Sha256::digest(stamp.as_bytes());
-    Ok(digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&digest[..16]))
 }
 
 /// Returns the root directories of the images that containers use. Blocking.

@@ -3,6 +3,9 @@
 //!
 //! Sources: the OCI image specification 1.1 (index, manifest, configuration), and the `manifest.json` of Docker's
 //! archives.
+//!
+//! `oci-spec` is not used: it would add four macro crates to the build to replace a few small structs, and it does not
+//! cover Docker's manifest.
 
 use std::fs::{self, File};
 use std::io;

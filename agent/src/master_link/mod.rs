@@ -10,6 +10,7 @@
 
 mod candidates;
 mod detector;
+mod error;
 mod session;
 
 use std::sync::Arc;
@@ -142,17 +143,18 @@ impl MasterLink {
                 && view.borrow().leader.as_ref().is_some_and(|leader| leader.address == address);
             match outcome {
                 SessionOutcome::AgentStopping => return,
-                SessionOutcome::Served { reason, epoch } => {
-                    tracing::info!(reason, "the link to the master ended");
+                SessionOutcome::Served { error, epoch } => {
+                    tracing::info!(reason = error.to_string(), "the link to the master ended");
                     seen_epoch = seen_epoch.max(epoch);
                     backoff = self.timers.reconnect_min;
                     last_failure.clear();
                 }
-                SessionOutcome::Failed { reason } => {
+                SessionOutcome::Failed { error } => {
+                    let reason = error.to_string();
                     // Log a repeated failure only once. Most failures are transient, but a 403 is not.
                     if reason == last_failure {
                         tracing::debug!(address, reason, "failed to register");
-                    } else if reason.contains(session::FORBIDDEN) {
+                    } else if error.is_forbidden() {
                         tracing::warn!(address, reason, "failed to register");
                     } else {
                         tracing::info!(address, reason, "failed to register");

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::candidates::{MasterCandidates, address_of};
 use super::detector::{Leader, LeaderView};
+use super::error::LinkError;
 use crate::Secret;
 use crate::config::Timers;
 use crate::runtime::{AgentStats, LinkEvent, LoopHandle, OutgoingCall};
@@ -34,8 +35,6 @@ const MAX_REDIRECTS: usize = 4;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// After this long, a pending registration is abandoned if another master is known to be the leader.
 const OPEN_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Marks a failure that retrying will not fix, when it appears in the reason.
-pub(super) const FORBIDDEN: &str = "403";
 /// Maximum length of a rejection's text that is kept.
 const MAX_REASON_CHARS: usize = 300;
 
@@ -60,12 +59,12 @@ pub(super) struct Session<'a> {
 pub(super) enum SessionOutcome {
     /// The stream was opened and delivered at least one event.
     Served {
-        reason: String,
+        error: LinkError,
         /// The highest epoch seen.
         epoch: u64,
     },
     Failed {
-        reason: String,
+        error: LinkError,
     },
     AgentStopping,
 }
@@ -86,34 +85,31 @@ impl Session<'_> {
         let address = candidates.current().to_owned();
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
-            leader = self.wait_for_new_leader_delayed(&address) => Err(format!("{leader} is the new leader")),
+            leader = self.wait_for_new_leader_delayed(&address) => Err(LinkError::NewLeader { address: leader }),
         };
         let outcome = match opened {
             Ok(stream) => {
                 let address = candidates.current().to_owned();
                 self.stats.set_master(Some(address.clone()));
-                let reason = tokio::select! {
-                    reason = self.serve(stream, &mut calls) => reason,
-                    leader = self.wait_for_new_leader(&address) => format!("{leader} is the new leader"),
+                let error = tokio::select! {
+                    error = self.serve(stream, &mut calls) => error,
+                    leader = self.wait_for_new_leader(&address) => LinkError::NewLeader { address: leader },
                 };
                 self.stats.set_master(None);
                 match self.epoch.load(Ordering::Relaxed) {
                     // This is how a master rejects an agent, and it will do so again.
-                    0 => SessionOutcome::Failed {
-                        reason: format!(
-                            "{reason} before any event; if it rejected this agent, see the master's log"
-                        ),
-                    },
-                    epoch => SessionOutcome::Served { reason, epoch },
+                    0 => SessionOutcome::Failed { error: LinkError::BeforeFirstEvent(Box::new(error)) },
+                    epoch => SessionOutcome::Served { error, epoch },
                 }
             }
-            Err(reason) => SessionOutcome::Failed { reason },
+            Err(error) => SessionOutcome::Failed { error },
         };
         self.handle.send_link_event(self.attempt, LinkEvent::Closed).await;
         outcome
     }
 
-    /// Like `wait_for_new_leader`, after a delay: the registration may be about to succeed, possibly at a redirect target.
+    /// Like `wait_for_new_leader`, after a delay: the registration may be about to succeed, possibly at a redirect
+    /// target.
     async fn wait_for_new_leader_delayed(&self, address: &str) -> String {
         tokio::time::sleep(OPEN_GRACE_PERIOD).await;
         self.wait_for_new_leader(address).await
@@ -140,8 +136,8 @@ impl Session<'_> {
         &self,
         candidates: &mut MasterCandidates,
         calls: &mut mpsc::Receiver<OutgoingCall>,
-    ) -> Result<EventStream, String> {
-        let register = calls.recv().await.ok_or("the agent is not ready to register")?;
+    ) -> Result<EventStream, LinkError> {
+        let register = calls.recv().await.ok_or(LinkError::NotReady)?;
         let body = Bytes::from(register.call.encode_to_vec());
         for _ in 0..MAX_REDIRECTS {
             let address = candidates.current().to_owned();
@@ -150,60 +146,60 @@ impl Session<'_> {
             match response.status() {
                 StatusCode::OK => {
                     let id = response.headers().get(STREAM_ID_HEADER).and_then(|value| value.to_str().ok());
-                    let id = id.ok_or("the response has no stream ID header")?.to_owned();
+                    let id = id.ok_or(LinkError::NoStreamId)?.to_owned();
                     return Ok(EventStream { url, id, response });
                 }
                 StatusCode::TEMPORARY_REDIRECT => {
                     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-                    let leader = location.and_then(address_of).ok_or("a redirect has no valid location")?;
+                    let leader = location.and_then(address_of).ok_or(LinkError::InvalidRedirect)?;
                     if leader == address {
-                        return Err("a master redirects to itself".to_owned());
+                        return Err(LinkError::RedirectToSelf);
                     }
                     candidates.prefer(leader.to_owned());
                 }
                 StatusCode::BAD_REQUEST if register.call.r#type() == call::Type::Attach => {
                     self.handle.send_link_event(self.attempt, LinkEvent::ReregisterRejected).await;
-                    return Err(rejection_reason(response).await);
+                    return Err(read_rejection(response).await);
                 }
-                _ => return Err(rejection_reason(response).await),
+                _ => return Err(read_rejection(response).await),
             }
         }
-        Err("too many redirects".to_owned())
+        Err(LinkError::TooManyRedirects)
     }
 
     /// Receives events and sends calls until either direction ends. Returns the reason.
-    async fn serve(&self, stream: EventStream, calls: &mut mpsc::Receiver<OutgoingCall>) -> String {
+    async fn serve(&self, stream: EventStream, calls: &mut mpsc::Receiver<OutgoingCall>) -> LinkError {
         let EventStream { url, id, mut response } = stream;
         tokio::select! {
-            reason = self.read_events(&mut response) => reason,
-            reason = self.write_calls(&url, &id, calls) => reason,
+            error = self.read_events(&mut response) => error,
+            error = self.write_calls(&url, &id, calls) => error,
         }
     }
 
-    async fn read_events(&self, response: &mut Response) -> String {
+    async fn read_events(&self, response: &mut Response) -> LinkError {
         let mut decoder = Decoder::new(MAX_RECORD_BYTES);
         loop {
             match response.chunk().await {
                 Ok(Some(chunk)) => decoder.push(&chunk),
-                Ok(None) => return "the master closed the stream".to_owned(),
-                Err(error) => return format!("failed to read the stream: {}", with_sources(&error)),
+                Ok(None) => return LinkError::StreamClosed,
+                Err(error) => return LinkError::Read(error),
             }
             loop {
                 let record = match decoder.next_record() {
                     Ok(Some(record)) => record,
                     Ok(None) => break,
-                    Err(error) => return format!("failed to read the stream: {error}"),
+                    Err(error) => return LinkError::Framing(error),
                 };
                 let event: Event = match wire::decode(MediaType::Protobuf, &record) {
                     Ok(event) => event,
-                    Err(error) => return format!("failed to decode an event: {error}"),
+                    Err(error) => return LinkError::Decode(error),
                 };
                 self.epoch.fetch_max(event.epoch(), Ordering::Relaxed);
                 if let Some(registered) = &event.registered {
                     self.max_batch_calls.store(registered.calls_together(), Ordering::Relaxed);
                 }
                 if !self.handle.send_link_event(self.attempt, LinkEvent::Received(Box::new(event))).await {
-                    return "the agent is stopping".to_owned();
+                    return LinkError::AgentStopping;
                 }
             }
         }
@@ -216,14 +212,14 @@ impl Session<'_> {
         url: &str,
         stream_id: &str,
         calls: &mut mpsc::Receiver<OutgoingCall>,
-    ) -> String {
+    ) -> LinkError {
         let mut held = None;
         loop {
             let first = match held.take() {
                 Some(first) => first,
                 None => match calls.recv().await {
                     Some(first) => first,
-                    None => return "the agent left the master".to_owned(),
+                    None => return LinkError::AgentLeft,
                 },
             };
             // Hold the message budget of each call until it has been delivered.
@@ -249,11 +245,11 @@ impl Session<'_> {
                         .send_link_event(self.attempt, LinkEvent::CallAccepted(Box::new(call)))
                         .await
                     {
-                        return "the agent is stopping".to_owned();
+                        return LinkError::AgentStopping;
                     }
                 }
-                Ok(response) => return rejection_reason(response).await,
-                Err(reason) => return reason,
+                Ok(response) => return read_rejection(response).await,
+                Err(error) => return error,
             }
         }
     }
@@ -264,7 +260,7 @@ impl Session<'_> {
         stream_id: Option<&str>,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<Response, String> {
+    ) -> Result<Response, LinkError> {
         let mut request = self.client.post(url).header(CONTENT_TYPE, MediaType::Protobuf.as_str());
         if let Some(secret) = self.secret {
             request = request.header(SECRET_HEADER, secret.expose());
@@ -274,8 +270,8 @@ impl Session<'_> {
         }
         match tokio::time::timeout(timeout, request.body(body).send()).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(with_sources(&error)),
-            Err(_) => Err(format!("no response within {timeout:?}")),
+            Ok(Err(error)) => Err(LinkError::Request(error)),
+            Err(_) => Err(LinkError::Timeout(timeout)),
         }
     }
 }
@@ -292,22 +288,11 @@ fn queue_capacity(max_tasks: usize) -> usize {
     calls.min(tokio::sync::Semaphore::MAX_PERMITS)
 }
 
-async fn rejection_reason(response: Response) -> String {
+async fn read_rejection(response: Response) -> LinkError {
     let status = response.status();
     let text = tokio::time::timeout(Duration::from_secs(1), response.text()).await;
     let text = text.ok().and_then(Result::ok).unwrap_or_default();
-    format!("rejected with {status}: {}", text.chars().take(MAX_REASON_CHARS).collect::<String>())
-}
-
-/// Formats an HTTP error with its chain of causes, since the top-level message says little.
-fn with_sources(error: &reqwest::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
+    LinkError::Rejected { status, body: text.chars().take(MAX_REASON_CHARS).collect() }
 }
 
 #[cfg(test)]

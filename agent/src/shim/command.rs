@@ -13,9 +13,10 @@ use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::PreparedConfinement;
 use super::namespaces::{self, OpenNamespaces, StatusPipe};
-use super::records::{self, ContainerSpec};
 use super::streams::StdioFiles;
 use super::vfork;
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::ContainerSpec;
 
 /// Which namespaces the command runs in.
 enum NamespaceMode {

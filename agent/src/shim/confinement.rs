@@ -12,47 +12,9 @@ use nix::unistd::{
     Gid, Uid, getegid, geteuid, getgroups, setegid, seteuid, setgid, setgroups, setuid, write,
 };
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
-use serde::{Deserialize, Serialize};
 
 use super::namespaces;
-use super::records::CgroupPaths;
-
-/// Confinement settings, as stored in a container's spec.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Confinement {
-    #[serde(default)]
-    #[serde(rename = "groups")]
-    pub(crate) cgroups: CgroupPaths,
-    /// `None` keeps the agent's user.
-    #[serde(default)]
-    pub(crate) user: Option<User>,
-    #[serde(default)]
-    pub(crate) rlimits: Vec<Rlimit>,
-    /// Capabilities to drop from the bounding set, as a bit mask.
-    #[serde(default)]
-    #[serde(rename = "without")]
-    pub(crate) dropped_capabilities: u64,
-    /// Directories to make read-only, as paths seen by the parent container.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) read_only: Vec<String>,
-}
-
-/// The user that a command runs as.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct User {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    /// Supplementary groups.
-    pub(crate) groups: Vec<u32>,
-}
-
-/// A resource limit. `kind` is the enum number in the Mesos protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rlimit {
-    pub(crate) kind: i32,
-    pub(crate) soft: u64,
-    pub(crate) hard: u64,
-}
+use crate::runtime_dir::spec::{Confinement, Rlimit};
 
 /// A confinement with everything opened and resolved, so that applying it does not allocate.
 pub(super) struct PreparedConfinement {

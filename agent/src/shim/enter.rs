@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-use super::namespaces::NamespaceSpec;
-use super::records;
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::NamespaceSpec;
 
 /// Exit code for a failure of the helper rather than of the command, as in other wrapper programs.
 const HELPER_FAILED: i32 = 125;

@@ -15,16 +15,17 @@ use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::confinement::Confinement;
 use super::unpack::{ArchiveFormat, unpack};
+use crate::error::format_error_chain;
+use crate::runtime_dir::spec::Confinement;
 
 /// Maximum size of an encoded job.
 const MAX_JOB_BYTES: u32 = 64 << 20;
 const EXECUTABLE_MODE: u32 = 0o755;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Suffix of the error message when a file exceeds [`FetchJob::bytes_max`]. The agent matches this text, and the helper may
-/// be of another version, so it must not change.
+/// Suffix of the error message when a file exceeds [`FetchJob::bytes_max`]. The agent matches this text, and the helper
+/// may be of another version, so it must not change.
 pub(crate) const TOO_LARGE: &str = "it is larger than the task's disk";
 
 /// All files to fetch for one command.
@@ -60,23 +61,59 @@ pub(crate) struct FetchItem {
     pub(crate) cached: bool,
 }
 
+/// Why a job failed. The helper prints it for the agent.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error("failed to read the fetch job: {0}")]
+    Read(io::Error),
+    #[error("failed to enter {sandbox}: {cause}")]
+    EnterSandbox { sandbox: String, cause: io::Error },
+    #[error("failed to confine the fetcher: {0}")]
+    Confine(io::Error),
+    #[error("failed to fetch {uri}: {cause}")]
+    Item { uri: String, cause: ItemError },
+}
+
+/// Why one file was not fetched.
+#[derive(Debug, thiserror::Error)]
+enum ItemError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("not a regular file")]
+    NotRegularFile,
+    #[error("{}", format_error_chain(.0))]
+    Download(reqwest::Error),
+    #[error("the server responded with {0}")]
+    Status(reqwest::StatusCode),
+    #[error("{TOO_LARGE}")]
+    TooLarge,
+    #[error("failed to create {}: {cause}", .dir.display())]
+    CreateDir { dir: PathBuf, cause: io::Error },
+    #[error("failed to write {}: {cause}", .path.display())]
+    Write { path: PathBuf, cause: io::Error },
+    #[error("its SHA-256 is {actual}, expected {expected}")]
+    Checksum { actual: String, expected: String },
+    #[error("failed to unpack it: {0}")]
+    Unpack(io::Error),
+}
+
 pub(super) fn run() -> i32 {
     match run_job() {
         Ok(()) => 0,
-        Err(reason) => {
-            let _ignored = writeln!(io::stdout(), "{reason}");
+        Err(error) => {
+            let _ignored = writeln!(io::stdout(), "{error}");
             1
         }
     }
 }
 
-fn run_job() -> Result<(), String> {
-    let job = read_job().map_err(|error| format!("failed to read the fetch job: {error}"))?;
+fn run_job() -> Result<(), JobError> {
+    let job = read_job().map_err(JobError::Read)?;
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
     std::env::set_current_dir(&job.sandbox)
-        .map_err(|error| format!("failed to enter {}: {error}", job.sandbox))?;
+        .map_err(|cause| JobError::EnterSandbox { sandbox: job.sandbox.clone(), cause })?;
     let confined = job.confinement.prepare().and_then(|prepared| prepared.apply());
-    confined.map_err(|error| format!("failed to confine the fetcher: {error}"))?;
+    confined.map_err(JobError::Confine)?;
     // Nothing more is sent on stdin, so EOF means that the agent has exited.
     std::thread::spawn(|| {
         let _closed = io::copy(&mut io::stdin().lock(), &mut io::sink());
@@ -85,7 +122,7 @@ fn run_job() -> Result<(), String> {
     let stall_timeout = Duration::from_millis(job.stall_ms);
     job.items.iter().try_for_each(|item| {
         fetch(item, stall_timeout, job.bytes_max)
-            .map_err(|reason| format!("failed to fetch {}: {reason}", item.uri))
+            .map_err(|cause| JobError::Item { uri: item.uri.clone(), cause })
     })
 }
 
@@ -99,31 +136,27 @@ fn read_job() -> io::Result<FetchJob> {
     Ok(serde_json::from_slice(&text)?)
 }
 
-fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> Result<(), String> {
+fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> Result<(), ItemError> {
     let target = PathBuf::from(&item.target);
     let archive_format =
         ArchiveFormat::from_name(&item.archive_name).filter(|_| item.extract && !item.executable);
     let sandbox = Path::new(".");
     if let Some(archive_format) = archive_format.as_ref().filter(|_| item.cached) {
-        return unpack(Path::new(&item.source), archive_format, sandbox)
-            .map_err(|error| format!("failed to unpack it: {error}"));
+        return unpack(Path::new(&item.source), archive_format, sandbox).map_err(ItemError::Unpack);
     }
     if let Some(dir) = target.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        fs::create_dir_all(dir).map_err(|error| format!("failed to create {}: {error}", dir.display()))?;
+        fs::create_dir_all(dir).map_err(|cause| ItemError::CreateDir { dir: dir.to_owned(), cause })?;
     }
     let digest = copy(&item.source, &target, stall_timeout, max_bytes)?;
     // A cached copy was verified when it was downloaded.
     if let Some(expected) = item.sha256.as_ref().filter(|expected| !item.cached && **expected != digest) {
-        return Err(format!("its SHA-256 is {digest}, expected {expected}"));
+        return Err(ItemError::Checksum { actual: digest, expected: expected.clone() });
     }
     if item.executable {
-        fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE_MODE))
-            .map_err(|error| error.to_string())?;
+        fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE_MODE))?;
     }
     match archive_format {
-        Some(archive_format) => {
-            unpack(&target, &archive_format, sandbox).map_err(|error| format!("failed to unpack it: {error}"))
-        }
+        Some(archive_format) => unpack(&target, &archive_format, sandbox).map_err(ItemError::Unpack),
         None => Ok(()),
     }
 }
@@ -134,31 +167,27 @@ fn copy(
     target: &Path,
     stall_timeout: Duration,
     max_bytes: Option<u64>,
-) -> Result<String, String> {
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(target)
-        .map_err(|error| format!("failed to write {}: {error}", target.display()))?;
+) -> Result<String, ItemError> {
+    let write_error = |cause| ItemError::Write { path: target.to_owned(), cause };
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).open(target).map_err(write_error)?;
     let mut digest = Sha256::new();
     let mut remaining = max_bytes.unwrap_or(u64::MAX);
     let mut write_chunk = |chunk: &[u8]| {
-        remaining = remaining.checked_sub(chunk.len() as u64).ok_or(TOO_LARGE)?;
+        remaining = remaining.checked_sub(chunk.len() as u64).ok_or(ItemError::TooLarge)?;
         digest.update(chunk);
-        file.write_all(chunk).map_err(|error| format!("failed to write {}: {error}", target.display()))
+        file.write_all(chunk).map_err(write_error)
     };
     if source.starts_with('/') {
         // Open without blocking and accept only regular files: a FIFO may never deliver data, and a device may never
         // end.
-        let opened = OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(source);
-        let mut from = opened.map_err(|error| error.to_string())?;
+        let mut from = OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(source)?;
         if !from.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            return Err("not a regular file".to_owned());
+            return Err(ItemError::NotRegularFile);
         }
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            match from.read(&mut chunk).map_err(|error| error.to_string())? {
+            match from.read(&mut chunk)? {
                 0 => break,
                 length => write_chunk(&chunk[..length])?,
             }
@@ -166,38 +195,32 @@ fn copy(
     } else {
         download(source, stall_timeout, write_chunk)?;
     }
-    Ok(digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(digest.finalize()))
 }
 
 fn download(
     address: &str,
     stall_timeout: Duration,
-    mut write_chunk: impl FnMut(&[u8]) -> Result<(), String>,
-) -> Result<(), String> {
+    mut write_chunk: impl FnMut(&[u8]) -> Result<(), ItemError>,
+) -> Result<(), ItemError> {
     // Fails only if a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
-    let describe = |error: reqwest::Error| {
-        let mut text = error.to_string();
-        let mut cause = std::error::Error::source(&error);
-        while let Some(error) = cause {
-            text = format!("{text}: {error}");
-            cause = error.source();
-        }
-        text
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())?.block_on(async {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
         let builder =
             || reqwest::Client::builder().connect_timeout(stall_timeout).read_timeout(stall_timeout);
         // A host without CA certificates trusts no server but can still use plain HTTP.
-        let client = builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(describe)?;
-        let response = client.get(address).send().await.map_err(describe)?;
+        let client = builder()
+            .build()
+            .or_else(|_| builder().tls_certs_only([]).build())
+            .map_err(ItemError::Download)?;
+        let response = client.get(address).send().await.map_err(ItemError::Download)?;
         if !response.status().is_success() {
-            return Err(format!("the server responded with {}", response.status()));
+            return Err(ItemError::Status(response.status()));
         }
         let mut chunks = response.bytes_stream();
         while let Some(chunk) = chunks.next().await {
-            write_chunk(&chunk.map_err(describe)?)?;
+            write_chunk(&chunk.map_err(ItemError::Download)?)?;
         }
         Ok(())
     })

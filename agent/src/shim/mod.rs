@@ -9,6 +9,8 @@
 //! The shim waits for the command and kills everything that the command started. It is synchronous and uses no network.
 //! The lock and the records in its runtime directory guarantee that a command never starts twice. It runs one command
 //! at a time; after a short one that left no processes, it may briefly wait for another (`reuse.rs`).
+//!
+//! It imports nothing from the containerizer. The files through which the two communicate are in `runtime_dir`.
 
 mod command;
 pub(crate) mod confinement;
@@ -18,7 +20,6 @@ pub(crate) mod fetch;
 pub(crate) mod namespaces;
 mod oom;
 pub(crate) mod processes;
-pub(crate) mod records;
 pub(crate) mod reuse;
 mod run;
 pub(crate) mod streams;

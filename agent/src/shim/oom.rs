@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::records::{ExceededLimitRecord, MemoryCgroup};
-use crate::containerizer::{read_number, read_small_file};
+use crate::kernel_files::{read_number, read_small_file};
+use crate::runtime_dir::records::ExceededLimitRecord;
+use crate::runtime_dir::spec::MemoryCgroup;
 
 /// Delay before the first check. Most short commands have exited by then, and checking once is cheaper than registering
 /// for OOM notifications.

@@ -1,5 +1,8 @@
 //! Process inspection through `/proc`, and signalling. A process is identified by its PID and start time, to guard
 //! against PID reuse.
+//!
+//! `procfs` is not used: it would add two crates to replace three short parsers, and every shim would parse all fields
+//! of each process' `stat` to use a few.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,8 +14,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
-use super::records::{PriorUsage, StartRecord};
-use crate::containerizer::read_small_file;
+use crate::kernel_files::read_small_file;
+use crate::runtime_dir::records::{PriorUsage, StartRecord};
 
 /// Environment variable that marks all processes of a container, even those that changed their process group or
 /// session.

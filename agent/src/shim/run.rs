@@ -17,13 +17,14 @@ use rustix::process::{WaitOptions, wait};
 
 use super::namespaces::StatusPipe;
 use super::oom::{self, OomWatcher};
-use super::records::{self, ContainerSpec, ExceededLimitRecord, ExitRecord, KillRecord, StartRecord};
 use super::reuse::ReuseListener;
 use super::terminal::TerminalMaster;
 use super::{command, descriptors, processes, streams};
-use crate::containerizer::{has_nested, read_number};
-use crate::gc;
-use crate::layout::is_disk_full;
+use crate::kernel_files::read_number;
+use crate::layout::{is_disk_full, reset_age};
+use crate::runtime_dir::nested::has_nested;
+use crate::runtime_dir::records::{self, ExceededLimitRecord, ExitRecord, KillRecord, StartRecord};
+use crate::runtime_dir::spec::ContainerSpec;
 
 /// Exit codes of the shim itself. They are only for debugging; the agent reads the exit record.
 const OK: i32 = 0;
@@ -167,7 +168,7 @@ fn run_command(
     let status = status_pipe.as_mut().and_then(StatusPipe::status).unwrap_or(status);
     // Do this before writing the exit record, after which the agent may forget the task and garbage-collect its
     // sandbox. The working directory is the sandbox.
-    gc::reset_age(Path::new("."));
+    reset_age(Path::new("."));
     let reusable = spec.reuse_shim && is_clean && start.elapsed() < MAX_RUNTIME_FOR_REUSE;
     Ok((ExitRecord::Ended { status, kill_requested, exceeded }, reusable))
 }

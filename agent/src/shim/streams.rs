@@ -7,38 +7,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, fcntl_setfl};
-use serde::{Deserialize, Serialize};
-use tepui_proto::v1;
 
-use super::records::{self, ContainerSpec};
-use super::terminal::{TerminalMaster, TerminalSize, command_end};
+use super::terminal::{TerminalMaster, command_end};
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
 
 /// Names of the stdin, stdout and stderr FIFOs in a container's runtime directory.
 pub(crate) const PIPES: [&str; 3] = ["in", "out", "err"];
-
-/// Standard streams other than the default of `/dev/null` and output files.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StdioMode {
-    /// Session: FIFOs that the agent created in the runtime directory.
-    Pipes,
-    /// Session: the path of a terminal that the agent holds.
-    Terminal(String),
-    /// Task: a terminal that the shim holds.
-    #[serde(rename = "Held")]
-    TaskTerminal(TerminalSize),
-}
-
-impl StdioMode {
-    /// Returns the streams of a container that is not a session: a terminal, if it requests one.
-    pub(crate) fn for_task(container: Option<&v1::ContainerInfo>) -> Option<Self> {
-        Some(Self::TaskTerminal(TerminalSize::of(container?.tty_info.as_ref()?)))
-    }
-
-    /// Returns whether this is a session, which terminates when its client disconnects.
-    pub(crate) fn is_session(&self) -> bool {
-        !matches!(self, Self::TaskTerminal(_))
-    }
-}
 
 /// The open standard streams of a command.
 pub(super) struct StdioFiles {

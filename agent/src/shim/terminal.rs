@@ -20,8 +20,8 @@ use nix::unistd::mkfifo;
 use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
-use serde::{Deserialize, Serialize};
-use tepui_proto::v1;
+
+use crate::runtime_dir::spec::TerminalSize;
 
 /// Name of the input FIFO in a container's runtime directory.
 pub(crate) const INPUT_FIFO: &str = "typed";
@@ -37,23 +37,7 @@ const STACK_BYTES: usize = 64 << 10;
 /// How long a process outside the container that has the terminal open can delay the task's exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Window size in characters; 0 if unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TerminalSize {
-    pub(crate) rows: u16,
-    pub(crate) columns: u16,
-}
-
 impl TerminalSize {
-    pub(crate) fn new(size: &v1::tty_info::WindowSize) -> Self {
-        let saturate = |cells: Option<u32>| u16::try_from(cells.unwrap_or_default()).unwrap_or(u16::MAX);
-        Self { rows: saturate(size.rows), columns: saturate(size.columns) }
-    }
-
-    pub(crate) fn of(info: &v1::TtyInfo) -> Self {
-        info.window_size.as_ref().map(Self::new).unwrap_or_default()
-    }
-
     /// Sets the window size of a terminal, which notifies its programs.
     ///
     /// # Errors

@@ -16,8 +16,8 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout, setpgid};
 
 use super::command::reset_signals;
-use super::records::ContainerSpec;
 use super::streams::StdioFiles;
+use crate::runtime_dir::spec::ContainerSpec;
 
 /// Stack size of the child, excluding its arguments, which libc copies onto the stack for a script without `#!`.
 const STACK_BYTES: usize = 32 << 10;

@@ -1,18 +1,17 @@
 //! Writes CPU, memory and PID limits to cgroup control files. Defines the units, the minimum values, and how each
 //! cgroup version expresses "no limit".
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::Path;
 
 use tepui_agent_core::{ResourceLimits, UNLIMITED};
 
 use super::hierarchy::CgroupVersion;
+use crate::kernel_files::read_number;
 
 /// Minimum memory limit, as in Mesos. A program does not even start with less.
 const MIN_MEMORY_BYTES: u64 = 32 << 20;
-/// Buffer size that is larger than any of the kernel's short control files.
-const CONTROL_FILE_BYTES: usize = 2048;
 /// CPU shares per CPU.
 const SHARES_PER_CPU: u64 = 1024;
 /// CPU shares per revocable CPU, as in Mesos.
@@ -98,20 +97,6 @@ pub(super) fn set_pids(cgroup: &Path, options: CgroupOptions) -> io::Result<()> 
         "pids.max",
         &if options.max_pids == 0 { "max".to_owned() } else { options.max_pids.to_string() },
     )
-}
-
-/// Reads a number from a control file. Returns `None` if the file is missing or contains `max`.
-pub(crate) fn read_number(cgroup: &Path, file: &str) -> Option<u64> {
-    read_small_file(&cgroup.join(file)).ok()?.trim().parse().ok()
-}
-
-/// Reads a short kernel-generated file with a single `read`. Querying its size and reading to EOF would take longer
-/// than the read itself.
-pub(crate) fn read_small_file(path: &Path) -> io::Result<String> {
-    let mut text = [0; CONTROL_FILE_BYTES];
-    let length = File::open(path)?.read(&mut text)?;
-    // Process names are chosen by the process and need not be UTF-8.
-    Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
 pub(super) fn write(cgroup: &Path, file: &str, text: &str) -> io::Result<()> {

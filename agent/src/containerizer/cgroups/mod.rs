@@ -25,10 +25,10 @@ use tepui_agent_core::ResourceLimits;
 
 use hierarchy::{CgroupVersion, Hierarchies, Hierarchy};
 pub use limits::CgroupOptions;
-pub(crate) use limits::{read_number, read_small_file};
 pub(crate) use nested::remove_nested;
 
-use crate::shim::records::{CgroupPaths, MemoryCgroup};
+use crate::kernel_files::read_number;
+use crate::runtime_dir::spec::{CgroupPaths, MemoryCgroup};
 
 /// Name of the parent of all cgroups that agents create.
 const ROOT: &str = "tepui";
@@ -265,7 +265,7 @@ pub fn remove_cgroups(work_dir: &Path) {
 /// Derives a cgroup name from the work directory, to distinguish the agents of one host.
 fn agent_cgroup_name(work_dir: &Path) -> String {
     let digest = Sha256::digest(work_dir.as_os_str().as_encoded_bytes());
-    digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest[..6])
 }
 
 /// Creates the parent cgroup of one agent. Retries once, because another agent that is exiting may remove the shared

@@ -16,8 +16,9 @@ use std::path::Path;
 use tepui_agent_core::ResourceLimits;
 
 use super::hierarchy::{CgroupVersion, Hierarchy};
-use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_RETRY_DELAY, limits, read_number, reclaim_memory};
-use crate::shim::records::CgroupPaths;
+use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_RETRY_DELAY, limits, reclaim_memory};
+use crate::kernel_files::read_number;
+use crate::runtime_dir::spec::CgroupPaths;
 
 const EXECUTOR_CGROUP: &str = "own";
 /// Name prefix of task cgroups. It avoids collisions with the kernel's control files in the same directory.

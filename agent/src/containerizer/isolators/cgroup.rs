@@ -8,7 +8,7 @@ use super::Isolator;
 use crate::containerizer::cgroups::Cgroups;
 use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::shim::records::ContainerSpec;
+use crate::runtime_dir::spec::ContainerSpec;
 
 pub(super) struct CgroupsIsolator(pub(super) Cgroups);
 

@@ -1,6 +1,6 @@
-//! Filesystem isolator: configures a container's root file system (from an image), volume mounts, private `/tmp` and PID
-//! namespace. If neither the container nor the agent's settings require any of these, the container runs in the host's
-//! namespaces.
+//! Filesystem isolator: configures a container's root file system (from an image), volume mounts, private `/tmp` and
+//! PID namespace. If neither the container nor the agent's settings require any of these, the container runs in the
+//! host's namespaces.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -16,8 +16,8 @@ use super::Isolator;
 use crate::containerizer::launch::request::{ContainerOwner, LaunchRequest};
 use crate::images::Image;
 use crate::layout::Layout;
-use crate::shim::namespaces::{Mount, NamespaceSpec, OverlayRoot, SANDBOX_MOUNT_POINT};
-use crate::shim::records::ContainerSpec;
+use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec, OverlayRoot};
+use crate::shim::namespaces::SANDBOX_MOUNT_POINT;
 
 /// Subdirectory of a container's runtime directory that holds its changes to its image. Not needed after the container
 /// has terminated.

@@ -18,8 +18,8 @@ use crate::Error;
 use crate::containerizer::launch::request::LaunchRequest;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
+use crate::runtime_dir::spec::ContainerSpec;
 use crate::shim::namespaces;
-use crate::shim::records::ContainerSpec;
 
 /// One kind of confinement.
 pub(crate) trait Isolator: Send + Sync {

@@ -12,8 +12,7 @@ use tepui_proto::v1;
 use super::Isolator;
 use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::shim::confinement::{Rlimit, User};
-use crate::shim::records::ContainerSpec;
+use crate::runtime_dir::spec::{ContainerSpec, Rlimit, User};
 
 pub(super) struct PrivilegesIsolator {
     pub(super) switch_user: bool,

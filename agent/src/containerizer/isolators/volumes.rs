@@ -7,7 +7,7 @@ use std::path::Path;
 use super::Isolator;
 use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
-use crate::shim::records::ContainerSpec;
+use crate::runtime_dir::spec::ContainerSpec;
 use crate::volumes;
 
 pub(super) struct VolumesIsolator;

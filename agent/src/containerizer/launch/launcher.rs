@@ -15,16 +15,33 @@ use super::environment::{inherited, marker_variables, variables};
 use super::request::{ContainerOwner, LaunchRequest};
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::isolators::Isolator;
-use crate::containerizer::nested::id_path::has_nested;
 use crate::fail_point;
 use crate::images::Image;
 use crate::layout::Layout;
-use crate::shim::confinement::Confinement;
-use crate::shim::records::{self, ContainerSpec};
-use crate::shim::streams::StdioMode;
+use crate::runtime_dir::nested::has_nested;
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{Confinement, ContainerSpec, StdioMode};
 
 /// Maximum length of the single status line that a shim writes.
 const MAX_LINE_BYTES: u64 = 4096;
+
+/// Why a shim did not start its command.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ShimError {
+    #[error("failed to start the shim: {0}")]
+    Spawn(io::Error),
+    #[error("failed to capture the shim's stdout")]
+    NoStdout,
+    #[error("failed to read from the shim: {0}")]
+    Read(io::Error),
+    #[error("the command was not started within {0:?}")]
+    Timeout(Duration),
+    /// The message that the shim or the zygote sent or recorded.
+    #[error("{0}")]
+    Reported(String),
+    #[error("the shim exited before starting the command")]
+    Lost,
+}
 
 /// Creates the sandbox and the container's runtime directory. Blocking.
 ///
@@ -146,8 +163,9 @@ pub(crate) fn image_command_line(
     Ok((program, None, argv.collect()))
 }
 
-/// Spawns a shim and waits until it has started the container's command. A `exits_with_caller` shim kills the command as soon as its
-/// stdin is closed; the caller keeps that pipe open, and the kernel closes it when the caller exits.
+/// Spawns a shim and waits until it has started the container's command. With `exits_with_caller`, the shim kills the
+/// command as soon as its stdin is closed; the caller keeps that pipe open, and the kernel closes it when the caller
+/// exits.
 ///
 /// # Errors
 /// Returns the reason why the command did not start, and the shim process if it may still have to be killed.
@@ -155,26 +173,26 @@ pub(crate) async fn spawn_shim(
     mut command: Command,
     exits_with_caller: bool,
     timeout: Duration,
-) -> Result<Child, (String, Option<Child>)> {
+) -> Result<Child, (ShimError, Option<Child>)> {
     // The shim starts its own session. It is not killed when the agent exits, but it can detect that through its stdin.
     command
         .stdin(if exits_with_caller { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(false);
-    let mut child = command.spawn().map_err(|error| (format!("failed to start the shim: {error}"), None))?;
+    let mut child = command.spawn().map_err(|error| (ShimError::Spawn(error), None))?;
     let Some(stdout) = child.stdout.take() else {
-        return Err(("failed to capture the shim's stdout".to_owned(), Some(child)));
+        return Err((ShimError::NoStdout, Some(child)));
     };
     let mut line = String::new();
     let mut reader = BufReader::new(stdout.take(MAX_LINE_BYTES));
     match tokio::time::timeout(timeout, reader.read_line(&mut line)).await {
-        Err(_) => Err((format!("the command was not started within {timeout:?}"), Some(child))),
-        Ok(Err(error)) => Err((format!("failed to read from the shim: {error}"), Some(child))),
+        Err(_) => Err((ShimError::Timeout(timeout), Some(child))),
+        Ok(Err(error)) => Err((ShimError::Read(error), Some(child))),
         Ok(Ok(_)) => match line.trim_end().split_once(' ') {
             Some(("started", _)) => Ok(child),
-            Some(("failed", reason)) => Err((reason.to_owned(), Some(child))),
-            _ => Err(("the shim exited before starting the command".to_owned(), Some(child))),
+            Some(("failed", reason)) => Err((ShimError::Reported(reason.to_owned()), Some(child))),
+            _ => Err((ShimError::Lost, Some(child))),
         },
     }
 }

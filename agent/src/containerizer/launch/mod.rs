@@ -1,6 +1,7 @@
 //! Container launch: the request, its environment and runtime directory, the zygote client and the warm pool.
 
 pub(super) mod environment;
+pub(super) mod error;
 pub(super) mod launcher;
 pub(super) mod request;
 pub(super) mod warm_pool;

@@ -15,24 +15,23 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::launcher;
+use super::launcher::{self, ShimError};
 use crate::containerizer::ContainerizerSettings;
 use crate::fail_point;
-use crate::shim::records::{self, ExitRecord, StartRecord};
+use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::zygote::{ForkRequest, NAME, PING, PONG};
 use crate::shim::{processes, reuse};
 
 const QUEUE_CAPACITY: usize = 64;
-const SHIM_LOST: &str = "the shim exited before starting the command";
 /// Attempts per launch when the zygote or the shim dies without responding.
 const MAX_ATTEMPTS: u32 = 5;
 /// Poll interval for a shim that holds its lock but has not written a record yet.
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay between attempts to start a zygote.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
-/// Number of pings sent to the zygote per launch timeout, and how many it may miss (`MAX_MISSED_PINGS`), which leaves half of
-/// the timeout for its replacement. Misses are counted rather than timed, so that an agent that was paused itself does
-/// not blame the zygote.
+/// Number of pings sent to the zygote per launch timeout, and how many it may miss (`MAX_MISSED_PINGS`), which leaves
+/// half of the timeout for its replacement. Misses are counted rather than timed, so that an agent that was paused
+/// itself does not blame the zygote.
 const PINGS_PER_TIMEOUT: u32 = 10;
 const MAX_MISSED_PINGS: u32 = 4;
 
@@ -63,7 +62,7 @@ pub(crate) struct IdleShim {
 /// Why a command was not started.
 #[derive(Debug)]
 pub(crate) struct SpawnError {
-    pub(crate) message: String,
+    pub(crate) cause: ShimError,
     /// PID of a shim that may still be hanging mid-launch.
     pub(crate) pid: Option<i32>,
 }
@@ -72,7 +71,7 @@ struct SpawnRequest {
     dir: PathBuf,
     idle: Option<IdleShim>,
     forked: oneshot::Sender<i32>,
-    started: oneshot::Sender<Result<Option<u64>, String>>,
+    started: oneshot::Sender<Result<Option<u64>, ShimError>>,
     exited: oneshot::Sender<ShimOutcome>,
 }
 
@@ -106,7 +105,7 @@ impl Zygote {
         for _ in 0..MAX_ATTEMPTS {
             match self.send_request(dir, idle.take(), timeout).await {
                 // The zygote died, or the idle shim has just exited. The command may or may not have started.
-                Err(SpawnError { message, .. }) if message == SHIM_LOST => {
+                Err(SpawnError { cause: ShimError::Lost, .. }) => {
                     if let Some(outcome) = read_outcome(dir, deadline).await {
                         return outcome;
                     }
@@ -114,7 +113,7 @@ impl Zygote {
                 result => return result,
             }
         }
-        Err(SpawnError { message: SHIM_LOST.to_owned(), pid: None })
+        Err(SpawnError { cause: ShimError::Lost, pid: None })
     }
 
     async fn send_request(
@@ -132,7 +131,7 @@ impl Zygote {
             response.await.map_err(|_| ())
         };
         let response = tokio::time::timeout(timeout, round_trip).await;
-        let message = match response {
+        let cause = match response {
             Ok(Ok(Ok(start_time))) => {
                 // The zygote and the shim both report, in either order.
                 if let Ok(pid) = pid.await {
@@ -142,13 +141,13 @@ impl Zygote {
                         StartRecord { pid, start_time: start_time.unwrap_or_default(), earlier: None };
                     return Ok(RunningShim { started, exited: outcome });
                 }
-                return Err(SpawnError { message: SHIM_LOST.to_owned(), pid: None });
+                return Err(SpawnError { cause: ShimError::Lost, pid: None });
             }
-            Ok(Ok(Err(reason))) => reason,
-            Ok(Err(())) => SHIM_LOST.to_owned(),
-            Err(_) => format!("the command was not started within {timeout:?}"),
+            Ok(Ok(Err(error))) => error,
+            Ok(Err(())) => ShimError::Lost,
+            Err(_) => ShimError::Timeout(timeout),
         };
-        Err(SpawnError { message, pid: pid.try_recv().ok() })
+        Err(SpawnError { cause, pid: pid.try_recv().ok() })
     }
 }
 
@@ -159,7 +158,7 @@ async fn read_outcome(dir: &Path, deadline: Instant) -> Option<Result<RunningShi
         // Check the lock before the records: a shim that has released it has written all of them.
         let is_locked = matches!(records::try_lock(dir), Ok(None));
         if let Ok(Some(ExitRecord::NotStarted { message, .. })) = records::read_exit(dir) {
-            return Some(Err(SpawnError { message, pid: None }));
+            return Some(Err(SpawnError { cause: ShimError::Reported(message), pid: None }));
         }
         if let Ok(Some(started)) = records::read_started(dir) {
             return Some(Ok(RunningShim { started, exited: oneshot::channel().1 }));
@@ -342,7 +341,7 @@ struct PendingSpawn {
     pid: Option<i32>,
     forked: Option<oneshot::Sender<i32>>,
     /// Receives the shim's start time, or the reason why it did not start the command.
-    started: Option<oneshot::Sender<Result<Option<u64>, String>>>,
+    started: Option<oneshot::Sender<Result<Option<u64>, ShimError>>>,
     /// `None` while the shim waits for another command.
     exited: Option<oneshot::Sender<ShimOutcome>>,
 }
@@ -374,8 +373,10 @@ fn handle_line(entries: &mut BTreeMap<u64, PendingSpawn>, line: &str) {
         "started" | "failed" => {
             if let Some(started) = entry.started.take() {
                 let start_time = || rest.split(' ').nth(1)?.parse().ok();
-                let _gone =
-                    started.send(if keyword == "started" { Ok(start_time()) } else { Err(rest.to_owned()) });
+                let _gone = started.send(match keyword {
+                    "started" => Ok(start_time()),
+                    _ => Err(ShimError::Reported(rest.to_owned())),
+                });
             }
         }
         _ => tracing::debug!(line, "unexpected line from the zygote"),

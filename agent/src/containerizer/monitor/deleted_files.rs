@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, open};
 
+use crate::runtime_dir::spec::ContainerSpec;
 use crate::shim::namespaces::SANDBOX_MOUNT_POINT;
 use crate::shim::processes::ProcessTree;
-use crate::shim::records::ContainerSpec;
 
 /// Names that Linux shows for a task's output files after they are deleted.
 const OUTPUT_NAMES: [&str; 2] = ["stdout (deleted)", "stderr (deleted)"];

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::containerizer::NetworkTraffic;
+use crate::runtime_dir::records::PriorUsage;
 use crate::shim::processes::{self, ProcessStat};
-use crate::shim::records::PriorUsage;
 
 /// How long a sample of all processes is reused. Sampling is expensive, and any client can trigger it.
 const SAMPLE_TTL: Duration = Duration::from_millis(250);

@@ -2,14 +2,13 @@
 //! Validates IDs and maps them to runtime directories.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tepui_proto::v1;
 
 use crate::layout::Layout;
+use crate::runtime_dir::nested::NESTED_DIR;
 
-/// Subdirectory of a runtime directory that holds those of the nested containers.
-pub(crate) const NESTED_DIR: &str = "nested";
 /// Maximum length of a full ID, with dots between its components; as in Mesos.
 const MAX_ID_BYTES: usize = 242;
 
@@ -20,37 +19,47 @@ pub(crate) struct ContainerIdPath {
     nested: Vec<String>,
 }
 
+/// Why a `ContainerID` is invalid. `depth` counts the parents between the ID and the invalid component.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidContainerId {
+    #[error("expecting '{}' not to be empty", field_name(*.depth))]
+    Empty { depth: usize },
+    #[error("expecting '{}' to have no dot, slash, space or control character", field_name(*.depth))]
+    ForbiddenCharacter { depth: usize },
+    #[error(
+        "expecting 'container_id' with all its parents to have at most {MAX_ID_BYTES} bytes, but it has {bytes}"
+    )]
+    TooLong { bytes: usize },
+}
+
+fn field_name(depth: usize) -> String {
+    format!("container_id{}.value", ".parent".repeat(depth))
+}
+
 impl ContainerIdPath {
     /// Validates a `ContainerID`.
     ///
     /// # Errors
     /// A component is invalid; the message names its field.
-    pub(crate) fn new(container_id: &v1::ContainerId) -> Result<Self, String> {
+    pub(crate) fn new(container_id: &v1::ContainerId) -> Result<Self, InvalidContainerId> {
         let mut names = Vec::new();
         let mut next = Some(container_id);
         while let Some(id) = next {
             let name = id.value();
-            let invalid = |expectation| {
-                let field = format!("container_id{}.value", ".parent".repeat(names.len()));
-                Err(format!("expecting '{field}' {expectation}"))
-            };
             if name.is_empty() {
-                return invalid("not to be empty");
+                return Err(InvalidContainerId::Empty { depth: names.len() });
             }
             if name.contains(|character: char| {
                 matches!(character, '/' | '.') || character <= ' ' || character.is_control()
             }) {
-                return invalid("to have no dot, slash, space or control character");
+                return Err(InvalidContainerId::ForbiddenCharacter { depth: names.len() });
             }
             names.push(name.to_owned());
             next = id.parent.as_deref();
         }
         let length = names.iter().map(|name| name.len() + 1).sum::<usize>() - 1;
         if length > MAX_ID_BYTES {
-            let expectation = "with all its parents to have at most";
-            return Err(format!(
-                "expecting 'container_id' {expectation} {MAX_ID_BYTES} bytes, but it has {length}"
-            ));
+            return Err(InvalidContainerId::TooLong { bytes: length });
         }
         let top_level = names.pop().unwrap_or_default();
         Ok(Self { top_level, nested: names.into_iter().rev().collect() })
@@ -116,27 +125,6 @@ impl fmt::Display for ContainerIdPath {
     }
 }
 
-/// Returns the runtime directories of a container's direct children.
-pub(crate) fn child_dirs(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir.join(NESTED_DIR)).into_iter().flatten();
-    entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
-}
-
-/// Returns whether a nested container was ever created in the container with this runtime directory.
-pub(crate) fn has_nested(dir: &Path) -> bool {
-    dir.join(NESTED_DIR).exists()
-}
-
-/// Returns the runtime directories of a container and all its descendants. Blocking.
-pub(crate) fn with_descendants(dir: PathBuf) -> Vec<PathBuf> {
-    let (mut dirs, mut pending) = (Vec::new(), vec![dir]);
-    while let Some(dir) = pending.pop() {
-        pending.extend(child_dirs(&dir));
-        dirs.push(dir);
-    }
-    dirs
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,11 +161,11 @@ mod tests {
     #[test]
     fn invalid_components_are_rejected_with_their_field_name() {
         for invalid in ["", "..", "a.b", "a/b", "a b", "a\n"] {
-            let error = ContainerIdPath::new(&id(&["a", invalid, "c"])).unwrap_err();
+            let error = ContainerIdPath::new(&id(&["a", invalid, "c"])).unwrap_err().to_string();
             assert!(error.contains("'container_id.parent.value'"), "{invalid:?}: {error}");
         }
         let long = "x".repeat(121);
         assert!(ContainerIdPath::new(&id(&[&long, &long[1..]])).is_ok());
-        assert!(ContainerIdPath::new(&id(&[&long, &long])).unwrap_err().contains("has 243"));
+        assert!(ContainerIdPath::new(&id(&[&long, &long])).unwrap_err().to_string().contains("has 243"));
     }
 }

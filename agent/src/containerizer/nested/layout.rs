@@ -10,7 +10,6 @@ use std::time::Duration;
 use tepui_proto::v1;
 
 use super::NestedLaunch;
-use super::id_path;
 use super::rootfs;
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::cgroups::{self, Cgroups};
@@ -19,11 +18,11 @@ use crate::containerizer::launch::environment::{TOKEN_VARIABLE, marker_variables
 use crate::containerizer::launch::launcher::{command_line, image_command_line};
 use crate::containerizer::session::SessionStreams;
 use crate::images::Image;
-use crate::shim::confinement::Confinement;
-use crate::shim::namespaces::{self, NamespaceSpec};
+use crate::runtime_dir::nested::{NESTED_DIR, child_dirs};
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{CgroupPaths, Confinement, ContainerSpec, NamespaceSpec, StdioMode};
+use crate::shim::namespaces;
 use crate::shim::processes;
-use crate::shim::records::{self, CgroupPaths, ContainerSpec};
-use crate::shim::streams::StdioMode;
 
 /// Maximum number of nested containers per parent. More indicates a bug in the client that launches them.
 const MAX_NESTED_CONTAINERS: usize = 1024;
@@ -93,7 +92,7 @@ pub(crate) fn create_runtime_dir(
     prune_sessions(&parent_dir)?;
     let dir = request.id.runtime_dir(&settings.layout);
     let mut builder = fs::DirBuilder::new();
-    builder.mode(0o700).recursive(true).create(parent_dir.join(id_path::NESTED_DIR))?;
+    builder.mode(0o700).recursive(true).create(parent_dir.join(NESTED_DIR))?;
     match builder.recursive(false).create(&dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
         created => created?,
@@ -242,7 +241,7 @@ fn shared_volumes(
 
 /// Removes terminated sessions if the parent has many nested containers. Fails if the limit is still reached.
 fn prune_sessions(parent: &Path) -> io::Result<()> {
-    let dirs = id_path::child_dirs(parent);
+    let dirs = child_dirs(parent);
     if dirs.len() < PRUNE_THRESHOLD {
         return Ok(());
     }

@@ -14,8 +14,8 @@ use super::layout::container_path;
 use crate::containerizer::isolators::{VolumeSource, reject_volume, rootfs_for, volume_source};
 use crate::images::Image;
 use crate::layout::Layout;
-use crate::shim::namespaces::{Mount, NamespaceSpec};
-use crate::shim::records::{self, ContainerSpec};
+use crate::runtime_dir::records;
+use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec};
 use crate::volumes;
 
 /// Returns the container's namespace configuration and the directories to create for it, as paths seen by the parent
@@ -106,7 +106,7 @@ mod tests {
     use tepui_agent_core::VolumeName;
 
     use super::*;
-    use crate::shim::namespaces::OverlayRoot;
+    use crate::runtime_dir::spec::OverlayRoot;
 
     #[test]
     fn paths_are_resolved_from_a_base_that_only_the_agent_can_change() {

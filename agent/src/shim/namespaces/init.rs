@@ -28,8 +28,8 @@ pub(super) fn fork(status_fd: i32) -> io::Result<()> {
     }
 }
 
-/// Moves `status_fd` to file descriptor 0 and closes all others, so that no reader waits for this process to get EOF on a
-/// pipe.
+/// Moves `status_fd` to file descriptor 0 and closes all others, so that no reader waits for this process to get EOF on
+/// a pipe.
 #[expect(unsafe_code, reason = "the file descriptors are owned by the parent and unused here")]
 fn close_other_fds(status_fd: i32) {
     // SAFETY: the calls take only integers. This process uses no other file descriptor from here on.

@@ -5,7 +5,7 @@ use std::io;
 
 use nix::sched::{CloneFlags, setns};
 
-use super::NamespaceSpec;
+use crate::runtime_dir::spec::NamespaceSpec;
 
 /// The open namespaces of a running container.
 pub(crate) struct OpenNamespaces {

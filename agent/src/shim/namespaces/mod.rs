@@ -17,78 +17,22 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
 use nix::unistd::{chdir, fchdir, pipe2, pivot_root, sethostname, write};
-use serde::{Deserialize, Serialize};
 
 pub(crate) use join::OpenNamespaces;
 pub(super) use read_only::make_read_only;
 use read_only::remount_read_only;
 
+use crate::runtime_dir::spec::NamespaceSpec;
+
 /// Mount point of the sandbox in a container with an image, as in Mesos.
 pub(crate) const SANDBOX_MOUNT_POINT: &str = "/mnt/mesos/sandbox";
-
-/// Namespace and mount settings, as stored in a container's spec.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NamespaceSpec {
-    /// The root file system; `None` uses the host's.
-    #[serde(default)]
-    pub(crate) root: Option<OverlayRoot>,
-    #[serde(default)]
-    pub(crate) mounts: Vec<Mount>,
-    /// Whether it has a PID namespace: it sees only its own processes, and none of them outlives the command.
-    #[serde(default)]
-    #[serde(rename = "own_processes")]
-    pub(crate) pid_namespace: bool,
-    #[serde(default)]
-    pub(crate) hostname: Option<String>,
-    /// Host path of the sandbox of the container that the namespaces are created for.
-    pub(crate) sandbox: String,
-    /// Working directory of the command, as the command sees it.
-    #[serde(rename = "folder")]
-    pub(crate) working_dir: String,
-    /// The top-level container's sandbox, if these are new namespaces for a nested container. Without it, a nested
-    /// container joins its parent's namespaces.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "around")]
-    pub(crate) top_sandbox: Option<String>,
-}
-
-/// An overlay root file system: an image and the container's changes to it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OverlayRoot {
-    /// The read-only lower directory.
-    pub(crate) image: String,
-    /// Directory that holds the changes and the merged root.
-    #[serde(rename = "own")]
-    pub(crate) overlay_dir: String,
-}
-
-impl OverlayRoot {
-    /// Returns the upper directory, with everything that the container wrote outside its sandbox.
-    pub(crate) fn upper_dir(&self) -> PathBuf {
-        Path::new(&self.overlay_dir).join("changes")
-    }
-}
-
-/// A bind mount of a host path.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mount {
-    pub(crate) from: String,
-    /// A path under `from` that containers control; it is resolved without following symlinks. Only used with an image.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "below")]
-    pub(crate) subpath: Option<String>,
-    /// Mount point, either absolute as the command sees it or relative to the sandbox.
-    pub(crate) at: String,
-    #[serde(default)]
-    pub(crate) read_only: bool,
-}
 
 /// One setup step of a few system calls, fully prepared so that executing it does not allocate.
 enum SetupStep {

@@ -10,7 +10,8 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
 
-use super::{Mount, NamespaceSetup, NamespaceSpec, SetupStep, bind, c_path};
+use super::{NamespaceSetup, SetupStep, bind, c_path};
+use crate::runtime_dir::spec::{Mount, NamespaceSpec};
 
 impl NamespaceSpec {
     /// Returns the mounts with sources whose paths no task can change. Adds the steps that set up these sources to

@@ -8,7 +8,8 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::mount::MsFlags;
 
-use super::{Mount, NamespaceSetup, OverlayRoot, SANDBOX_MOUNT_POINT, SetupStep, c_path};
+use super::{NamespaceSetup, SANDBOX_MOUNT_POINT, SetupStep, c_path};
+use crate::runtime_dir::spec::{Mount, OverlayRoot};
 
 pub(super) const PROC_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];

@@ -10,9 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::confinement::Confinement;
-use super::namespaces::NamespaceSpec;
-use super::streams::StdioMode;
+use super::spec::ContainerSpec;
 
 const FORMAT_VERSION: u32 = 1;
 
@@ -25,77 +23,6 @@ const EXIT: &str = "exit";
 const EXIT_TEMP: &str = "exit.new";
 /// Space reserved for an exit record; enough for all but the longest messages.
 const EXIT_BYTES: usize = 2048;
-
-/// Specification of the command to run. The agent writes it before starting the shim.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ContainerSpec {
-    pub(crate) container_id: String,
-    /// The working directory. Output is appended to `stdout` and `stderr` in it.
-    pub(crate) sandbox: String,
-    pub(crate) program: String,
-    /// `argv[0]`, if it differs from `program`.
-    pub(crate) name: Option<String>,
-    pub(crate) arguments: Vec<String>,
-    /// Added to the shim's own environment.
-    pub(crate) environment: Vec<(String, String)>,
-    pub(crate) grace_ms: u64,
-    /// The command must terminate when the agent does, which the shim detects by its stdin closing.
-    #[serde(default)]
-    pub(crate) ends_with_agent: bool,
-    #[serde(default)]
-    pub(crate) confinement: Confinement,
-    /// Disk quota of the sandbox, if the agent enforces quotas.
-    #[serde(default)]
-    pub(crate) disk_bytes: Option<u64>,
-    /// Namespaces and mounts of the command; `None` uses the host's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "view")]
-    pub(crate) namespaces: Option<NamespaceSpec>,
-    /// Standard streams of the command; `None` uses `/dev/null` and the two files in the sandbox.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) streams: Option<StdioMode>,
-    /// Runtime directory of the parent container. This container terminates with it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "outer")]
-    pub(crate) parent_dir: Option<String>,
-    /// The agent may have another command for the shim afterwards.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "stays")]
-    pub(crate) reuse_shim: bool,
-}
-
-impl ContainerSpec {
-    /// Returns whether the shim needs no threads or namespaces for this command, so that its state is unchanged
-    /// afterwards.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.namespaces.is_none() && self.streams.is_none() && self.parent_dir.is_none()
-    }
-}
-
-/// The cgroup paths of a container.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CgroupPaths {
-    /// The cgroups that the command joins.
-    #[serde(default)]
-    pub(crate) enter: Vec<String>,
-    #[serde(default)]
-    pub(crate) memory: Option<MemoryCgroup>,
-    /// The v2 cgroup, with or without controllers. All its processes can be killed at once.
-    #[serde(default)]
-    pub(crate) unified: Option<String>,
-    /// The `pids` cgroup, which counts processes and can prevent forks.
-    #[serde(default)]
-    pub(crate) pids: Option<String>,
-}
-
-/// The memory cgroup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemoryCgroup {
-    #[serde(rename = "folder")]
-    pub(crate) dir: String,
-    /// Whether it is a v2 cgroup.
-    pub(crate) unified: bool,
-}
 
 /// A resource limit that a container exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -365,6 +292,7 @@ fn open_lock(dir: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime_dir::spec::Confinement;
 
     #[test]
     fn records_round_trip_and_an_unknown_format_is_reported() {

@@ -1,0 +1,30 @@
+//! Errors of launching the container of a task or executor. Their messages appear in status updates.
+
+use std::io;
+use std::time::Duration;
+
+use super::launcher::ShimError;
+use crate::fetcher::FetchError;
+use crate::images::ImageError;
+
+/// Why a container was not launched.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LaunchError {
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error("killed while its image was being unpacked")]
+    KilledWhileUnpacking,
+    #[error("failed to prepare the container: {0}")]
+    Prepare(io::Error),
+    #[error("the container was not prepared within {0:?}")]
+    PrepareTimeout(Duration),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error("killed while its files were being fetched")]
+    KilledWhileFetching,
+    #[error(transparent)]
+    Shim(ShimError),
+    /// Not reported as a failure: the agent's next run finds out how far the launch got.
+    #[error("the agent is stopping")]
+    AgentStopping,
+}

@@ -1,0 +1,8 @@
+//! A container's runtime directory, through which the agent and the shim communicate: its record files, the spec that
+//! one of them holds, and the directories of nested containers.
+//!
+//! Both processes use this module, so it imports nothing else from this package.
+
+pub(crate) mod nested;
+pub(crate) mod records;
+pub(crate) mod spec;

@@ -1,0 +1,214 @@
+//! Container spec: the command that a shim runs, with its confinement, namespaces and standard streams. The agent fills
+//! it in and the shim applies it. The two may be of different versions, so the serialized names must not change.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tepui_proto::v1;
+
+/// Specification of the command to run. The agent writes it before starting the shim.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ContainerSpec {
+    pub(crate) container_id: String,
+    /// The working directory. Output is appended to `stdout` and `stderr` in it.
+    pub(crate) sandbox: String,
+    pub(crate) program: String,
+    /// `argv[0]`, if it differs from `program`.
+    pub(crate) name: Option<String>,
+    pub(crate) arguments: Vec<String>,
+    /// Added to the shim's own environment.
+    pub(crate) environment: Vec<(String, String)>,
+    pub(crate) grace_ms: u64,
+    /// The command must terminate when the agent does, which the shim detects by its stdin closing.
+    #[serde(default)]
+    pub(crate) ends_with_agent: bool,
+    #[serde(default)]
+    pub(crate) confinement: Confinement,
+    /// Disk quota of the sandbox, if the agent enforces quotas.
+    #[serde(default)]
+    pub(crate) disk_bytes: Option<u64>,
+    /// Namespaces and mounts of the command; `None` uses the host's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "view")]
+    pub(crate) namespaces: Option<NamespaceSpec>,
+    /// Standard streams of the command; `None` uses `/dev/null` and the two files in the sandbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) streams: Option<StdioMode>,
+    /// Runtime directory of the parent container. This container terminates with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "outer")]
+    pub(crate) parent_dir: Option<String>,
+    /// The agent may have another command for the shim afterwards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "stays")]
+    pub(crate) reuse_shim: bool,
+}
+
+impl ContainerSpec {
+    /// Returns whether the shim needs no threads or namespaces for this command, so that its state is unchanged
+    /// afterwards.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.namespaces.is_none() && self.streams.is_none() && self.parent_dir.is_none()
+    }
+}
+
+/// The cgroup paths of a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CgroupPaths {
+    /// The cgroups that the command joins.
+    #[serde(default)]
+    pub(crate) enter: Vec<String>,
+    #[serde(default)]
+    pub(crate) memory: Option<MemoryCgroup>,
+    /// The v2 cgroup, with or without controllers. All its processes can be killed at once.
+    #[serde(default)]
+    pub(crate) unified: Option<String>,
+    /// The `pids` cgroup, which counts processes and can prevent forks.
+    #[serde(default)]
+    pub(crate) pids: Option<String>,
+}
+
+/// The memory cgroup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemoryCgroup {
+    #[serde(rename = "folder")]
+    pub(crate) dir: String,
+    /// Whether it is a v2 cgroup.
+    pub(crate) unified: bool,
+}
+
+/// Confinement settings, as stored in a container's spec.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Confinement {
+    #[serde(default)]
+    #[serde(rename = "groups")]
+    pub(crate) cgroups: CgroupPaths,
+    /// `None` keeps the agent's user.
+    #[serde(default)]
+    pub(crate) user: Option<User>,
+    #[serde(default)]
+    pub(crate) rlimits: Vec<Rlimit>,
+    /// Capabilities to drop from the bounding set, as a bit mask.
+    #[serde(default)]
+    #[serde(rename = "without")]
+    pub(crate) dropped_capabilities: u64,
+    /// Directories to make read-only, as paths seen by the parent container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) read_only: Vec<String>,
+}
+
+/// The user that a command runs as.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct User {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// Supplementary groups.
+    pub(crate) groups: Vec<u32>,
+}
+
+/// A resource limit. `kind` is the enum number in the Mesos protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rlimit {
+    pub(crate) kind: i32,
+    pub(crate) soft: u64,
+    pub(crate) hard: u64,
+}
+
+/// Namespace and mount settings, as stored in a container's spec.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NamespaceSpec {
+    /// The root file system; `None` uses the host's.
+    #[serde(default)]
+    pub(crate) root: Option<OverlayRoot>,
+    #[serde(default)]
+    pub(crate) mounts: Vec<Mount>,
+    /// Whether it has a PID namespace: it sees only its own processes, and none of them outlives the command.
+    #[serde(default)]
+    #[serde(rename = "own_processes")]
+    pub(crate) pid_namespace: bool,
+    #[serde(default)]
+    pub(crate) hostname: Option<String>,
+    /// Host path of the sandbox of the container that the namespaces are created for.
+    pub(crate) sandbox: String,
+    /// Working directory of the command, as the command sees it.
+    #[serde(rename = "folder")]
+    pub(crate) working_dir: String,
+    /// The top-level container's sandbox, if these are new namespaces for a nested container. Without it, a nested
+    /// container joins its parent's namespaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "around")]
+    pub(crate) top_sandbox: Option<String>,
+}
+
+/// An overlay root file system: an image and the container's changes to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OverlayRoot {
+    /// The read-only lower directory.
+    pub(crate) image: String,
+    /// Directory that holds the changes and the merged root.
+    #[serde(rename = "own")]
+    pub(crate) overlay_dir: String,
+}
+
+impl OverlayRoot {
+    /// Returns the upper directory, with everything that the container wrote outside its sandbox.
+    pub(crate) fn upper_dir(&self) -> PathBuf {
+        Path::new(&self.overlay_dir).join("changes")
+    }
+}
+
+/// A bind mount of a host path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mount {
+    pub(crate) from: String,
+    /// A path under `from` that containers control; it is resolved without following symlinks. Only used with an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "below")]
+    pub(crate) subpath: Option<String>,
+    /// Mount point, either absolute as the command sees it or relative to the sandbox.
+    pub(crate) at: String,
+    #[serde(default)]
+    pub(crate) read_only: bool,
+}
+
+/// Standard streams other than the default of `/dev/null` and output files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StdioMode {
+    /// Session: FIFOs that the agent created in the runtime directory.
+    Pipes,
+    /// Session: the path of a terminal that the agent holds.
+    Terminal(String),
+    /// Task: a terminal that the shim holds.
+    #[serde(rename = "Held")]
+    TaskTerminal(TerminalSize),
+}
+
+impl StdioMode {
+    /// Returns the streams of a container that is not a session: a terminal, if it requests one.
+    pub(crate) fn for_task(container: Option<&v1::ContainerInfo>) -> Option<Self> {
+        Some(Self::TaskTerminal(TerminalSize::of(container?.tty_info.as_ref()?)))
+    }
+
+    /// Returns whether this is a session, which terminates when its client disconnects.
+    pub(crate) fn is_session(&self) -> bool {
+        !matches!(self, Self::TaskTerminal(_))
+    }
+}
+
+/// Window size in characters; 0 if unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TerminalSize {
+    pub(crate) rows: u16,
+    pub(crate) columns: u16,
+}
+
+impl TerminalSize {
+    pub(crate) fn new(size: &v1::tty_info::WindowSize) -> Self {
+        let saturate = |cells: Option<u32>| u16::try_from(cells.unwrap_or_default()).unwrap_or(u16::MAX);
+        Self { rows: saturate(size.rows), columns: saturate(size.columns) }
+    }
+
+    pub(crate) fn of(info: &v1::TtyInfo) -> Self {
+        info.window_size.as_ref().map(Self::new).unwrap_or_default()
+    }
+}
