@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use rand::RngCore;
+use tepui_agent_core::checkpoint::State;
 use tepui_agent_core::{Agent, Input};
 use tepui_proto::v1;
 use tokio::net::TcpListener;
@@ -60,161 +61,53 @@ impl Server {
 
     async fn open(config: Config) -> Result<Self, Error> {
         fail_point::validate()?;
-        let mut resources = {
-            let parent = config.work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-            resources::agent_resources(config.resources.as_deref(), config.host_reserve.as_deref(), parent)?
-        };
-        if let Some(cpus) = config.oversubscribed_cpus {
-            resources.extend(resources::oversubscribed(cpus)?);
-        }
+        let resources = offered_resources(&config)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;
-        let tokens = config.jwt_secret_key.as_deref().map(TokenSigner::read).transpose()?;
-        if config.authenticate_http_executors && tokens.is_none() {
-            let reason = "authenticate_http_executors requires jwt_secret_key to sign the tokens";
-            return Err(Error::Config(reason.to_owned()));
-        }
+        let tokens = read_token_key(&config)?;
         let (layout, lock) = Layout::open(&config.work_dir)?;
-        if (config.isolation.private_tmp || config.isolation.pid_namespace) && !namespaces::can_unshare() {
-            let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
-            return Err(Error::Config(reason.to_owned()));
-        }
-        if config.isolation.private_tmp && layout.work_dir().starts_with("/tmp") {
-            let reason =
-                "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
-            return Err(Error::Config(reason.to_owned()));
-        }
+        check_isolation(&config, &layout)?;
         let file = JournalFile::open(&layout.journal())?;
-        let state = file.state().clone();
         let host = advertised_ip(&config);
         let info = agent_info(&config, host, resources, attributes);
         let rebooted = containerizer::has_rebooted(&layout);
-        config.reconfiguration.check(&state, &info, rebooted).map_err(Error::Reconfigured)?;
+        config.reconfiguration.check(file.state(), &info, rebooted).map_err(Error::Reconfigured)?;
         let (listener, address) = listen(&config).await?;
-        let advertised = SocketAddr::new(host, address.port());
 
-        let tracker = TaskTracker::new();
-        let (stop_external, stop) = (CancellationToken::new(), CancellationToken::new());
-        // If anything fails from here on, these guards stop what has been started.
-        let guards = (stop_external.clone().drop_guard(), stop.clone().drop_guard());
-        let (handle, LoopReceivers { messages, ended_streams }) = LoopHandle::new();
-        let stats = AgentStats::new();
-        // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
-        let http_settings = http::HttpSettings {
-            layout: layout.clone(),
-            address: advertised,
-            flags: flags::flags(&config, address),
-            origin: config.origin,
-            log_file: config.log_file.clone(),
-            log_level: config.log_level.clone(),
-            gc_delay: config.timers.gc_delay,
-            body_timeout: config.timers.body_timeout,
-            executor_tokens: tokens.clone().filter(|_| config.authenticate_http_executors),
-        };
-        let app = http::App::new(
-            http_settings,
-            handle.clone(),
-            stats.clone(),
-            tracker.clone(),
-            stop_external.clone(),
-        );
-        tracker.spawn(http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone()));
-        let endpoint = format!("{{\"api\":\"{advertised}\",\"pid\":{}}}\n", std::process::id());
-        let written = write_atomically(&layout.endpoint(), endpoint.as_bytes());
-        written
-            .or_else(|error| match is_disk_full(&error) {
-                // Overwriting the old file in place needs no free space.
-                true => std::fs::write(layout.endpoint(), &endpoint),
-                false => Err(error),
-            })
-            .map_err(Error::file("write", &layout.endpoint()))?;
-        let recovery = {
-            let (layout, state) = (layout.clone(), state.clone());
-            let recover = move || {
-                let recovered = containerizer::recover(&layout, &state);
-                // Do this before a master can request a volume with the same name.
-                volumes::remove_unrecorded(&layout, &state.volumes());
-                recovered
-            };
-            tokio::task::spawn_blocking(recover).await
-        };
-        let RecoveredContainers { processes, executors, adopted } =
-            recovery.map_err(|_| Error::ComponentStopped("recovery"))??;
-        fail_point::hit("containers-recovered");
-
-        {
-            let layout = layout.clone();
-            tracker.spawn_blocking(move || volumes::empty_trash(&layout));
-        }
-        let settings = containerizer_settings(&config, layout.clone(), advertised, tokens)?;
-        let cgroups = open_cgroups(&config, &layout)?;
-        let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
-        if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
-            tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
-        }
-        let fetcher = open_fetcher(&config, &layout)?;
-        let images = config.image_dir.clone();
-        let images = images.map(|dir| ImageStore::new(dir, layout.clone()));
-        let nested = NestedContainers::new(
-            settings.clone(),
-            cgroups.clone(),
-            images.clone(),
-            tracker.clone(),
-            stop.clone(),
-        );
-        app.set_nested_containers(nested);
-        let containers = Containerizer::new(
-            settings,
-            &config.isolation,
-            cgroups,
-            fetcher,
-            images.clone(),
-            handle.clone(),
-            tracker.clone(),
-            stop.clone(),
-        )?;
-        containers.adopt(adopted);
-        let core = core_config(&config, host, v1::AgentInfo { port: Some(address.port().into()), ..info });
-        let (masters, reported) = watch::channel(state.masters.clone());
-        let link = MasterLink::new(&config, core.max_tasks, handle.clone(), stats.clone(), reported)?;
-        let (journal, durable, write) = Journal::new(file);
-        let journal_task = tokio::task::spawn_blocking(write);
-
-        let has_recovered_work = !state.tasks.is_empty() || !state.executors.is_empty();
-        let agent = Agent::new(core, state);
-        let streams = handle.executors().clone();
-        let parts = EventLoopParts {
-            agent,
-            messages,
-            journal,
-            durable,
-            containers,
-            executors: streams.clone(),
-            masters,
-            stats: stats.clone(),
-            stop: stop.clone(),
-        };
-        let initial =
-            if has_recovered_work { vec![Input::Recovered { processes, executors }] } else { Vec::new() };
-        // The server owns and awaits both the journal task and the event loop.
-        let event_loop = tracker.spawn(EventLoop::new(parts).run(initial));
-
-        tracker.spawn(streams.watch(ended_streams, handle.clone(), stop_external.clone()));
-        let collector = gc::GarbageCollector {
+        let (handle, receivers) = LoopHandle::new();
+        let startup = Startup {
+            advertised: SocketAddr::new(host, address.port()),
+            images: config.image_dir.clone().map(|dir| ImageStore::new(dir, layout.clone())),
+            config,
             layout,
-            images,
-            delay: config.timers.gc_delay,
-            interval: config.timers.gc_interval,
-            headroom: config.gc_disk_headroom,
+            tokens,
+            handle,
+            stats: AgentStats::new(),
+            tracker: TaskTracker::new(),
+            stop_external: CancellationToken::new(),
+            stop: CancellationToken::new(),
         };
-        tracker.spawn(collector.run(handle, stats, stop_external.clone()));
-        tracker.spawn(link.run(stop_external.clone()));
+        // If anything fails from here on, these guards stop what has been started.
+        let guards = (startup.stop_external.clone().drop_guard(), startup.stop.clone().drop_guard());
+        // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
+        let app = startup.serve_http(listener, address);
+        write_endpoint(&startup.layout, startup.advertised)?;
+        let RecoveredContainers { processes, executors, adopted } =
+            startup.recover(file.state().clone()).await?;
+        let containers = startup.start_containerizer(&app)?;
+        containers.adopt(adopted);
+        let recovered = Input::Recovered { processes, executors };
+        let CoreTasks { event_loop, journal } =
+            startup.start_core(info, file, containers, receivers, recovered)?;
+        startup.start_garbage_collector();
         drop((guards.0.disarm(), guards.1.disarm()));
+
+        let Startup { config, tracker, stop_external, stop, .. } = startup;
         tracing::info!(%address, work_dir = %config.work_dir.display(), "agent started");
         Ok(Self {
             address,
             timers: config.timers,
             event_loop,
-            journal: journal_task,
+            journal,
             tracker,
             stop_external,
             stop,
@@ -263,6 +156,192 @@ impl Server {
             (Ok(Ok(None)), _) => Ok(()),
         }
     }
+}
+
+/// The state that the steps of a start share.
+struct Startup {
+    config: Config,
+    layout: Layout,
+    advertised: SocketAddr,
+    tokens: Option<TokenSigner>,
+    images: Option<ImageStore>,
+    handle: LoopHandle,
+    stats: Arc<AgentStats>,
+    tracker: TaskTracker,
+    stop_external: CancellationToken,
+    stop: CancellationToken,
+}
+
+/// The tasks whose results the server awaits.
+struct CoreTasks {
+    event_loop: JoinHandle<Result<Option<String>, Error>>,
+    journal: JoinHandle<Result<(), Error>>,
+}
+
+impl Startup {
+    fn serve_http(&self, listener: TcpListener, address: SocketAddr) -> http::App {
+        let Self { config, handle, stats, tracker, stop_external, .. } = self;
+        let settings = http::HttpSettings {
+            layout: self.layout.clone(),
+            address: self.advertised,
+            flags: flags::flags(config, address),
+            origin: config.origin,
+            log_file: config.log_file.clone(),
+            log_level: config.log_level.clone(),
+            gc_delay: config.timers.gc_delay,
+            body_timeout: config.timers.body_timeout,
+            executor_tokens: self.tokens.clone().filter(|_| config.authenticate_http_executors),
+        };
+        let app =
+            http::App::new(settings, handle.clone(), stats.clone(), tracker.clone(), stop_external.clone());
+        tracker.spawn(http::serve(listener, app.clone(), config.connection_limits(), stop_external.clone()));
+        app
+    }
+
+    /// Recovers the containers and volumes of the previous run.
+    async fn recover(&self, state: State) -> Result<RecoveredContainers, Error> {
+        let layout = self.layout.clone();
+        let recovery = tokio::task::spawn_blocking(move || {
+            let recovered = containerizer::recover(&layout, &state);
+            // Do this before a master can request a volume with the same name.
+            volumes::remove_unrecorded(&layout, &state.volumes());
+            recovered
+        });
+        let recovered = recovery.await.map_err(|_| Error::ComponentStopped("recovery"))??;
+        fail_point::hit("containers-recovered");
+        let layout = self.layout.clone();
+        self.tracker.spawn_blocking(move || volumes::empty_trash(&layout));
+        Ok(recovered)
+    }
+
+    /// Starts the containerizer and enables the nested container calls of the operator API.
+    fn start_containerizer(&self, app: &http::App) -> Result<Containerizer, Error> {
+        let Self { config, layout, images, handle, tracker, stop, .. } = self;
+        let settings = containerizer_settings(config, layout.clone(), self.advertised, self.tokens.clone())?;
+        let cgroups = open_cgroups(config, layout)?;
+        let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
+        if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
+            tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
+        }
+        let fetcher = open_fetcher(config, layout)?;
+        let nested = NestedContainers::new(
+            settings.clone(),
+            cgroups.clone(),
+            images.clone(),
+            tracker.clone(),
+            stop.clone(),
+        );
+        app.set_nested_containers(nested);
+        Containerizer::new(
+            settings,
+            &config.isolation,
+            cgroups,
+            fetcher,
+            images.clone(),
+            handle.clone(),
+            tracker.clone(),
+            stop.clone(),
+        )
+    }
+
+    /// Starts the journal writer, the event loop and the master link. `recovered` is the core's first input if the
+    /// checkpoint has any tasks or executors.
+    fn start_core(
+        &self,
+        info: v1::AgentInfo,
+        file: JournalFile,
+        containers: Containerizer,
+        receivers: LoopReceivers,
+        recovered: Input,
+    ) -> Result<CoreTasks, Error> {
+        let Self { config, advertised, handle, stats, tracker, stop_external, .. } = self;
+        let state = file.state().clone();
+        let info = v1::AgentInfo { port: Some(advertised.port().into()), ..info };
+        let core = core_config(config, advertised.ip(), info);
+        let (masters, reported) = watch::channel(state.masters.clone());
+        let link = MasterLink::new(config, core.max_tasks, handle.clone(), stats.clone(), reported)?;
+        let (journal, durable, write) = Journal::new(file);
+        let journal_task = tokio::task::spawn_blocking(write);
+
+        let has_recovered_work = !state.tasks.is_empty() || !state.executors.is_empty();
+        let initial = if has_recovered_work { vec![recovered] } else { Vec::new() };
+        let streams = handle.executors().clone();
+        let parts = EventLoopParts {
+            agent: Agent::new(core, state),
+            messages: receivers.messages,
+            journal,
+            durable,
+            containers,
+            executors: streams.clone(),
+            masters,
+            stats: stats.clone(),
+            stop: self.stop.clone(),
+        };
+        let event_loop = tracker.spawn(EventLoop::new(parts).run(initial));
+        tracker.spawn(streams.watch(receivers.ended_streams, handle.clone(), stop_external.clone()));
+        tracker.spawn(link.run(stop_external.clone()));
+        Ok(CoreTasks { event_loop, journal: journal_task })
+    }
+
+    fn start_garbage_collector(&self) {
+        let collector = gc::GarbageCollector {
+            layout: self.layout.clone(),
+            images: self.images.clone(),
+            delay: self.config.timers.gc_delay,
+            interval: self.config.timers.gc_interval,
+            headroom: self.config.gc_disk_headroom,
+        };
+        self.tracker.spawn(collector.run(
+            self.handle.clone(),
+            self.stats.clone(),
+            self.stop_external.clone(),
+        ));
+    }
+}
+
+/// Returns the configured or detected resources, including revocable CPUs.
+fn offered_resources(config: &Config) -> Result<Vec<v1::Resource>, Error> {
+    let parent = config.work_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    let mut resources =
+        resources::agent_resources(config.resources.as_deref(), config.host_reserve.as_deref(), parent)?;
+    if let Some(cpus) = config.oversubscribed_cpus {
+        resources.extend(resources::oversubscribed(cpus)?);
+    }
+    Ok(resources)
+}
+
+fn read_token_key(config: &Config) -> Result<Option<TokenSigner>, Error> {
+    let tokens = config.jwt_secret_key.as_deref().map(TokenSigner::read).transpose()?;
+    if config.authenticate_http_executors && tokens.is_none() {
+        let reason = "authenticate_http_executors requires jwt_secret_key to sign the tokens";
+        return Err(Error::Config(reason.to_owned()));
+    }
+    Ok(tokens)
+}
+
+/// Checks that the configured isolation is possible on this host and with this work directory.
+fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
+    if (config.isolation.private_tmp || config.isolation.pid_namespace) && !namespaces::can_unshare() {
+        let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
+        return Err(Error::Config(reason.to_owned()));
+    }
+    if config.isolation.private_tmp && layout.work_dir().starts_with("/tmp") {
+        let reason = "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
+        return Err(Error::Config(reason.to_owned()));
+    }
+    Ok(())
+}
+
+/// Writes the agent's address and PID to the work directory.
+fn write_endpoint(layout: &Layout, advertised: SocketAddr) -> Result<(), Error> {
+    let endpoint = format!("{{\"api\":\"{advertised}\",\"pid\":{}}}\n", std::process::id());
+    write_atomically(&layout.endpoint(), endpoint.as_bytes())
+        .or_else(|error| match is_disk_full(&error) {
+            // Overwriting the old file in place needs no free space.
+            true => std::fs::write(layout.endpoint(), &endpoint),
+            false => Err(error),
+        })
+        .map_err(Error::file("write", &layout.endpoint()))
 }
 
 async fn listen(config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
