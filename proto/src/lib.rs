@@ -34,6 +34,7 @@ pub mod restarts;
 pub mod role;
 pub mod routes;
 pub mod state_digest;
+pub mod stream_status;
 mod task_state;
 pub mod wire;
 

@@ -1,5 +1,5 @@
-//! Schema of the job's register. Dashboards and the CLI read its field names, so they change only with the format
-//! version.
+//! Schema of the job's register. The dashboard and [`tepui_proto::stream_status`] read its field names, so they change
+//! only with the format version.
 
 use std::path::PathBuf;
 

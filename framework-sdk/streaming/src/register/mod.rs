@@ -9,6 +9,8 @@
 mod codec;
 mod document;
 mod store;
+#[cfg(test)]
+mod tests;
 
 pub use crate::state::{Shard, StateRefs};
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
@@ -16,15 +18,7 @@ pub(crate) use codec::{decode, encode};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
+pub use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
 
-/// Key of the register within the scope of the job's name.
-pub const REGISTER_KEY: &str = "stream";
 /// Key of the register that holds the output of the register sink.
 pub const TABLE_KEY: &str = "output";
-/// Key of the register that holds the statistics of older batches.
-pub const HISTORY_KEY: &str = "history";
-/// Key of the register that holds the lag and backlog after each of those batches. Both sets do not fit in one
-/// register.
-pub const LAGS_KEY: &str = "history-lags";
-/// Key of the register that holds the reason why the stream is stalled.
-pub const WAITING_KEY: &str = "waiting";

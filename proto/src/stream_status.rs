@@ -1,0 +1,213 @@
+//! Status of a streaming job: the keys of its registers, and the part of their JSON that monitoring reads.
+//!
+//! The job's driver writes the registers; the master's metrics and the CLI read them through these types. The driver
+//! may be from another build, so unknown fields are ignored and missing ones read as their default. Tests in the
+//! `register` module of `tepui-streaming` check that the driver writes every field.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::tepui::operator::DriverState;
+
+/// Key of the job's register, within the scope of the job's name. It can be read as a [`StreamStatus`].
+pub const REGISTER_KEY: &str = "stream";
+/// Key of the register that holds the statistics of older batches.
+pub const HISTORY_KEY: &str = "history";
+/// Key of the register that holds the lag and backlog after each of those batches. Both sets do not fit in one
+/// register.
+pub const LAGS_KEY: &str = "history-lags";
+/// Key of the register that holds the [`StallNote`].
+pub const WAITING_KEY: &str = "waiting";
+
+/// Progress and health of a streaming job, as of the last write of its register.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StreamStatus {
+    /// Generation of the driver that wrote the register.
+    pub generation: u64,
+    /// Whether the input has ended.
+    pub finished: bool,
+    /// The error that stopped the last driver, if an operator must fix it.
+    #[serde(rename = "trouble")]
+    pub last_error: Option<String>,
+    /// A problem that an operator should fix, although the job is still running.
+    pub warning: Option<String>,
+    /// The delivery guarantee, as text.
+    pub guarantee: Option<String>,
+    /// Unique ID of the source. Only Kafka topics have one.
+    #[serde(rename = "source")]
+    pub source_id: Option<String>,
+    /// Backlog of a file or receiver source.
+    #[serde(rename = "unread_bytes")]
+    pub backlog_bytes: Option<u64>,
+    /// The last committed batch.
+    pub committed: CommitStatus,
+    /// Sums over all committed batches.
+    pub totals: StreamTotals,
+    /// Recent batches, oldest first.
+    #[serde(rename = "stats")]
+    pub batches: Vec<BatchStatus>,
+}
+
+impl StreamStatus {
+    /// Returns the backlog of a Kafka source, or `None` for other sources and if the position is spilled to a file.
+    #[must_use]
+    pub fn backlog_records(&self) -> Option<u64> {
+        let position = self.committed.position.as_ref().filter(|_| self.source_id.is_some())?;
+        position.values().try_fold(0_u64, |sum, partition| {
+            Some(sum.saturating_add(partition.size?.saturating_sub(partition.offset?)))
+        })
+    }
+
+    /// Returns the size of the keyed state files, or `None` if the register has no list of them.
+    #[must_use]
+    pub fn state_bytes(&self) -> Option<u64> {
+        let state = self.committed.state.as_ref()?;
+        let bases = state.shards.iter().flat_map(|shard| &shard.base).chain(&state.base);
+        Some(bases.chain(&state.deltas).map(|file| file.bytes).fold(0, u64::saturating_add))
+    }
+}
+
+/// The state of a job as of its last committed batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CommitStatus {
+    /// Number of the batch, or 0 before the first.
+    pub batch: u64,
+    /// The watermark, in milliseconds since the Unix epoch.
+    pub watermark_ms: Option<i64>,
+    /// By partition or file. A position that is spilled to a file has one entry, with neither offset nor size.
+    position: Option<BTreeMap<String, PartitionPosition>>,
+    state: Option<StateFiles>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct PartitionPosition {
+    offset: Option<u64>,
+    size: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct StateFiles {
+    /// Only in register format 1, which has no shards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base: Option<StateFile>,
+    shards: Vec<StateShard>,
+    deltas: Vec<StateFile>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct StateShard {
+    base: Option<StateFile>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct StateFile {
+    bytes: u64,
+}
+
+/// Sums over all committed batches of a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StreamTotals {
+    /// Records read, each once.
+    pub records: u64,
+    /// Records dropped because their window had closed.
+    pub dropped_late: u64,
+    /// Records skipped as invalid.
+    pub bad_records: u64,
+    /// Rows written to the sink.
+    pub output_rows: u64,
+}
+
+/// Statistics of one committed batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BatchStatus {
+    /// Number of the batch.
+    pub batch: u64,
+    /// Records read.
+    pub records: u64,
+    /// Time from the start of the slots until their results were merged.
+    #[serde(rename = "ms")]
+    pub processing_ms: u64,
+    /// How long after its scheduled time the batch started.
+    pub delay_ms: u64,
+    /// Latency of the commit, or 0 while unknown.
+    pub commit_ms: u64,
+    /// Time of the commit, in milliseconds since the Unix epoch.
+    #[serde(rename = "at")]
+    pub committed_at_ms: i64,
+    /// Generation of the driver that ran the batch.
+    pub generation: u64,
+    /// How far the watermark was behind the wall clock at the commit.
+    pub watermark_lag_ms: Option<u64>,
+    /// Backlog of a Kafka source after the batch.
+    #[serde(rename = "ahead")]
+    pub backlog_records: Option<u64>,
+    /// Backlog of a file or receiver source after the batch.
+    #[serde(rename = "ahead_bytes")]
+    pub backlog_bytes: Option<u64>,
+    /// Size of the keyed state files after the batch.
+    pub state_bytes: Option<u64>,
+}
+
+/// A driver's report of what its job is stalled on. It outlives the driver, so it may be stale.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct StallNote {
+    generation: Option<u64>,
+    #[serde(rename = "for")]
+    reason: Option<String>,
+}
+
+impl StallNote {
+    /// Returns what the job is stalled on, given the state and generation of its driver. A note counts only while the
+    /// driver that wrote it is running.
+    #[must_use]
+    pub fn current_reason(&self, state: DriverState, generation: u64) -> Option<&str> {
+        let is_current = state == DriverState::DriverRunning && self.generation == Some(generation);
+        self.reason.as_deref().filter(|_| is_current)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> StreamStatus {
+        serde_json::from_str(text).unwrap()
+    }
+
+    #[test]
+    fn only_a_topic_with_an_inline_position_has_a_backlog_of_records() {
+        let inline = r#""committed":{"position":{"t-0":{"offset":7,"size":10},"t-1":{"offset":6,"size":5}}}"#;
+        assert_eq!(parse(&format!(r#"{{"source":"id",{inline}}}"#)).backlog_records(), Some(3));
+        assert_eq!(parse(&format!("{{{inline}}}")).backlog_records(), None);
+        let spilled = r#"{"source":"id","committed":{"position":{"$file":{"name":"x","bytes":5}}}}"#;
+        assert_eq!(parse(spilled).backlog_records(), None);
+    }
+
+    #[test]
+    fn state_is_measured_in_both_register_formats() {
+        let measure = |state: &str| parse(&format!(r#"{{"committed":{{"state":{state}}}}}"#)).state_bytes();
+        assert_eq!(measure(r#"{"base":{"bytes":4},"deltas":[{"bytes":6}]}"#), Some(10));
+        assert_eq!(measure(r#"{"shards":[{"base":null},{"base":{"bytes":5}}],"deltas":[]}"#), Some(5));
+        assert_eq!(parse("{}").state_bytes(), None);
+    }
+
+    #[test]
+    fn a_stall_note_counts_only_while_its_driver_runs() {
+        let note: StallNote = serde_json::from_str(r#"{"generation":2,"for":"its sink"}"#).unwrap();
+        assert_eq!(note.current_reason(DriverState::DriverRunning, 2), Some("its sink"));
+        assert_eq!(note.current_reason(DriverState::DriverRunning, 3), None);
+        assert_eq!(note.current_reason(DriverState::DriverFinished, 2), None);
+    }
+}
