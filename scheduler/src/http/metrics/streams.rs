@@ -5,137 +5,57 @@
 
 use std::fmt::Write;
 
-use serde::Deserialize;
-use serde_json::Value;
 use tepui_proto::restarts;
-use tepui_proto::tepui::operator::DriverState;
+use tepui_proto::stream_status::{REGISTER_KEY, StallNote, StreamStatus, WAITING_KEY};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::RegisterKey;
 
 use super::exposition::escape_label;
 
-/// Key of the register in which a job stores its position.
-const STREAM_KEY: &str = "stream";
-/// Key of the register in which a driver reports what it is stalled on.
-const STALL_KEY: &str = "waiting";
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StreamRegister {
-    finished: bool,
-    #[serde(rename = "trouble")]
-    last_error: Option<String>,
-    /// Identity of the source. Only topics have one, which distinguishes them from other topics of the same name.
-    source: Option<String>,
-    unread_bytes: Option<u64>,
-    generation: u64,
-    committed: Committed,
-    totals: Totals,
-    stats: Vec<Batch>,
-    #[serde(skip)]
+/// One job, as the metrics see it.
+struct Stream {
+    /// The job's name, escaped for use as a label.
+    label: String,
+    status: StreamStatus,
     stalled: bool,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Committed {
-    batch: u64,
-    watermark_ms: Option<i64>,
-    state: State,
-    /// Offsets by partition or file. A large position is stored in a separate file.
-    position: Value,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct State {
-    /// Written by drivers that predate sharded state.
-    base: Option<StateFile>,
-    shards: Vec<Shard>,
-    deltas: Vec<StateFile>,
-}
-
-#[derive(Deserialize)]
-struct Shard {
-    base: Option<StateFile>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StateFile {
-    bytes: u64,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Totals {
-    records: u64,
-    dropped_late: u64,
-    bad_records: u64,
-    output_rows: u64,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Batch {
-    records: u64,
-    ms: u64,
-    delay_ms: u64,
-    commit_ms: u64,
-    at: i64,
-}
-
-/// Returns the backlog of a topic, in messages.
-fn backlog_messages(stream: &StreamRegister) -> Option<f64> {
-    let position = stream.committed.position.as_object().filter(|_| stream.source.is_some())?;
-    let field = |partition: &Value, key: &str| partition[key].as_u64();
-    // A position stored in a separate file has neither key.
-    let unread = position
-        .values()
-        .map(|partition| Some(field(partition, "size")?.saturating_sub(field(partition, "offset")?)));
-    unread.sum::<Option<u64>>().map(|messages| messages as f64)
-}
-
-/// Returns whether the running driver reports a stall. Reports from other generations are stale.
+/// Returns whether the job's running driver reports a stall.
 fn is_stalled(registry: &Registry, job: &str) -> bool {
-    let report = registry.registers.get(&RegisterKey { scope: job.into(), key: STALL_KEY.into() });
-    let report = report.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    report.zip(registry.driver(job)).is_some_and(|(report, driver)| {
-        driver.state() == DriverState::DriverRunning
-            && report["generation"] == driver.generation
-            && report["for"].is_string()
-    })
+    let record = registry.registers.get(&RegisterKey { scope: job.into(), key: WAITING_KEY.into() });
+    let note = record.and_then(|record| serde_json::from_slice::<StallNote>(&record.value).ok());
+    note.zip(registry.driver(job))
+        .is_some_and(|(note, driver)| note.current_reason(driver.state(), driver.generation).is_some())
+}
+
+/// Returns the jobs that have a readable register, or are stalled before they have written one.
+fn find_streams(registry: &Registry) -> Vec<Stream> {
+    let stalled_at_start = |key: &RegisterKey| {
+        let register = RegisterKey { scope: key.scope.clone(), key: REGISTER_KEY.into() };
+        !registry.registers.contains_key(&register) && is_stalled(registry, &key.scope)
+    };
+    let streams = registry.registers.iter().filter_map(|(key, record)| {
+        let status = match &*key.key {
+            REGISTER_KEY => serde_json::from_slice(&record.value).ok()?,
+            WAITING_KEY if stalled_at_start(key) => StreamStatus::default(),
+            _ => return None,
+        };
+        Some(Stream { label: escape_label(&key.scope), status, stalled: is_stalled(registry, &key.scope) })
+    });
+    streams.collect()
 }
 
 /// Renders the metrics of all streams. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
-    // A job may stall before it has a position.
-    let stalled_at_start = |key: &RegisterKey| {
-        let position = RegisterKey { scope: key.scope.clone(), key: STREAM_KEY.into() };
-        !registry.registers.contains_key(&position) && is_stalled(registry, &key.scope)
-    };
-    let streams: Vec<(String, StreamRegister)> = registry
-        .registers
-        .iter()
-        .filter_map(|(key, record)| {
-            let stream = match &*key.key {
-                STREAM_KEY => serde_json::from_slice(&record.value).ok()?,
-                STALL_KEY if stalled_at_start(key) => StreamRegister::default(),
-                _ => return None,
-            };
-            Some((
-                escape_label(&key.scope),
-                StreamRegister { stalled: is_stalled(registry, &key.scope), ..stream },
-            ))
-        })
-        .collect();
+    let streams = find_streams(registry);
     let mut text = String::new();
-    let mut family = |name: &str, help: &str, value_of: &dyn Fn(&StreamRegister) -> Option<f64>| {
+    let mut family = |name: &str, help: &str, value_of: &dyn Fn(&Stream) -> Option<f64>| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let base = name.strip_suffix("_total").unwrap_or(name);
         // Writing to a `String` cannot fail.
         let _ = write!(text, "# HELP tepui_stream_{base} {help}.\n# TYPE tepui_stream_{base} {kind}\n");
-        for (job, stream) in &streams {
+        for stream in &streams {
+            let job = &stream.label;
             if let Some(number) = value_of(stream) {
                 let _ = writeln!(text, "tepui_stream_{name}{{stream=\"{job}\"}} {number}");
             }
@@ -143,54 +63,58 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     };
     let seconds = |ms: i64| ms.max(0) as f64 / 1000.0;
     let milliseconds = |ms: u64| ms as f64 / 1000.0;
-    family("records_total", "records read and committed", &|register| Some(register.totals.records as f64));
-    family("late_records_total", "records that arrived after their window had closed", &|register| {
-        Some(register.totals.dropped_late as f64)
+    family("records_total", "records read and committed", &|stream| {
+        Some(stream.status.totals.records as f64)
     });
-    family("bad_records_total", "records rejected as invalid", &|register| {
-        Some(register.totals.bad_records as f64)
+    family("late_records_total", "records that arrived after their window had closed", &|stream| {
+        Some(stream.status.totals.dropped_late as f64)
     });
-    family("output_rows_total", "rows written", &|register| Some(register.totals.output_rows as f64));
-    family("batch", "number of the last committed batch", &|register| Some(register.committed.batch as f64));
-    family("batch_records", "records in the last batch", &|register| {
-        Some(register.stats.last()?.records as f64)
+    family("bad_records_total", "records rejected as invalid", &|stream| {
+        Some(stream.status.totals.bad_records as f64)
     });
-    family("batch_seconds", "processing time of the last batch's slots", &|register| {
-        Some(milliseconds(register.stats.last()?.ms))
+    family("output_rows_total", "rows written", &|stream| Some(stream.status.totals.output_rows as f64));
+    family("batch", "number of the last committed batch", &|stream| {
+        Some(stream.status.committed.batch as f64)
     });
-    family("delay_seconds", "scheduling delay of the last batch", &|register| {
-        Some(milliseconds(register.stats.last()?.delay_ms))
+    family("batch_records", "records in the last batch", &|stream| {
+        Some(stream.status.batches.last()?.records as f64)
     });
-    family("state_bytes", "size of the keyed state files", &|register| {
-        let state = &register.committed.state;
-        let bases = state.shards.iter().flat_map(|shard| &shard.base).chain(&state.base);
-        Some(bases.chain(&state.deltas).map(|file| file.bytes).sum::<u64>() as f64)
+    family("batch_seconds", "processing time of the last batch's slots", &|stream| {
+        Some(milliseconds(stream.status.batches.last()?.processing_ms))
     });
-    family("commit_seconds", "duration of the last measured commit", &|register| {
-        register.stats.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
+    family("delay_seconds", "scheduling delay of the last batch", &|stream| {
+        Some(milliseconds(stream.status.batches.last()?.delay_ms))
     });
-    family("idle_seconds", "time since the last commit", &|register| {
-        Some(seconds(now_ms - register.stats.last()?.at))
+    family("state_bytes", "size of the keyed state files", &|stream| {
+        Some(stream.status.state_bytes().unwrap_or_default() as f64)
     });
-    family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|register| {
-        let watermark_ms = register.committed.watermark_ms.filter(|_| !register.finished)?;
+    family("commit_seconds", "duration of the last measured commit", &|stream| {
+        stream.status.batches.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
+    });
+    family("idle_seconds", "time since the last commit", &|stream| {
+        Some(seconds(now_ms - stream.status.batches.last()?.committed_at_ms))
+    });
+    family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|stream| {
+        let watermark_ms = stream.status.committed.watermark_ms.filter(|_| !stream.status.finished)?;
         Some(seconds(now_ms.saturating_sub(watermark_ms)))
     });
-    family("ahead_messages", "backlog of unread messages in the source topic", &backlog_messages);
-    family("ahead_bytes", "backlog of unread bytes in files or received records", &|register| {
-        Some(register.unread_bytes? as f64)
+    let backlog_records = |stream: &Stream| Some(stream.status.backlog_records()? as f64);
+    let backlog_bytes = |stream: &Stream| Some(stream.status.backlog_bytes? as f64);
+    family("backlog_records", "backlog of unread messages in the source topic", &backlog_records);
+    family("backlog_bytes", "backlog of unread bytes in files or received records", &backlog_bytes);
+    family("ahead_messages", "deprecated name of tepui_stream_backlog_records", &backlog_records);
+    family("ahead_bytes", "deprecated name of tepui_stream_backlog_bytes", &backlog_bytes);
+    family("generation", "generation of the driver; increases with each launch", &|stream| {
+        Some(stream.status.generation as f64)
     });
-    family("generation", "generation of the driver; increases with each launch", &|register| {
-        Some(register.generation as f64)
+    family("finished", "1 once the input has ended", &|stream| {
+        Some(f64::from(u8::from(stream.status.finished)))
     });
-    family("finished", "1 once the input has ended", &|register| {
-        Some(f64::from(u8::from(register.finished)))
+    family("waiting", "1 if the job is stalled on its source, executors, state or sink", &|stream| {
+        Some(f64::from(u8::from(stream.stalled)))
     });
-    family("waiting", "1 if the job is stalled on its source, executors, state or sink", &|register| {
-        Some(f64::from(u8::from(register.stalled)))
-    });
-    family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|register| {
-        Some(f64::from(u8::from(register.last_error.is_some())))
+    family("stopped", "1 if the last driver stopped with an error that an operator must fix", &|stream| {
+        Some(f64::from(u8::from(stream.status.last_error.is_some())))
     });
     if streams.is_empty() {
         return String::new();
@@ -198,7 +122,7 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     // A gauge rather than a counter, because masters drop the oldest launches.
     text.push_str("# HELP tepui_stream_restarts driver restarts among the last 50 launches, by cause.\n");
     text.push_str("# TYPE tepui_stream_restarts gauge\n");
-    for (job, _) in &streams {
+    for Stream { label: job, .. } in &streams {
         let Some(driver) = registry.driver(job) else { continue };
         for (cause, count) in restarts::by_cause(&driver.attempts) {
             let cause = escape_label(&cause);
@@ -262,6 +186,8 @@ mod tests {
             "tepui_stream_state_bytes{stream=\"clicks\"} 11",
             "tepui_stream_idle_seconds{stream=\"clicks\"} 1.5",
             "tepui_stream_watermark_lag_seconds{stream=\"clicks\"} 6.5",
+            "tepui_stream_backlog_records{stream=\"clicks\"} 3",
+            "tepui_stream_backlog_bytes{stream=\"files\"} 70",
             "tepui_stream_ahead_messages{stream=\"clicks\"} 3",
             "tepui_stream_ahead_bytes{stream=\"files\"} 70",
             "tepui_stream_generation{stream=\"clicks\"} 3",
@@ -271,6 +197,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}:\n{text}");
         }
+        assert_eq!(text.matches("tepui_stream_backlog_records{").count(), 1, "{text}");
         assert_eq!(text.matches("tepui_stream_ahead_messages{").count(), 1, "{text}");
         assert!(!text.contains("broken") && !text.contains("batch_seconds{stream=\"young\"}"), "{text}");
     }
