@@ -27,7 +27,7 @@ mod view;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
-pub use rate_limits::parse_rate_limits;
+pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;
 pub use server::{Addresses, Server, ServerError};
 pub use tepui_scheduler_core::allocator::Sorter;

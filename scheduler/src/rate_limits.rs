@@ -3,6 +3,22 @@
 use serde_json::{Map, Value, json};
 use tepui_scheduler_core::rate_limits::{InvalidRate, Rate, RateLimits};
 
+/// Why rate limits cannot be parsed. `field` is a path such as `limits[0].qps`.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RateLimitsError {
+    #[error("invalid JSON: {0}")]
+    Json(serde_json::Error),
+    #[error("must be an object")]
+    NotAnObject,
+    #[error("{field} must be {expected}")]
+    InvalidField { field: String, expected: &'static str },
+    #[error("{field} is not known; valid fields are {}", valid.join(", "))]
+    UnknownField { field: String, valid: &'static [&'static str] },
+    #[error("limits[{index}].principal '{principal}' has more than one limit")]
+    DuplicatePrincipal { index: usize, principal: String },
+}
+
 /// Parses rate limits such as:
 ///
 /// ```text
@@ -12,28 +28,28 @@ use tepui_scheduler_core::rate_limits::{InvalidRate, Rate, RateLimits};
 ///
 /// # Errors
 /// Names the invalid field. Unknown fields are errors too, because a misspelled limit would silently have no effect.
-pub fn parse_rate_limits(text: &str) -> Result<RateLimits, String> {
-    let value: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    let Value::Object(object) = value else { return Err("must be an object".to_owned()) };
+pub fn parse_rate_limits(text: &str) -> Result<RateLimits, RateLimitsError> {
+    let value: Value = serde_json::from_str(text).map_err(RateLimitsError::Json)?;
+    let Value::Object(object) = value else { return Err(RateLimitsError::NotAnObject) };
     check_known_fields(&object, "", &["limits", "aggregate_default_qps", "aggregate_default_capacity"])?;
     let mut all = RateLimits::default();
     let entries = match object.get("limits") {
         None | Some(Value::Null) => &[][..],
         Some(Value::Array(entries)) => entries,
-        Some(_) => return Err("limits must be a list".to_owned()),
+        Some(_) => return Err(invalid_field("", "limits", "a list")),
     };
     for (index, entry) in entries.iter().enumerate() {
         let prefix = format!("limits[{index}]");
-        let Value::Object(entry) = entry else { return Err(format!("{prefix} must be an object")) };
+        let Value::Object(entry) = entry else { return Err(invalid_field("", &prefix, "an object")) };
         let prefix = format!("{prefix}.");
         check_known_fields(entry, &prefix, &["principal", "qps", "capacity"])?;
         let principal = match entry.get("principal") {
             Some(Value::String(name)) if !name.is_empty() => name.clone(),
-            _ => return Err(format!("{prefix}principal must be a non-empty string")),
+            _ => return Err(invalid_field(&prefix, "principal", "a non-empty string")),
         };
         let rate = parse_rate(entry, &prefix, "qps", "capacity")?;
         if all.limits.insert(principal.clone(), rate).is_some() {
-            return Err(format!("{prefix}principal '{principal}' has more than one limit"));
+            return Err(RateLimitsError::DuplicatePrincipal { index, principal });
         }
     }
     all.aggregate_default = parse_rate(&object, "", "aggregate_default_qps", "aggregate_default_capacity")?;
@@ -68,9 +84,17 @@ fn insert_rate(object: &mut Map<String, Value>, rate: Option<&Rate>, qps: &str, 
     }
 }
 
-fn check_known_fields(object: &Map<String, Value>, prefix: &str, names: &[&str]) -> Result<(), String> {
-    match object.keys().find(|name| !names.contains(&name.as_str())) {
-        Some(name) => Err(format!("{prefix}{name} is not known; valid fields are {}", names.join(", "))),
+fn invalid_field(prefix: &str, name: &str, expected: &'static str) -> RateLimitsError {
+    RateLimitsError::InvalidField { field: format!("{prefix}{name}"), expected }
+}
+
+fn check_known_fields(
+    object: &Map<String, Value>,
+    prefix: &str,
+    valid: &'static [&'static str],
+) -> Result<(), RateLimitsError> {
+    match object.keys().find(|name| !valid.contains(&name.as_str())) {
+        Some(name) => Err(RateLimitsError::UnknownField { field: format!("{prefix}{name}"), valid }),
         None => Ok(()),
     }
 }
@@ -81,9 +105,9 @@ fn parse_rate(
     prefix: &str,
     qps: &str,
     capacity: &str,
-) -> Result<Option<Rate>, String> {
-    let invalid_qps = || format!("{prefix}{qps} must be a number above 0");
-    let invalid_capacity = || format!("{prefix}{capacity} must be a positive integer");
+) -> Result<Option<Rate>, RateLimitsError> {
+    let invalid_qps = || invalid_field(prefix, qps, "a number above 0");
+    let invalid_capacity = || invalid_field(prefix, capacity, "a positive integer");
     let burst = match object.get(capacity) {
         None | Some(Value::Null) => None,
         Some(value) => Some(value.as_u64().ok_or_else(invalid_capacity)?),
@@ -139,7 +163,7 @@ mod tests {
             (r#"{"aggregate_default_qps":true}"#, "aggregate_default_qps must"),
             (r#"{"aggregate_qps":1}"#, "aggregate_qps is not known"),
         ] {
-            let error = parse_rate_limits(text).unwrap_err();
+            let error = parse_rate_limits(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{text}: {error}");
         }
     }

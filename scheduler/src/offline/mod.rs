@@ -4,6 +4,7 @@
 //! Restore and recovery bootstrap a new cluster from the old state, with a new cluster ID and an epoch far above the
 //! former cluster's, so that agents switch over and never go back. The Raft store handles the on-disk layout.
 
+mod error;
 pub(crate) mod replay;
 
 use std::fs;
@@ -12,34 +13,16 @@ use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
-use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, OpenError, Peer, Position};
+use tepui_raft_store::{BackupInfo, NewCluster, NodeId, OfflineReplica, Peer, Position};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 
+pub use self::error::{OfflineError, StateError, UnsupportedLevel};
 use self::replay::Replay;
 use crate::runtime::timers;
 
 /// Subdirectory of a master's working directory that holds the Raft store.
 pub(crate) const RAFT_DIR: &str = "raft";
-
-/// Error of an offline operation. In every case nothing was changed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum OfflineError {
-    /// A file cannot be read or written, is corrupt, or is not of the expected kind.
-    #[error(transparent)]
-    Store(#[from] OpenError),
-    #[error("{}: {source}", path.display())]
-    File { path: PathBuf, source: std::io::Error },
-    /// The working directory for the new cluster is not empty.
-    #[error("{} is not empty: a new cluster needs an empty directory", .0.display())]
-    NotEmpty(PathBuf),
-    #[error("{0:?} is not a cluster ID: expected a UUID such as 3f2b8c1e-7a41-4d0e-9c55-0b6d2e8f4a17")]
-    ClusterId(String),
-    /// The state that was read cannot bootstrap a cluster.
-    #[error("{}: {reason}", path.display())]
-    InitialState { path: PathBuf, reason: String },
-}
 
 /// Summary of a replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -103,7 +86,7 @@ fn read_backup(path: &Path) -> Result<(BackupInfo, Registry), OfflineError> {
 }
 
 fn last_position(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
-    let reason = "the backup is empty".to_owned();
+    let reason = StateError::EmptyBackup;
     info.last.ok_or_else(|| OfflineError::InitialState { path: path.to_owned(), reason })
 }
 
@@ -117,7 +100,7 @@ fn file_digest(path: &Path) -> std::io::Result<String> {
             length => hash.update(&buffer[..length]),
         }
     }
-    Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(hash.finalize()))
 }
 
 /// Report on a stopped master's working directory.
@@ -162,15 +145,12 @@ fn read_replica(
     work_dir: &Path,
 ) -> BoxFuture<'_, Result<(ReplicaReport, OfflineReplica, Registry), OfflineError>> {
     Box::pin(async move {
-        let state_error = |reason: String| OfflineError::InitialState { path: work_dir.to_owned(), reason };
+        let state_error = |reason| OfflineError::InitialState { path: work_dir.to_owned(), reason };
         let dir = work_dir.join(RAFT_DIR);
         let (replica, replay) = tepui_raft_store::read_offline(&dir, Replay::new(FEATURE_LEVEL)).await?;
         let registry = replay.finish().map_err(state_error)?;
-        let last = replica.last.ok_or_else(|| state_error("the Raft log is empty".to_owned()))?;
-        let cluster_id = replica
-            .cluster_id
-            .clone()
-            .ok_or_else(|| state_error("this master belongs to no cluster".to_owned()))?;
+        let last = replica.last.ok_or_else(|| state_error(StateError::EmptyLog))?;
+        let cluster_id = replica.cluster_id.clone().ok_or_else(|| state_error(StateError::NoCluster))?;
         let own = replica.members.get(&replica.node_id).map(|(peer, _)| peer);
         let report = ReplicaReport {
             dir: work_dir.to_owned(),
@@ -205,8 +185,8 @@ pub struct BootstrapReport {
 }
 
 /// Bootstraps a cluster from a backup. `work_dir` becomes the working directory of its first master, which has ID
-/// `node_id` and addresses `peer_info`. `successors` lists the IDs of all clusters bootstrapped after the backup was taken, whose
-/// agents should switch over too.
+/// `node_id` and addresses `peer_info`. `successors` lists the IDs of all clusters bootstrapped after the backup was
+/// taken, whose agents should switch over too.
 ///
 /// # Errors
 /// If the backup is incomplete or corrupt, the directory is not empty, or a cluster ID is malformed.
@@ -228,7 +208,10 @@ pub async fn restore(
     let (last, info, registry) = match read.await {
         Ok(read) => read?,
         Err(error) => {
-            return Err(OfflineError::InitialState { path: file.to_owned(), reason: error.to_string() });
+            return Err(OfflineError::InitialState {
+                path: file.to_owned(),
+                reason: StateError::ReadAborted(error),
+            });
         }
     };
     let state = InitialState {
@@ -246,8 +229,8 @@ fn is_cluster_id(id: &str) -> bool {
     id.parse::<uuid::Uuid>().is_ok_and(|parsed| parsed.to_string() == id)
 }
 
-/// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without `peer_info`, the
-/// first master keeps the survivor's addresses.
+/// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without
+/// `peer_info`, the first master keeps the survivor's addresses.
 ///
 /// # Errors
 /// If a master is running in the survivor's directory, a file in it is corrupt, or the new directory is not empty.
@@ -257,13 +240,10 @@ pub async fn recover(
     peer_info: Option<Peer>,
 ) -> Result<BootstrapReport, OfflineError> {
     let (report, replica, registry) = read_replica(source_dir).await?;
-    let state_error =
-        |reason: &str| OfflineError::InitialState { path: source_dir.to_owned(), reason: reason.to_owned() };
+    let state_error = |reason| OfflineError::InitialState { path: source_dir.to_owned(), reason };
     let recorded = replica.members.get(&replica.node_id).map(|(peer, _)| peer.clone());
-    let peer_info = peer_info
-        .or(recorded)
-        .ok_or_else(|| state_error("this master's address is not recorded; specify it with --master"))?;
-    let last = replica.last.ok_or_else(|| state_error("the Raft log is empty"))?;
+    let peer_info = peer_info.or(recorded).ok_or_else(|| state_error(StateError::NoAddress))?;
+    let last = replica.last.ok_or_else(|| state_error(StateError::EmptyLog))?;
     let state = InitialState {
         former_cluster_id: report.cluster_id,
         successors: Vec::new(),
@@ -316,7 +296,7 @@ fn bootstrap(
             };
             let (outcome, _) = registry.apply(&envelope);
             if outcome != Outcome::Done {
-                let reason = format!("failed to bootstrap a cluster from this state: {outcome:?}");
+                let reason = StateError::BootstrapRejected(Box::new(outcome));
                 return Err(OfflineError::InitialState { path: work_dir.to_owned(), reason });
             }
         }

@@ -9,25 +9,21 @@ use tepui_raft_store::{Entry, StateMachine};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::decode_envelope;
 
+use super::{StateError, UnsupportedLevel};
+
 /// Checks that this build supports the state's feature level.
 ///
 /// # Errors
 /// Names both levels.
-pub(crate) fn check_level(registry: &Registry, supported: u32) -> Result<(), String> {
+pub(crate) fn check_level(registry: &Registry, supported: u32) -> Result<(), UnsupportedLevel> {
     let needed = registry.feature_level;
-    if needed <= supported {
-        return Ok(());
-    }
-    Err(format!(
-        "the cluster is at feature level {needed}, this build supports only {supported}: \
-         use a newer build, because the level cannot be lowered"
-    ))
+    if needed <= supported { Ok(()) } else { Err(UnsupportedLevel { needed, supported }) }
 }
 
 /// Reads a registry from a snapshot and checks its feature level.
 pub(crate) fn read_registry(input: &mut dyn Read, level: u32) -> Result<Registry, anyhow::Error> {
     let registry = Registry::read_snapshot(input)?;
-    check_level(&registry, level).map_err(anyhow::Error::msg)?;
+    check_level(&registry, level)?;
     Ok(registry)
 }
 
@@ -35,7 +31,7 @@ pub(crate) fn read_registry(input: &mut dyn Read, level: u32) -> Result<Registry
 pub(crate) struct Replay {
     level: u32,
     registry: Registry,
-    error: Option<String>,
+    error: Option<StateError>,
 }
 
 impl Replay {
@@ -47,8 +43,16 @@ impl Replay {
     ///
     /// # Errors
     /// Names the entry that could not be applied.
-    pub(crate) fn finish(self) -> Result<Registry, String> {
+    pub(crate) fn finish(self) -> Result<Registry, StateError> {
         self.error.map_or(Ok(self.registry), Err)
+    }
+
+    fn apply_entry(&mut self, entry: Entry) -> Result<(), StateError> {
+        let index = entry.index;
+        let envelope =
+            decode_envelope(entry.command).map_err(|error| StateError::CorruptEntry { index, error })?;
+        self.registry.apply(&envelope);
+        check_level(&self.registry, self.level).map_err(|error| StateError::UnsupportedEntry { index, error })
     }
 }
 
@@ -61,12 +65,7 @@ impl StateMachine for Replay {
             if self.error.is_some() {
                 break;
             }
-            let applied = decode_envelope(entry.command).map_err(|error| error.to_string());
-            let applied = applied.and_then(|envelope| {
-                self.registry.apply(&envelope);
-                check_level(&self.registry, self.level)
-            });
-            self.error = applied.err().map(|error| format!("log entry {}: {error}", entry.index));
+            self.error = self.apply_entry(entry).err();
         }
         responses
     }

@@ -99,7 +99,8 @@ impl StateMachine for Registrar {
                 }
             };
             let (outcome, changed) = self.registry.apply(&envelope);
-            if let Err(reason) = check_level(&self.registry, self.level) {
+            if let Err(error) = check_level(&self.registry, self.level) {
+                let reason = error.to_string();
                 self.applied_state.fail(reason.clone());
                 self.fatal_error = Some(reason);
                 break;
