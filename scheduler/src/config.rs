@@ -14,7 +14,7 @@ use std::time::Duration;
 use tepui_proto::basic::Credentials;
 use tepui_proto::origin::Origin;
 use tepui_raft_store::{DiskLimits, NodeId, Timing};
-use tepui_scheduler_core::allocator::{Minimums, Sorter};
+use tepui_scheduler_core::allocator::{Minimums, MinimumsError, Sorter};
 use tepui_scheduler_core::rate_limits::RateLimits;
 use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
@@ -331,7 +331,7 @@ pub enum ConfigError {
     #[error("invalid roles: {0}")]
     Roles(String),
     #[error("invalid min_allocatable_resources: {0}")]
-    MinAllocatable(String),
+    MinAllocatable(MinimumsError),
     #[error("invalid domain: it must name both a region and a zone")]
     Domain,
     #[error("require_agent_domain needs --domain: a master without a domain rejects agents that have one")]
@@ -494,6 +494,24 @@ fn is_complete(domain: &tepui_proto::v1::DomainInfo) -> bool {
     let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|info| !info.name().is_empty());
     let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|info| !info.name().is_empty());
     region && zone
+}
+
+/// Information about this master that is constant for the life of the process.
+#[derive(Clone, Debug)]
+pub(crate) struct ProcessInfo {
+    pub(crate) node_id: NodeId,
+    pub(crate) hostname: String,
+    pub(crate) ip: String,
+    pub(crate) port: u16,
+    /// `host:port` at which clients reach this master.
+    pub(crate) api_address: String,
+    pub(crate) cluster: Option<String>,
+    pub(crate) origin: Origin,
+    pub(crate) started_wall_ms: u64,
+    /// Path of the log file, if the process logs to a file.
+    pub(crate) log_file: Option<PathBuf>,
+    /// The configuration as name-value pairs, with secrets redacted.
+    pub(crate) flags: Vec<(String, String)>,
 }
 
 #[cfg(test)]

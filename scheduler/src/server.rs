@@ -24,10 +24,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{Config, ConfigError};
-use crate::http::metrics::Metrics;
+use crate::config::{Config, ConfigError, ProcessInfo};
 use crate::http::response::chunked_body::ChunkedBodies;
-use crate::http::{self, App, ProcessInfo};
+use crate::http::{self, App};
 use crate::runtime::announcer::{EncodedLeaderUpdate, LeaderAnnouncer};
 use crate::runtime::applied_state::{AppliedState, ChangeFeed};
 use crate::runtime::consistency_check;
@@ -42,7 +41,7 @@ use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::runtime::{events, feature_level, regions, timers, whitelist};
 use crate::settings;
-use crate::stats::{Stats, TransitionCounter};
+use crate::stats::{Metrics, Stats, TransitionCounter};
 use crate::view::master::MESOS_VERSION;
 
 /// Number of large responses that are rendered concurrently.

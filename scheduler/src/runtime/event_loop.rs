@@ -25,7 +25,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::http::metrics::Metrics;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::effects::{EffectRunner, FailedProposal};
 use crate::runtime::handle::{Message, OpenedStream};
@@ -33,6 +32,7 @@ use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::ConnectionId;
 use crate::runtime::timers::Clock;
+use crate::stats::Metrics;
 
 /// Messages handled per iteration before the other event sources are polled again. Each call in a batch counts as one.
 const MESSAGES_PER_TURN: usize = 128;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tepui_scheduler_core::{LocalView, Registry};
 
-use crate::http::ProcessInfo;
+use crate::config::ProcessInfo;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::replica::Replica;
 

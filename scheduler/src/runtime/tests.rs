@@ -18,12 +18,11 @@ use tepui_raft_store::{
     Applied, Entry, Lead, Leadership, Members, Peer, ProposeError, ReadError, StateMachine, Status,
 };
 use tepui_scheduler_core::registry::{Envelope, FEATURE_LEVEL, Operation, RaiseLevel, encode_envelope};
-use tepui_scheduler_core::{Config, Master, MasterIdentity, Reply};
+use tepui_scheduler_core::{Config, Master, MasterIdentity, RejectionKind, Reply};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::http::metrics::Metrics;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{EventLoop, Parts};
@@ -32,7 +31,7 @@ use crate::runtime::registrar::Registrar;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamReceiver, StreamTable};
-use crate::stats::Stats;
+use crate::stats::{Metrics, Stats};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const SUBSCRIBE: &[u8] = br#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"u","name":"n"}}}"#;
@@ -231,7 +230,9 @@ async fn batched_calls_get_their_replies_in_order() {
     };
     let calls = vec![call("REVIVE"), call("KILL"), call("SUPPRESS")];
     let replies = fixture.handle.call_batch(calls.clone(), Some(opened.stream_id), None).await.unwrap();
-    let [Reply::Accepted, Reply::Rejected { status: 400, reason }, Reply::Accepted] = &replies[..] else {
+    let [Reply::Accepted, Reply::Rejected { kind: RejectionKind::Invalid, reason }, Reply::Accepted] =
+        &replies[..]
+    else {
         panic!("{replies:?}")
     };
     assert!(reason.contains("'kill'"), "{reason}");

@@ -100,6 +100,8 @@ impl Stats {
 mod tests {
     use tepui_proto::v1;
 
+    use tepui_scheduler_core::RejectionKind;
+
     use super::*;
 
     fn metric(stats: &Stats, name: &str) -> f64 {
@@ -118,13 +120,14 @@ mod tests {
         stats.count_call(&Call { subscribe: Some(subscribe), ..Default::default() }, Type::Subscribe);
         stats.count_call(&Call::default(), Type::Acknowledge);
         stats.count_reply(Type::Acknowledge, &Reply::Accepted);
-        stats.count_reply(Type::Acknowledge, &Reply::Rejected { status: 400, reason: String::new() });
+        let rejected = Reply::Rejected { kind: RejectionKind::Invalid, reason: String::new() };
+        stats.count_reply(Type::Acknowledge, &rejected);
         stats.count_reply(
             Type::AcknowledgeOperationStatus,
             &Reply::AcceptedWithWarning("no such operation".to_owned()),
         );
         stats.count_reply(Type::Kill, &Reply::AcceptedWithWarning("no such task".to_owned()));
-        stats.count_reply(Type::Kill, &Reply::Rejected { status: 400, reason: String::new() });
+        stats.count_reply(Type::Kill, &rejected);
         stats.count_agent_call(&agent_link::Call::default(), AgentType::Update);
         stats.count_agent_reply(AgentType::Update, &Reply::Accepted);
         for name in [

@@ -5,15 +5,16 @@
 //!   Registry before and after ──▶ changes.rs ──▶ registrations, removals, task states
 //! ```
 //! Gauges are computed from the registry on each request (`http/legacy/metrics.rs`). As in Mesos, only the leader
-//! counts; a standby's counters do not advance.
+//! counts; a standby's counters do not advance. Tepui's own metrics are in `prometheus.rs` and `storage.rs`.
 
 mod calls;
 mod changes;
 mod frameworks;
 mod names;
 mod principals;
+mod prometheus;
 mod registry_size;
-mod system;
+mod storage;
 mod window;
 
 use std::collections::BTreeMap;
@@ -28,8 +29,8 @@ pub(crate) use changes::TransitionCounter;
 pub(crate) use frameworks::{FrameworkStats, metric_prefix};
 pub(crate) use names::Counter;
 pub(crate) use principals::PrincipalStats;
+pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
-pub(crate) use system::system_metrics;
 use window::SampleWindow;
 
 /// A task's new state, with the source and reason of the transition.
