@@ -2,7 +2,9 @@
 //!
 //! A missing field means that the value is not known yet, and reads as its default.
 
+use serde::Deserialize;
 use serde_json::Value;
+use tepui_proto::stream_status::{BatchStatus, REGISTER_KEY, StreamStatus};
 
 use crate::live::LiveView;
 
@@ -39,14 +41,16 @@ fn text(value: &Value, path: &str) -> String {
 /// Returns a stream's progress from its register.
 pub fn stream(live: &LiveView, job: &str) -> StreamProgress {
     let registers = live.all("register");
-    let found = registers.iter().find(|object| object["scope"] == job && object["key"] == "stream");
-    let Some(value) = found.map(|object| &object["value"]) else { return StreamProgress::default() };
-    let commits = value["stats"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let found = registers.iter().find(|object| object["scope"] == job && object["key"] == REGISTER_KEY);
+    let status =
+        found.and_then(|object| StreamStatus::deserialize(&object["value"]).ok()).unwrap_or_default();
+    let commit =
+        |batch: &BatchStatus| (batch.batch, u64::try_from(batch.committed_at_ms).unwrap_or_default());
     StreamProgress {
-        records: number(value, "/totals/records"),
-        batch: number(value, "/committed/batch"),
-        finished: value["finished"].as_bool().unwrap_or_default(),
-        commits: commits.iter().map(|commit| (number(commit, "/batch"), number(commit, "/at"))).collect(),
+        records: status.totals.records,
+        batch: status.committed.batch,
+        finished: status.finished,
+        commits: status.batches.iter().map(commit).collect(),
     }
 }
 

@@ -30,14 +30,13 @@ pub(super) struct SavepointArgs {
     /// Job name. The job keeps running.
     name: String,
     /// Directory to create for the savepoint.
-    #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    dir: PathBuf,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 pub(super) async fn run(args: SavepointArgs) -> anyhow::Result<ExitCode> {
-    take(&args.client.client()?, &args.name, &args.folder).await?;
+    take(&args.client.client()?, &args.name, &args.dir).await?;
     Ok(ExitCode::SUCCESS)
 }
 

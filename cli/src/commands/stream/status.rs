@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use serde::Serialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tepui_proto::restarts;
+use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
 use tepui_sdk::operator::Client;
-use tepui_sdk::tepui::operator::{Driver, DriverState};
-use tepui_streaming::register::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
+use tepui_sdk::tepui::operator::Driver;
 
-use super::summary::StreamSummary;
+use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
 use crate::commands::drivers;
 use crate::output::{self, Format, Table, milliseconds, quantity};
@@ -41,7 +41,7 @@ pub(super) struct StatusArgs {
 }
 
 #[derive(Serialize)]
-struct StreamStatus {
+struct JobReport {
     name: String,
     state: &'static str,
     generation: u64,
@@ -84,7 +84,7 @@ async fn fetch_streams(
     client: &Client,
     name: Option<&str>,
     batches: usize,
-) -> anyhow::Result<Vec<StreamStatus>> {
+) -> anyhow::Result<Vec<JobReport>> {
     let drivers = client.get_drivers(name).await.context("get the drivers")?;
     if let Some(name) = name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
@@ -106,32 +106,35 @@ async fn fetch_streams(
     Ok(streams)
 }
 
-async fn read_register(client: &Client, job: &str, key: &str) -> anyhow::Result<Value> {
+/// Reads a register. One that is missing or has another form reads as the default.
+async fn read_register<T: DeserializeOwned + Default>(
+    client: &Client,
+    job: &str,
+    key: &str,
+) -> anyhow::Result<T> {
     let found =
         client.state_get(job, key).await.with_context(|| format!("read the job's register `{key}`"))?;
     Ok(serde_json::from_slice(found.value()).unwrap_or_default())
 }
 
-async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<StreamStatus> {
+async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobReport> {
     let name = driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default();
-    let register = read_register(client, &name, REGISTER_KEY).await?;
-    let waiting = read_register(client, &name, WAITING_KEY).await?;
-    let is_current =
-        driver.state() == DriverState::DriverRunning && waiting["generation"] == driver.generation();
+    let status = read_register(client, &name, REGISTER_KEY).await?;
+    let stall: StallNote = read_register(client, &name, WAITING_KEY).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    Ok(StreamStatus {
+    Ok(JobReport {
         state: drivers::state_name(driver),
         generation: driver.generation(),
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
-        waits_for: waiting["for"].as_str().filter(|_| is_current).map(str::to_owned),
-        summary: StreamSummary::parse(&register, now_ms),
+        waits_for: stall.current_reason(driver.state(), driver.generation()).map(str::to_owned),
+        summary: StreamSummary::new(&status, now_ms),
         name,
     })
 }
 
-fn render_overview(streams: &[StreamStatus]) -> String {
+fn render_overview(streams: &[JobReport]) -> String {
     let headings = [
         "NAME",
         "STATE",
@@ -161,7 +164,7 @@ fn render_overview(streams: &[StreamStatus]) -> String {
             time(summary.processing_ms),
             time(summary.commit_ms),
             summary.idle_ms.map(|ms| format!("{} ago", milliseconds(ms))).unwrap_or_default(),
-            match format_backlog(summary.backlog_records, summary.backlog_bytes) {
+            match format_backlog(summary.backlog) {
                 // The backlog was measured at the last commit and may have grown since.
                 backlog if !backlog.is_empty() && stream.waits_for.is_some() => format!("{backlog} or more"),
                 backlog => backlog,
@@ -186,8 +189,8 @@ fn render_overview(streams: &[StreamStatus]) -> String {
     text
 }
 
-fn format_backlog(messages: Option<u64>, bytes: Option<u64>) -> String {
-    messages.map_or_else(|| format_size(bytes), |messages| messages.to_string())
+fn format_backlog(backlog: Backlog) -> String {
+    backlog.records.map_or_else(|| format_size(backlog.bytes), |records| records.to_string())
 }
 
 fn format_size(bytes: Option<u64>) -> String {
@@ -198,7 +201,7 @@ fn format_lag(lag_ms: Option<u64>) -> String {
     lag_ms.map(|ms| format!("{} behind", milliseconds(ms))).unwrap_or_default()
 }
 
-fn render_batches(stream: &StreamStatus, count: usize) -> String {
+fn render_batches(stream: &JobReport, count: usize) -> String {
     let headings = [
         "BATCH",
         "RECORDS",
@@ -219,7 +222,7 @@ fn render_batches(stream: &StreamStatus, count: usize) -> String {
             milliseconds(batch.delay_ms),
             milliseconds(batch.ms),
             Some(batch.commit_ms).filter(|ms| *ms > 0).map(milliseconds).unwrap_or_default(),
-            format_backlog(batch.backlog_records, batch.backlog_bytes),
+            format_backlog(batch.backlog),
             format_lag(batch.watermark_lag_ms),
             format_size(batch.state_bytes),
             batch.generation.to_string(),

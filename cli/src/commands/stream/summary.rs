@@ -1,12 +1,12 @@
 //! Statistics of a streaming job, computed from its register.
 //!
-//! Parsing tolerates missing fields: the job may be run by another build, and large parts of its register are spilled
-//! to files that only its agents can access.
+//! The JSON output has the last error and the backlog under two keys each: the current one and a deprecated one.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use tepui_proto::stream_status::{BatchStatus, StreamStatus};
 
 /// Statistics of one stream. Times are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -23,8 +23,7 @@ pub(super) struct StreamSummary {
     /// Size of the keyed state files.
     pub(super) state_bytes: Option<u64>,
     /// Why the last driver stopped, if the error needs an operator's attention.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "trouble")]
+    #[serde(flatten, serialize_with = "serialize_last_error")]
     pub(super) last_error: Option<String>,
     /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,12 +34,8 @@ pub(super) struct StreamSummary {
     pub(super) commit_ms: Option<u64>,
     /// Time since the last commit.
     pub(super) idle_ms: Option<u64>,
-    /// Backlog of a Kafka source, in messages.
-    #[serde(rename = "ahead")]
-    pub(super) backlog_records: Option<u64>,
-    /// Backlog of files or received records, in bytes.
-    #[serde(rename = "ahead_bytes")]
-    pub(super) backlog_bytes: Option<u64>,
+    #[serde(flatten)]
+    pub(super) backlog: Backlog,
     /// How far the watermark lags behind the wall clock.
     pub(super) watermark_lag_ms: Option<u64>,
     pub(super) batches: Vec<BatchSummary>,
@@ -58,13 +53,36 @@ pub(super) struct BatchSummary {
     /// Time of the commit, in milliseconds since the Unix epoch.
     pub(super) at: u64,
     pub(super) generation: u64,
-    /// This field and the next three are as in [`StreamSummary`], measured after this batch.
+    /// This field and the next two are as in [`StreamSummary`], measured after this batch.
     pub(super) watermark_lag_ms: Option<u64>,
-    #[serde(rename = "ahead")]
-    pub(super) backlog_records: Option<u64>,
-    #[serde(rename = "ahead_bytes")]
-    pub(super) backlog_bytes: Option<u64>,
+    #[serde(flatten)]
+    pub(super) backlog: Backlog,
     pub(super) state_bytes: Option<u64>,
+}
+
+/// Unread input.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Backlog {
+    /// Of a Kafka source.
+    pub(super) records: Option<u64>,
+    /// Of files or received records.
+    pub(super) bytes: Option<u64>,
+}
+
+impl Serialize for Backlog {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([
+            ("backlog_records", self.records),
+            ("backlog_bytes", self.bytes),
+            ("ahead", self.records),     // released
+            ("ahead_bytes", self.bytes), // released
+        ])
+    }
+}
+
+fn serialize_last_error<S: Serializer>(error: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+    let keys = ["last_error", "trouble"]; // released
+    serializer.collect_map(error.iter().flat_map(|error| keys.map(|key| (key, error))))
 }
 
 impl StreamSummary {
@@ -84,17 +102,15 @@ impl StreamSummary {
             at: number(row, 4),
             generation: number(row, 5),
             watermark_lag_ms: lag(row, 1),
-            backlog_records: lag(row, 2),
-            backlog_bytes: lag(row, 3),
+            backlog: Backlog { records: lag(row, 2), bytes: lag(row, 3) },
             state_bytes: lag(row, 4),
         });
         self.batches.splice(..0, older.filter(|batch| batch.batch < first).collect::<Vec<_>>());
     }
 
-    /// Parses a register. `now_ms` is the current time in milliseconds since the Unix epoch.
-    pub(super) fn parse(register: &Value, now_ms: u64) -> Self {
-        let number = |path: &str| register.pointer(path).and_then(Value::as_u64).unwrap_or_default();
-        let batches: Vec<BatchSummary> = list(register, "stats").iter().map(batch).collect();
+    /// Computes the statistics. `now_ms` is the current time in milliseconds since the Unix epoch.
+    pub(super) fn new(status: &StreamStatus, now_ms: u64) -> Self {
+        let batches: Vec<BatchSummary> = status.batches.iter().map(BatchSummary::from).collect();
         let (first, last) = (batches.first(), batches.last());
         let rate = first.zip(last).and_then(|(first, last)| {
             let span_ms = last.at.checked_sub(first.at).filter(|ms| *ms > 0)?;
@@ -112,34 +128,24 @@ impl StreamSummary {
             all.sort_unstable();
             all.get(all.len() / 2).copied()
         };
-        let position = register.pointer("/committed/position").and_then(Value::as_object);
-        // The backlog is unknown if the position was spilled to a file.
-        let position =
-            position.filter(|files| !files.contains_key("$file") && register["source"].is_string());
-        let backlog_records = position.map(|files| {
-            let field = |at: &Value, key: &str| at[key].as_u64().unwrap_or_default();
-            files.values().map(|at| field(at, "size").saturating_sub(field(at, "offset"))).sum()
-        });
-        let watermark_ms = register.pointer("/committed/watermark_ms").and_then(Value::as_u64);
-        let finished = register["finished"].as_bool().unwrap_or_default();
+        let watermark_ms = status.committed.watermark_ms.and_then(|at| u64::try_from(at).ok());
         Self {
-            batch: number("/committed/batch"),
-            records: number("/totals/records"),
-            output_rows: number("/totals/output_rows"),
-            late: number("/totals/dropped_late"),
-            bad: number("/totals/bad_records"),
-            finished,
-            guarantee: register["guarantee"].as_str().map(str::to_owned),
-            state_bytes: register.pointer("/committed/state").map(state_bytes),
-            last_error: register["trouble"].as_str().map(str::to_owned),
-            warning: register["warning"].as_str().map(str::to_owned),
+            batch: status.committed.batch,
+            records: status.totals.records,
+            output_rows: status.totals.output_rows,
+            late: status.totals.dropped_late,
+            bad: status.totals.bad_records,
+            finished: status.finished,
+            guarantee: status.guarantee.clone(),
+            state_bytes: status.state_bytes(),
+            last_error: status.last_error.clone(),
+            warning: status.warning.clone(),
             records_per_second: rate,
             processing_ms: median(|batch| batch.ms),
             commit_ms: median(|batch| batch.commit_ms),
             idle_ms: last.map(|last| now_ms.saturating_sub(last.at)),
-            backlog_records,
-            backlog_bytes: register["unread_bytes"].as_u64(),
-            watermark_lag_ms: watermark_ms.filter(|_| !finished).map(|at| now_ms.saturating_sub(at)),
+            backlog: Backlog { records: status.backlog_records(), bytes: status.backlog_bytes },
+            watermark_lag_ms: watermark_ms.filter(|_| !status.finished).map(|at| now_ms.saturating_sub(at)),
             batches,
         }
     }
@@ -149,27 +155,20 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn state_bytes(state: &Value) -> u64 {
-    // Older drivers write one base file for all shards.
-    let bases = list(state, "shards").iter().chain([state]).map(|shard| &shard["base"]);
-    let files = bases.chain(list(state, "deltas"));
-    files.filter_map(|file| file["bytes"].as_u64()).sum()
-}
-
-fn batch(value: &Value) -> BatchSummary {
-    let number = |key: &str| value[key].as_u64().unwrap_or_default();
-    BatchSummary {
-        batch: number("batch"),
-        records: number("records"),
-        ms: number("ms"),
-        delay_ms: number("delay_ms"),
-        commit_ms: number("commit_ms"),
-        at: number("at"),
-        generation: number("generation"),
-        watermark_lag_ms: value["watermark_lag_ms"].as_u64(),
-        backlog_records: value["ahead"].as_u64(),
-        backlog_bytes: value["ahead_bytes"].as_u64(),
-        state_bytes: value["state_bytes"].as_u64(),
+impl From<&BatchStatus> for BatchSummary {
+    fn from(batch: &BatchStatus) -> Self {
+        Self {
+            batch: batch.batch,
+            records: batch.records,
+            ms: batch.processing_ms,
+            delay_ms: batch.delay_ms,
+            commit_ms: batch.commit_ms,
+            at: u64::try_from(batch.committed_at_ms).unwrap_or_default(),
+            generation: batch.generation,
+            watermark_lag_ms: batch.watermark_lag_ms,
+            backlog: Backlog { records: batch.backlog_records, bytes: batch.backlog_bytes },
+            state_bytes: batch.state_bytes,
+        }
     }
 }
 
@@ -178,6 +177,37 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn summarize(register: &Value, now_ms: u64) -> StreamSummary {
+        StreamSummary::new(&serde_json::from_value(register.clone()).unwrap(), now_ms)
+    }
+
+    #[test]
+    fn json_has_the_current_and_the_deprecated_keys() {
+        let register = json!({
+            "trouble": "disk full", // released
+            "source": "an id",
+            "unread_bytes": 7,
+            "committed": {"position": {"t-0": {"offset": 7, "size": 10}}},
+            "stats": [{"ahead": 4, "ahead_bytes": 8}],
+        });
+        let output = serde_json::to_value(summarize(&register, 0)).unwrap();
+        let empty = serde_json::to_value(StreamSummary::default()).unwrap();
+        let error_keys = ["last_error", "trouble"]; // released
+        for key in error_keys {
+            assert_eq!((&output[key], empty.get(key)), (&json!("disk full"), None), "{key}");
+        }
+        for (key, now, after_batch) in
+            [("backlog_records", 3, 4), ("ahead", 3, 4), ("backlog_bytes", 7, 8), ("ahead_bytes", 7, 8)]
+        {
+            assert_eq!(
+                (&output[key], &output["batches"][0][key]),
+                (&json!(now), &json!(after_batch)),
+                "{key}"
+            );
+            assert_eq!(empty.get(key), Some(&Value::Null), "{key}");
+        }
+    }
 
     #[test]
     fn statistics_are_computed_from_the_available_fields() {
@@ -194,22 +224,22 @@ mod tests {
             "totals": {"records": 6000, "dropped_late": 1},
             "stats": [stats(9), stats(10), stats(11)],
         });
-        let summary = StreamSummary::parse(&register, 11_500);
+        let summary = summarize(&register, 11_500);
         assert_eq!(
-            (summary.batch, summary.records, summary.late, summary.backlog_records),
+            (summary.batch, summary.records, summary.late, summary.backlog.records),
             (12, 6000, 1, Some(3))
         );
         assert_eq!((summary.records_per_second, summary.processing_ms), (Some(500.0), Some(10)));
         assert_eq!((summary.idle_ms, summary.watermark_lag_ms), (Some(500), Some(7500)));
-        assert_eq!((summary.state_bytes, summary.backlog_bytes), (Some(81), Some(7)));
-        assert_eq!(StreamSummary::parse(&register, 17_000).records_per_second, Some(0.0));
+        assert_eq!((summary.state_bytes, summary.backlog.bytes), (Some(81), Some(7)));
+        assert_eq!(summarize(&register, 17_000).records_per_second, Some(0.0));
         let mut summary = summary;
         summary.add_history(
             &json!({"format": 1, "batches": [[7, 1, 2, 3, 4, 5], [8, 1, 2, 3, 4, 5, 6], [9, 0, 0, 0, 0, 0, 0]]}),
             &json!({"format": 1, "batches": [[8, 10, null, 30, 40]]}),
         );
         let lags = |batch: &BatchSummary| {
-            [batch.watermark_lag_ms, batch.backlog_records, batch.backlog_bytes, batch.state_bytes]
+            [batch.watermark_lag_ms, batch.backlog.records, batch.backlog.bytes, batch.state_bytes]
         };
         assert_eq!(lags(&summary.batches[0]), [None; 4], "written by an older build");
         assert_eq!(lags(&summary.batches[1]), [Some(10), None, Some(30), Some(40)]);
@@ -217,7 +247,7 @@ mod tests {
         assert_eq!((numbers, summary.batches[1].at), (vec![7, 8, 9, 10, 11], 4));
         assert_eq!((summary.batches[0].delay_ms, summary.batches[1].delay_ms), (0, 6));
         let spilled = json!({"committed": {"position": {"$file": {"name": "x"}}}});
-        assert_eq!(StreamSummary::parse(&spilled, 5), StreamSummary::default());
-        assert_eq!(StreamSummary::parse(&Value::Null, 5), StreamSummary::default());
+        assert_eq!(summarize(&spilled, 5), StreamSummary::default());
+        assert_eq!(StreamSummary::new(&StreamStatus::default(), 5), StreamSummary::default());
     }
 }
