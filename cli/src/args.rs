@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::{Args, Parser, Subcommand};
+use tepui_proto::duration::{self, DurationError};
 use tepui_sdk::environment::parse_masters;
 use tepui_sdk::operator::Client;
 
@@ -16,6 +17,8 @@ use crate::commands;
 use crate::demo::DemoArgs;
 use crate::logging::{LogArgs, SERVER_LOG};
 use crate::output::Format;
+
+const DURATION_UNITS: &str = "ns, us, ms, s, secs, m, mins, h, hrs, d, days or weeks";
 
 const EXAMPLES: &str = "Examples:
   tepui local                  start a cluster on this host
@@ -126,14 +129,35 @@ impl ClientArgs {
     }
 }
 
-/// Parses a duration in Mesos syntax: `10secs`, `500ms`, `5mins`.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    tepui_proto::duration::parse(text)
-        .map_err(|error| format!("{error}; expected a duration such as 10secs, 500ms or 5mins"))
+/// Parses a duration with a Mesos unit (`10secs`, `5mins`) or a job file's (`10s`, `5m`).
+pub(crate) fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+    let trimmed = text.trim();
+    let number = trimmed.trim_end_matches(char::is_alphabetic);
+    let unit = &trimmed[number.len()..];
+    let mesos_unit = match unit {
+        "s" => "secs",
+        "m" | "min" => "mins",
+        "h" => "hrs",
+        "d" => "days",
+        other => other,
+    };
+    duration::parse(&format!("{number}{mesos_unit}")).map_err(|error| {
+        let cause = match error {
+            DurationError::Range(_) => "is out of range".to_owned(),
+            DurationError::Unit(_) if number.trim().parse::<f64>().is_ok() => match unit {
+                "" => format!("has no unit; use {DURATION_UNITS}"),
+                _ => format!("has the unknown unit '{unit}'; use {DURATION_UNITS}"),
+            },
+            DurationError::Unit(_) | DurationError::Number(_) => {
+                "is not a number followed by a unit".to_owned()
+            }
+        };
+        anyhow!("'{text}' {cause}; expected a duration such as 10secs, 500ms or 5mins")
+    })
 }
 
 /// Parses a size in Mesos syntax: `512B`, `64KB`, `100MB`, `2GB`.
-pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_bytes(text: &str) -> anyhow::Result<u64> {
     let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
     let shift = match &text[digits.len()..] {
         "" | "B" => Some(0),
@@ -144,7 +168,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
         _ => None,
     };
     let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.ok_or_else(|| format!("'{text}' is not a valid size; expected a size such as 64KB, 100MB or 2GB"))
+    bytes.ok_or_else(|| anyhow!("'{text}' is not a valid size; expected a size such as 64KB, 100MB or 2GB"))
 }
 
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
@@ -212,11 +236,42 @@ mod tests {
     use super::*;
 
     #[test]
+    fn durations_take_the_units_of_mesos_and_of_job_files() {
+        for (texts, ms) in [
+            (["250ms", "0.25s", "250000us"], 250),
+            (["10s", "10secs", " 10 s "], 10_000),
+            (["5m", "5min", "5mins"], 300_000),
+            (["1.5h", "1.5hrs", "90m"], 5_400_000),
+            (["7d", "7days", "1weeks"], 604_800_000),
+        ] {
+            assert_eq!(
+                texts.map(|text| parse_duration(text).unwrap()),
+                [Duration::from_millis(ms); 3],
+                "{texts:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_invalid_duration_is_rejected_with_its_cause() {
+        for (text, expected) in [
+            ("10", "'10' has no unit; use ns, us, ms, s, "),
+            ("10sec", "'10sec' has the unknown unit 'sec'; use ns, us, ms, s, "),
+            ("10µs", "'10µs' has the unknown unit 'µs'"),
+            ("1h30m", "'1h30m' is not a number followed by a unit"),
+            ("s", "'s' is not a number followed by a unit"),
+            ("", "'' is not a number followed by a unit"),
+            ("-1s", "'-1s' is out of range"),
+            ("999999d", "'999999d' is out of range"),
+        ] {
+            let error = parse_duration(text).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn bytes_have_units() {
-        assert_eq!(
-            (parse_bytes("7"), parse_bytes("2GB"), parse_bytes("64KB")),
-            (Ok(7), Ok(2 << 30), Ok(65_536))
-        );
+        assert_eq!(["7", "2GB", "64KB"].map(|text| parse_bytes(text).unwrap()), [7, 2 << 30, 65_536]);
         for bad in ["", "GB", "1.5GB", "2 GB", "-1B", "99999999TB"] {
             assert!(parse_bytes(bad).is_err(), "{bad}");
         }

@@ -70,6 +70,7 @@ fn is_unauthenticated(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
         (Some(OperatorError::Call(CallError::Refused { status, .. })), _)
         | (_, Some(CallError::Refused { status, .. })) => *status == 401,
+        // The SDK reports a rejected subscription only as text.
         _ => cause
             .downcast_ref::<DriverError>()
             .is_some_and(|DriverError(reason)| reason.contains("answered 401")),

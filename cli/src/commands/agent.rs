@@ -224,17 +224,15 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-fn parse_fraction(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> anyhow::Result<f64> {
     let fraction: Option<f64> = text.parse().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
-    fraction.ok_or_else(|| "must be a number from 0 to 1".to_owned())
+    fraction.context("must be a number from 0 to 1")
 }
 
-fn parse_policy(text: &str) -> Result<ReconfigurationPolicy, String> {
+fn parse_policy(text: &str) -> anyhow::Result<ReconfigurationPolicy> {
     use ReconfigurationPolicy::{Additive, Equal};
     let all = [Equal, Additive];
-    all.into_iter()
-        .find(|policy| policy.name() == text)
-        .ok_or_else(|| "must be 'equal' or 'additive'".to_owned())
+    all.into_iter().find(|policy| policy.name() == text).context("must be 'equal' or 'additive'")
 }
 
 fn build_isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {

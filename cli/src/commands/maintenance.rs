@@ -72,14 +72,14 @@ struct MachinesArgs {
 }
 
 /// Parses `host`, `10.0.0.1` or `host/10.0.0.1`.
-fn parse_machine(text: &str) -> Result<MachineId, String> {
+fn parse_machine(text: &str) -> anyhow::Result<MachineId> {
     let (hostname, ip) = match text.split_once('/') {
         Some((hostname, ip)) => (Some(hostname), Some(ip)),
         None if text.parse::<IpAddr>().is_ok() => (None, Some(text)),
         None => (Some(text), None),
     };
     if hostname.is_some_and(str::is_empty) || ip.is_some_and(|ip| ip.parse::<IpAddr>().is_err()) {
-        return Err(format!("{text:?} is not of the form HOSTNAME, IP or HOSTNAME/IP"));
+        anyhow::bail!("{text:?} is not of the form HOSTNAME, IP or HOSTNAME/IP");
     }
     Ok(MachineId { hostname: hostname.map(str::to_owned), ip: ip.map(str::to_owned) })
 }

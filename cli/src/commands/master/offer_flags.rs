@@ -69,12 +69,13 @@ fn non_empty_roles(roles: &[String]) -> BTreeSet<String> {
 }
 
 /// Parses `{"fault_domain":{"region":{"name":"north"},"zone":{"name":"n-1"}}}`.
-pub(crate) fn parse_domain(text: &str) -> Result<DomainInfo, String> {
-    let domain: DomainInfo = serde_json::from_str(text).map_err(|error| error.to_string())?;
+pub(crate) fn parse_domain(text: &str) -> anyhow::Result<DomainInfo> {
+    let domain: DomainInfo = serde_json::from_str(text)?;
     let fault = domain.fault_domain.as_ref();
     let region = fault.and_then(|fault| fault.region.as_ref()).is_some_and(|info| !info.name().is_empty());
     let zone = fault.and_then(|fault| fault.zone.as_ref()).is_some_and(|info| !info.name().is_empty());
-    if region && zone { Ok(domain) } else { Err("region and zone names are required".to_owned()) }
+    anyhow::ensure!(region && zone, "region and zone names are required");
+    Ok(domain)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use tepui_scheduler::Config;
 
 use crate::args::parse_duration;
@@ -15,10 +16,10 @@ struct RateLimit {
 }
 
 impl FromStr for RateLimit {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("{text:?} is not of the form N/DURATION, such as 1/10mins");
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let invalid = || anyhow!("{text:?} is not of the form N/DURATION, such as 1/10mins");
         let (count, duration) = text.split_once('/').ok_or_else(invalid)?;
         let count: u32 = count.trim().parse().map_err(|_| invalid())?;
         let duration = parse_duration(duration.trim())?;
@@ -30,9 +31,9 @@ impl FromStr for RateLimit {
 }
 
 /// Parses a percentage such as `80%`.
-fn parse_percent(text: &str) -> Result<u32, String> {
+fn parse_percent(text: &str) -> anyhow::Result<u32> {
     let number = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
-    number.filter(|number| *number <= 100).ok_or_else(|| format!("{text:?} is not a percentage up to 100%"))
+    number.filter(|number| *number <= 100).ok_or_else(|| anyhow!("{text:?} is not a percentage up to 100%"))
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -87,10 +88,7 @@ mod tests {
         for bad in ["", "1", "0/1secs", "1/0secs", "x/1secs", "1/never"] {
             assert_eq!(limit(bad), None, "{bad}");
         }
-        assert_eq!(
-            (parse_percent("80%"), parse_percent("0"), parse_percent("100%")),
-            (Ok(80), Ok(0), Ok(100))
-        );
+        assert_eq!(["80%", "0", "100%"].map(|text| parse_percent(text).unwrap()), [80, 0, 100]);
         assert!(parse_percent("101%").is_err() && parse_percent("most").is_err());
     }
 }
