@@ -17,4 +17,4 @@ pub(crate) mod router;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use app::{App, ProcessInfo};
+pub(crate) use app::App;

@@ -19,11 +19,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use crate::config::{Authentication, Limits};
-use crate::http::metrics::Metrics;
+use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
-use crate::http::{App, ProcessInfo, router};
+use crate::http::{App, router};
 use crate::runtime::announcer::EncodedLeaderUpdate;
 use crate::runtime::applied_state::{AppliedState, ChangeFeed, PublishedRegistry};
 use crate::runtime::events::{self, EventHub};
@@ -34,7 +33,7 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
-use crate::stats::Stats;
+use crate::stats::{Metrics, Stats};
 
 /// Body size limit in these tests.
 pub(super) const BODY_LIMIT: usize = 4096;
