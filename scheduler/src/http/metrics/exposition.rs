@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 
 use tepui_http::prometheus::{MetricType, write_header, write_sample};
 
-pub(super) use tepui_http::prometheus::escape_label;
-
 /// One sample of a metric family: its labels and its value.
 type Sample = (Vec<(&'static str, String)>, f64);
 

@@ -3,19 +3,15 @@
 //! Both are replicated, so every master exports these metrics. Parsing is lenient, because a register's content is up
 //! to its writer and may come from another version.
 
-use std::fmt::Write;
-
+use tepui_http::prometheus::{MetricType, write_header, write_sample};
 use tepui_proto::restarts;
 use tepui_proto::stream_status::{REGISTER_KEY, StallNote, StreamStatus, WAITING_KEY};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::RegisterKey;
 
-use super::exposition::escape_label;
-
 /// One job, as the metrics see it.
 struct Stream {
-    /// The job's name, escaped for use as a label.
-    label: String,
+    name: String,
     status: StreamStatus,
     stalled: bool,
 }
@@ -40,7 +36,7 @@ fn find_streams(registry: &Registry) -> Vec<Stream> {
             WAITING_KEY if stalled_at_start(key) => StreamStatus::default(),
             _ => return None,
         };
-        Some(Stream { label: escape_label(&key.scope), status, stalled: is_stalled(registry, &key.scope) })
+        Some(Stream { name: key.scope.to_string(), status, stalled: is_stalled(registry, &key.scope) })
     });
     streams.collect()
 }
@@ -50,14 +46,17 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
     let streams = find_streams(registry);
     let mut text = String::new();
     let mut family = |name: &str, help: &str, value_of: &dyn Fn(&Stream) -> Option<f64>| {
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let base = name.strip_suffix("_total").unwrap_or(name);
-        // Writing to a `String` cannot fail.
-        let _ = write!(text, "# HELP tepui_stream_{base} {help}.\n# TYPE tepui_stream_{base} {kind}\n");
+        let name = format!("tepui_stream_{name}");
+        let kind = if name.ends_with("_total") { MetricType::Counter } else { MetricType::Gauge };
+        write_header(
+            &mut text,
+            name.strip_suffix("_total").unwrap_or(&name),
+            kind,
+            Some(&format!("{help}.")),
+        );
         for stream in &streams {
-            let job = &stream.label;
-            if let Some(number) = value_of(stream) {
-                let _ = writeln!(text, "tepui_stream_{name}{{stream=\"{job}\"}} {number}");
+            if let Some(value) = value_of(stream) {
+                write_sample(&mut text, &name, &[("stream", stream.name.clone())], value);
             }
         }
     };
@@ -120,13 +119,12 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
         return String::new();
     }
     // A gauge rather than a counter, because masters drop the oldest launches.
-    text.push_str("# HELP tepui_stream_restarts driver restarts among the last 50 launches, by cause.\n");
-    text.push_str("# TYPE tepui_stream_restarts gauge\n");
-    for Stream { label: job, .. } in &streams {
-        let Some(driver) = registry.driver(job) else { continue };
+    let (name, help) = ("tepui_stream_restarts", "driver restarts among the last 50 launches, by cause.");
+    write_header(&mut text, name, MetricType::Gauge, Some(help));
+    for stream in &streams {
+        let Some(driver) = registry.driver(&stream.name) else { continue };
         for (cause, count) in restarts::by_cause(&driver.attempts) {
-            let cause = escape_label(&cause);
-            let _ = writeln!(text, "tepui_stream_restarts{{stream=\"{job}\",cause=\"{cause}\"}} {count}");
+            write_sample(&mut text, name, &[("stream", stream.name.clone()), ("cause", cause)], count as f64);
         }
     }
     text

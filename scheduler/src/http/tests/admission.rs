@@ -6,7 +6,7 @@ use hyper::{Method, StatusCode};
 use prost::Message as _;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
-use tepui_scheduler_core::{OperatorCall, Reply};
+use tepui_scheduler_core::{OperatorCall, RejectionKind, Reply};
 
 use super::fixture::{BODY_LIMIT, Fixture, serving, text};
 use crate::runtime::handle::{Message, OpenedStream};
@@ -140,12 +140,18 @@ async fn subscribe_immediately_returns_a_stream_in_the_accepted_encoding() {
 
 #[tokio::test]
 async fn core_replies_have_a_content_type_only_if_they_have_a_body() {
-    let rejected = |status| Reply::Rejected { status, reason: "why".into() };
+    let rejected = |kind| Reply::Rejected { kind, reason: "why".into() };
     for (reply, status, content_type) in [
         (Reply::Accepted, 202, None),
         (Reply::Ok, 200, None),
-        (rejected(403), 403, Some("text/plain")),
-        (rejected(200), 500, Some("text/plain")),
+        (rejected(RejectionKind::Invalid), 400, Some("text/plain")),
+        (rejected(RejectionKind::Forbidden), 403, Some("text/plain")),
+        (rejected(RejectionKind::NotFound), 404, Some("text/plain")),
+        (rejected(RejectionKind::Conflict), 409, Some("text/plain")),
+        (rejected(RejectionKind::TooLarge), 413, Some("text/plain")),
+        (rejected(RejectionKind::Unsupported), 501, Some("text/plain")),
+        (rejected(RejectionKind::Unavailable), 503, Some("text/plain")),
+        (rejected(RejectionKind::LimitReached), 507, Some("text/plain")),
     ] {
         let mut leader = Fixture::leader();
         let mut messages =
