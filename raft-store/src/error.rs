@@ -216,7 +216,7 @@ pub enum JoinError {
     },
     /// The data directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] OpenError),
+    Folder(#[from] OpenError), // released
 }
 
 /// Error from taking a snapshot.

@@ -1,4 +1,4 @@
-//! Wording rules for comments, messages and pages: standard terms, and lines of at most 120 columns.
+//! Wording rules for names, comments, messages and pages: standard terms, and lines of at most 120 columns.
 
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,9 @@ const REPLACEMENTS: [(&[&str], &str); 7] = [
     (&["whoever", "somebody", "nobody"], "the actor: the client, the leader"),
 ];
 
+/// Released names in lines that are too many to mark with `// released`, or where rustfmt would move the mark.
+const RELEASED_NAMES: [&str; 2] = ["OtherFolder", "pub fn patience("];
+
 /// Returns the first word to avoid and its replacement. Text in backticks or braces is code, and so is a word that is
 /// joined to another one by `_`; `nobody` is allowed as the Unix user, in quotes or after "user".
 fn nonstandard_word(text: &str) -> Option<(&'static str, &'static str)> {
@@ -29,6 +32,18 @@ fn nonstandard_word(text: &str) -> Option<(&'static str, &'static str)> {
         let word = avoided.iter().find(|word| padded.contains(&format!(" {word} ")))?;
         Some((*word, *replacement))
     })
+}
+
+/// Separates the words of a name in snake case or camel case.
+fn words_of(identifier: &str) -> String {
+    let mut words = String::new();
+    for character in identifier.chars() {
+        if character.is_uppercase() && words.ends_with(char::is_lowercase) {
+            words.push(' ');
+        }
+        words.push(if character == '_' { ' ' } else { character });
+    }
+    words
 }
 
 /// Splits a line of source code into its string literals and its trailing comment. A literal that continues from the
@@ -84,6 +99,34 @@ fn comments_messages_and_pages_use_standard_terms() {
         literals.into_iter().filter(|literal| literal.contains(' ')).chain(comment).find_map(advice)
     }));
     assert!(found.is_empty(), "see CONTRIBUTING.md:\n{}", found.join("\n"));
+}
+
+#[test]
+fn identifiers_and_file_names_use_standard_terms() {
+    let advice = |identifier: &str| {
+        let (word, better) = nonstandard_word(&words_of(identifier))?;
+        // As part of a name, this word means the Unix user.
+        (word != "nobody").then(|| format!("{identifier}: write {better}"))
+    };
+    let check = |code: &str| code.split(|c: char| !c.is_alphanumeric() && c != '_').find_map(advice);
+    let sources = sources();
+    let mut found = findings(&sources, |line| {
+        let (literals, comment) = literals_and_comment(line);
+        if comment == Some("// released") || RELEASED_NAMES.iter().any(|name| line.contains(name)) {
+            return None;
+        }
+        let code = line.strip_suffix(comment.unwrap_or_default()).unwrap_or(line).to_owned();
+        check(&literals.iter().fold(code, |code, literal| code.replacen(&format!("\"{literal}"), "", 1)))
+    });
+    found.extend(sources.iter().filter_map(|(path, _)| check(&path.to_string_lossy())));
+    assert!(found.is_empty(), "see CONTRIBUTING.md:\n{}", found.join("\n"));
+}
+
+#[test]
+fn an_identifier_is_split_into_its_words() {
+    assert_eq!(words_of("MAX_PATIENCE"), "MAX PATIENCE");
+    assert_eq!(words_of("WorkFolder"), "Work Folder");
+    assert_eq!(words_of("recommend"), "recommend");
 }
 
 #[test]

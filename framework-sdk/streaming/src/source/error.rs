@@ -18,7 +18,7 @@ pub enum SourceError {
     #[error("{file} was removed before it was fully read")]
     Missing { file: String },
     #[error("{folder} contains more than {limit} input files")]
-    TooManyFiles { folder: String, limit: usize },
+    TooManyFiles { folder: String, limit: usize }, // released
     #[error("{file} has no column `{column}`")]
     MissingColumn { file: String, column: String },
     #[error("{file}, record at byte {offset}: {detail}")]

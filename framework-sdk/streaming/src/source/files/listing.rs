@@ -52,7 +52,7 @@ pub(crate) fn list(dir: &Path, compression: Compression) -> Result<Vec<InputFile
         };
         entries.push(InputFile { name, size: metadata.len(), gzip });
         if entries.len() > MAX_FILES {
-            return Err(SourceError::TooManyFiles { folder: dir_name, limit: MAX_FILES });
+            return Err(SourceError::TooManyFiles { folder: dir_name, limit: MAX_FILES }); // released
         }
     }
     entries.sort_by(|a, b| a.name.cmp(&b.name));

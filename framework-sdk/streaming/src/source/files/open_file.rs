@@ -41,8 +41,8 @@ pub(crate) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Opens the file and reads its header. `is_final` means that the file will not grow, so a last line without a newline
-    /// is complete.
+    /// Opens the file and reads its header. `is_final` means that the file will not grow, so a last line without a
+    /// newline is complete.
     pub(crate) fn open(dir: &Path, entry: &InputFile, is_final: bool) -> Result<Self, SourceError> {
         let file = File::open(dir.join(&entry.name)).map_err(SourceError::io(&entry.name))?;
         let decoder = if entry.gzip {

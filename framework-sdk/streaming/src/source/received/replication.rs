@@ -54,7 +54,8 @@ impl WalReplicas {
         self.is_replicated() && self.holders.iter().any(|(_, info)| info.writing)
     }
 
-    /// Re-replicates data that only one disk has. `reachable` lists the reachable servers. Returns whether it succeeded.
+    /// Re-replicates data that only one disk has. `reachable` lists the reachable servers. Returns whether it
+    /// succeeded.
     pub(super) async fn repair(&mut self, client: &WalClient, reachable: &[WalEndpoint]) -> bool {
         self.holders.sort_by_key(|(_, info)| std::cmp::Reverse(info.size));
         let Some((source, _)) = self.holders.first().cloned() else { return false };
