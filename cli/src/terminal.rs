@@ -49,8 +49,8 @@ impl Drop for RawMode {
     }
 }
 
-/// Runs a command that may hold a [`RawMode`], and drops it on a termination signal. The default signal action would leave
-/// the terminal in raw mode.
+/// Runs a command that may hold a [`RawMode`], and drops it on a termination signal. The default signal action would
+/// leave the terminal in raw mode.
 ///
 /// # Errors
 /// Returns the command's error.

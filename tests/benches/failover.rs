@@ -204,7 +204,7 @@ pub(super) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<V
         bench.cluster.start_master(leader)?;
     }
     let what = format!(
-        "planned hand-over (SIGTERM): longest time without an acknowledged write, three masters, profile {}; {}",
+        "planned leadership transfer (SIGTERM): longest time without an acknowledged write, three masters, profile {}; {}",
         settings.profile_name(),
         distribution(&samples)
     );

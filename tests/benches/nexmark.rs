@@ -62,7 +62,7 @@ pub(super) async fn queries(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
             baselines.push(timed.await??);
         }
         figures.push(Figure::of("nexmark", what, "/s", target, rates));
-        figures.push(Figure::of("nexmark", "the same by one thread without any of it", "/s", "", baselines));
+        figures.push(Figure::of("nexmark", "the same by the single-threaded baseline", "/s", "", baselines));
     }
     Ok(figures)
 }

@@ -33,7 +33,7 @@ struct Read {
 
 const READS: [Read; 4] = [
     Read { what: "/state, JSON", path: "/state", call: None, accept: "*/*", gzip: false, target: "<= 700" },
-    Read { what: "/state, JSON, packed", path: "/state", call: None, accept: "*/*", gzip: true, target: "" },
+    Read { what: "/state, JSON, gzip", path: "/state", call: None, accept: "*/*", gzip: true, target: "" },
     Read {
         what: "GET_STATE, JSON",
         path: "/api/v1",

@@ -126,7 +126,7 @@ pub(super) async fn storm(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     };
     Ok(vec![
         figure("before the first kill: all tasks launched at once, until all run", "s", "", vec![launched]),
-        of("leader kill -9 to the first answer of the next one", "", figures.served),
+        of("leader kill -9 to the first response of the next leader", "", figures.served),
         of("leader kill -9 to half of the agents back", "", figures.half),
         of("leader kill -9 to 99 of 100 agents back", "", figures.p99),
         of("leader kill -9 to all agents back", "<= 2000", figures.agents),
@@ -208,8 +208,8 @@ async fn round(
     Ok(())
 }
 
-/// Polls the new leader's metrics from its first response on and checks that the counts are complete. With `read_state`,
-/// also checks `/state`. Returns the time of the first response.
+/// Polls the new leader's metrics from its first response on and checks that the counts are complete. With
+/// `read_state`, also checks `/state`. Returns the time of the first response.
 async fn poll_new_leader(cluster: &LocalCluster, size: Size, read_state: bool) -> anyhow::Result<Instant> {
     let http = reqwest::Client::builder().no_proxy().build()?;
     let (start, mut first) = (Instant::now(), None);

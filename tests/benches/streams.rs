@@ -161,9 +161,9 @@ pub(super) async fn throughput(settings: &Settings) -> anyhow::Result<Vec<Figure
     }
     Ok(vec![
         Figure::of("P14", "CSV files, filter, CSV files", "/s", ">= 500000", passed),
-        Figure::of("P14", "the same filter by one thread without any of it", "/s", "", filter_rates),
+        Figure::of("P14", "the same filter by the single-threaded baseline", "/s", "", filter_rates),
         Figure::of("P14", "CSV files, count and sum by key in windows of 10 s", "/s", ">= 200000", counted),
-        Figure::of("P14", "the same windows by one thread without any of it", "/s", "", baseline),
+        Figure::of("P14", "the same windows by the single-threaded baseline", "/s", "", baseline),
         Figure::of("P14", "commit of a batch, three masters", "ms", "<= 20", commits),
     ])
 }

@@ -136,8 +136,8 @@ impl EnduranceReport {
 }
 
 /// Streams `length` of input at its real-time rate, kills a process every `interval`, and passes progress reports to
-/// `on_progress`. The run exceeds `length` by the total time without a driver. Only the cluster settings, `seed` and `keep`
-/// apply.
+/// `on_progress`. The run exceeds `length` by the total time without a driver. Only the cluster settings, `seed` and
+/// `keep` apply.
 ///
 /// # Errors
 /// When the stream does not start or does not resume. Its directory is then kept, as it is after a loss.

@@ -1,8 +1,8 @@
 //! Kernel-level network fault injection, which drops real packets. Every master and agent has its own network
 //! namespace, and a bridge in a separate namespace connects them.
 //!
-//! Requires root and a process that [`super::isolation`] has isolated, so that nothing is visible from outside and nothing
-//! remains when that process exits, however it exits.
+//! Requires root and a process that [`super::isolation`] has isolated, so that nothing is visible from outside and
+//! nothing remains when that process exits, however it exits.
 
 use std::collections::BTreeSet;
 use std::io::Write;

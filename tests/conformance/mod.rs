@@ -42,8 +42,8 @@ pub enum ClusterKind {
     RateLimited,
     /// Three masters and two agents.
     Replicated,
-    /// Like `Replicated`, with three agents and, in a release build, the default election timers, so that the scenario can
-    /// report the failover time.
+    /// Like `Replicated`, with three agents and, in a release build, the default election timers, so that the scenario
+    /// can report the failover time.
     TimedFailover,
     /// One master with a fault domain, an agent whitelist and GPUs excluded from fair sharing, and three different
     /// agents: a plain one, a tiny one with GPUs, and one in another region.

@@ -53,7 +53,8 @@ pub(crate) struct World {
     /// The fault phase is still running.
     pub(crate) faulty: bool,
     pub(crate) processes: usize,
-    /// The last number assigned to a call without a stream. `pending_calls` holds the caller and number of each pending one.
+    /// The last number assigned to a call without a stream. `pending_calls` holds the caller and number of each pending
+    /// one.
     pub(crate) last_call_number: u64,
     pub(crate) pending_calls: BTreeMap<(usize, u64, core::RequestId), (Endpoint, u64)>,
     pub(crate) trace: Trace,

@@ -50,7 +50,7 @@ impl MasterCandidates {
     }
 }
 
-/// Returns `host:port` from a redirect's `DriverLocation`, which is `//host:port/path` with or without a scheme.
+/// Returns `host:port` from a redirect's `Location`, which is `//host:port/path` with or without a scheme.
 pub(crate) fn address_of(location: &str) -> Option<&str> {
     let rest = location.strip_prefix("http:").unwrap_or(location).strip_prefix("//")?;
     let address = rest.split(['/', '?']).next()?;

@@ -166,7 +166,7 @@ impl RunningTask {
     }
 }
 
-/// Returns a volume that mounts `shared_volume` from the executor's sandbox into the task's sandbox or image.
+/// Returns a volume that mounts `shared` from the executor's sandbox into the task's sandbox or image.
 fn shared_volume(at: &str, mode: Mode) -> v1::Volume {
     let kind = Some(sandbox_path::Type::Parent.into());
     let path = source::SandboxPath { r#type: kind, path: Some("shared".to_owned()) };

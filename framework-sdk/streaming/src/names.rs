@@ -1,7 +1,7 @@
 //! File naming and orphan cleanup in the checkpoint and staging directories.
 //!
-//! Names have the form `b<batch>-g<generation>-<purpose>`. They are unique and sort by batch, so that unreferenced files
-//! can be recognized as orphans.
+//! Names have the form `b<batch>-g<generation>-<purpose>`. They are unique and sort by batch, so that unreferenced
+//! files can be recognized as orphans.
 
 use std::collections::BTreeSet;
 

@@ -92,7 +92,7 @@ impl StallTracker {
         let long = all.iter().filter(|(_, stall)| stall.since.elapsed() >= REPORT_THRESHOLD);
         let texts: Vec<String> = long
             .map(|(reason, stall)| {
-                format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no answer yet"))
+                format!("{}: {}", reason.name(), stall.detail.as_deref().unwrap_or("no response yet"))
             })
             .collect();
         (!texts.is_empty()).then(|| texts.join("; and for "))
@@ -123,7 +123,7 @@ mod tests {
         };
         stalls.begin(StallReason::Sink);
         assert_eq!(after(2).await, None, "a healthy stream writes nothing");
-        assert_eq!(after(2).await.unwrap(), "its sink: no answer yet");
+        assert_eq!(after(2).await.unwrap(), "its sink: no response yet");
         stalls.set(StallReason::Sink, Some("full"));
         stalls.set(StallReason::Source, Some("away"));
         stalls.begin(StallReason::Source);

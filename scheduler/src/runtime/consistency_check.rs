@@ -3,11 +3,11 @@
 //!
 //! ```text
 //! Registrar ──Evaluate, Hash──► HashWorker (a thread, in log order) ──► CheckResults ◄── hash requests from the leader
-//! leader: every N entries or seconds ──► queries the voters ──► ConsistencyCheck { reports } ──► log ──► every Registrar
+//! leader: at an interval ──► queries the voters ──► ConsistencyCheck { reports } ──► log ──► every Registrar
 //! ```
 //!
-//! Each check is one `ConsistencyCheck` log entry. The core derives the verdict from the committed hashes alone. Nothing here
-//! delays the log: if the hashing thread falls behind, this master has no hash for that check.
+//! Each check is one `ConsistencyCheck` log entry. The core derives the verdict from the committed hashes alone.
+//! Nothing here delays the log: if the hashing thread falls behind, this master has no hash for that check.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

@@ -17,8 +17,8 @@ pub(crate) struct Merger {
 }
 
 impl Merger {
-    /// Merges the deltas of `results` into `shards`, closes the windows that have ended at the watermark, and stages their
-    /// rows.
+    /// Merges the deltas of `results` into `shards`, closes the windows that have ended at the watermark, and stages
+    /// their rows.
     pub(super) fn merge(
         &self,
         shards: &mut ShardedState,

@@ -1,8 +1,8 @@
 //! Session windows: per key, runs of records that are less than a gap apart.
 //!
-//! Sessions are stored in [`KeyedState`] like fixed windows, so state has a single format. A record can merge two sessions,
-//! so the sessions of a key must be adjacent, and they are sorted by key first: `window_start` is always 0, the session
-//! start is appended to the keys, and the time of the last record is appended to the accumulators.
+//! Sessions are stored in [`KeyedState`] like fixed windows, so state has a single format. A record can merge two
+//! sessions, so the sessions of a key must be adjacent, and they are sorted by key first: `window_start` is always 0,
+//! the session start is appended to the keys, and the time of the last record is appended to the accumulators.
 //!
 //! A session closes when the watermark is a full gap past its last record, and records older than the watermark are
 //! dropped. So a later record never touches an emitted session, and replaying all deltas since the last base yields the

@@ -26,7 +26,7 @@ pub enum Outcome {
     Operated { conversions: Vec<Result<(), RejectReason>>, launches: Vec<Result<u64, RejectReason>> },
     /// An agent re-registered with its tasks.
     Reregistered(Reregistered),
-    /// One result per agent of an `FastReregisterAgents`, in order.
+    /// One result per agent of a `FastReregisterAgents`, in order.
     FastReregistered(Vec<Result<(), RejectReason>>),
     /// Machines were taken down: the removed agents, and the status updates to send to frameworks.
     MachinesDown { agents: Vec<AgentId>, lost: Vec<(FrameworkId, v1::TaskStatus)> },

@@ -1,6 +1,6 @@
 //! Leader redirection: a request that this master must not serve gets 307 to the leader, or 503 if no leader is ready.
 //!
-//! Clients parse `DriverLocation` by hand, so its format is fixed: no scheme, always a port, path and query unchanged.
+//! Clients parse `Location` by hand, so its format is fixed: no scheme, always a port, path and query unchanged.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};

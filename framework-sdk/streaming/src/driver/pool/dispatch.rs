@@ -90,8 +90,8 @@ impl SlotScheduler {
         }
     }
 
-    /// Returns the attempts to start now. `capacity` is each executor's free capacity, and is reduced accordingly. `next_id`
-    /// generates attempt IDs.
+    /// Returns the attempts to start now. `capacity` is each executor's free capacity, and is reduced accordingly.
+    /// `next_id` generates attempt IDs.
     pub(super) fn assign(
         &mut self,
         now_ms: u64,

@@ -1,4 +1,4 @@
-//! Lookup tables and the `read_join` operator: their types and validation.
+//! Lookup tables and the `join` operator: their types and validation.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

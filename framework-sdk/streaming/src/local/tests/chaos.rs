@@ -419,8 +419,8 @@ fn assert_exactly_once(reports: Vec<(u64, SeedReport)>) -> (u32, u64) {
     (pauses, rejected)
 }
 
-/// Panics unless both recounts report an error that contains `expected`. A seed does not determine who wins a race, so this
-/// tries seeds until one fails.
+/// Panics unless both recounts report an error that contains `expected`. A seed does not determine who wins a race, so
+/// this tries seeds until one fails.
 async fn assert_recount_fails(scenario: Scenario, expected: &str) {
     for first in (0..400).step_by(10) {
         let reports =
