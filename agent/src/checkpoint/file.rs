@@ -186,20 +186,14 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
     let mut state = State::default();
     let mut at = HEADER_BYTES;
     while at < bytes.len() {
-        let Some(payload) = payload(bytes, at) else {
-            tracing::warn!(path = %path.display(), offset = at, lost = bytes.len() - at, "truncated a torn tail of the journal");
+        let Some(payload) = verified_payload(bytes, at) else {
+            if !is_torn(bytes, at) {
+                return Err(corrupt(at, "checksum mismatch".to_owned()));
+            }
+            let lost = bytes.len() - at;
+            tracing::warn!(path = %path.display(), offset = at, lost, "truncated a torn tail of the journal");
             return Ok((state, at));
         };
-        let checksum = read_u32(bytes, at + 4).unwrap_or_default();
-        let end = at + FRAME_HEADER_BYTES + payload.len();
-        if crc32c::crc32c(payload) != checksum || payload.is_empty() {
-            // A torn last batch is followed by nothing, or by zeros that the file system filled in.
-            if bytes[end..].iter().all(|byte| *byte == 0) {
-                tracing::warn!(path = %path.display(), offset = at, "truncated a torn tail of the journal");
-                return Ok((state, at));
-            }
-            return Err(corrupt(at, "checksum mismatch".to_owned()));
-        }
         let mut position = 0;
         while position < payload.len() {
             let record = read_u32(payload, position)
@@ -213,9 +207,38 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(State, usize), Error> {
             })?);
             position += 4 + record.len();
         }
-        at = end;
+        at += FRAME_HEADER_BYTES + payload.len();
     }
     Ok((state, at))
+}
+
+/// Returns whether the invalid batch at offset `at` is an interrupted last write, rather than corruption.
+fn is_torn(bytes: &[u8], at: usize) -> bool {
+    let start = at + FRAME_HEADER_BYTES;
+    // A torn batch is followed by nothing, or by zeros that the file system filled in.
+    if payload(bytes, at).is_some_and(|payload| bytes[start + payload.len()..].iter().any(|byte| *byte != 0))
+    {
+        return false;
+    }
+    // The checksum does not cover the batch's length, so follow the lengths of its records instead. The header is
+    // corrupt if they lead to a complete batch or to the next one.
+    let (mut position, mut checksum) = (start, 0);
+    while let Some(record) =
+        read_u32(bytes, position).and_then(|length| bytes.get(position..position + 4 + length as usize))
+    {
+        checksum = crc32c::crc32c_append(checksum, record);
+        position += record.len();
+        if Some(checksum) == read_u32(bytes, at + 4) || verified_payload(bytes, position).is_some() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Returns the payload of the batch at offset `at`, if it is complete and matches its checksum.
+fn verified_payload(bytes: &[u8], at: usize) -> Option<&[u8]> {
+    let checksum = read_u32(bytes, at + 4)?;
+    payload(bytes, at).filter(|payload| !payload.is_empty() && crc32c::crc32c(payload) == checksum)
 }
 
 /// Returns the payload of the batch at offset `at`, or `None` if the file ends before the batch does.
@@ -280,6 +303,26 @@ mod tests {
         bytes[at] ^= 0xff;
         fs::write(&path, &bytes).unwrap();
         assert!(matches!(JournalFile::open(&path), Err(Error::Corrupt { offset, .. }) if offset > 0));
+    }
+
+    #[test]
+    fn a_corrupt_batch_header_is_not_taken_for_a_torn_tail() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, bytes) = journal(dir.path());
+        let last = bytes.len() - encode_frame(&[epoch(3)]).len();
+        let middle = last - encode_frame(&[epoch(1), epoch(2)]).len();
+        let flips = (0..32).flat_map(|bit| [(middle, 1_u64 << bit), (last, 1 << bit)]);
+        for (at, mask) in flips.chain([(middle, u64::MAX)]) {
+            let mut corrupt = bytes.clone();
+            corrupt[at..].iter_mut().zip(mask.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+            fs::write(&path, &corrupt).unwrap();
+            let result = JournalFile::open(&path);
+            assert!(
+                matches!(result, Err(Error::Corrupt { offset, .. }) if offset == at as u64),
+                "{at} {mask:x}"
+            );
+            assert_eq!(fs::read(&path).unwrap(), corrupt, "the journal is left as it was");
+        }
     }
 
     #[test]
