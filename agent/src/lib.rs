@@ -4,7 +4,7 @@
 //!   master ◄──► master_link ──┐                       ┌──► checkpoint (journal on disk)
 //!  clients ◄──► http ─────────┼──► runtime/event_loop ┼──► containerizer ──► shim (one per task) ──► command
 //!                             │     (tepui-agent-core)│
-//!   timers, signals ──────────┘                       └──► sandbox, gc
+//!   timers, signals ──────────┘                       └──► layout, gc
 //! ```
 //! All decisions are made in `tepui-agent-core`. This package only performs their effects and reports the results.
 

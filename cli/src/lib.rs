@@ -7,6 +7,7 @@
 //! output/          table and JSON output
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
+//! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
 
 pub mod args;

@@ -79,7 +79,7 @@ impl World {
         }
         let executor = launch.executor.clone();
         if self.rng.percent(3) {
-            let message = "no luck".to_owned();
+            let message = "injected launch failure".to_owned();
             return self.agent_input(agent, instance, Input::ExecutorLaunchFailed { executor, message });
         }
         let cpus = milli_cpus(&launch.info.resources);
@@ -234,8 +234,8 @@ impl World {
                 let model = &mut self.executors[number];
                 let task = acknowledged.task_id.as_ref().map_or("", v1::TaskId::value);
                 model.unacknowledged_tasks.remove(task);
-                let message = |status: &v1::TaskStatus| status.uuid == acknowledged.uuid;
-                let Some(at) = model.unacknowledged.iter().position(message) else { return Ok(()) };
+                let is_acknowledged = |status: &v1::TaskStatus| status.uuid == acknowledged.uuid;
+                let Some(at) = model.unacknowledged.iter().position(is_acknowledged) else { return Ok(()) };
                 // The agent now knows the task's result. If the executor dies earlier, the agent can only report a
                 // failure.
                 let status = match model.unacknowledged.remove(at).state() {
@@ -369,9 +369,9 @@ impl World {
         &mut self,
         agent: usize,
         instance: u64,
-        show: ExposeVolumes,
+        request: ExposeVolumes,
     ) -> Result<(), String> {
-        let ExposeVolumes { executor, container_id, tasks, .. } = show;
+        let ExposeVolumes { executor, container_id, tasks, .. } = request;
         self.agent_input(
             agent,
             instance,

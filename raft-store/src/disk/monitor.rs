@@ -1,8 +1,8 @@
 //! Storage monitor: once a second, checks the disk, transfers leadership if it is slow or nearly full, trims the log to
 //! its size limit and updates the storage metrics.
 //!
-//! A cooldown after each transfer attempt keeps leadership from flapping. The measurements come from `latency.rs`,
-//! `space.rs` and `snapshot_policy.rs`; `candidacy.rs` decides whether the replica campaigns.
+//! A cooldown after each transfer attempt keeps leadership from flapping. The measurements come from `log/latency.rs`,
+//! `space.rs` and `snapshot_policy.rs`; `leadership/candidacy.rs` decides whether the replica campaigns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// leader's load.
 const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
 /// Cooldown after a successful transfer caused by low disk space. It is shorter because free space does not depend on
-/// leadership, but still limits how often clients notice a successor that starts serving and dies again.
+/// leadership, but still limits how often leadership moves to a successor that then fails.
 const LOW_SPACE_COOLDOWN: Duration = Duration::from_secs(10);
 /// Timeout of a leadership transfer. Writes are blocked during the transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -186,11 +186,13 @@ impl StorageMonitor {
         if matches!(result, Ok(_) | Err(HandOverError::TimedOut { .. })) {
             self.last_transfer = Some((Instant::now(), result.is_ok()));
         }
-        let full = level >= DiskLevel::Low;
+        let low_space = level >= DiskLevel::Low;
         match result {
-            Ok(to) => tracing::warn!(to, full, "transferred leadership: the disk is slow or nearly full"),
+            Ok(to) => {
+                tracing::warn!(to, low_space, "transferred leadership: the disk is slow or nearly full")
+            }
             Err(error) => {
-                tracing::warn!(%error, full, "failed to transfer leadership to a healthier replica")
+                tracing::warn!(%error, low_space, "failed to transfer leadership to a healthier replica")
             }
         }
     }

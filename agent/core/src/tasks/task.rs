@@ -79,7 +79,7 @@ pub(crate) enum Phase {
     Done,
 }
 
-/// A pending kill.
+/// A kill in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kill {
     /// Monotonic time at which the grace period expires.

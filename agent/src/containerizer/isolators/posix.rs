@@ -1,4 +1,5 @@
-//! POSIX isolator: only creates the sandbox directory. It works for any user on any host and enforces no limits.
+//! POSIX isolator: only creates the sandbox directory and its `latest` symlink. It works for any user on any host and
+//! enforces no limits.
 
 use std::fs;
 use std::io;

@@ -234,7 +234,7 @@ impl Runner {
                 anyhow::bail!("the master rejected the launch: {status} {reason}")
             }
             Outcome::Refused { .. } | Outcome::NotSent { .. } => self.relaunch().await,
-            // The driver reconciles with the next leader, and the result arrives as a status update.
+            // The SDK reconciles with the next leader, and the result arrives as a status update.
             Outcome::Unknown { .. } => Ok(()),
         }
     }

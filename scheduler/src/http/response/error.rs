@@ -1,4 +1,4 @@
-//! Error responses that are specific to the master.
+//! The master's 405 and 501 responses, and the status codes of the core's rejections.
 
 use hyper::header::{ALLOW, HeaderValue};
 use hyper::{Method, StatusCode};

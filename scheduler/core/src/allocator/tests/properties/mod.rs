@@ -2,7 +2,7 @@
 //!
 //! | Property | Checked in |
 //! |---|---|
-//! | nothing is allocated twice; the totals always agree | `Model::check_allocation`, `World::compare_registries` |
+//! | nothing is allocated twice; the totals always agree | `Model::check_allocation`, `World::compare` |
 //! | no role exceeds its limit; headroom for other roles' guarantees stays free | `Model::check_limit`, `check_guarantees` |
 //! | capabilities, regions, constraints, minimums, decline filters, suppressed roles and reservations are respected | `Model::check_allocation` |
 //! | the framework with the smaller share is served first | `Model::check_order` |
