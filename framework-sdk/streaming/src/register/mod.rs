@@ -18,7 +18,15 @@ pub(crate) use codec::{decode, encode};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
-pub use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
+use tepui_proto::stream_status;
 
+/// Key of the register within the scope of the job's name.
+pub const REGISTER_KEY: &str = stream_status::REGISTER_KEY;
+/// Key of the register that holds the statistics of older batches.
+pub const HISTORY_KEY: &str = stream_status::HISTORY_KEY;
+/// Key of the register that holds the lag and backlog after each of those batches.
+pub const LAGS_KEY: &str = stream_status::LAGS_KEY;
+/// Key of the register that holds the reason why the stream is stalled.
+pub const WAITING_KEY: &str = stream_status::WAITING_KEY;
 /// Key of the register that holds the output of the register sink.
 pub const TABLE_KEY: &str = "output";
