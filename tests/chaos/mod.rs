@@ -68,8 +68,8 @@ pub struct Settings {
     pub only: Option<String>,
     /// Keeps the directory with all logs and data. The next campaign removes it.
     pub keep: bool,
-    /// Uses network namespaces instead of proxies on loopback. Valid only in a process that [`isolation::go`] has
-    /// isolated.
+    /// Uses network namespaces instead of proxies on loopback. Valid only in a process that [`isolation::enter`]
+    /// has isolated.
     pub full: bool,
     /// Task launches per second throughout the run.
     pub launches: u32,
