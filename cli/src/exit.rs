@@ -62,6 +62,8 @@ fn format_error(error: &anyhow::Error) -> String {
             "{} (set TEPUI_PRINCIPAL and TEPUI_SECRET to authenticate)",
             text.trim_end_matches([':', ' '])
         );
+    } else if code(error) == UNREACHABLE {
+        text.push_str(" (check --masters or TEPUI_MASTERS, and that a majority of the masters is running)");
     }
     text
 }
@@ -105,6 +107,7 @@ mod tests {
         let wrap = |error: OperatorError| Err::<(), _>(error).context("get the tasks").unwrap_err();
         assert_eq!(code(&wrap(unreachable)), UNREACHABLE);
         assert_eq!(code(&wrap(rejected)), FAILED);
+        assert!(format_error(&NoLeader("x".into()).into()).contains("x (check --masters or TEPUI_MASTERS"));
         assert_eq!(code(&NoLeader("x".into()).into()), UNREACHABLE);
         assert_eq!(code(&anyhow::anyhow!("x")), FAILED);
     }

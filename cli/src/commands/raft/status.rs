@@ -3,6 +3,8 @@
 use std::process::ExitCode;
 
 use futures::future::join_all;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::OperatorError;
 use tepui_sdk::tepui::operator::response::GetRaft;
 
 use super::view::StatusView;
@@ -63,7 +65,14 @@ pub(super) async fn query_all(
 async fn query(client: &tepui_sdk::operator::Client, masters: &[String]) -> Vec<MasterReport> {
     let reports = masters.iter().map(async |address| match client.get_raft(address).await {
         Ok(status) => MasterReport { address: address.clone(), status: Some(status), error: None },
-        Err(error) => MasterReport { address: address.clone(), status: None, error: Some(error.to_string()) },
+        Err(error) => {
+            let error = match error {
+                // This call goes to one master, so its failure says nothing about the leader.
+                OperatorError::Call(CallError::Unreachable(reason)) => reason,
+                other => other.to_string(),
+            };
+            MasterReport { address: address.clone(), status: None, error: Some(error) }
+        }
     });
     join_all(reports).await
 }

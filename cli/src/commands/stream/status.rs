@@ -30,7 +30,7 @@ BACKLOG is the unread input: a message count for a Kafka topic, a size for files
 pub(super) struct StatusArgs {
     /// Show only this job, with its recent batches.
     name: Option<String>,
-    /// Number of recent batches to show with NAME. About 1000 are retained.
+    /// Number of recent batches to show with NAME; JSON output may have more. About 1000 are retained.
     #[arg(long, default_value_t = 15, value_name = "N")]
     batches: usize,
     /// Refresh every second until Ctrl-C.

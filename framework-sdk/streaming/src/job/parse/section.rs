@@ -221,7 +221,13 @@ impl<'a> Section<'a> {
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
             None => {
-                self.report(key, "expected a duration such as \"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"")
+                let examples = "\"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"";
+                self.report(
+                    key,
+                    format!(
+                        "expected a duration such as {examples}: a whole number and a unit, not {text:?}"
+                    ),
+                )
             }
             Some(value) if value < min || value > max => {
                 self.report(key, format!("must be between {min:?} and {max:?}"));
