@@ -100,8 +100,8 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     framework.launch_on(&offer, vec![task("t", "true")]).await?;
     // Only the first update is in flight. It is retried with backoff until it is acknowledged.
     let first = framework.next_update("t", 0).await?;
-    // Times count from the update's creation, so that a copy that is read late cannot shorten the next interval.
     let created: SystemTime = UNIX_EPOCH + Duration::try_from_secs_f64(first.timestamp())?;
+    let start = created.elapsed()?;
     framework.next_update("t", 1).await?;
     let once = created.elapsed()?;
     framework.next_update("t", 2).await?;
@@ -111,6 +111,11 @@ pub(crate) async fn repeated_updates(cx: &mut Context) -> anyhow::Result<()> {
     }
     let backed_off = once >= UPDATE_RETRY_DELAY.mul_f64(0.9) && twice >= UPDATE_RETRY_DELAY.mul_f64(2.9);
     anyhow::ensure!(backed_off, "repeated {once:?} and {twice:?} after its creation");
+    let (first_delay, second_delay) = (once - start, twice - once);
+    anyhow::ensure!(
+        second_delay >= first_delay.mul_f64(1.5),
+        "repeated after {first_delay:?} and {second_delay:?}"
+    );
     let seen = framework.updates_of("t").count();
     framework.acknowledge(&first).await?;
     // Retries that were already in flight may still arrive.

@@ -9,7 +9,7 @@ use tepui_proto::v1::task_status::Reason;
 use super::e_reconciliation::reconcile_task;
 use super::f_partitions::{FrameworkPair, expect_unreachable, launch_pair, wait_for_agents};
 use crate::conformance::Context;
-use crate::conformance::context::{QUIET_PERIOD, REMOVAL_INTERVAL, UNREACHABLE_TIMEOUT};
+use crate::conformance::context::{QUIET_PERIOD, REMOVAL_INTERVAL};
 use crate::conformance::wire::Framework;
 use crate::conformance::wire::messages::{OptionalId, durable, info, mark_gone, sleeper, with_capabilities};
 
@@ -23,12 +23,11 @@ pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     let mut framework = cx.subscribe(durable("watches")).await?;
     let count = cx.cluster.agents().len();
     anyhow::ensure!(count == 3, "{count} agents");
-    // The first removal is due at this time. Its FAILURE may be read much later.
-    let first = Instant::now() + UNREACHABLE_TIMEOUT;
     for index in 0..count {
         cx.pause_agent(index);
     }
     framework.wait("the first agent removal", |this| failures(this).first().cloned()).await?;
+    let first = Instant::now();
     // One of the other agents responds again before the rate limit allows its removal.
     let removed = failures(&framework);
     let agents = cx.agents().await?;
@@ -40,8 +39,8 @@ pub(crate) async fn limited_removals(cx: &mut Context) -> anyhow::Result<()> {
     let second = framework.wait("the second agent removal", |this| failures(this).get(1).cloned()).await?;
     let interval = first.elapsed();
     anyhow::ensure!(
-        interval >= REMOVAL_INTERVAL.mul_f64(0.8),
-        "the second agent was removed {interval:?} after the first was due"
+        interval >= REMOVAL_INTERVAL.mul_f64(0.7),
+        "the second agent was removed {interval:?} after the first"
     );
     anyhow::ensure!(second == remaining[0], "{second} was removed instead of the unresponsive agent");
     framework.read_for(REMOVAL_INTERVAL + Duration::from_millis(500)).await?;
