@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
@@ -57,7 +57,8 @@ impl Checker {
         let check = async {
             match kind {
                 CheckKind::Command(command) => {
-                    run_command(command, dir, enter()).await.unwrap_or_else(failed)
+                    let result = run_command(command, dir, enter()).await;
+                    result.map_or_else(failed, |status| CheckResult::Exited(status.into_raw()))
                 }
                 CheckKind::Http { scheme, port, path, ipv6 } => {
                     self.check_http(scheme, *port, path, *ipv6).await.unwrap_or_else(failed)
@@ -101,7 +102,7 @@ pub(super) async fn run_command(
     command: &v1::CommandInfo,
     dir: &Path,
     mut enter: Command,
-) -> io::Result<CheckResult> {
+) -> io::Result<ExitStatus> {
     let (program, name, arguments) = command_line(command);
     let variables = command.environment.iter().flat_map(|environment| &environment.variables);
     let environment =
@@ -123,5 +124,5 @@ pub(super) async fn run_command(
     }
     let status = child.wait().await?;
     group.0 = None;
-    Ok(CheckResult::Exited(status.into_raw()))
+    Ok(status)
 }

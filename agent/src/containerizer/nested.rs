@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use tepui_agent_core::{CheckResult, Exit, ResourceLimits};
+use tepui_agent_core::{Exit, ResourceLimits};
 use tepui_proto::v1;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
@@ -375,8 +375,8 @@ impl NestedContainers {
         let result = tokio::time::timeout(timeout, checks::run_command(&command, &dir, enter)).await;
         let command = argv.join(" ");
         match result {
-            Ok(Ok(CheckResult::Exited(0))) => Ok(()),
-            Ok(Ok(result)) => Err(SandboxError::Failed { command, result }),
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(SandboxError::Failed { command, status }),
             Ok(Err(cause)) => Err(SandboxError::NotRun { command, cause }),
             Err(_) => Err(SandboxError::Timeout { command, timeout }),
         }

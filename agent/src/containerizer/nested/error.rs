@@ -1,9 +1,8 @@
 //! Errors of launching and removing nested containers. The operator API returns their messages.
 
 use std::io;
+use std::process::ExitStatus;
 use std::time::Duration;
-
-use tepui_agent_core::CheckResult;
 
 use super::id_path::ContainerIdPath;
 use crate::containerizer::ShimError;
@@ -38,10 +37,10 @@ pub(crate) enum NestedError {
 /// Why a sandbox was not created or removed. `command` is what ran in the parent container to do so.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
-    #[error("{command}: Err({:?})", .cause.to_string())]
+    #[error("{command}: {cause}")]
     NotRun { command: String, cause: io::Error },
-    #[error("{command}: Ok({result:?})")]
-    Failed { command: String, result: CheckResult },
+    #[error("{command}: {status}")]
+    Failed { command: String, status: ExitStatus },
     #[error("{command}: timed out after {timeout:?}")]
     Timeout { command: String, timeout: Duration },
     #[error(transparent)]
