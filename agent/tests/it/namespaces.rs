@@ -109,10 +109,10 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     assert!(agent.processes().is_empty());
 
     let mut task = shell("wrong", "true");
-    task.container = Some(container(vec![volume(Path::new("/no/such/folder"), "x", Mode::Rw)]));
+    task.container = Some(container(vec![volume(Path::new("/no/such/directory"), "x", Mode::Rw)]));
     master.run(task, 4).await;
     let rejected = master.update("wrong", State::TaskFailed).await;
-    assert!(rejected.message().contains("/no/such/folder"), "{rejected:?}");
+    assert!(rejected.message().contains("/no/such/directory"), "{rejected:?}");
 }
 
 /// Writes a `docker save` archive with two layers. Each adds one file, and the second deletes a third.
