@@ -2,7 +2,7 @@
 //! still print the released JSON keys and exit with the released codes.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::Value;
@@ -36,6 +36,9 @@ const RECEIVER_ROUTES: &str = "/health /records";
 const ALIASES: [&str; 4] = [".json", "/master/", "/slave(1)/", "/stats"];
 /// Routes whose keys are data: sandbox paths.
 const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
+
+/// How often the cluster is observed before a key counts as missing.
+const MAX_ROUNDS: usize = 30;
 
 /// Commands run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` a framework ID.
 const JSON_COMMANDS: [&str; 21] = [
@@ -250,16 +253,16 @@ static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_te
 async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
     let (released, mut interface) = (Interface::released(FIXTURE)?, Interface::default());
     let mut probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    // Some keys appear only once a status update is committed or a sample is taken.
-    loop {
+    // Some keys appear only once a status update is committed or a sample is taken, and a round may get an offer that
+    // was already rescinded. The limit counts rounds, because one can take minutes on a loaded machine.
+    for _ in 0..MAX_ROUNDS {
         Box::pin(probe.observe(&mut interface)).await?;
-        let covered = interface.ensure_covers(&released);
-        if covered.is_ok() || Instant::now() > deadline {
-            return covered;
+        if interface.ensure_covers(&released).is_ok() {
+            break;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+    interface.ensure_covers(&released)
 }
 
 #[tokio::test(flavor = "multi_thread")]
