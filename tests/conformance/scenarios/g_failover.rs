@@ -85,6 +85,8 @@ pub(crate) async fn tasks_survive(cx: &mut Context) -> anyhow::Result<()> {
     let leader = kill_leader(cx).await?;
     let mut reconnected = Vec::new();
     for (name, mut framework) in names.into_iter().zip(frameworks) {
+        // Unread updates came from the killed master, which cannot take their acknowledgements.
+        framework.auto_acknowledge = false;
         framework.wait_for_end().await?;
         let terminal = framework.updates.iter().filter(|status| status.state().is_terminal()).count();
         anyhow::ensure!(

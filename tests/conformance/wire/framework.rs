@@ -106,12 +106,8 @@ impl Framework {
                 let status =
                     event.update.and_then(|update| update.status).context("UPDATE without a status")?;
                 self.updates.push(status.clone());
-                // An update may still be unread when its master is killed. If the acknowledgement is lost otherwise,
-                // the agent resends the update.
-                if self.auto_acknowledge
-                    && let Err(error) = self.acknowledge(&status).await
-                {
-                    tracing::debug!(%error, "failed to acknowledge an update");
+                if self.auto_acknowledge {
+                    self.acknowledge(&status).await?;
                 }
             }
             event::Type::Rescind => {

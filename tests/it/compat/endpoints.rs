@@ -2,10 +2,11 @@
 //! still print the released JSON keys and exit with the released codes.
 
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::Value;
+use tepui_sdk::tepui::operator::DriverState;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_streaming::Job;
 use tepui_tests::harness::{
@@ -36,9 +37,6 @@ const RECEIVER_ROUTES: &str = "/health /records";
 const ALIASES: [&str; 4] = [".json", "/master/", "/slave(1)/", "/stats"];
 /// Routes whose keys are data: sandbox paths.
 const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
-
-/// How often the cluster is observed before a key counts as missing.
-const MAX_ROUNDS: usize = 30;
 
 /// Commands run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` a framework ID.
 const JSON_COMMANDS: [&str; 21] = [
@@ -148,7 +146,27 @@ impl Probe {
         let offer = framework.offer().await?;
         self.observe_once(interface).await?;
         handle.decline(offer.id.into_iter().collect(), Some(3_600.0)).await?;
+        self.wait_for_filter().await?;
         self.observe_once(interface).await
+    }
+
+    /// Declines offers until a filter keeps all free resources from the framework. One decline is not enough: a held
+    /// offer is rescinded for the driver `once`, whose resources are offered again when it exits.
+    async fn wait_for_filter(&mut self) -> anyhow::Result<()> {
+        let framework = self.framework.as_mut().context("no framework")?;
+        let (operator, deadline) = (self.test.operator()?, Instant::now() + WAIT_TIMEOUT);
+        loop {
+            let once = operator.get_drivers(Some("once")).await?;
+            let has_exited = once.iter().all(|driver| driver.state() == DriverState::DriverFinished);
+            if let Ok(offer) = tokio::time::timeout(Duration::from_millis(100), framework.offer()).await {
+                framework.handle.decline(offer?.id.into_iter().collect(), Some(3_600.0)).await?;
+            }
+            let roles = operator.explain_offers(framework.id.value()).await?.roles;
+            if has_exited && roles.iter().all(|role| role.filters() > 0 && role.offers_outstanding() == 0) {
+                return Ok(());
+            }
+            anyhow::ensure!(Instant::now() < deadline, "timed out waiting for a decline filter: {roles:?}");
+        }
     }
 
     async fn observe_once(&self, interface: &mut Interface) -> anyhow::Result<()> {
@@ -253,16 +271,16 @@ static UNUSED_PORT: std::sync::LazyLock<u16> = std::sync::LazyLock::new(tepui_te
 async fn released_routes_keys_metrics_and_exit_codes_are_served() -> anyhow::Result<()> {
     let (released, mut interface) = (Interface::released(FIXTURE)?, Interface::default());
     let mut probe = Box::pin(Probe::start(TEPUI, &mut interface)).await?;
-    // Some keys appear only once a status update is committed or a sample is taken, and a round may get an offer that
-    // was already rescinded. The limit counts rounds, because one can take minutes on a loaded machine.
-    for _ in 0..MAX_ROUNDS {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    // Some keys appear only once a status update is committed or a sample is taken.
+    loop {
         Box::pin(probe.observe(&mut interface)).await?;
-        if interface.ensure_covers(&released).is_ok() {
-            break;
+        let covered = interface.ensure_covers(&released);
+        if covered.is_ok() || Instant::now() > deadline {
+            return covered;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    interface.ensure_covers(&released)
 }
 
 #[tokio::test(flavor = "multi_thread")]
