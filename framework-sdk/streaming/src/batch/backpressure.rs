@@ -153,6 +153,14 @@ mod tests {
     }
 
     #[test]
+    fn a_fixed_cost_above_the_target_does_not_shrink_batches_to_single_records() {
+        for (max_records, floor) in [(1, 1), (70, 35), (100, 50), (3000, 100), (100_000, 1000)] {
+            let job = job(&format!("max_records = {max_records}"), "target_ms = 200");
+            assert_eq!(run(&job, max_records, 60, |_, _| 300).0.last(), Some(&floor), "{max_records}");
+        }
+    }
+
+    #[test]
     fn disabled_back_pressure_uses_the_maximum() {
         let off = job("max_records = 1000", "enabled = false");
         assert_eq!(next_limit(&off, 100, &[stats(100, 100_000)]), 1000);

@@ -30,6 +30,8 @@ const MAX_KEYS: usize = 16;
 /// Chosen so that the slots and state references of the largest job fit in the register.
 const MAX_SLOTS: u64 = 32;
 const MAX_BATCH_RECORDS: u64 = 1_000_000;
+/// A batch with fewer records is hardly faster: its fixed cost dominates.
+const SMALL_BATCH_RECORDS: u64 = 100;
 const MAX_BATCH_BYTES: u64 = 256 << 20;
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
@@ -345,10 +347,12 @@ fn read_batch(section: &mut Section<'_>) -> Batch {
 
 fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure {
     let interval_ms = u64::try_from(batch.interval.as_millis()).unwrap_or(u64::MAX);
+    // If the fixed cost of a batch exceeds the target, the limit sinks to this bound, which then sets the throughput.
+    let min_records = (batch.max_records / 100).max(batch.max_records.div_ceil(2).min(SMALL_BATCH_RECORDS));
     BackPressure {
         enabled: section.boolean("enabled", true),
         target: Duration::from_millis(section.integer("target_ms", interval_ms.max(50), 10, 3_600_000)),
-        min_records: section.integer("min_records", (batch.max_records / 100).max(1), 1, batch.max_records),
+        min_records: section.integer("min_records", min_records, 1, batch.max_records),
         // The defaults are Spark's. Outside these bounds the batch size would oscillate around its target.
         proportional: section.number("proportional", 1.0, 0.1, 1.0),
         integral: section.number("integral", 0.2, 0.0, 0.5),
