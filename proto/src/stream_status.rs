@@ -34,6 +34,12 @@ pub struct StreamStatus {
     pub last_error: Option<String>,
     /// A problem that an operator should fix, although the job is still running.
     pub warning: Option<String>,
+    /// Facts about the input or the driver that an operator should know, such as files that are not read.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// Number of entries in the source directory that are not read. Only for file sources.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skipped_files: Option<u64>,
     /// The delivery guarantee, as text.
     pub guarantee: Option<String>,
     /// Unique ID of the source. Only Kafka topics have one.
