@@ -1,12 +1,21 @@
 //! Parsing and formatting of timestamps, represented as milliseconds since the Unix epoch. Never reads a clock.
 //!
 //! `chrono` provides the calendar. The text is handled here, because its RFC 3339 parser requires seconds and accepts
-//! longer fractions, and its formatter covers fewer years.
+//! longer fractions, and its formatter covers fewer years. `jiff` provides time zones and `strftime` patterns.
+
+mod format;
+mod spelling;
+mod zone;
 
 use std::fmt::Write as _;
 
 use chrono::{Datelike, NaiveDate};
 
+pub(crate) use self::format::{TimeParser, format_with_pattern, infer_epoch_format};
+pub(crate) use self::spelling::parse_timestamp;
+pub(crate) use self::zone::Zone;
+
+pub(crate) const DAY_MS: i64 = 86_400_000;
 /// The day number of 1970-01-01, where 0001-01-01 is day 1.
 const EPOCH_DAYS_FROM_CE: i32 = 719_163;
 /// The Gregorian calendar repeats after an era of 400 years.
@@ -122,14 +131,14 @@ fn parse_digits(bytes: &[u8], at: usize, digits: usize) -> Option<i64> {
 }
 
 /// Returns the days since 1970 of a date, or `None` if there is no such date.
-fn days_of_civil(year: i64, month: i64, day: i64) -> Option<i64> {
+pub(crate) fn days_of_civil(year: i64, month: i64, day: i64) -> Option<i64> {
     let date = NaiveDate::from_ymd_opt(year.try_into().ok()?, month.try_into().ok()?, day.try_into().ok()?)?;
     Some(i64::from(date.num_days_from_ce() - EPOCH_DAYS_FROM_CE))
 }
 
 /// Returns the year, month and day of a day since 1970. `NaiveDate` covers a thousandth of the range of timestamps, so
 /// whole eras are counted separately.
-fn civil_of_days(days: i64) -> (i64, i64, i64) {
+pub(crate) fn civil_of_days(days: i64) -> (i64, i64, i64) {
     let day_of_era = i32::try_from(days.rem_euclid(ERA_DAYS)).unwrap_or_default();
     let date = NaiveDate::from_num_days_from_ce_opt(EPOCH_DAYS_FROM_CE + day_of_era).unwrap_or_default();
     (i64::from(date.year()) + days.div_euclid(ERA_DAYS) * 400, date.month().into(), date.day().into())

@@ -1,17 +1,22 @@
-//! Column types and values: a closed set of exact types, with parsing from text into a [`Value`] and formatting.
+//! Column types and values, with parsing from text into a [`Value`] and formatting.
 //!
-//! There is no floating point, because a float sum depends on the order of its terms, and a batch that is rerun on
-//! other executors must give the same bytes.
+//! Parsing an `int` or a `decimal` never rounds: text with a digit that the type cannot hold is rejected.
 
+mod float;
+pub(crate) mod number;
+
+use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::fmt;
+use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::float::Float;
+use self::number::ScaledNumber;
 use crate::time;
 
 /// Number of decimal places in a decimal.
-pub(crate) const DECIMAL_DIGITS: u32 = 6;
+pub(crate) const DECIMAL_DIGITS: i32 = 6;
 const DECIMAL_ONE: i128 = 1_000_000;
 /// Bound on the magnitude of a decimal's integer part. It leaves room to sum 2^60 decimals in an `i128`.
 const DECIMAL_WHOLE_LIMIT: i128 = 1_000_000_000_000;
@@ -28,10 +33,14 @@ pub enum Type {
     Bool,
     /// Milliseconds since the Unix epoch, formatted as RFC 3339.
     Time,
+    /// A finite IEEE 754 double.
+    Float,
 }
 
 impl Type {
     /// The type names that a job file may use.
+    pub const ALL_NAMES: &'static [&'static str] = &["text", "int", "decimal", "float", "bool", "time"];
+    /// The names of the exact types: [`Self::ALL_NAMES`] without `float`.
     pub const NAMES: [&'static str; 5] = ["text", "int", "decimal", "bool", "time"];
 
     /// Returns the type with this name in a job file.
@@ -40,24 +49,26 @@ impl Type {
             "text" => Self::Text,
             "int" => Self::Int,
             "decimal" => Self::Decimal,
+            "float" => Self::Float,
             "bool" => Self::Bool,
             "time" => Self::Time,
             _ => return None,
         })
     }
 
+    pub(crate) fn is_number(self) -> bool {
+        matches!(self, Self::Int | Self::Decimal | Self::Float)
+    }
+
     /// Parses one field. Returns `None` if the text is not a valid value of this type.
     pub(crate) fn parse(self, text: &str) -> Option<Value> {
         match self {
             Self::Text => Some(Value::Text(text.to_owned())),
-            Self::Int => text.trim().parse().ok().map(Value::Int),
+            Self::Int => parse_int(text.trim()).map(Value::Int),
             Self::Decimal => parse_decimal(text.trim()).map(Value::Decimal),
-            Self::Bool => match text.trim() {
-                "true" | "TRUE" | "True" | "1" => Some(Value::Bool(true)),
-                "false" | "FALSE" | "False" | "0" => Some(Value::Bool(false)),
-                _ => None,
-            },
-            Self::Time => time::parse_rfc3339_ms(text.trim()).map(Value::Time),
+            Self::Float => text.trim().parse().ok().and_then(Value::float),
+            Self::Bool => parse_bool(text.trim()).map(Value::Bool),
+            Self::Time => time::parse_timestamp(text.trim(), None).map(Value::Time),
         }
     }
 }
@@ -68,6 +79,7 @@ impl fmt::Display for Type {
             Self::Text => "text",
             Self::Int => "int",
             Self::Decimal => "decimal",
+            Self::Float => "float",
             Self::Bool => "bool",
             Self::Time => "time",
         })
@@ -85,14 +97,34 @@ pub enum Value {
     /// Milliseconds since the Unix epoch.
     Time(i64),
     Text(String),
+    Float(Float),
 }
 
 impl Value {
+    /// Returns a float, or `None` if `value` is not finite.
+    pub(crate) fn float(value: f64) -> Option<Self> {
+        Float::new(value).map(Self::Float)
+    }
+
+    /// Returns the nearest double of a number, `None` for anything else.
+    pub(crate) fn to_f64(&self) -> Option<f64> {
+        match self {
+            Self::Int(v) => Some(*v as f64),
+            Self::Decimal(v) if v.unsigned_abs() < 1 << f64::MANTISSA_DIGITS => {
+                Some(*v as f64 / DECIMAL_ONE as f64)
+            }
+            // The division would round twice.
+            Self::Decimal(_) => self.to_text().parse().ok(),
+            Self::Float(v) => Some(v.get()),
+            _ => None,
+        }
+    }
+
     pub(crate) fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
-    /// Returns a number in millionths, `None` for anything else.
+    /// Returns an integer or decimal in millionths, `None` for anything else.
     pub(crate) fn millionths(&self) -> Option<i128> {
         match self {
             Self::Int(v) => Some(i128::from(*v) * DECIMAL_ONE),
@@ -101,11 +133,15 @@ impl Value {
         }
     }
 
-    /// Compares two values. Unlike `Ord`, it compares integers and decimals numerically with each other.
+    /// Compares two values. Unlike `Ord`, it compares numbers of different types numerically.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Int(_), Self::Decimal(_)) | (Self::Decimal(_), Self::Int(_)) => {
                 self.millionths().cmp(&other.millionths())
+            }
+            (Self::Float(_), Self::Int(_) | Self::Decimal(_))
+            | (Self::Int(_) | Self::Decimal(_), Self::Float(_)) => {
+                self.to_f64().and_then(Float::new).cmp(&other.to_f64().and_then(Float::new))
             }
             _ => self.cmp(other),
         }
@@ -118,9 +154,23 @@ impl Value {
             Self::Bool(v) => out.push_str(if *v { "true" } else { "false" }),
             Self::Int(v) => out.push_str(itoa::Buffer::new().format(*v)),
             Self::Decimal(v) => write_decimal(*v, out),
+            Self::Float(v) => {
+                // Writing to a String cannot fail.
+                let _ = write!(out, "{v}");
+            }
             Self::Time(v) => time::write_rfc3339_ms(*v, out),
             Self::Text(v) => out.push_str(v),
         }
+    }
+
+    /// Returns the text form, which is empty for null.
+    pub(crate) fn to_text(&self) -> Cow<'_, str> {
+        if let Self::Text(text) = self {
+            return Cow::Borrowed(text);
+        }
+        let mut text = String::new();
+        self.write_text(&mut text);
+        Cow::Owned(text)
     }
 
     /// Copies `other` into `self`, reusing the allocation of a text if it is large enough.
@@ -154,41 +204,35 @@ impl Value {
             (Self::Time(v), Type::Time) => Self::Time(*v),
             (Self::Time(v), Type::Int) => Self::Int(*v),
             (Self::Text(v), Type::Text) => Self::Text(v.clone()),
-            (other, to) => {
-                let mut text = String::new();
-                other.write_text(&mut text);
-                return to.parse(&text);
+            (Self::Bool(v), Type::Int) => Self::Int(i64::from(*v)),
+            (Self::Int(_) | Self::Decimal(_) | Self::Float(_), Type::Float) => Self::float(self.to_f64()?)?,
+            (Self::Float(v), Type::Int) if v.get().fract() == 0.0 => {
+                Self::Int(i64::try_from(v.get() as i128).ok()?)
             }
+            (Self::Float(_), Type::Decimal) => {
+                let scaled = ScaledNumber::parse(&self.to_text(), DECIMAL_DIGITS + 1)?;
+                Self::Decimal(divide_rounded(scaled.value, 10).filter(|v| v.abs() < DECIMAL_LIMIT)?)
+            }
+            (other, to) => return to.parse(&other.to_text()),
         })
     }
 }
 
-/// Parses a decimal with at most [`DECIMAL_DIGITS`] digits after the point, into millionths.
+fn parse_int(text: &str) -> Option<i64> {
+    text.parse().ok().or_else(|| ScaledNumber::parse(text, 0)?.to_exact()?.try_into().ok())
+}
+
+fn parse_bool(text: &str) -> Option<bool> {
+    let pairs = [("true", "false"), ("1", "0"), ("t", "f"), ("yes", "no"), ("y", "n"), ("on", "off")];
+    pairs.into_iter().find_map(|(yes, no)| {
+        let is_true = text.eq_ignore_ascii_case(yes);
+        (is_true || text.eq_ignore_ascii_case(no)).then_some(is_true)
+    })
+}
+
+/// Parses a decimal with at most [`DECIMAL_DIGITS`] significant digits after the point, into millionths.
 pub(crate) fn parse_decimal(text: &str) -> Option<i128> {
-    let (negative, digits) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let all_digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
-    if (whole.is_empty() && fraction.is_empty())
-        || !all_digits(whole)
-        || !all_digits(fraction)
-        || fraction.len() > DECIMAL_DIGITS as usize
-    {
-        return None;
-    }
-    let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    if whole >= DECIMAL_WHOLE_LIMIT {
-        return None;
-    }
-    let mut millionths = 0;
-    for index in 0..DECIMAL_DIGITS as usize {
-        let digit = fraction.as_bytes().get(index).map_or(0, |b| i128::from(b - b'0'));
-        millionths = millionths * 10 + digit;
-    }
-    let value = whole * DECIMAL_ONE + millionths;
-    Some(if negative { -value } else { value })
+    ScaledNumber::parse(text, DECIMAL_DIGITS)?.to_exact().filter(|value| value.abs() < DECIMAL_LIMIT)
 }
 
 fn write_decimal(value: i128, out: &mut String) {
@@ -257,6 +301,7 @@ mod tests {
             ("0", 0, "0"),
             ("-0.5", -500_000, "-0.5"),
             ("12.345678", 12_345_678, "12.345678"),
+            ("1e3", 1_000_000_000, "1000"),
             (".25", 250_000, "0.25"),
             ("+7.", 7_000_000, "7"),
             ("1.000001", 1_000_001, "1.000001"),
@@ -264,7 +309,7 @@ mod tests {
             assert_eq!(parse_decimal(text), Some(value), "{text}");
             assert_eq!(text_of(&Value::Decimal(value)), back);
         }
-        for text in ["", ".", "-", "1.2345678", "1e3", "NaN", "1 2", "--1", "1000000000000"] {
+        for text in ["", ".", "-", "1.2345678", "1e-7", "1e12", "NaN", "1 2", "--1", "1000000000000"] {
             assert_eq!(parse_decimal(text), None, "{text}");
         }
     }
@@ -308,7 +353,7 @@ mod tests {
 
         #[test]
         fn parsing_never_panics(text in "\\PC{0,30}") {
-            for name in Type::NAMES {
+            for name in Type::ALL_NAMES {
                 let kind = Type::from_name(name).expect("listed");
                 let _ = kind.parse(&text);
             }

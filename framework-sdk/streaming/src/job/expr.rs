@@ -1,18 +1,27 @@
 //! Boolean expressions (predicates) over rows, produced by `expr/parser.rs`.
 //!
 //! Logic is three-valued as in SQL: a comparison with null is unknown, and a row passes only if the result is true.
-//! Evaluation runs left to right and short-circuits. Only arithmetic can fail; see `expr/term.rs`.
+//! Evaluation runs left to right and short-circuits. Only value expressions can fail; see `expr/term.rs`.
 
-pub(super) mod parser;
+mod calendar;
+mod function;
+#[cfg(test)]
+mod language_tests;
+mod lexer;
+pub(crate) mod parser;
+mod signature;
 pub(super) mod term;
+mod typed;
+mod warnings;
 
 use std::cmp::Ordering;
 
 use serde::Serialize;
 
+pub(crate) use self::lexer::{quote_name, quote_text};
 use self::parser::ParseError;
 use self::term::{Term, Uncomputable};
-use crate::value::{Column, Value};
+use crate::value::{Column, Type, Value};
 
 /// A type-checked predicate over the columns it was parsed for.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -36,6 +45,40 @@ pub enum Expr {
         operator: Operator,
         right: Term,
     },
+    /// The null test of anything other than a column.
+    TermIsNull(Term),
+    In {
+        value: Term,
+        list: Vec<Term>,
+    },
+    Between {
+        value: Term,
+        low: Term,
+        high: Term,
+    },
+}
+
+/// Why an expression has no value for a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EvalError {
+    #[error(transparent)]
+    Arithmetic(#[from] Uncomputable),
+    #[error("a value of type {from} cannot be cast to {to}; `try_cast` gives null instead")]
+    Cast { from: Type, to: Type },
+    #[error("a value does not match the format of `to_timestamp`")]
+    Timestamp,
+    #[error("a text result is longer than {} bytes", function::MAX_RESULT_BYTES)]
+    TextTooLong,
+}
+
+/// Converts to the public error type, which cannot gain variants.
+impl From<EvalError> for Uncomputable {
+    fn from(error: EvalError) -> Self {
+        match error {
+            EvalError::Arithmetic(error) => error,
+            _ => Self::OutOfRange,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -50,6 +93,23 @@ pub enum Operator {
 }
 
 impl Operator {
+    fn from_symbol(symbol: &str) -> Option<Self> {
+        Some(match symbol {
+            "=" | "==" => Self::Equal,
+            "!=" | "<>" => Self::NotEqual,
+            "<" => Self::Less,
+            "<=" => Self::LessOrEqual,
+            ">" => Self::Greater,
+            ">=" => Self::GreaterOrEqual,
+            _ => return None,
+        })
+    }
+
+    /// Compares two values. The result is unknown if one is null.
+    fn apply(self, left: &Value, right: &Value) -> Option<bool> {
+        (!left.is_null() && !right.is_null()).then(|| self.holds(left.compare(right)))
+    }
+
     fn holds(self, ordering: Ordering) -> bool {
         match self {
             Self::Equal => ordering.is_eq(),
@@ -69,11 +129,11 @@ impl Expr {
     }
 
     /// Returns whether the predicate is true for `row`. Unknown counts as false.
-    pub(crate) fn accepts(&self, row: &[Value]) -> Result<bool, Uncomputable> {
+    pub(crate) fn accepts(&self, row: &[Value]) -> Result<bool, EvalError> {
         Ok(self.evaluate(row)? == Some(true))
     }
 
-    fn evaluate(&self, row: &[Value]) -> Result<Option<bool>, Uncomputable> {
+    fn evaluate(&self, row: &[Value]) -> Result<Option<bool>, EvalError> {
         Ok(match self {
             Self::Or(parts) => {
                 let mut unknown = false;
@@ -104,9 +164,24 @@ impl Expr {
                 Some(value) => Some(operator.holds(value.compare(literal))),
             },
             Self::CompareTerms { left, operator, right } => {
-                let (left, right) = (left.evaluate(row)?, right.evaluate(row)?);
-                let comparable = !left.is_null() && !right.is_null();
-                comparable.then(|| operator.holds(left.compare(&right)))
+                operator.apply(&*left.evaluate(row)?, &*right.evaluate(row)?)
+            }
+            Self::TermIsNull(term) => Some(term.evaluate(row)?.is_null()),
+            Self::In { value, list } => {
+                let (value, mut unknown) = (value.evaluate(row)?, false);
+                for item in list {
+                    match Operator::Equal.apply(&value, &*item.evaluate(row)?) {
+                        Some(true) => return Ok(Some(true)),
+                        found => unknown |= found.is_none(),
+                    }
+                }
+                (!unknown).then_some(false)
+            }
+            Self::Between { value, low, high } => {
+                let value = value.evaluate(row)?;
+                let above = Operator::GreaterOrEqual.apply(&value, &*low.evaluate(row)?);
+                let below = Operator::LessOrEqual.apply(&value, &*high.evaluate(row)?);
+                if [above, below].contains(&Some(false)) { Some(false) } else { above.and(below) }
             }
         })
     }
@@ -159,7 +234,11 @@ mod tests {
             ("delay == 246 or delay / 0 == 1", Ok(true)),
             ("delay * 9223372036854775807 > 0", Err(Uncomputable::OutOfRange)),
         ] {
-            assert_eq!(Expr::parse(text, &columns()).unwrap().accepts(&row), accepted, "{text}");
+            assert_eq!(
+                Expr::parse(text, &columns()).unwrap().accepts(&row),
+                accepted.map_err(EvalError::from),
+                "{text}"
+            );
         }
         let absent = [Value::Null, Value::Null, Value::Null, Value::Null];
         assert_eq!(Expr::parse("not delay + 1 > 0", &columns()).unwrap().accepts(&absent), Ok(false));

@@ -5,6 +5,7 @@
 //! | `text` | `String`, or any type that serde writes as a string, such as a fieldless enum |
 //! | `int` | any integer |
 //! | `decimal` | `f64`, or text: a `String`, or a type that keeps all digits |
+//! | `float` | `f64` or `f32` |
 //! | `bool` | `bool` |
 //! | `time` | `i64` or `u64` (milliseconds since the Unix epoch), or RFC 3339 text |
 //!
@@ -30,7 +31,7 @@ pub(super) fn read<T: DeserializeOwned>(columns: &[Column], row: Vec<Value>) -> 
         .map_err(|error| CallError::Serde(error.into()).into())
 }
 
-/// Serializes a record into a row. NaN, which JSON cannot represent, becomes null.
+/// Serializes a record into a row. NaN and the infinities, which no column can hold, become null.
 pub(super) fn write<T: Serialize>(record: &T, columns: &[Column]) -> Result<Vec<Value>, Box<CallError>> {
     let mut fields = match serde_json::to_value(record) {
         Ok(Json::Object(fields)) => fields,
@@ -57,6 +58,7 @@ fn json_to_value(field: Json, kind: Type) -> Option<Value> {
         (Type::Text, Json::String(text)) => Some(Value::Text(text)),
         (Type::Bool, Json::Bool(value)) => Some(Value::Bool(value)),
         (Type::Int, Json::Number(number)) => number.as_i64().map(Value::Int),
+        (Type::Float, Json::Number(number)) => number.as_f64().and_then(Value::float),
         (Type::Time, Json::Number(number)) => number.as_i64().map(Value::Time),
         (Type::Decimal, Json::Number(number)) => {
             parse_decimal(&format!("{:.6}", number.as_f64()?)).map(Value::Decimal)
@@ -101,6 +103,7 @@ fn sample_value(kind: Type) -> Value {
         Type::Text => Value::Text(String::new()),
         Type::Int => Value::Int(0),
         Type::Decimal => Value::Decimal(0),
+        Type::Float => Value::float(0.0).unwrap_or(Value::Null),
         Type::Bool => Value::Bool(false),
         Type::Time => Value::Time(0),
     }
@@ -215,6 +218,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer {
             Value::Null => visitor.visit_none(),
             Value::Bool(value) => visitor.visit_bool(value),
             Value::Int(value) => visitor.visit_i64(value),
+            Value::Float(value) => visitor.visit_f64(value.get()),
             Value::Text(text) => visitor.visit_string(text),
             Value::Decimal(_) | Value::Time(_) => visitor.visit_string(self.text()),
         }
@@ -302,6 +306,7 @@ mod tests {
         shown: String,
         there: Option<i32>,
         absent: Option<String>,
+        float: f64,
     }
 
     fn columns(columns: &[(&str, Type)]) -> Vec<Column> {
@@ -323,6 +328,7 @@ mod tests {
             ("when", Time, Value::Time(1_357_034_400_500)),
             ("there", Int, Value::Int(-3)),
             ("absent", Text, Value::Null),
+            ("float", Type::Float, Value::float(0.1 + 0.2).unwrap()),
         ];
         let (names, values) =
             all.into_iter().map(|(name, kind, value)| ((name, kind), value)).unzip::<_, _, Vec<_>, _>();

@@ -1,44 +1,59 @@
-//! Output encoding: CSV, JSON lines, or the text format of PostgreSQL's COPY. The same rows always give the same bytes.
+//! Output encoding: CSV, TSV, JSON lines, plain lines, the text format of PostgreSQL's COPY, or columns for Parquet.
+//! The same rows always give the same bytes.
 
 use crate::job::SinkFormat;
+use crate::parquet::ColumnBuffers;
 use crate::value::{Column, Value};
 
 /// The rows of one output file, as encoded so far.
 #[derive(Debug, Default)]
 pub(crate) struct EncodedRows {
     pub(crate) text: String,
+    /// Used instead of `text` for Parquet.
+    pub(crate) columns: ColumnBuffers,
     pub(crate) rows: u64,
 }
 
-/// Encodes rows one at a time. A CSV file starts with a header line.
+/// Encodes rows one at a time. A CSV or TSV file starts with a header line.
 #[derive(Clone, Debug)]
 pub(crate) struct RowEncoder {
     pub(super) format: SinkFormat,
-    /// The file header.
-    header: String,
+    /// The column names.
+    header: Vec<Value>,
+    escapes_formulas: bool,
     /// The `"name":` prefix of each JSON member.
     names: Vec<String>,
 }
 
 impl RowEncoder {
     pub(crate) fn new(format: SinkFormat, columns: &[Column]) -> Self {
-        let mut header = String::new();
-        if format == SinkFormat::Csv {
-            let names: Vec<_> = columns.iter().map(|column| Value::Text(column.name.clone())).collect();
-            write_csv_line(&names, &mut header);
-        }
+        let header = columns.iter().map(|column| Value::Text(column.name.clone())).collect();
         let names = columns.iter().map(|column| format!("{}:", quoted(&column.name))).collect();
-        Self { format, header, names }
+        Self { format, header, escapes_formulas: false, names }
+    }
+
+    /// Sets whether CSV and TSV text that a spreadsheet would evaluate is prefixed with an apostrophe.
+    pub(crate) fn with_escaped_formulas(self, escapes_formulas: bool) -> Self {
+        Self { escapes_formulas, ..self }
     }
 
     /// Adds one row to a file.
     pub(crate) fn add(&self, row: &[Value], file: &mut EncodedRows) {
-        if file.rows == 0 {
-            file.text.push_str(&self.header);
-        }
         file.rows += 1;
         match self.format {
-            SinkFormat::Csv => write_csv_line(row, &mut file.text),
+            SinkFormat::Csv | SinkFormat::Tsv => {
+                let delimiter = if self.format == SinkFormat::Csv { b',' } else { b'\t' };
+                if file.rows == 1 {
+                    write_csv_line(&self.header, delimiter, self.escapes_formulas, &mut file.text);
+                }
+                write_csv_line(row, delimiter, self.escapes_formulas, &mut file.text);
+            }
+            SinkFormat::Lines => {
+                // Validation allows only one column.
+                row.iter().for_each(|value| value.write_text(&mut file.text));
+                file.text.push('\n');
+            }
+            SinkFormat::Parquet => file.columns.push(row),
             SinkFormat::Jsonl => write_json_line(&self.names, row, &mut file.text),
             SinkFormat::Copy => write_copy_line(row, &mut file.text),
         }
@@ -59,20 +74,25 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
         (SinkFormat::Copy, Value::Time(at)) if !COPY_TIME_RANGE.contains(at) => {
             Some("a timestamp is outside the years 2 to 9998")
         }
+        (SinkFormat::Lines, Value::Text(text)) if text.contains(['\n', '\r']) => {
+            Some("a text value contains a line break; set `sink.format` to \"csv\" or \"jsonl\"")
+        }
         _ => None,
     }
 }
 
 // Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
-fn write_csv_line(row: &[Value], text: &mut String) {
+fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, text: &mut String) {
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
         if index > 0 {
-            text.push(',');
+            text.push(char::from(delimiter));
         }
+        let is_escaped = escapes_formulas && matches!(value, Value::Text(field) if is_formula(field));
+        let needs_quotes = |byte| byte == delimiter || matches!(byte, b'"' | b'\r' | b'\n');
         match value {
-            Value::Text(field) if field.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\r' | b'\n')) => {
-                text.push('"');
+            Value::Text(field) if is_escaped || field.bytes().any(needs_quotes) => {
+                text.push_str(if is_escaped { "\"'" } else { "\"" });
                 text.push_str(&field.replace('"', "\"\""));
                 text.push('"');
             }
@@ -86,6 +106,10 @@ fn write_csv_line(row: &[Value], text: &mut String) {
     text.push('\n');
 }
 
+fn is_formula(field: &str) -> bool {
+    field.starts_with(['\t', '\r', '\n']) || field.trim_start().starts_with(['=', '+', '-', '@'])
+}
+
 fn write_json_line(names: &[String], row: &[Value], text: &mut String) {
     text.push('{');
     for (index, (name, value)) in names.iter().zip(row).enumerate() {
@@ -95,7 +119,7 @@ fn write_json_line(names: &[String], row: &[Value], text: &mut String) {
         text.push_str(name);
         match value {
             Value::Null => text.push_str("null"),
-            Value::Bool(_) | Value::Int(_) | Value::Decimal(_) => value.write_text(text),
+            Value::Bool(_) | Value::Int(_) | Value::Decimal(_) | Value::Float(_) => value.write_text(text),
             Value::Time(_) => {
                 text.push('"');
                 value.write_text(text);
@@ -169,6 +193,28 @@ mod tests {
         assert!(rows.iter().flatten().all(|value| rejection_reason(SinkFormat::Copy, value).is_none()));
         assert_eq!(rejection_reason(SinkFormat::Csv, &Value::Text("a\0".into())), None);
         assert_eq!(text(SinkFormat::Copy), "x \"y\"\\n\t-1.5\t1970-01-01T00:00:00Z\n\\N\t\\N\t\\N\n");
+    }
+
+    #[test]
+    fn floats_are_numbers_in_every_text_format() {
+        let columns = [Column { name: "x".to_owned(), kind: Type::Float }];
+        let rows = [-2.0, 1e300].map(|value| vec![Value::float(value).unwrap()]);
+        let text = |format| encoded(format, &columns, &rows);
+        assert_eq!([SinkFormat::Csv, SinkFormat::Tsv].map(text), ["x\n-2.0\n1e300\n"; 2]);
+        assert_eq!([SinkFormat::Copy, SinkFormat::Lines].map(text), ["-2.0\n1e300\n"; 2]);
+        assert_eq!(text(SinkFormat::Jsonl), "{\"x\":-2.0}\n{\"x\":1e300}\n");
+    }
+
+    #[test]
+    fn formulas_are_escaped_only_in_text_and_on_request() {
+        let columns =
+            [("@a", Type::Text), ("n", Type::Int)].map(|(name, kind)| Column { name: name.to_owned(), kind });
+        let rows = ["=F(\"x\")", " +1", "a,-b"].map(|text| vec![Value::Text(text.into()), Value::Int(-1)]);
+        let encoder = RowEncoder::new(SinkFormat::Csv, &columns).with_escaped_formulas(true);
+        let mut file = EncodedRows::default();
+        rows.iter().for_each(|row| encoder.add(row, &mut file));
+        assert_eq!(file.text, "\"'@a\",n\n\"'=F(\"\"x\"\")\",-1\n\"' +1\",-1\n\"a,-b\",-1\n");
+        assert_eq!(encoded(SinkFormat::Tsv, &columns, &rows[1..]), "@a\tn\n +1\t-1\na,-b\t-1\n");
     }
 
     fn any_value() -> impl Strategy<Value = Value> {

@@ -1,9 +1,13 @@
-//! Record decoding: parses text fields into typed values according to the job's columns, and maps CSV fields to those
-//! columns.
+//! Field decoding: parses text fields into typed values according to the job's columns, and extracts the event time.
 
-use super::error::SourceError;
-use crate::job::{Source, TimeFormat};
-use crate::time;
+mod hint;
+#[cfg(test)]
+mod tests;
+
+use super::format::FormatError;
+use crate::job::Source;
+use crate::time::{self, TimeParser};
+use crate::value::number::{MAX_NUMBER_BYTES, Separators};
 use crate::value::{Column, Type, Value};
 
 /// One decoded record: the declared columns and its event time.
@@ -15,14 +19,16 @@ pub(crate) struct Row {
 /// Why a record or message cannot be decoded. Returned in a box, to keep the per-field result small.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("column `{column}`: `{text}` is not a valid {kind}")]
-    InvalidValue { column: String, text: String, kind: Type },
-    #[error("column `{column}`: `{text}` is not a timestamp in format {}", format_name(*.time_format))]
-    InvalidEventTime { column: String, text: String, time_format: TimeFormat },
-    #[error("the record has {fields} fields; column `{column}` is missing")]
-    MissingField { fields: usize, column: String },
-    #[error("column `{0}` is not UTF-8")]
-    ColumnNotUtf8(String),
+    #[error("column `{column}`: `{text}` is not a valid {kind}{}", format_hint(.hint.as_deref()))]
+    InvalidValue { column: String, text: String, kind: Type, hint: Option<String> },
+    #[error("column `{column}`: `{text}` is not a timestamp in format {format}{}", format_hint(.hint.as_deref()))]
+    InvalidEventTime { column: String, text: String, format: String, hint: Option<String> },
+    #[error(
+        "column `{column}`: `{text}` is {} in the declared unit; set `format = \"{likely}\"`, or \
+         `check_epoch_unit = false` next to `columns` if that date is right",
+        time::format_rfc3339_ms(*.ms)
+    )]
+    EpochUnit { column: String, text: String, ms: i64, likely: &'static str },
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
     #[error("it is not UTF-8")]
@@ -32,7 +38,7 @@ pub(crate) enum DecodeError {
     #[error(transparent)]
     JsonString(serde_json::Error),
     #[error(transparent)]
-    Csv(csv::Error),
+    Format(FormatError),
     #[error("the message has more than one line")]
     MultipleLines,
     #[error("the message has {found} fields, but the job reads {expected} columns")]
@@ -42,17 +48,29 @@ pub(crate) enum DecodeError {
 /// Parses text fields according to the declared columns.
 pub(crate) struct FieldParser<'a> {
     source: &'a Source,
-    /// Column index and format of the event time.
-    event_time: Option<(usize, TimeFormat)>,
+    /// Column index of the event time.
+    event_time: Option<usize>,
+    /// One for each column.
+    time_parsers: Vec<TimeParser>,
+    checks_epoch_unit: bool,
 }
 
 impl<'a> FieldParser<'a> {
     pub(crate) fn new(source: &'a Source) -> Self {
-        let event_time = source.event_time.as_ref().and_then(|event_time| {
-            let index = source.columns.iter().position(|c| c.name == event_time.column)?;
-            Some((index, event_time.format))
-        });
-        Self { source, event_time }
+        let Source { columns, notation, event_time, .. } = source;
+        Self {
+            source,
+            event_time: event_time
+                .as_ref()
+                .and_then(|time| columns.iter().position(|c| c.name == time.column)),
+            time_parsers: columns.iter().map(|column| notation.time_parser(&column.name)).collect(),
+            checks_epoch_unit: !notation.trusts_epoch_unit,
+        }
+    }
+
+    /// Disables the epoch unit check for a job that began before the check existed.
+    pub(crate) fn with_legacy(self, legacy: bool) -> Self {
+        Self { checks_epoch_unit: self.checks_epoch_unit && !legacy, ..self }
     }
 
     pub(crate) fn columns(&self) -> &'a [Column] {
@@ -61,98 +79,91 @@ impl<'a> FieldParser<'a> {
 
     /// Parses `text` as the value of column `index`.
     pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
-        let column = &self.source.columns[index];
+        self.parse(index, text, self.source.notation.separators)
+    }
+
+    /// Like `parse_value`, for formats such as JSON that define their own number syntax.
+    pub(crate) fn parse_plain(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
+        self.parse(index, text, Separators::default())
+    }
+
+    fn parse(&self, index: usize, text: &str, separators: Separators) -> Result<Value, Box<DecodeError>> {
         // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
         let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);
         if self.source.null_values.iter().any(is_same) {
             return Ok(Value::Null);
         }
-        let value = column.kind.parse(text);
-        value.ok_or_else(|| {
-            Box::new(DecodeError::InvalidValue {
-                column: column.name.clone(),
-                text: truncate(text),
-                kind: column.kind,
-            })
-        })
+        let kind = self.columns()[index].kind;
+        let parser = &self.time_parsers[index];
+        let mut buffer;
+        let plain = if separators != Separators::default()
+            && (kind.is_number() || (kind == Type::Time && parser.is_epoch()))
+        {
+            buffer = [0; MAX_NUMBER_BYTES];
+            separators.normalize(text, &mut buffer)
+        } else {
+            Some(text)
+        };
+        let invalid = || self.describe_invalid(index, text, separators);
+        if kind != Type::Time {
+            return plain.and_then(|plain| kind.parse(plain)).ok_or_else(invalid);
+        }
+        let ms = plain.and_then(|plain| parser.parse(plain)).ok_or_else(invalid)?;
+        self.check_epoch_unit(index, ms, || truncate(text)).map(Value::Time)
+    }
+
+    #[cold]
+    fn describe_invalid(&self, index: usize, text: &str, separators: Separators) -> Box<DecodeError> {
+        let Column { name, kind } = self.columns()[index].clone();
+        let hint = hint::suggest_null(text).or_else(|| match kind {
+            Type::Int | Type::Decimal | Type::Float => hint::suggest_for_number(text, kind, separators),
+            Type::Time => hint::suggest_for_time(text, &self.time_parsers[index]),
+            Type::Text | Type::Bool => None,
+        });
+        Box::new(DecodeError::InvalidValue { column: name, text: truncate(text), kind, hint })
+    }
+
+    /// Returns `ms`, unless it was evidently read in the wrong unit.
+    fn check_epoch_unit(
+        &self,
+        index: usize,
+        ms: i64,
+        text: impl FnOnce() -> String,
+    ) -> Result<i64, Box<DecodeError>> {
+        if self.checks_epoch_unit
+            && let Some(likely) = self.time_parsers[index].suggest_other_unit(ms)
+        {
+            let column = self.columns()[index].name.clone();
+            return Err(DecodeError::EpochUnit { column, text: text(), ms, likely }.into());
+        }
+        Ok(ms)
     }
 
     /// Builds a row from `values` and extracts its event time.
     pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, Box<DecodeError>> {
-        let event_ms = match self.event_time {
-            None => None,
-            Some((index, format)) => Some(event_ms(&values[index], format).ok_or_else(|| {
-                let mut text = String::new();
-                values[index].write_text(&mut text);
-                let column = self.source.columns[index].name.clone();
-                DecodeError::InvalidEventTime { column, text: truncate(&text), time_format: format }
-            })?),
-        };
+        let event_ms =
+            self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()?;
         Ok(Row { values, event_ms })
     }
-}
 
-/// Decodes the records of one file.
-pub(crate) struct CsvDecoder<'a> {
-    parser: FieldParser<'a>,
-    /// The field index of each declared column in the file.
-    indices: Vec<usize>,
-}
-
-impl<'a> CsvDecoder<'a> {
-    /// Finds the declared columns in a file's header.
-    ///
-    /// # Errors
-    /// If a column is missing.
-    pub(crate) fn new(source: &'a Source, file: &str, header: &[String]) -> Result<Self, SourceError> {
-        let mut indices = Vec::new();
-        for column in &source.columns {
-            let index = header.iter().position(|name| *name == column.name);
-            indices.push(index.ok_or_else(|| SourceError::MissingColumn {
-                file: file.to_owned(),
-                column: column.name.clone(),
-            })?);
+    fn read_event_time(&self, index: usize, value: &Value) -> Result<i64, Box<DecodeError>> {
+        if let Value::Time(ms) = value {
+            return Ok(*ms);
         }
-        Ok(Self { parser: FieldParser::new(source), indices })
-    }
-
-    /// Decodes one record.
-    pub(crate) fn decode(&self, record: &csv::ByteRecord) -> Result<Row, Box<DecodeError>> {
-        // Validating UTF-8 once per record is cheaper than per field. On failure, check each field, since the invalid
-        // one may be unused.
-        let utf8 = std::str::from_utf8(record.as_slice()).ok();
-        let mut values = Vec::with_capacity(self.indices.len());
-        for (number, index) in self.indices.iter().enumerate() {
-            let column = &self.parser.columns()[number].name;
-            let Some(field) = record.get(*index) else {
-                return Err(DecodeError::MissingField { fields: record.len(), column: column.clone() }.into());
-            };
-            let checked = utf8.and_then(|utf8| utf8.get(record.range(*index)?));
-            let Ok(text) = checked.map_or_else(|| std::str::from_utf8(field), Ok) else {
-                return Err(DecodeError::ColumnNotUtf8(column.clone()).into());
-            };
-            values.push(self.parser.parse_value(number, text)?);
-        }
-        self.parser.build_row(values)
+        let parser = &self.time_parsers[index];
+        let text = || truncate(&value.to_text());
+        let ms = parser.convert(value).ok_or_else(|| DecodeError::InvalidEventTime {
+            column: self.columns()[index].name.clone(),
+            text: text(),
+            format: parser.name.clone(),
+            hint: hint::suggest_for_time(&value.to_text(), parser),
+        })?;
+        self.check_epoch_unit(index, ms, text)
     }
 }
 
-fn event_ms(value: &Value, format: TimeFormat) -> Option<i64> {
-    match (format, value) {
-        (TimeFormat::Rfc3339, Value::Time(ms)) => Some(*ms),
-        (TimeFormat::Rfc3339, Value::Text(text)) => time::parse_rfc3339_ms(text),
-        (TimeFormat::DateTimeUtc, Value::Text(text)) => time::parse_date_time_utc_ms(text),
-        (TimeFormat::UnixMs | TimeFormat::UnixS, value) => {
-            let Value::Int(number) = value.cast(Type::Int)? else { return None };
-            if format == TimeFormat::UnixS { number.checked_mul(1000) } else { Some(number) }
-        }
-        _ => None,
-    }
-}
-
-/// Returns the name of `format` in job files.
-fn format_name(format: TimeFormat) -> String {
-    serde_json::json!(format).as_str().unwrap_or_default().to_owned()
+fn format_hint(hint: Option<&str>) -> String {
+    hint.map(|hint| format!("; {hint}")).unwrap_or_default()
 }
 
 fn truncate(text: &str) -> String {

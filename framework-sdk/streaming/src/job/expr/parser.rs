@@ -1,120 +1,86 @@
-//! Expression parser: predicates for `filter` and `having`, and value expressions for predicates and `map`.
+//! Expression parser: predicates for `filter` and `having`, and value expressions for `map`.
 //!
 //! ```text
 //! or      := and ("or" and)*
 //! and     := unary ("and" unary)*
-//! unary   := "not" unary | "(" or ")" | compare
-//! compare := sum ("==" | "=" | "!=" | "<" | "<=" | ">" | ">=") (literal | sum) | column "is" ["not"] "null"
-//! sum     := product (("+" | "-") product)*
+//! unary   := "not" unary | concat [test]
+//! test    := ("==" | "=" | "!=" | "<>" | "<" | "<=" | ">" | ">=") concat | "is" ["not"] "null"
+//!          | ["not"] ("in" "(" list ")" | "between" concat "and" concat | ("like" | "ilike") text ["escape" text])
+//! concat  := sum ("||" sum)*
+//! sum     := product (("+" | "-") (product | "interval" text))*
 //! product := factor (("*" | "/" | "%") factor)*
-//! factor  := column | number | 'text' | "(" sum ")"
-//! literal := number | 'text' | "text" | true | false
+//! factor  := column | literal | ("+" | "-") factor | "(" or ")" | function "(" list ")" | case | cast | extract
+//! literal := number | text | "true" | "false" | "null" | "timestamp" text
 //! ```
 //!
-//! Columns are resolved and types are checked here, so only arithmetic can fail at run time.
+//! Columns are resolved and types are checked here. The tree is part of the topology hash, so the tree of a valid
+//! expression must never change. An SQL parser would read some differently: `a --1`, `"text"`, or a column `null`.
 
-use super::term::{Arithmetic, Term};
-use super::{Expr, Operator, available_columns};
+mod operand;
+
+use super::function::{ScalarFunction, TextPattern};
+use super::lexer::{Token, lex, quote_name};
+use super::term::Term;
+use super::typed::{TypedTerm, unify};
+use super::{Expr, Operator};
 use crate::value::{Column, Type, Value};
 
 const MAX_TEXT_BYTES: usize = 4096;
 const MAX_DEPTH: usize = 32;
-/// Maximum number of arithmetic operators. Each can add a level to the evaluated tree.
-const MAX_OPERATIONS: usize = 64;
 
 /// A syntax or type error in an expression. Describes what was expected and where.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct ParseError(String);
+pub(crate) struct ParseError(pub(super) String);
+
+type ParseResult<T = TypedTerm> = Result<T, ParseError>;
 
 /// Parses a predicate over `columns`.
 pub(crate) fn parse_predicate(text: &str, columns: &[Column]) -> Result<Expr, ParseError> {
-    parse(text, columns, |parser| parser.or(0))
+    parse(text, columns, |parser| parser.or(0).and_then(|parsed| parser.require_predicate(parsed)))
 }
 
 /// Parses a value expression over `columns` and returns it with its type.
 pub(crate) fn parse_term(text: &str, columns: &[Column]) -> Result<(Term, Type), ParseError> {
-    parse(text, columns, |parser| parser.sum(0))
+    parse(text, columns, |parser| parser.or(0)).map(|parsed| (parsed.term, parsed.kind.unwrap_or(Type::Text)))
+}
+
+/// Returns the likely mistakes in a valid expression.
+pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
+    let warnings = parse(text, columns, |parser| {
+        parser.or(0)?;
+        let constant = "a comparison has no column, so its result is the same for every record";
+        let constant = parser.has_constant_test.then(|| constant.to_owned());
+        Ok(constant.into_iter().chain(parser.find_misquoted_column(parser.tokens)).collect())
+    });
+    warnings.unwrap_or_default()
 }
 
 fn parse<T>(
     text: &str,
     columns: &[Column],
-    rule: impl FnOnce(&mut Parser<'_>) -> Result<T, ParseError>,
-) -> Result<T, ParseError> {
+    rule: impl FnOnce(&mut Parser<'_>) -> ParseResult<T>,
+) -> ParseResult<T> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(ParseError(format!("expression is longer than {MAX_TEXT_BYTES} bytes")));
     }
     let tokens = lex(text)?;
-    let mut parser = Parser { tokens: &tokens, position: 0, columns, operations: 0 };
-    let parsed = rule(&mut parser)?;
-    match parser.peek() {
+    let mut parser = Parser {
+        tokens: &tokens,
+        position: 0,
+        columns,
+        operations: 0,
+        last_column: None,
+        has_constant_test: false,
+    };
+    let parsed = rule(&mut parser).map_err(|error| match parser.find_misquoted_column(&tokens) {
+        Some(hint) if !error.0.contains(&hint) => ParseError(format!("{error}; {hint}")),
+        _ => error,
+    })?;
+    match parser.peek(0) {
         None => Ok(parsed),
         Some(token) => Err(ParseError(format!("unexpected `{}`", token.as_str()))),
     }
-}
-
-#[derive(Clone, Debug, PartialEq)]
-enum Token {
-    Word(String),
-    Number(String),
-    Text(String),
-    Symbol(&'static str),
-}
-
-impl Token {
-    fn as_str(&self) -> &str {
-        match self {
-            Self::Word(text) | Self::Number(text) | Self::Text(text) => text,
-            Self::Symbol(symbol) => symbol,
-        }
-    }
-
-    /// Returns whether this token can end a value, in which case a following `-` is an operator and not a sign.
-    fn ends_value(&self) -> bool {
-        match self {
-            Self::Number(_) | Self::Text(_) => true,
-            Self::Symbol(symbol) => *symbol == ")",
-            Self::Word(word) => !["and", "or", "not"].iter().any(|other| word.eq_ignore_ascii_case(other)),
-        }
-    }
-}
-
-fn lex(text: &str) -> Result<Vec<Token>, ParseError> {
-    let mut tokens = Vec::new();
-    let mut rest = text.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let sign = matches!(first, '-' | '+') && !tokens.last().is_some_and(Token::ends_value);
-        let length = match first {
-            '\'' | '"' => {
-                let body = &rest[1..];
-                let end = body
-                    .find(first)
-                    .ok_or_else(|| ParseError(format!("unterminated string starting at `{rest}`")))?;
-                tokens.push(Token::Text(body[..end].to_owned()));
-                end + 2
-            }
-            c if c.is_ascii_digit() || c == '.' || sign => {
-                let end = 1 + rest[1..].bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count();
-                tokens.push(Token::Number(rest[..end].to_owned()));
-                end
-            }
-            c if c.is_alphabetic() || c == '_' => {
-                let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-                tokens.push(Token::Word(rest[..end].to_owned()));
-                end
-            }
-            _ => {
-                let symbols = ["==", "!=", "<=", ">=", "=", "<", ">", "(", ")", "+", "-", "*", "/", "%"];
-                let symbol = symbols.into_iter().find(|s| rest.starts_with(s));
-                let symbol = symbol.ok_or_else(|| ParseError(format!("unexpected character `{first}`")))?;
-                tokens.push(Token::Symbol(symbol));
-                symbol.len()
-            }
-        };
-        rest = rest[length..].trim_start();
-    }
-    Ok(tokens)
 }
 
 struct Parser<'a> {
@@ -123,244 +89,240 @@ struct Parser<'a> {
     columns: &'a [Column],
     /// Number of arithmetic operators parsed so far.
     operations: usize,
+    /// Position of the last token that was resolved as a column.
+    last_column: Option<usize>,
+    has_constant_test: bool,
 }
 
-impl Parser<'_> {
-    fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.position)
+impl<'a> Parser<'a> {
+    fn peek(&self, ahead: usize) -> Option<&'a Token> {
+        self.tokens.get(self.position + ahead)
     }
 
-    fn next(&mut self, expected: &str) -> Result<Token, ParseError> {
-        let token = self
-            .tokens
-            .get(self.position)
-            .cloned()
-            .ok_or_else(|| ParseError(format!("expected {expected}, found the end of the expression")))?;
-        self.position += 1;
-        Ok(token)
+    fn is_ahead(&self, ahead: usize, any_of: &[&str]) -> bool {
+        self.peek(ahead).is_some_and(|token| any_of.iter().any(|syntax| token.is(syntax)))
     }
 
-    fn take_word(&mut self, word: &str) -> bool {
-        let found = matches!(self.peek(), Some(Token::Word(w)) if w.eq_ignore_ascii_case(word));
+    fn take(&mut self, syntax: &str) -> bool {
+        let found = self.is_ahead(0, &[syntax]);
         self.position += usize::from(found);
         found
     }
 
-    fn or(&mut self, depth: usize) -> Result<Expr, ParseError> {
-        if depth > MAX_DEPTH {
-            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
-        }
-        let mut parts = vec![self.and(depth)?];
-        while self.take_word("or") {
-            parts.push(self.and(depth)?);
-        }
-        Ok(single_or(parts, Expr::Or))
+    fn next(&mut self, expected: &str) -> ParseResult<&'a Token> {
+        let token = self.peek(0).ok_or_else(|| self.report_expected(expected))?;
+        self.position += 1;
+        Ok(token)
     }
 
-    fn and(&mut self, depth: usize) -> Result<Expr, ParseError> {
-        let mut parts = vec![self.unary(depth)?];
-        while self.take_word("and") {
-            parts.push(self.unary(depth)?);
-        }
-        Ok(single_or(parts, Expr::And))
+    fn expect(&mut self, syntax: &str) -> ParseResult<()> {
+        if self.take(syntax) { Ok(()) } else { Err(self.report_expected(&format!("`{syntax}`"))) }
     }
 
-    fn unary(&mut self, depth: usize) -> Result<Expr, ParseError> {
-        if depth > MAX_DEPTH {
-            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
-        }
-        if self.take_word("not") {
-            return Ok(Expr::Not(Box::new(self.unary(depth + 1)?)));
-        }
-        if self.peek() == Some(&Token::Symbol("(")) && self.encloses_predicate() {
-            self.position += 1;
-            let inner = self.or(depth + 1)?;
-            self.expect_close()?;
-            return Ok(inner);
-        }
-        self.comparison(depth)
+    fn expect_text(&mut self, expected: &str) -> ParseResult<&'a str> {
+        let Some(Token::Text(text, _)) = self.peek(0) else { return Err(self.report_expected(expected)) };
+        self.position += 1;
+        Ok(text)
     }
 
-    /// Returns whether the parentheses that open here enclose a predicate rather than a value.
-    fn encloses_predicate(&self) -> bool {
-        let mut open = 0;
-        for token in &self.tokens[self.position..] {
-            match token {
-                Token::Symbol("(") => open += 1,
-                Token::Symbol(")") if open == 1 => return false,
-                Token::Symbol(")") => open -= 1,
-                Token::Symbol("==" | "=" | "!=" | "<" | "<=" | ">" | ">=") => return true,
-                Token::Word(word) if word.eq_ignore_ascii_case("is") => return true,
-                _ => {}
+    fn report_expected(&self, expected: &str) -> ParseError {
+        ParseError(match self.peek(0) {
+            Some(token) => format!("expected {expected}, found `{}`", token.as_str()),
+            None => format!("expected {expected}, found the end of the expression"),
+        })
+    }
+
+    fn find_column(&self, name: &str) -> Option<usize> {
+        self.columns.iter().position(|column| column.name == name)
+    }
+
+    fn require_predicate(&self, parsed: TypedTerm) -> ParseResult<Expr> {
+        parsed.into_predicate().ok_or_else(|| self.report_expected("a comparison"))
+    }
+
+    fn or(&mut self, depth: usize) -> ParseResult {
+        self.chain("or", Expr::Or, |parser| parser.chain("and", Expr::And, |parser| parser.unary(depth)))
+    }
+
+    /// Parses one or more operands that are joined by `word`.
+    fn chain(
+        &mut self,
+        word: &str,
+        combine: fn(Vec<Expr>) -> Expr,
+        operand: impl Fn(&mut Self) -> ParseResult,
+    ) -> ParseResult {
+        let first = operand(self)?;
+        if !self.is_ahead(0, &[word]) {
+            return Ok(first);
+        }
+        let mut parts = vec![self.require_predicate(first)?];
+        while self.take(word) {
+            let part = operand(self)?;
+            parts.push(self.require_predicate(part)?);
+        }
+        Ok(TypedTerm::predicate(combine(parts)))
+    }
+
+    fn unary(&mut self, depth: usize) -> ParseResult {
+        check_depth(depth)?;
+        // Without an operand, `not` can only be a column.
+        if self.peek(1).is_some() && !self.is_ahead(1, &[")", "*", "/", "%"]) && self.take("not") {
+            let inner = self.unary(depth + 1)?;
+            return Ok(TypedTerm::predicate(negate_if(true, self.require_predicate(inner)?)));
+        }
+        let start = self.position;
+        let left = self.concat(depth)?;
+        let test = match self.peek(0) {
+            Some(Token::Symbol(symbol)) => match Operator::from_symbol(symbol) {
+                Some(operator) => self.comparison(left, operator, depth)?,
+                None => return Ok(left),
+            },
+            _ if self.is_ahead(0, &["is"]) => self.null_test(left)?,
+            _ if self.is_ahead(0, &["not", "in", "between", "like", "ilike"]) => {
+                negate_if(self.take("not"), self.membership_test(left, depth)?)
             }
-        }
-        true
+            _ => return Ok(left),
+        };
+        self.check_constant_test(start)?;
+        Ok(TypedTerm::predicate(test))
     }
 
-    fn expect_close(&mut self) -> Result<(), ParseError> {
-        match self.next("`)`")? {
-            Token::Symbol(")") => Ok(()),
-            other => Err(ParseError(format!("expected `)`, found `{}`", other.as_str()))),
+    /// Rejects the test that began at `start` if it has no column, and one of its literals was evidently meant as one.
+    fn check_constant_test(&mut self, start: usize) -> ParseResult<()> {
+        if self.last_column >= Some(start) {
+            return Ok(());
         }
+        self.has_constant_test = true;
+        let hint = match &self.tokens[start..self.position] {
+            [left, _, right] if left == right => None,
+            [Token::Text(name, _), Token::Symbol(_), Token::Text(..)] if self.find_column(name).is_some() => {
+                Some(describe_misquoted(name))
+            }
+            tokens => self.find_misquoted_column(tokens),
+        };
+        hint.map_or(Ok(()), |hint| Err(ParseError(format!("only literals are compared; {hint}"))))
     }
 
-    fn comparison(&mut self, depth: usize) -> Result<Expr, ParseError> {
-        let (left, kind) = self.sum(depth)?;
-        let columns = self.columns;
-        let column = match left {
-            Term::Column(column) => Some((column, &columns[column].name)),
-            _ => None,
-        };
-        if let Some((column, name)) = column
-            && self.take_word("is")
-        {
-            let negated = self.take_word("not");
-            return if self.take_word("null") {
-                Ok(Expr::IsNull { column, negated })
-            } else {
-                Err(ParseError(format!("expected `null` after `{name} is`")))
-            };
+    /// Returns a hint if `tokens` has the name of a column in double quotes, as SQL writes it.
+    fn find_misquoted_column(&self, tokens: &[Token]) -> Option<String> {
+        tokens.iter().find_map(|token| {
+            let Token::Text(text, '"') = token else { return None };
+            self.columns
+                .iter()
+                .find(|c| c.name.eq_ignore_ascii_case(text))
+                .map(|c| describe_misquoted(&c.name))
+        })
+    }
+
+    fn null_test(&mut self, left: TypedTerm) -> ParseResult<Expr> {
+        let before = self.tokens[self.position - 1].as_str();
+        self.position += 1;
+        let negated = self.take("not");
+        if !self.take("null") {
+            return Err(ParseError(format!("expected `null` after `{before} is`")));
         }
-        let operator = match self.next("a comparison")? {
-            Token::Symbol("=" | "==") => Operator::Equal,
-            Token::Symbol("!=") => Operator::NotEqual,
-            Token::Symbol("<") => Operator::Less,
-            Token::Symbol("<=") => Operator::LessOrEqual,
-            Token::Symbol(">") => Operator::Greater,
-            Token::Symbol(">=") => Operator::GreaterOrEqual,
-            other => return Err(ParseError(format!("expected a comparison, found `{}`", other.as_str()))),
-        };
-        if let Some((column, name)) = column
-            && self.is_lone_literal(kind)
+        Ok(match left.term {
+            Term::Column(column) => Expr::IsNull { column, negated },
+            term => negate_if(negated, Expr::TermIsNull(term)),
+        })
+    }
+
+    /// Parses `in`, `between`, `like` or `ilike`, with what follows it.
+    fn membership_test(&mut self, left: TypedTerm, depth: usize) -> ParseResult<Expr> {
+        if self.take("in") {
+            self.expect("(")?;
+            let mut terms = vec![left];
+            terms.extend(self.list(depth + 1)?);
+            unify(&mut terms, "compared")?;
+            let value = terms.remove(0).term;
+            return Ok(Expr::In { value, list: terms.into_iter().map(|typed| typed.term).collect() });
+        }
+        if self.take("between") {
+            let low = self.concat(depth)?;
+            self.expect("and")?;
+            let mut terms = [left, low, self.concat(depth)?];
+            unify(&mut terms, "compared")?;
+            let [value, low, high] = terms.map(|typed| typed.term);
+            return Ok(Expr::Between { value, low, high });
+        }
+        let ignores_case = self.take("ilike");
+        if !ignores_case && !self.take("like") {
+            return Err(self.report_expected("`in`, `between` or `like`"));
+        }
+        if let Some(kind) = left.kind.filter(|kind| *kind != Type::Text) {
+            return Err(ParseError(format!("`like` needs text, not {kind}; use `cast(… as text)`")));
+        }
+        let pattern = self.expect_text("a pattern in quotes")?;
+        let escape = self.take("escape").then(|| {
+            let escape = self.expect_text("a character in quotes")?;
+            escape.parse().map_err(|_| ParseError("`escape` needs exactly one character".to_owned()))
+        });
+        let function =
+            ScalarFunction::Matches(TextPattern::from_like(pattern, escape.transpose()?, ignores_case)?);
+        self.require_predicate(TypedTerm::call(function, vec![left], Some(Type::Bool)))
+    }
+
+    fn comparison(&mut self, left: TypedTerm, operator: Operator, depth: usize) -> ParseResult<Expr> {
+        self.position += 1;
+        if let Term::Column(column) = left.term
+            && let Some(literal) = self.lone_literal(&self.columns[column], operator)?
         {
-            let token = self.next("a value")?;
-            let literal = parse_literal(&token, kind).ok_or_else(|| {
-                ParseError(format!(
-                    "`{}` is not a valid value for column `{name}` of type {kind}",
-                    token.as_str()
-                ))
-            })?;
             return Ok(Expr::Compare { column, operator, literal });
         }
-        let (right, other) = self.sum(depth)?;
-        if kind != other && Arithmetic::result_type(kind, other).is_none() {
-            return Err(ParseError(format!("{kind} cannot be compared with {other}")));
+        if self.is_ahead(0, &["null"])
+            && self.peek(0).is_some_and(|word| self.find_column(word.as_str()).is_none())
+        {
+            return Err(ParseError(
+                "a comparison with null is never true; use `is null` or `is not null`".to_owned(),
+            ));
         }
+        let mut terms = [left, self.concat(depth)?];
+        unify(&mut terms, "compared")?;
+        let [left, right] = terms.map(|typed| typed.term);
         Ok(Expr::CompareTerms { left, operator, right })
     }
 
-    /// Returns whether the rest starts with a standalone literal for a column of type `kind`, or is empty.
-    fn is_lone_literal(&self, kind: Type) -> bool {
-        match self.peek() {
-            Some(Token::Word(word)) => kind == Type::Bool && matches!(word.as_str(), "true" | "false"),
-            Some(Token::Symbol(_)) => false,
-            Some(Token::Number(_) | Token::Text(_)) => match self.tokens.get(self.position + 1) {
-                Some(Token::Symbol(symbol)) => Arithmetic::from_symbol(symbol).is_none(),
-                _ => true,
-            },
-            None => true,
-        }
-    }
-
-    fn sum(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
-        let mut left = self.product(depth)?;
-        while let Some(symbol) = self.take_symbol(&["+", "-"]) {
-            let right = self.product(depth)?;
-            left = self.build_arithmetic(left, symbol, right)?;
-        }
-        Ok(left)
-    }
-
-    fn product(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
-        let mut left = self.factor(depth)?;
-        while let Some(symbol) = self.take_symbol(&["*", "/", "%"]) {
-            let right = self.factor(depth)?;
-            left = self.build_arithmetic(left, symbol, right)?;
-        }
-        Ok(left)
-    }
-
-    fn factor(&mut self, depth: usize) -> Result<(Term, Type), ParseError> {
-        if depth > MAX_DEPTH {
-            return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
-        }
-        match self.next("a column")? {
-            Token::Symbol("(") => {
-                let inner = self.sum(depth + 1)?;
-                self.expect_close()?;
-                Ok(inner)
-            }
-            Token::Word(name) => match self.columns.iter().position(|c| c.name == name) {
-                Some(index) => Ok((Term::Column(index), self.columns[index].kind)),
-                None => {
-                    Err(ParseError(format!("unknown column `{name}`{}", available_columns(self.columns))))
-                }
-            },
-            Token::Text(text) => Ok((Term::Literal(Value::Text(text)), Type::Text)),
-            token @ Token::Number(_) => {
-                let mut kinds = [Type::Int, Type::Decimal].into_iter();
-                let number = kinds.find_map(|kind| Some((Term::Literal(parse_literal(&token, kind)?), kind)));
-                number.ok_or_else(|| ParseError(format!("`{}` is not a valid number", token.as_str())))
-            }
-            other => Err(ParseError(format!("expected a column, found `{}`", other.as_str()))),
-        }
-    }
-
-    fn take_symbol(&mut self, symbols: &[&str]) -> Option<&'static str> {
-        match self.peek() {
-            Some(Token::Symbol(symbol)) if symbols.contains(symbol) => {
-                let symbol = *symbol;
-                self.position += 1;
-                Some(symbol)
-            }
-            _ => None,
-        }
-    }
-
-    fn build_arithmetic(
-        &mut self,
-        (left, left_type): (Term, Type),
-        symbol: &str,
-        (right, right_type): (Term, Type),
-    ) -> Result<(Term, Type), ParseError> {
-        self.operations += 1;
-        if self.operations > MAX_OPERATIONS {
-            return Err(ParseError(format!(
-                "expression has more than {MAX_OPERATIONS} arithmetic operators"
-            )));
-        }
-        let output = Arithmetic::result_type(left_type, right_type);
-        let (Some(function), Some(output)) = (Arithmetic::from_symbol(symbol), output) else {
-            return Err(ParseError(format!(
-                "`{symbol}` needs int or decimal operands, not {left_type} and {right_type}"
-            )));
+    /// Parses the right side of a comparison if it is a single literal of the type of `column`.
+    fn lone_literal(&mut self, column: &Column, operator: Operator) -> ParseResult<Option<Value>> {
+        let (start, kind) = (self.position, column.kind);
+        let token = match self.take_number() {
+            Some(number) => Token::Number(number),
+            None => self.next("a value")?.clone(),
         };
-        Ok((Term::Compute { function, left: Box::new(left), right: Box::new(right) }, output))
-    }
-}
-
-fn parse_literal(token: &Token, kind: Type) -> Option<Value> {
-    match (token, kind) {
-        (Token::Text(text), Type::Text | Type::Time) => kind.parse(text),
-        (Token::Number(text), Type::Int | Type::Decimal) => kind.parse(text),
-        (Token::Word(word), Type::Bool) => match word.as_str() {
-            "true" => Some(Value::Bool(true)),
-            "false" => Some(Value::Bool(false)),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-fn single_or(mut parts: Vec<Expr>, combine: impl FnOnce(Vec<Expr>) -> Expr) -> Expr {
-    match parts.pop() {
-        Some(only) if parts.is_empty() => only,
-        Some(last) => {
-            parts.push(last);
-            combine(parts)
+        let invalid = || {
+            let (text, name) = (token.as_str(), &column.name);
+            ParseError(format!("`{text}` is not a valid value for column `{name}` of type {kind}"))
+        };
+        let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
+        let literal = match (&token, kind) {
+            _ if self.is_ahead(0, &["+", "-", "*", "/", "%", "||"]) => None,
+            (Token::Word(word), Type::Bool) => word.parse().ok().map(Value::Bool),
+            (Token::Word(_) | Token::Name(_) | Token::Symbol(_), _) => None,
+            (Token::Number(text), Type::Int) if is_equality => Some(kind.parse(text).ok_or_else(invalid)?),
+            (Token::Number(text), Type::Int | Type::Decimal | Type::Float)
+            | (Token::Text(text, _), Type::Text | Type::Time) => kind.parse(text),
+            _ => return Err(invalid()),
+        };
+        if literal.is_none() {
+            self.position = start;
         }
-        None => combine(parts),
+        Ok(literal)
     }
+}
+
+fn check_depth(depth: usize) -> ParseResult<()> {
+    if depth > MAX_DEPTH {
+        return Err(ParseError(format!("expression is nested deeper than {MAX_DEPTH} levels")));
+    }
+    Ok(())
+}
+
+fn negate_if(negated: bool, expr: Expr) -> Expr {
+    if negated { Expr::Not(Box::new(expr)) } else { expr }
+}
+
+fn describe_misquoted(name: &str) -> String {
+    format!("\"{name}\" in quotes is text: write the column in backticks, as {}", quote_name(name))
 }
 
 #[cfg(test)]
@@ -387,10 +349,10 @@ mod tests {
         assert_eq!(parse("delay * 0.908"), Ok(Type::Decimal));
         assert_eq!(parse("(carrier)"), Ok(Type::Text));
         for (text, message) in [
-            ("delay * carrier", "`*` needs int or decimal operands, not int and text"),
-            ("delay > 1", "unexpected `>`"),
+            ("delay * carrier", "`*` needs numeric operands, not int and text"),
+            ("delay > 1 > 2", "unexpected `>`"),
             ("delay - ", "expected a column, found the end"),
-            ("- delay", "`-` is not a valid number"),
+            ("-1.2.3", "`-1.2.3` is not a valid number"),
             ("delay * (1 + 2", "expected `)`, found the end"),
             (&format!("1{}", " + 1".repeat(65)), "has more than 64 arithmetic operators"),
             (&format!("{}1{}", "(".repeat(99), ")".repeat(99)), "nested deeper"),
@@ -415,7 +377,7 @@ mod tests {
             ("delay ? 1", "unexpected character `?`"),
             ("delay ==", "expected a value, found the end"),
             ("delay == carrier", "int cannot be compared with text"),
-            ("delay + 1 is null", "expected a comparison, found `is`"),
+            ("delay + 1 and late", "expected a comparison, found `and`"),
             ("(delay + 1)", "expected a comparison, found the end"),
         ] {
             let error = Expr::parse(text, &columns()).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! Value expressions over a row: columns, literals and exact arithmetic.
+//! Value expressions over a row: columns, literals, arithmetic, function calls and `case`.
 //!
 //! | | integers | with a decimal operand |
 //! |---|---|---|
@@ -8,12 +8,14 @@
 //! | `%` | has the sign of the dividend | has the sign of the dividend |
 //!
 //! A null operand gives null. Overflow and division by zero are errors, and the caller decides what happens to the row.
-//! There is no floating point; `value.rs` explains why.
+//! With a float operand, the result is that of IEEE 754, and must be finite.
 
 use std::borrow::Cow;
 
 use serde::Serialize;
 
+use super::function::ScalarFunction;
+use super::{EvalError, Expr, Operator};
 use crate::value::{self, DECIMAL_LIMIT, Type, Value};
 
 /// A type-checked value expression over the columns it was parsed for.
@@ -22,7 +24,23 @@ use crate::value::{self, DECIMAL_LIMIT, Type, Value};
 pub enum Term {
     Column(usize),
     Literal(Value),
-    Compute { function: Arithmetic, left: Box<Term>, right: Box<Term> },
+    Compute {
+        function: Arithmetic,
+        left: Box<Term>,
+        right: Box<Term>,
+    },
+    /// A predicate as a bool, which is null if the predicate is unknown.
+    Predicate(Box<Expr>),
+    Call {
+        function: Box<ScalarFunction>,
+        arguments: Vec<Term>,
+    },
+    /// The second term of the first branch whose first term equals `operand`.
+    Case {
+        operand: Box<Term>,
+        branches: Vec<(Term, Term)>,
+        otherwise: Box<Term>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -46,13 +64,24 @@ pub enum Uncomputable {
 
 impl Term {
     /// Returns the value for `row`.
-    pub(crate) fn evaluate<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, Uncomputable> {
+    pub(crate) fn evaluate<'a>(&'a self, row: &'a [Value]) -> Result<Cow<'a, Value>, EvalError> {
         Ok(match self {
             Self::Column(index) => Cow::Borrowed(row.get(*index).unwrap_or(&Value::Null)),
             Self::Literal(value) => Cow::Borrowed(value),
             Self::Compute { function, left, right } => {
                 let (left, right) = (left.evaluate(row)?, right.evaluate(row)?);
                 Cow::Owned(function.apply(&left, &right)?)
+            }
+            Self::Predicate(expr) => Cow::Owned(expr.evaluate(row)?.map_or(Value::Null, Value::Bool)),
+            Self::Call { function, arguments } => function.evaluate(arguments, row)?,
+            Self::Case { operand, branches, otherwise } => {
+                let operand = operand.evaluate(row)?;
+                for (when, then) in branches {
+                    if Operator::Equal.apply(&operand, &*when.evaluate(row)?) == Some(true) {
+                        return then.evaluate(row);
+                    }
+                }
+                otherwise.evaluate(row)?
             }
         })
     }
@@ -75,7 +104,7 @@ impl Arithmetic {
         match (left, right) {
             (Type::Int, Type::Int) => Some(Type::Int),
             (Type::Int | Type::Decimal, Type::Int | Type::Decimal) => Some(Type::Decimal),
-            _ => None,
+            _ => (left.is_number() && right.is_number()).then_some(Type::Float),
         }
     }
 
@@ -85,9 +114,24 @@ impl Arithmetic {
         }
         match (left.millionths(), right.millionths()) {
             (Some(left), Some(right)) => self.apply_decimal(left, right).map(Value::Decimal),
-            // Validation rejects non-numeric operands, so one of them is null.
-            _ => Ok(Value::Null),
+            _ => match (left.to_f64(), right.to_f64()) {
+                (Some(left), Some(right)) => self.apply_float(left, right),
+                // Validation rejects non-numeric operands, so one of them is null.
+                _ => Ok(Value::Null),
+            },
         }
+    }
+
+    fn apply_float(self, left: f64, right: f64) -> Result<Value, Uncomputable> {
+        let result = match self {
+            Self::Add => left + right,
+            Self::Subtract => left - right,
+            Self::Multiply => left * right,
+            Self::Divide | Self::Remainder if right == 0.0 => return Err(Uncomputable::DivisionByZero),
+            Self::Divide => left / right,
+            Self::Remainder => left % right,
+        };
+        Value::float(result).ok_or(Uncomputable::OutOfRange)
     }
 
     fn apply_int(self, left: i64, right: i64) -> Result<i64, Uncomputable> {

@@ -1,23 +1,28 @@
 //! Typed reader for one table of a TOML document. Records every problem under its full key, and finally reports unread
 //! keys as unknown.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use toml::{Table, Value};
 
 use super::units;
 use crate::job::error::Problem;
+use crate::time::Zone;
 
 /// A table being read, and the list that collects its problems.
 pub(crate) struct Section<'a> {
     path: String,
     table: Table,
+    /// The keys that readers asked for. An unknown key may be a misspelling of one.
+    known_keys: RefCell<BTreeSet<String>>,
     problems: &'a mut Vec<Problem>,
 }
 
 impl<'a> Section<'a> {
     pub(crate) fn root(table: Table, problems: &'a mut Vec<Problem>) -> Self {
-        Self { path: String::new(), table, problems }
+        Self { path: String::new(), table, known_keys: RefCell::default(), problems }
     }
 
     /// Returns the full dotted path of `key`.
@@ -31,7 +36,13 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {
+        self.known_keys.borrow_mut().insert(key.to_owned());
         self.table.contains_key(key)
+    }
+
+    fn take(&mut self, key: &str) -> Option<Value> {
+        self.known_keys.get_mut().insert(key.to_owned());
+        self.table.remove(key)
     }
 
     /// Returns the keys that have not been read yet.
@@ -41,7 +52,7 @@ impl<'a> Section<'a> {
 
     /// Reads the sub-table `key`. A missing table reads as empty, so that its required keys are reported.
     pub(crate) fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
-        let table = match self.table.remove(key) {
+        let table = match self.take(key) {
             None => Table::new(),
             Some(Value::Table(table)) => table,
             Some(other) => {
@@ -49,7 +60,12 @@ impl<'a> Section<'a> {
                 Table::new()
             }
         };
-        let mut section = Section { path: self.full_key(key), table, problems: self.problems };
+        let mut section = Section {
+            path: self.full_key(key),
+            table,
+            known_keys: RefCell::default(),
+            problems: self.problems,
+        };
         let result = read(&mut section);
         section.finish();
         result
@@ -82,7 +98,7 @@ impl<'a> Section<'a> {
         limit: usize,
         mut read: impl FnMut(&mut Section<'_>) -> T,
     ) -> Vec<T> {
-        let items = match self.table.remove(key) {
+        let items = match self.take(key) {
             None => Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
@@ -101,7 +117,8 @@ impl<'a> Section<'a> {
                 self.problems.push(Problem { key: path, message });
                 continue;
             };
-            let mut section = Section { path, table, problems: self.problems };
+            let mut section =
+                Section { path, table, known_keys: RefCell::default(), problems: self.problems };
             results.push(read(&mut section));
             section.finish();
         }
@@ -109,7 +126,7 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn optional_text(&mut self, key: &str) -> Option<String> {
-        match self.table.remove(key)? {
+        match self.take(key)? {
             Value::String(text) => Some(text),
             other => {
                 self.report(key, format!("expected a string, found {}", other.type_str()));
@@ -150,7 +167,7 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn boolean(&mut self, key: &str, default: bool) -> bool {
-        match self.table.remove(key) {
+        match self.take(key) {
             None => default,
             Some(Value::Boolean(value)) => value,
             Some(other) => {
@@ -161,7 +178,7 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn integer(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
-        let value = match self.table.remove(key) {
+        let value = match self.take(key) {
             None => return default,
             Some(Value::Integer(value)) => u64::try_from(value).ok(),
             Some(other) => {
@@ -179,7 +196,7 @@ impl<'a> Section<'a> {
     }
 
     pub(crate) fn number(&mut self, key: &str, default: f64, min: f64, max: f64) -> f64 {
-        let value = match self.table.remove(key) {
+        let value = match self.take(key) {
             None => return default,
             #[expect(clippy::cast_precision_loss, reason = "the accepted range is far below 2^53")]
             Some(Value::Integer(value)) => value as f64,
@@ -200,7 +217,7 @@ impl<'a> Section<'a> {
     pub(crate) fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
         if let Some(Value::String(text)) = self.table.get(key) {
             let parsed = units::parse_bytes(text);
-            self.table.remove(key);
+            self.take(key);
             return match parsed {
                 Some(value) if (min..=max).contains(&value) => value,
                 Some(_) => {
@@ -220,15 +237,7 @@ impl<'a> Section<'a> {
     pub(crate) fn duration(&mut self, key: &str, min: Duration, max: Duration) -> Option<Duration> {
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
-            None => {
-                let examples = "\"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"";
-                self.report(
-                    key,
-                    format!(
-                        "expected a duration such as {examples}: a whole number and a unit, not {text:?}"
-                    ),
-                )
-            }
+            None => self.report_invalid_duration(key, &text),
             Some(value) if value < min || value > max => {
                 self.report(key, format!("must be between {min:?} and {max:?}"));
             }
@@ -237,8 +246,49 @@ impl<'a> Section<'a> {
         None
     }
 
+    /// Reads a duration that may be negative, such as `-8h`. Returns `None` if it is missing or invalid.
+    pub(crate) fn signed_duration_ms(&mut self, key: &str, max: Duration) -> Option<i64> {
+        let text = self.optional_text(key)?;
+        match units::parse_signed_duration_ms(&text) {
+            None => self.report_invalid_duration(key, &text),
+            Some(ms) if Duration::from_millis(ms.unsigned_abs()) > max => {
+                self.report(key, format!("must be between -{max:?} and {max:?}"));
+            }
+            Some(ms) => return Some(ms),
+        }
+        None
+    }
+
+    fn report_invalid_duration(&mut self, key: &str, text: &str) {
+        let rule =
+            if units::parse_months(text).is_some() { "a fixed length" } else { "a whole number and a unit" };
+        let examples = "\"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"";
+        self.report(key, format!("expected a duration such as {examples}: {rule}, not {text:?}"));
+    }
+
+    /// Reads a number of calendar months, such as `1 month` or `1 year`. Leaves any other value unread.
+    pub(crate) fn months(&mut self, key: &str, max: u32) -> Option<u32> {
+        let months = units::parse_months(self.table.get(key)?.as_str()?)?;
+        self.take(key);
+        let months = u32::try_from(months).ok().filter(|months| (1..=max).contains(months));
+        if months.is_none() {
+            self.report(key, format!("must be between 1 and {max} months"));
+        }
+        months.or(Some(1))
+    }
+
+    /// Reads a time zone. Returns `None` if it is missing or invalid.
+    pub(crate) fn zone(&mut self, key: &str) -> Option<Zone> {
+        let name = self.optional_text(key)?;
+        let zone = Zone::from_name(&name);
+        if zone.is_none() {
+            self.report(key, format!("unknown time zone `{name}`, {}", Zone::EXPECTED));
+        }
+        zone
+    }
+
     pub(crate) fn texts(&mut self, key: &str, limit: usize) -> Option<Vec<String>> {
-        let items = match self.table.remove(key)? {
+        let items = match self.take(key)? {
             Value::Array(items) => items,
             other => {
                 self.report(key, format!("expected an array of strings, found {}", other.type_str()));
@@ -263,11 +313,27 @@ impl<'a> Section<'a> {
 
     /// Reports every unread key as unknown.
     pub(crate) fn finish(self) {
+        let known = self.known_keys.take();
         for key in self.table.keys() {
-            let key = if self.path.is_empty() { key.clone() } else { format!("{}.{key}", self.path) };
-            self.problems.push(Problem { key, message: "unknown key".to_owned() });
+            let message = format!("unknown key{}", suggest_name(key, known.iter().map(String::as_str)));
+            let key = self.full_key(key);
+            self.problems.push(Problem { key, message });
         }
     }
+}
+
+/// Names the closest of the `known` names, if one is close to `name`, as a suffix for an error message.
+pub(crate) fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone) -> String {
+    if known.clone().any(|other| other == name) {
+        return String::new();
+    }
+    let name = name.to_lowercase();
+    let extends =
+        |long: &str, short: &str| short.len() >= 4 && (long.starts_with(short) || long.ends_with(short));
+    let close = known.map(|other| (strsim::osa_distance(&name, other), other)).filter(|(distance, other)| {
+        *distance <= name.len() / 3 || extends(&name, other) || extends(other, &name)
+    });
+    close.min().map(|(_, other)| format!("; did you mean `{other}`?")).unwrap_or_default()
 }
 
 fn one_of<T>(choices: &[(&str, T)]) -> String {

@@ -93,7 +93,7 @@ mod tests {
         for (call, problem) in [
             ("call = 'words'", "operators[0].columns: must list 1 to 256 columns"),
             ("call = ''\ncolumns = { a = 'int' }", "operators[0].call: must not be empty"),
-            ("call = 'words'\ncolumns = { a = 'float' }", "operators[0].columns.a: unknown type `float`"),
+            ("call = 'words'\ncolumns = { a = 'blob' }", "operators[0].columns.a: unknown type `blob`"),
         ] {
             let error = job("", call).unwrap_err().to_string();
             assert!(error.starts_with(problem), "{error}");

@@ -1,17 +1,21 @@
 //! The `[source]` section of a job file: its types and validation.
 
+mod notation;
+
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 
+pub use self::notation::Notation;
+use super::directory::{self, Directory, read_directory};
 use super::generator::Generator;
 use super::kafka::{Begin, KafkaTopic, Taken};
 use super::receiver::{Protocol, Receiver};
 use crate::job::expr;
 use crate::job::parse::section::Section;
-use crate::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type, read_path};
+use crate::job::parse::validate::{DAY, MAX_COLUMNS, read_column_type};
 use crate::value::{Column, Type};
 
 const MAX_PARTITIONS: u64 = 1000;
@@ -31,6 +35,7 @@ pub struct Source {
     pub null_values: Vec<String>,
     pub event_time: Option<EventTime>,
     pub on_bad_record: OnBadRecord,
+    pub notation: Notation,
 }
 
 /// A replayable input. Received records are made replayable by a WAL.
@@ -40,21 +45,6 @@ pub enum Input {
     Generator(Generator),
     Kafka(Box<KafkaTopic>),
     Received(Box<Receiver>),
-}
-
-/// A directory of CSV files.
-#[derive(Clone, Debug)]
-pub struct Directory {
-    pub path: PathBuf,
-    pub compression: Compression,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compression {
-    None,
-    Gzip,
-    /// Detect by file name: `.gz` is gzip.
-    Auto,
 }
 
 /// Event-time settings: the timestamp column, and how long to wait for out-of-order records.
@@ -67,6 +57,21 @@ pub struct EventTime {
     /// In a windowed job, a record further than this ahead of the wall clock is a bad record: it would make all others
     /// late.
     pub max_ahead: Duration,
+    /// The job file sets `watermark_delay`.
+    pub has_watermark_delay: bool,
+    /// How long the source may be without records before the watermark advances regardless.
+    pub idle_timeout: Option<Duration>,
+    pub on_late: OnLate,
+}
+
+/// What happens to a record that arrives after its window has closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnLate {
+    /// The record is counted and dropped.
+    Drop,
+    /// Like `Drop`, but the record's text is kept as a dead letter.
+    DeadLetter,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -77,6 +82,10 @@ pub enum TimeFormat {
     DateTimeUtc,
     UnixMs,
     UnixS,
+    UnixUs,
+    UnixNs,
+    /// A `strftime` pattern, which the source's [`Notation`] holds.
+    Pattern,
 }
 
 /// What happens to a record that does not match its declared types.
@@ -92,6 +101,19 @@ pub enum OnBadRecord {
 }
 
 impl Source {
+    /// Returns the source through which a lookup table is read.
+    pub(crate) fn for_table(dir: Directory, columns: Vec<Column>, notation: Notation) -> Self {
+        Self {
+            input: Input::Files(dir),
+            finite: true,
+            columns,
+            null_values: vec![String::new()],
+            event_time: None,
+            on_bad_record: OnBadRecord::Fail,
+            notation,
+        }
+    }
+
     /// Returns the paths in this section, each with its key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.input {
@@ -149,24 +171,18 @@ pub(crate) fn read_source(section: &mut Section<'_>) -> Source {
         &[("fail", OnBadRecord::Fail), ("skip", OnBadRecord::Skip), ("dead_letter", OnBadRecord::DeadLetter)],
         Some(OnBadRecord::Fail),
     );
-    let columns = read_columns(section, &mut input);
-    let event_time =
-        section.has("event_time").then(|| section.section("event_time", |s| read_event_time(s, &columns)));
-    Source { input, finite, columns, null_values, event_time, on_bad_record }
+    let mut notation = Notation::read(section);
+    let columns = read_columns(section, &mut input, &mut notation);
+    if let Input::Files(dir) = &input {
+        directory::check_columns(section, dir, &columns);
+    }
+    let event_time = section
+        .has("event_time")
+        .then(|| section.section("event_time", |s| read_event_time(s, &columns, &mut notation)));
+    Source { input, finite, columns, null_values, event_time, on_bad_record, notation }
 }
 
-fn read_directory(section: &mut Section<'_>) -> Directory {
-    let path = read_path(section, "path");
-    section.choice("format", &[("csv", ())], Some(()));
-    let compression = section.choice(
-        "compression",
-        &[("auto", Compression::Auto), ("none", Compression::None), ("gzip", Compression::Gzip)],
-        Some(Compression::Auto),
-    );
-    Directory { path, compression }
-}
-
-fn read_columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
+fn read_columns(section: &mut Section<'_>, input: &mut Input, notation: &mut Notation) -> Vec<Column> {
     let present = section.has("columns");
     let mut names = BTreeSet::new();
     let columns = section.sections("columns", MAX_COLUMNS, |s| {
@@ -190,7 +206,9 @@ fn read_columns(section: &mut Section<'_>, input: &mut Input) -> Vec<Column> {
             kind = fixed.or(kind);
             topic.taken.push(part);
         }
-        Column { name, kind: kind.unwrap_or(Type::Text) }
+        let column = Column { name, kind: kind.unwrap_or(Type::Text) };
+        notation.read_column(s, &column);
+        column
     });
     if let Input::Received(receiver) = input {
         receiver.taken = vec![Taken::Value; columns.len()];
@@ -222,23 +240,20 @@ fn read_generator(section: &mut Section<'_>, nexmark: bool) -> Source {
             format: TimeFormat::Rfc3339,
             watermark_delay: Duration::ZERO,
             max_ahead: Duration::MAX,
+            // Generated records are in order, so the watermark needs no delay.
+            has_watermark_delay: true,
+            idle_timeout: None,
+            on_late: OnLate::Drop,
         }),
+        notation: Notation::default(),
         on_bad_record: OnBadRecord::Fail,
     }
 }
 
-fn read_event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
+fn read_event_time(section: &mut Section<'_>, columns: &[Column], notation: &mut Notation) -> EventTime {
     let column = section.text("column");
-    let format = section.choice(
-        "format",
-        &[
-            ("rfc3339", TimeFormat::Rfc3339),
-            ("date_time_utc", TimeFormat::DateTimeUtc),
-            ("unix_ms", TimeFormat::UnixMs),
-            ("unix_s", TimeFormat::UnixS),
-        ],
-        Some(TimeFormat::Rfc3339),
-    );
+    let format = notation.read_time_keys(section, &column);
+    let has_watermark_delay = section.has("watermark_delay");
     let watermark_delay = section.duration("watermark_delay", Duration::ZERO, DAY * 366).unwrap_or_default();
     match columns.iter().find(|c| c.name == column) {
         None if column.is_empty() => {}
@@ -246,17 +261,17 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
             section.report("column", format!("unknown column `{column}`{}", expr::available_columns(columns)))
         }
         Some(found) => {
-            let matches_format = match format {
-                TimeFormat::Rfc3339 => matches!(found.kind, Type::Text | Type::Time),
-                TimeFormat::DateTimeUtc => found.kind == Type::Text,
-                TimeFormat::UnixMs | TimeFormat::UnixS => matches!(found.kind, Type::Text | Type::Int),
+            let matches_format = match found.kind {
+                Type::Text | Type::Time => true,
+                Type::Int if format == TimeFormat::Pattern => true,
+                kind => kind.is_number() && notation.time_parser(&column).is_epoch(),
             };
             if !matches_format {
                 section.report(
                     "column",
                     format!(
-                        "column `{column}` of type {} does not match `format`: rfc3339 needs time or text, \
-                         date_time_utc needs text, unix_ms and unix_s need int or text",
+                        "column `{column}` of type {} does not match `format`: it must be time or text, \
+                         or a number with the format unix_s, unix_ms, unix_us or unix_ns",
                         found.kind
                     ),
                 );
@@ -264,5 +279,11 @@ fn read_event_time(section: &mut Section<'_>, columns: &[Column]) -> EventTime {
         }
     }
     let max_ahead = section.duration("max_ahead", Duration::ZERO, DAY * 36_600).unwrap_or(DAY);
-    EventTime { column, format, watermark_delay, max_ahead }
+    let idle_timeout = section.duration("idle_timeout", Duration::from_millis(1), DAY * 366);
+    let on_late = section.choice(
+        "on_late",
+        &[("drop", OnLate::Drop), ("dead_letter", OnLate::DeadLetter)],
+        Some(OnLate::Drop),
+    );
+    EventTime { column, format, watermark_delay, max_ahead, has_watermark_delay, idle_timeout, on_late }
 }

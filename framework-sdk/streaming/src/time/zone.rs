@@ -1,0 +1,67 @@
+//! Time zones, and conversion between instants and local times.
+//!
+//! A local time is the wall clock, counted in milliseconds as if it were UTC. The rules come from the database in the
+//! executable and never from the host, so that all executors agree.
+
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
+use serde::{Serialize, Serializer};
+
+/// The years -9000 to 9000, approximately. Beyond them, the offset at the nearer bound applies.
+const RULE_RANGE_SECONDS: (i64, i64) = (-346_000_000_000, 222_000_000_000);
+
+/// An IANA time zone or a fixed offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Zone {
+    name: String,
+    rules: TimeZone,
+}
+
+impl Zone {
+    /// The accepted names, for error messages.
+    pub(crate) const EXPECTED: &str = "expected a name such as \"UTC\", \"Europe/Berlin\" or \"+05:30\"";
+
+    pub(crate) fn utc() -> Self {
+        Self { name: "UTC".to_owned(), rules: TimeZone::UTC }
+    }
+
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        let rules = match super::parse_offset(name) {
+            Some(minutes) => TimeZone::fixed(Offset::from_seconds(minutes * 60).ok()?),
+            None => TimeZoneDatabase::bundled().get(name).ok().filter(|rules| !rules.is_unknown())?,
+        };
+        Some(Self { name: rules.iana_name().unwrap_or(name).to_owned(), rules })
+    }
+
+    /// Returns the zone's name in a job file.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn time_zone(&self) -> &TimeZone {
+        &self.rules
+    }
+
+    pub(crate) fn to_local_ms(&self, utc_ms: i64) -> i64 {
+        utc_ms.saturating_add(i64::from(self.rules.to_offset(clamp_to_second(utc_ms)).seconds()) * 1000)
+    }
+
+    /// Returns the instant of a local time. As in RFC 5545, a time that occurs twice means its first occurrence, and a
+    /// skipped time has the offset from before the gap.
+    pub(crate) fn to_utc_ms(&self, local_ms: i64) -> i64 {
+        let local = clamp_to_second(local_ms);
+        let instant = self.rules.to_ambiguous_timestamp(Offset::UTC.to_datetime(local)).compatible();
+        local_ms.saturating_add((instant.unwrap_or(local).as_second() - local.as_second()) * 1000)
+    }
+}
+
+fn clamp_to_second(ms: i64) -> Timestamp {
+    let (min, max) = RULE_RANGE_SECONDS;
+    Timestamp::from_second(ms.div_euclid(1000).clamp(min, max)).unwrap_or(Timestamp::UNIX_EPOCH)
+}
+
+impl Serialize for Zone {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.name)
+    }
+}
