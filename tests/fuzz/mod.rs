@@ -16,6 +16,7 @@ mod master;
 mod mutate;
 mod parsers;
 mod random;
+mod readers;
 mod registry;
 mod run;
 mod schema;
@@ -43,6 +44,11 @@ pub trait FuzzTarget {
         true
     }
 
+    /// Returns roughly how much slower an input is than one for an in-memory decoder. Short runs use fewer of them.
+    fn relative_cost(&self) -> u64 {
+        1
+    }
+
     /// Runs one input and returns a result text, which is equal for inputs that the target handled alike.
     ///
     /// # Errors
@@ -55,6 +61,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     let schema = schema::Schema::new();
     let mut all = wire::targets(&schema);
     all.extend(parsers::targets(&schema));
+    all.extend(readers::targets());
     all.extend(registry::targets());
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));

@@ -9,8 +9,9 @@ const INPUTS: u64 = 20_000;
 fn run_shard(shard: usize, shards: usize) {
     let worker = std::thread::Builder::new().stack_size(2 << 20).spawn(move || {
         for (index, target) in fuzz::targets().iter_mut().enumerate() {
+            let inputs = INPUTS / target.relative_cost();
             if index % shards == shard
-                && let Err(failure) = fuzz::run(target.as_mut(), 1, INPUTS, None)
+                && let Err(failure) = fuzz::run(target.as_mut(), 1, inputs, None)
             {
                 panic!("{failure}");
             }

@@ -1,17 +1,28 @@
-//! An executor's in-memory copy of a lookup table, reloaded when its file changes.
+//! An executor's in-memory copy of a lookup table, reloaded when its file changes. The file is read like a source's.
 //!
 //! A slot sees one version of the table from start to end, and each record counts once, whichever attempt is committed.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fmt::Display;
+use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::SystemTime;
 
-use crate::job::{Executors, Join, LookupTable};
-use crate::value::{Type, Value};
+use crate::job::{Directory, Executors, Join, LookupTable, Source};
+use crate::source::files::open_file::OpenFile;
+use crate::source::format::{Decoded, RecordDecoder, find_line};
+use crate::source::{ScanLimits, SourceError};
+use crate::value::{Column, Type, Value};
 
-/// A table file may be at most the executor's memory divided by this. Loaded, it takes several times its file size.
+/// A table's content may be at most the executor's memory divided by this. Loaded, it takes several times its size.
 const MEMORY_DIVISOR: u64 = 8;
+const READ_LIMITS: ScanLimits = ScanLimits { records: u64::MAX, bytes: 256 << 10 };
+
+/// The tables that this process has loaded, by definition and file version. Slots and receivers share them.
+static LOADED: Mutex<Vec<(String, Weak<TableRows>)>> = Mutex::new(Vec::new());
 
 /// An error loading a lookup table.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,24 +35,30 @@ pub(crate) struct LookupError {
 /// Identifies a version of a file: modification time, length and inode.
 type FileVersion = (Option<SystemTime>, u64, u64);
 
+type TableRows = HashMap<Value, Vec<Value>>;
+
 /// The rows of one table, by key.
 pub(super) struct Lookup {
-    table: LookupTable,
+    table: Box<LookupTable>,
     max_bytes: u64,
     key_type: Type,
     version: Option<FileVersion>,
-    rows: HashMap<Value, Vec<Value>>,
+    rows: Arc<TableRows>,
+}
+
+/// Loads the table of a join, to report its errors before the job runs.
+pub(crate) fn check_table(join: &Join, executors: &Executors) -> Result<(), LookupError> {
+    Lookup::new(join, executors).refresh()
 }
 
 impl Lookup {
     pub(super) fn new(join: &Join, executors: &Executors) -> Self {
-        let max_bytes = (executors.mem_mib << 20) / MEMORY_DIVISOR;
         Self {
-            table: join.table.clone(),
-            max_bytes,
+            table: Box::new(join.table.clone()),
+            max_bytes: (executors.mem_mib << 20) / MEMORY_DIVISOR,
             key_type: join.on.kind,
             version: None,
-            rows: HashMap::new(),
+            rows: Arc::default(),
         }
     }
 
@@ -51,56 +68,119 @@ impl Lookup {
 
     /// Reloads the file if it has changed since the last load.
     pub(super) fn refresh(&mut self) -> Result<(), LookupError> {
-        let path = self.table.path.display().to_string();
-        let io_error = |error: std::io::Error| LookupError {
-            message: format!("failed to read {path}: {error}"),
-            transient: true,
-        };
-        let metadata = fs::metadata(&self.table.path).map_err(io_error)?;
+        let loaded = self.version.take();
+        let metadata = fs::metadata(&self.table.path).map_err(|source| {
+            let error = self.explain(SourceError::Io { file: String::new(), source });
+            // A table that was there a moment ago may be in the middle of being replaced.
+            LookupError { transient: error.transient || loaded.is_some(), ..error }
+        })?;
         let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
-        if self.version == Some(version) {
+        if loaded != Some(version) {
+            // Free the old rows before loading the new ones.
+            self.rows = Arc::default();
+            self.check_size(metadata.len())?;
+            self.rows = self.share_or_load(version)?;
+        }
+        self.version = Some(version);
+        Ok(())
+    }
+
+    fn share_or_load(&self, version: FileVersion) -> Result<Arc<TableRows>, LookupError> {
+        let identity = format!("{:?}", (&self.table, self.key_type, version));
+        let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+        loaded.retain(|(_, rows)| rows.strong_count() > 0);
+        if let Some(rows) =
+            loaded.iter().find(|(other, _)| *other == identity).and_then(|(_, rows)| rows.upgrade())
+        {
+            return Ok(rows);
+        }
+        let rows = Arc::new(self.load()?);
+        loaded.push((identity, Arc::downgrade(&rows)));
+        Ok(rows)
+    }
+
+    fn load(&self) -> Result<TableRows, LookupError> {
+        let table = &self.table;
+        let path = table.path.parent().unwrap_or(Path::new("")).to_owned();
+        let name = table.path.file_name().unwrap_or_default().to_string_lossy();
+        let mut columns = table.columns.clone();
+        // Without a header, the key is the first field.
+        columns.insert(0, Column { name: table.key.clone(), kind: self.key_type });
+        let dir = Directory { path, dialect: table.dialect, ..Directory::default() };
+        let mut source = Source::for_table(dir, columns, table.notation.clone());
+        source.null_values.clone_from(&table.null_values);
+        let mut file = OpenFile::open(&source, &name, true).map_err(|error| self.explain(error))?;
+        if !file.has_layout() {
+            return Err(self.invalid("the file is empty"));
+        }
+        let invalid_at = |offset, detail: &dyn Display| {
+            let line = find_line(&source, &name, offset).unwrap_or_else(|| format!("byte {offset}"));
+            self.invalid(format!("{line}: {detail}"))
+        };
+        let (mut rows, mut absent) = (HashMap::new(), None);
+        while let Some(range) = file.read_next(READ_LIMITS).map_err(|error| self.explain(error))? {
+            self.check_size(range.start + range.data.len() as u64)?;
+            let mut decoder = RecordDecoder::new(&source, &name, &range).with_total_check(false);
+            for record in decoder.by_ref() {
+                let mut values = match record.decoded {
+                    Decoded::Row(row) => row.values,
+                    Decoded::Ignored => continue,
+                    Decoded::Bad(error) | Decoded::Fatal(error) => {
+                        return Err(invalid_at(record.offset, &error));
+                    }
+                };
+                let key = values.remove(0);
+                // A null key matches no row.
+                if !key.is_null() && rows.insert(key, values).is_some() {
+                    return Err(invalid_at(record.offset, &"duplicate key"));
+                }
+            }
+            decoder.merge_absent(&mut absent);
+        }
+        match absent.into_iter().flatten().next() {
+            Some(column) => Err(self.invalid(format!("no record has a member `{column}`"))),
+            None => Ok(rows),
+        }
+    }
+
+    fn check_size(&self, size: u64) -> Result<(), LookupError> {
+        let (path, limit) = (self.table.path.display(), self.max_bytes);
+        if size <= limit {
             return Ok(());
         }
-        let invalid =
-            |message: String| LookupError { message: format!("{path}: {message}"), transient: false };
-        if metadata.len() > self.max_bytes {
-            let (size, limit) = (metadata.len(), self.max_bytes);
-            return Err(invalid(format!(
-                "the table has {size} bytes, but the limit is {limit}; raise `executors.mem`"
-            )));
+        let message = format!(
+            "{path}: the table has at least {size} bytes, but the limit is {limit}; raise `executors.mem`"
+        );
+        Err(LookupError { message, transient: false })
+    }
+
+    fn invalid(&self, detail: impl Display) -> LookupError {
+        let (path, name) = (self.table.path.display(), &self.table.name);
+        LookupError {
+            message: format!("{path}: {detail} (correct the file or [tables.{name}])"),
+            transient: false,
         }
-        // Free the old rows before loading the new ones.
-        (self.rows, self.version) = (HashMap::new(), None);
-        let mut reader = csv::Reader::from_reader(File::open(&self.table.path).map_err(io_error)?);
-        let header = reader.headers().map_err(|error| invalid(error.to_string()))?.clone();
-        let index_of = |name: &str| {
-            header
-                .iter()
-                .position(|column| column == name)
-                .ok_or_else(|| invalid(format!("the header has no column `{name}`")))
-        };
-        let key = index_of(&self.table.key)?;
-        let columns = self.table.columns.iter().map(|column| Ok((index_of(&column.name)?, column.kind)));
-        let columns = columns.collect::<Result<Vec<_>, LookupError>>()?;
-        let mut rows = HashMap::new();
-        for record in reader.records() {
-            let record = record.map_err(|error| invalid(error.to_string()))?;
-            let line = record.position().map_or(0, csv::Position::line);
-            let value = |index: usize, kind: Type| match record.get(index).unwrap_or_default() {
-                "" => Ok(Value::Null),
-                text => kind
-                    .parse(text)
-                    .ok_or_else(|| invalid(format!("line {line}: `{text}` is not a valid {kind}"))),
-            };
-            let row =
-                columns.iter().map(|(index, kind)| value(*index, *kind)).collect::<Result<Vec<_>, _>>()?;
-            let key = value(key, self.key_type)?;
-            // A null key matches no row.
-            if !key.is_null() && rows.insert(key, row).is_some() {
-                return Err(invalid(format!("line {line}: duplicate key")));
+    }
+
+    fn explain(&self, error: SourceError) -> LookupError {
+        let SourceError::Io { source, .. } = error else { return self.invalid(error) };
+        let (path, name) = (self.table.path.display(), &self.table.name);
+        match source.kind() {
+            ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::UnexpectedEof => {
+                self.invalid(source)
             }
+            ErrorKind::NotFound
+            | ErrorKind::PermissionDenied
+            | ErrorKind::IsADirectory
+            | ErrorKind::NotADirectory => {
+                let remedy =
+                    format!("make the file readable on every agent, or correct `tables.{name}.path`");
+                LookupError {
+                    message: format!("failed to read {path}: {source}; {remedy}"),
+                    transient: false,
+                }
+            }
+            _ => LookupError { message: format!("failed to read {path}: {source}"), transient: true },
         }
-        (self.rows, self.version) = (rows, Some(version));
-        Ok(())
     }
 }

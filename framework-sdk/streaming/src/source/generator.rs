@@ -12,9 +12,10 @@ use std::fmt::Write as _;
 
 use tokio::time::Instant;
 
+use super::format::{Layout, RangeData};
 use super::nexmark;
 use super::position::{FilePosition, Position, Range};
-use super::scan::{Chunk, RangeData, Scan, ScanLimits};
+use super::scan::{Chunk, Scan, ScanLimits};
 use crate::job::Generator;
 use crate::time::format_rfc3339_ms;
 
@@ -77,7 +78,11 @@ pub(super) fn read(generator: Generator, range: &Range) -> RangeData {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{partition},{seq},{},{seq},{}", seq % KEY_COUNT, format_rfc3339_ms(time_ms));
     }
-    RangeData { header: generator.columns().into_iter().map(|c| c.name).collect(), data: text.into_bytes() }
+    RangeData {
+        layout: Layout::positional(generator.columns().len()).into(),
+        start: range.start,
+        data: text.into_bytes(),
+    }
 }
 
 #[cfg(test)]

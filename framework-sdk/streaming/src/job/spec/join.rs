@@ -5,12 +5,13 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::job::expr;
+use super::directory::{Dialect, read_dialect};
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::{MAX_COLUMNS, read_column_type, read_path};
+use crate::job::{Notation, STREAM_JOIN_HINT, expr};
 use crate::value::{Column, Type};
 
-/// A CSV file with one row per key. Every executor loads it in full.
+/// A file with one row per key. Every executor loads it in full.
 #[derive(Clone, Debug)]
 pub struct LookupTable {
     pub name: String,
@@ -19,6 +20,10 @@ pub struct LookupTable {
     pub key: String,
     /// The columns that a join appends to a stream row.
     pub columns: Vec<Column>,
+    /// Field values that are read as null.
+    pub null_values: Vec<String>,
+    pub dialect: Dialect,
+    pub notation: Notation,
 }
 
 /// A lookup join: appends the columns of the table row whose key equals the value of a stream column.
@@ -43,9 +48,12 @@ pub enum Missing {
 pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     let path = read_path(section, "path");
     let key = section.text("key");
-    let columns = section.sections("columns", MAX_COLUMNS, |s| Column {
-        name: s.text("name"),
-        kind: read_column_type(s, "type").unwrap_or(Type::Text),
+    let null_values = section.texts("null_values", 16).unwrap_or_else(|| vec![String::new()]);
+    let (dialect, mut notation) = (read_dialect(section), Notation::read(section));
+    let columns = section.sections("columns", MAX_COLUMNS, |s| {
+        let column = Column { name: s.text("name"), kind: read_column_type(s, "type").unwrap_or(Type::Text) };
+        notation.read_column(s, &column);
+        column
     });
     if columns.is_empty() {
         section.report("columns", "must list at least one column");
@@ -54,7 +62,7 @@ pub(crate) fn read_table(name: &str, section: &mut Section<'_>) -> LookupTable {
     for column in columns.iter().filter(|column| !names.insert(&column.name)) {
         section.report("columns", format!("column `{}` is declared twice", column.name));
     }
-    LookupTable { name: name.to_owned(), path, key, columns }
+    LookupTable { name: name.to_owned(), path, key, columns, null_values, dialect, notation }
 }
 
 pub(crate) fn read_join(
@@ -65,7 +73,7 @@ pub(crate) fn read_join(
     let name = section.text("join");
     let table = tables.iter().find(|table| table.name == name);
     if table.is_none() && !name.is_empty() {
-        section.report("join", format!("unknown table; declare it in [tables.{name}]"));
+        section.report("join", format!("unknown table; declare it in [tables.{name}] ({STREAM_JOIN_HINT})"));
     }
     let on = section.optional_text("on").or_else(|| Some(table?.key.clone())).unwrap_or_default();
     let missing =

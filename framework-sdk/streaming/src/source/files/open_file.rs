@@ -1,226 +1,237 @@
-//! Reader for one input file: parses its header, and yields its uncompressed bytes from a known offset.
+//! Reader for one input file: detects its layout, and yields whole records from a known offset of its content.
 
-use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
-use std::path::Path;
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use flate2::read::MultiGzDecoder;
-
-use super::listing::InputFile;
+use crate::job::{Compression, Directory, FileFormat, Source};
 use crate::source::error::SourceError;
+pub(crate) use crate::source::format::content::open_content;
+use crate::source::format::content::{ContentReader, READ_BYTES, directory_of};
+use crate::source::format::layout::{QuoteFault, Remainder, skip_line_breaks};
+use crate::source::format::{FormatError, Layout, RangeData, bad_record};
+use crate::source::scan::ScanLimits;
 
-/// Maximum size of a record or header.
+/// Maximum size of a record.
 pub(crate) const MAX_RECORD_BYTES: u64 = 1 << 20;
+/// Maximum size of a header and everything above it.
+const MAX_HEAD_BYTES: usize = 2 << 20;
+/// Size of the first read, which usually contains the header.
+const FIRST_READ_BYTES: usize = 4 << 10;
 
-enum Decoder {
-    Plain(File),
-    Gzip(Box<MultiGzDecoder<BufReader<File>>>),
+/// Consecutive complete records.
+#[derive(Debug)]
+pub(crate) struct Records {
+    /// Offset of the first byte.
+    pub(crate) start: u64,
+    pub(crate) data: Vec<u8>,
+    /// End of each record in `data`.
+    pub(crate) ends: Vec<usize>,
+    /// The file has no further complete record.
+    pub(crate) at_end: bool,
 }
 
-impl Read for Decoder {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Plain(file) => file.read(buffer),
-            Self::Gzip(decoder) => decoder.read(buffer),
-        }
-    }
-}
-
-/// An open file, positioned at `offset`.
+/// An open input file.
 pub(crate) struct OpenFile {
     pub(crate) name: String,
-    pub(crate) gzip: bool,
-    /// Column names; empty if the file has no complete header yet.
-    pub(crate) header: Vec<String>,
-    /// Offset of the first record.
-    pub(crate) header_end: u64,
-    pub(crate) offset: u64,
-    decoder: Decoder,
-    /// Bytes that were read ahead and pushed back. They are returned before the decoder's.
-    read_ahead: Vec<u8>,
+    source: Source,
+    path: PathBuf,
+    file: File,
+    /// The file's metadata when it was opened.
+    opened: Metadata,
+    is_final: bool,
+    /// `None` if the file has no complete header yet.
+    layout: Option<Arc<Layout>>,
+    content: ContentReader,
+    /// Content that was read ahead, from `offset` on.
+    buffer: Vec<u8>,
+    offset: u64,
+    /// The buffer extends to the end of the content.
+    is_exhausted: bool,
+}
+
+/// Returns whether the file `name` is written once and cannot grow.
+pub(crate) fn is_sealed(dir: &Directory, name: &str) -> bool {
+    dir.compression.resolve(name) != Compression::None || dir.format_of(name) == FileFormat::Parquet
 }
 
 impl OpenFile {
-    /// Opens the file and reads its header. `is_final` means that the file will not grow, so a last line without a
-    /// newline is complete.
-    pub(crate) fn open(dir: &Path, entry: &InputFile, is_final: bool) -> Result<Self, SourceError> {
-        let file = File::open(dir.join(&entry.name)).map_err(SourceError::io(&entry.name))?;
-        let decoder = if entry.gzip {
-            Decoder::Gzip(Box::new(MultiGzDecoder::new(BufReader::with_capacity(64 << 10, file))))
-        } else {
-            Decoder::Plain(file)
-        };
-        let mut opened = Self {
-            name: entry.name.clone(),
-            gzip: entry.gzip,
-            header: Vec::new(),
-            header_end: 0,
+    /// Opens the file and finds the declared columns in it. `is_final` means that the file will not grow, so a last
+    /// line without a newline is complete.
+    pub(crate) fn open(source: &Source, name: &str, is_final: bool) -> Result<Self, SourceError> {
+        let dir = directory_of(source, name)?;
+        let (path, is_sealed) = (dir.path.join(name), is_sealed(dir, name));
+        let file = File::open(&path).map_err(SourceError::io(name))?;
+        let opened = file.metadata().map_err(SourceError::io(name))?;
+        let content = file.try_clone().and_then(|file| ContentReader::new(file, dir, &source.columns, name));
+        let mut file = Self {
+            name: name.to_owned(),
+            source: source.clone(),
+            path,
+            file,
+            opened,
+            is_final: is_final || is_sealed,
+            layout: None,
+            content: content.map_err(SourceError::io(name))?,
+            buffer: Vec::new(),
             offset: 0,
-            decoder,
-            read_ahead: Vec::new(),
+            is_exhausted: false,
         };
-        let mut header = csv::ByteRecord::new();
-        let mut records = RecordReader::new(&mut opened, 0);
-        let found = records.next(&mut header)?;
-        let (end, data) = (records.end(), records.finish());
-        let complete = found && (is_final || entry.gzip || is_complete(&data, 0, end));
-        let keep = if complete { end } else { 0 };
-        opened.push_back(&data, keep);
-        if complete {
-            opened.header = header.iter().map(|f| String::from_utf8_lossy(f).trim().to_owned()).collect();
-            opened.header_end = keep as u64;
+        while file.layout.is_none() && !file.is_exhausted {
+            if file.buffer.len() >= MAX_HEAD_BYTES {
+                return Err(SourceError::invalid(name, FormatError::HeadTooLong(MAX_HEAD_BYTES)));
+            }
+            file.fill(file.buffer.len().max(FIRST_READ_BYTES))?;
+            let layout = Layout::detect(dir, &source.columns, name, &file.buffer, file.remainder());
+            file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
         }
-        Ok(opened)
+        Ok(file)
     }
 
-    /// Moves forward to `offset`. An uncompressed file can also seek backward.
-    pub(crate) fn seek_to(&mut self, offset: u64) -> Result<(), SourceError> {
-        if let Decoder::Plain(file) = &mut self.decoder
-            && offset != self.offset
+    pub(crate) fn metadata(&self) -> io::Result<Metadata> {
+        self.file.metadata()
+    }
+
+    /// Returns whether the file has a header or, if it needs none, a record.
+    pub(crate) fn has_layout(&self) -> bool {
+        self.layout.is_some()
+    }
+
+    /// Returns whether to reuse this open file for `offset`: it cannot seek, and its name still refers to the same
+    /// bytes. Other files are always reopened.
+    pub(crate) fn can_reuse_at(&self, offset: u64) -> bool {
+        let version = |file: &Metadata| (file.ino(), file.len(), file.mtime(), file.mtime_nsec());
+        matches!(self.content, ContentReader::Stream(_))
+            && self.has_layout()
+            && offset >= self.offset
+            && std::fs::metadata(&self.path).is_ok_and(|now| version(&now) == version(&self.opened))
+    }
+
+    /// Returns the complete records from `offset` or from the end of the header, whichever is later.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or the end of the first record cannot be found. No plan covers such a record, so the
+    /// job resumes once the file is corrected.
+    pub(crate) fn read_records(&mut self, offset: u64, limits: ScanLimits) -> Result<Records, SourceError> {
+        let Some(layout) = self.layout.clone() else {
+            return Ok(Records { start: offset, data: Vec::new(), ends: Vec::new(), at_end: true });
+        };
+        let start = offset.max(layout.start);
+        self.seek_to(start)?;
+        let (mut ends, mut fields, mut end, mut at_end) = (Vec::new(), Vec::new(), 0, false);
+        while (ends.len() as u64) < limits.records && (end as u64) < limits.bytes {
+            let first = skip_line_breaks(&self.buffer, end);
+            let rest = &self.buffer[first..];
+            let frame = layout.frame(rest, &mut fields);
+            let next = self.buffer.len().min(first + frame.len + 1);
+            let is_complete =
+                frame.len < rest.len() || (self.remainder() == Remainder::Nothing && !rest.is_empty());
+            let is_too_long = (next - end) as u64 > MAX_RECORD_BYTES;
+            let hides_records = (is_complete || is_too_long)
+                && layout.hides_records(&rest[..frame.len], frame.fault, &fields);
+            if hides_records || is_too_long {
+                if !ends.is_empty() {
+                    break;
+                }
+                let offset = start + first as u64;
+                return Err(if hides_records {
+                    bad_record(&self.source, &self.name, offset, FormatError::UnclosedQuote)
+                } else {
+                    SourceError::RecordTooLong { file: self.name.clone(), offset, limit: MAX_RECORD_BYTES }
+                });
+            }
+            if is_complete {
+                end = next;
+                ends.push(end);
+            } else if self.is_exhausted {
+                at_end = true;
+                break;
+            } else {
+                self.fill(READ_BYTES)?;
+            }
+        }
+        Ok(Records { start, data: self.consume(end), ends, at_end })
+    }
+
+    /// Explains why complete lines remain unread after [`Self::read_records`] has reached the end of a growing file.
+    pub(crate) fn explain_wait(&self) -> Option<String> {
+        let first = skip_line_breaks(&self.buffer, 0);
+        let rest = &self.buffer[first..];
+        if self.remainder() != Remainder::Unwritten
+            || memchr::memchr2(b'\r', b'\n', rest.trim_ascii()).is_none()
         {
-            file.seek(SeekFrom::Start(offset)).map_err(SourceError::io(&self.name))?;
-            self.read_ahead.clear();
+            return None;
+        }
+        let Some(layout) = &self.layout else {
+            return Some(format!(
+                "{} is not read, because no line of it names the declared columns yet",
+                self.name
+            ));
+        };
+        (layout.frame(rest, &mut Vec::new()).fault == Some(QuoteFault::Unclosed)).then(|| {
+            let offset = self.offset + first as u64;
+            format!("{} is not read beyond byte {offset} until the quote in that record is closed", self.name)
+        })
+    }
+
+    /// Returns the records after those read last, or `None` if there are none within `limits`.
+    pub(crate) fn read_next(&mut self, limits: ScanLimits) -> Result<Option<RangeData>, SourceError> {
+        let Records { start, data, .. } = self.read_records(self.offset, limits)?;
+        Ok(self.layout.clone().filter(|_| !data.is_empty()).map(|layout| RangeData { layout, start, data }))
+    }
+
+    /// Returns the content from `start` to `end`, or `None` if the file ends before.
+    pub(super) fn read_range(&mut self, start: u64, end: u64) -> Result<Option<RangeData>, SourceError> {
+        self.seek_to(start)?;
+        let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+        if self.buffer.len() < len {
+            self.fill(len - self.buffer.len())?;
+        }
+        let layout = self.layout.clone().filter(|_| self.buffer.len() >= len);
+        Ok(layout.map(|layout| RangeData { layout, start, data: self.consume(len) }))
+    }
+
+    fn remainder(&self) -> Remainder {
+        match (self.is_exhausted, self.is_final) {
+            (false, _) => Remainder::Unread,
+            (true, false) => Remainder::Unwritten,
+            (true, true) => Remainder::Nothing,
+        }
+    }
+
+    /// Reads `count` more bytes, or up to the end.
+    fn fill(&mut self, count: usize) -> Result<(), SourceError> {
+        self.buffer.reserve(count.min(MAX_HEAD_BYTES));
+        let read = self.content.by_ref().take(count as u64).read_to_end(&mut self.buffer);
+        self.is_exhausted = read.map_err(SourceError::io(&self.name))? < count;
+        Ok(())
+    }
+
+    fn consume(&mut self, count: usize) -> Vec<u8> {
+        self.offset += count as u64;
+        let rest = self.buffer.split_off(count);
+        std::mem::replace(&mut self.buffer, rest)
+    }
+
+    /// Moves forward to `offset`. A plain file can also move backward.
+    fn seek_to(&mut self, offset: u64) -> Result<(), SourceError> {
+        // The file may have grown since its end was seen.
+        self.is_exhausted = false;
+        let distance = offset.checked_sub(self.offset).and_then(|distance| usize::try_from(distance).ok());
+        if let Some(distance) = distance.filter(|distance| *distance <= self.buffer.len()) {
+            self.buffer.drain(..distance);
             self.offset = offset;
+            return Ok(());
         }
-        if offset < self.offset {
-            let source =
-                io::Error::new(io::ErrorKind::InvalidInput, "a compressed file cannot be read backwards");
-            return Err(SourceError::Io { file: self.name.clone(), source });
-        }
-        let skip = offset - self.offset;
-        let skipped =
-            io::copy(&mut self.by_ref().take(skip), &mut io::sink()).map_err(SourceError::io(&self.name))?;
-        if skipped != skip {
+        let from = self.offset + self.buffer.len() as u64;
+        self.offset = self.content.advance(from, offset).map_err(SourceError::io(&self.name))?;
+        self.buffer.clear();
+        if self.offset != offset {
             let detail = format!("it ends at byte {}, before position {offset}", self.offset);
             return Err(SourceError::Changed { file: self.name.clone(), detail });
         }
         Ok(())
     }
-
-    /// Returns whether to reuse this open file for `offset`. An uncompressed file is always reopened, because a longer
-    /// one may have replaced it, as when a growing file is copied here repeatedly.
-    pub(crate) fn can_reuse_at(&self, offset: u64) -> bool {
-        self.gzip && offset >= self.offset
-    }
-
-    /// Pushes back everything after the first `keep` bytes of `data`, which was read from this file.
-    fn push_back(&mut self, data: &[u8], keep: usize) {
-        let rest = &data[keep..];
-        self.offset -= rest.len() as u64;
-        self.read_ahead.splice(0..0, rest.iter().copied());
-    }
-}
-
-impl Read for OpenFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = if self.read_ahead.is_empty() {
-            self.decoder.read(buffer)?
-        } else {
-            let count = buffer.len().min(self.read_ahead.len());
-            buffer[..count].copy_from_slice(&self.read_ahead[..count]);
-            self.read_ahead.drain(..count);
-            count
-        };
-        self.offset += count as u64;
-        Ok(count)
-    }
-}
-
-/// Reader that records every byte read, so that read-ahead can be pushed back. The limit stops an unterminated record.
-struct CapturingReader<'a> {
-    file: &'a mut OpenFile,
-    data: Vec<u8>,
-    limit: usize,
-}
-
-impl Read for CapturingReader<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.data.len() >= self.limit {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "unterminated record"));
-        }
-        let count = self.file.read(buffer)?;
-        self.data.extend_from_slice(&buffer[..count]);
-        Ok(count)
-    }
-}
-
-/// Reads CSV records from a file's current position and keeps their raw bytes.
-pub(crate) struct RecordReader<'a> {
-    name: String,
-    base: u64,
-    reader: csv::Reader<CapturingReader<'a>>,
-    record_start: usize,
-}
-
-impl<'a> RecordReader<'a> {
-    /// Creates a reader. The caller requests no more records once it has read `limit_bytes`.
-    pub(crate) fn new(file: &'a mut OpenFile, limit_bytes: u64) -> Self {
-        let (name, base) = (file.name.clone(), file.offset);
-        let limit = usize::try_from(limit_bytes + 2 * MAX_RECORD_BYTES).unwrap_or(usize::MAX);
-        let reader = csv::ReaderBuilder::new()
-            .has_headers(false)
-            .flexible(true)
-            .buffer_capacity(32 << 10)
-            .from_reader(CapturingReader { file, data: Vec::new(), limit });
-        Self { name, base, reader, record_start: 0 }
-    }
-
-    /// Reads the next record. Returns `false` at the end of the file.
-    pub(crate) fn next(&mut self, record: &mut csv::ByteRecord) -> Result<bool, SourceError> {
-        self.record_start = self.end();
-        let found = self.reader.read_byte_record(record).map_err(|error| SourceError::Io {
-            file: self.name.clone(),
-            source: match error.into_kind() {
-                csv::ErrorKind::Io(source) => source,
-                other => io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}")),
-            },
-        })?;
-        if (self.end() - self.record_start) as u64 > MAX_RECORD_BYTES {
-            let offset = self.base + self.record_start as u64;
-            return Err(SourceError::RecordTooLong {
-                file: self.name.clone(),
-                offset,
-                limit: MAX_RECORD_BYTES,
-            });
-        }
-        Ok(found)
-    }
-
-    /// Returns the number of bytes from the start to the end of the last record.
-    pub(crate) fn end(&self) -> usize {
-        usize::try_from(self.reader.position().byte()).unwrap_or(usize::MAX)
-    }
-
-    /// Returns all bytes read, including the read-ahead after the last record.
-    pub(crate) fn finish(self) -> Vec<u8> {
-        // Unwrapping the reader discards its buffer, but the captured bytes include it.
-        self.reader.into_inner().data
-    }
-}
-
-impl OpenFile {
-    /// Pushes back the bytes after `keep` and returns those before it. `data` is what a [`RecordReader`] read from this
-    /// file.
-    pub(crate) fn keep(&mut self, mut data: Vec<u8>, keep: usize) -> Vec<u8> {
-        self.push_back(&data, keep);
-        data.truncate(keep);
-        data
-    }
-}
-
-/// Returns whether the record `data[start..end]` is complete: more data follows it, or it ends with a newline outside
-/// quotes. The last record of a growing file may be partly written.
-pub(crate) fn is_complete(data: &[u8], start: usize, end: usize) -> bool {
-    if end < data.len() {
-        return true;
-    }
-    let record = &data[start..end];
-    if !matches!(record.last(), Some(b'\n' | b'\r')) {
-        return false;
-    }
-    // Append a byte: if a quote is still open, the record absorbs it.
-    let mut reader =
-        csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(record.chain(&b"x"[..]));
-    let found = reader.read_byte_record(&mut csv::ByteRecord::new());
-    found.is_ok() && reader.position().byte() <= record.len() as u64
 }

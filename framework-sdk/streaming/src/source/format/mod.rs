@@ -1,0 +1,40 @@
+//! File formats: from the bytes of a file to records, and from records to typed rows.
+//!
+//! The driver finds record boundaries, and executors decode ranges. Each derives a file's [`Layout`] on its own, from
+//! nothing but the job, the file's name and its bytes up to the header, so they agree however much the file has grown.
+//!
+//! ```text
+//! name.rs       format, compression and partition values of a path
+//! content.rs    decompression and transcoding
+//! layout.rs     what is known about one file; record boundaries
+//! header.rs     detection of delimiter and header
+//! tokenizer.rs  CSV syntax
+//! json.rs       JSON objects, also of Kafka and receivers
+//! decoder.rs    records → rows
+//! totals.rs     the total row of a spreadsheet
+//! sample.rs     reading a file outside a batch
+//! error.rs      errors
+//! ```
+
+pub(super) mod content;
+mod decoder;
+mod error;
+mod header;
+mod json;
+pub(super) mod layout;
+mod name;
+mod sample;
+#[cfg(test)]
+pub(crate) mod tests;
+mod tokenizer;
+mod totals;
+
+pub(crate) use content::find_line;
+pub(crate) use decoder::{Decoded, RangeData, RecordDecoder};
+pub(crate) use error::{FormatError, bad_record};
+pub(crate) use json::JsonDecoder;
+pub(crate) use layout::Layout;
+pub(crate) use name::{classify, partition_values};
+pub use sample::read_file_in_batches;
+pub(crate) use sample::{decode_sample, sniff};
+pub(crate) use tokenizer::csv_message_fields;
