@@ -2,6 +2,7 @@
 
 use crate::ops::{OperatorError, Overflow};
 use crate::source::decode::DecodeError;
+use crate::time::format_rfc3339_ms;
 
 /// Why a record is bad. The text is stored in its dead letter. Returned in a box, to keep the per-record result small.
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +18,14 @@ pub(super) enum RecordError {
     TooFarAhead { column: String },
     #[error("the record has no event time")]
     NoEventTime,
+    #[error("the event time is outside the years 1 to 9999; check `source.event_time.format`")]
+    OutsideCalendar,
+    /// Not counted as bad. It occurs only if late records are kept as dead letters.
+    #[error(
+        "late: event time {} is too far behind the watermark; see `source.event_time.watermark_delay`",
+        format_rfc3339_ms(*.0)
+    )]
+    Late(i64),
     #[error(transparent)]
     Overflow(Overflow),
 }
@@ -29,4 +38,6 @@ pub(super) enum FatalRecordError {
     NotTolerated(Box<RecordError>),
     #[error("{error}; the limit of {limit} dead letters per slot is reached")]
     DeadLetterLimit { error: Box<RecordError>, limit: u64 },
+    #[error("a slot's late records exceed half of the executor's {mem_mib} MiB; raise `executors.mem`")]
+    LateRecordLimit { mem_mib: u64 },
 }

@@ -1,4 +1,4 @@
-//! Dead letters: bad records, each stored with its location and the reason as one JSON line in
+//! Dead letters: bad and late records, each stored with its location and the reason as one JSON line in
 //! `<checkpoint>/dead-letters/<job>-b<batch>-s<slot>.jsonl`.
 //!
 //! A slot publishes its own file before it returns its result. This is exactly-once without involving the register: the
@@ -14,7 +14,7 @@ use crate::files::{Disk, FileFault, remove_if_present};
 use crate::job::Job;
 use crate::names;
 
-/// Maximum number of dead letters per slot. With more, the input is probably not what the job expects.
+/// Maximum number of bad records per slot. With more, the input is probably not what the job expects.
 const MAX_DEAD_LETTERS: u64 = 10_000;
 
 #[derive(Serialize)]
@@ -30,11 +30,11 @@ struct DeadLetter<'a> {
 #[derive(Default)]
 pub(super) struct DeadLetters {
     lines: Vec<u8>,
-    count: u64,
+    bad_records: u64,
 }
 
 impl DeadLetters {
-    /// Adds a record, replacing invalid UTF-8.
+    /// Adds a bad record.
     ///
     /// # Errors
     /// If the slot has too many dead letters.
@@ -45,21 +45,45 @@ impl DeadLetters {
         error: Box<RecordError>,
         record: &[u8],
     ) -> Result<(), FatalRecordError> {
-        if self.count == MAX_DEAD_LETTERS {
+        if self.bad_records == MAX_DEAD_LETTERS {
             return Err(FatalRecordError::DeadLetterLimit { error, limit: MAX_DEAD_LETTERS });
         }
+        self.bad_records += 1;
+        self.append(file, offset, &error, record);
+        Ok(())
+    }
+
+    /// Adds a late record. A delayed file can make a whole slot late, so only the executor's memory limits these.
+    ///
+    /// # Errors
+    /// If the dead letters take half of `mem_mib`.
+    pub(super) fn add_late(
+        &mut self,
+        file: &str,
+        offset: u64,
+        error: &RecordError,
+        record: &[u8],
+        mem_mib: u64,
+    ) -> Result<(), FatalRecordError> {
+        if self.lines.len() as u64 >= mem_mib << 19 {
+            return Err(FatalRecordError::LateRecordLimit { mem_mib });
+        }
+        self.append(file, offset, error, record);
+        Ok(())
+    }
+
+    /// Appends a line, replacing invalid UTF-8.
+    fn append(&mut self, file: &str, offset: u64, error: &RecordError, record: &[u8]) {
         let record = String::from_utf8_lossy(record);
         let record = record.trim_matches(['\r', '\n']);
         let line = DeadLetter { file, offset, reason: &error.to_string(), record };
         serde_json::to_writer(&mut self.lines, &line).expect("plain data always serializes to JSON");
         self.lines.push(b'\n');
-        self.count += 1;
-        Ok(())
     }
 
     /// Publishes the dead letters, if there are any.
     pub(super) fn publish(&self, job: &Job, task: &SlotTask, disk: Disk) -> Result<(), FileFault> {
-        if self.count == 0 {
+        if self.lines.is_empty() {
             return Ok(());
         }
         let (dir, staging) = (job.checkpoint.dead_letter_dir(), job.checkpoint.state_dir());

@@ -4,8 +4,11 @@
 //! plan.rs          plans what the next batch reads (pure)
 //! task.rs          slot tasks and their results
 //! slot.rs          runs a slot: read, compute, stage (file I/O only)
+//! file_records.rs  decodes the records of a file range for a slot
+//! messages.rs      decodes the messages of a topic or receiver for a slot
+//! screen.rs        finds staged rows that the sink cannot take
 //! bad_record.rs    why a record is bad
-//! dead_letters.rs  stores a slot's bad records
+//! dead_letters.rs  stores a slot's bad and late records
 //! commit.rs        slot results → next register (pure)
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
 //! ```
@@ -14,7 +17,10 @@ pub(crate) mod backpressure;
 mod bad_record;
 mod commit;
 mod dead_letters;
+mod file_records;
+pub(crate) mod messages;
 mod plan;
+pub(crate) mod screen;
 pub(crate) mod slot;
 mod task;
 

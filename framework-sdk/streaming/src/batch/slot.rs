@@ -2,51 +2,56 @@
 //!
 //! A slot commits nothing, so running it twice only leaves a second set of staged files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::DeadLetters;
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::files::Disk;
-use crate::job::{Input, Job, OnBadRecord, Operator};
+use crate::job::{Job, OnBadRecord, OnLate, Operator};
 use crate::names;
-use crate::ops::{Aggregator, Observed, PartialAggregates, Pipeline};
+use crate::ops::{Observed, PartialAggregates, Pipeline, StatefulOperators};
 use crate::sink::files::FileSink;
+use crate::sink::postgres::find_key_inputs;
 use crate::sink::{EncodedRows, rejection_reason};
-use crate::source::decode::{CsvDecoder, DecodeError, Row};
-use crate::source::kafka::{Message, MessageDecoder};
-use crate::source::{Range, RangeData, RangeReader, RawRecords, SourceError};
-use crate::state::{self, StateError};
+use crate::source::decode::{DecodeError, Row};
+use crate::source::{RangeReader, RawRecords, SourceError};
+use crate::state::{self, RowBuffer, StateError};
 use crate::storage::StorageLocation;
 use crate::value::Value;
 
 /// Runs the slots of one job, one at a time.
 pub(crate) struct SlotRunner {
-    job: Job,
-    pipeline: Pipeline,
+    pub(super) job: Job,
+    pub(super) pipeline: Pipeline,
     /// Whether one record can become several.
     fans_out: bool,
-    aggregator: Option<Aggregator>,
+    stateful: Option<StatefulOperators>,
     reader: RangeReader,
     sink: FileSink,
+    /// Pipeline columns that become the sink's key, and must not be null.
+    sink_key: Vec<usize>,
     state_dir: StorageLocation,
     disk: Disk,
 }
 
 /// The results of a slot so far.
 #[derive(Default)]
-struct SlotProgress {
+pub(super) struct SlotProgress {
     records: u64,
     absent: u64,
-    bytes: u64,
-    filtered: u64,
+    pub(super) bytes: u64,
+    pub(super) filtered: u64,
     late: u64,
     bad: u64,
     max_event_ms: Option<i64>,
-    newest_ms: BTreeMap<String, i64>,
+    pub(super) newest_ms: BTreeMap<String, i64>,
+    pub(super) absent_columns: Option<BTreeSet<String>>,
     dead_letters: DeadLetters,
     groups: PartialAggregates,
-    output: EncodedRows,
+    /// Rows for the driver to deduplicate.
+    candidates: RowBuffer,
+    pub(super) output: EncodedRows,
     /// Output rows of the last record. The buffer is reused to avoid an allocation per record.
     rows: Vec<Vec<Value>>,
 }
@@ -58,9 +63,10 @@ impl SlotRunner {
             job: job.clone(),
             pipeline: Pipeline::new(job),
             fans_out: job.operators.iter().any(fans_out),
-            aggregator: Aggregator::new(job),
+            stateful: StatefulOperators::new(job),
             reader: RangeReader::new(job),
             sink: FileSink::new(job, disk),
+            sink_key: find_key_inputs(job),
             state_dir: job.checkpoint.state_dir(),
             disk,
         }
@@ -76,6 +82,7 @@ impl SlotRunner {
             .refresh()
             .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
         for range in &task.ranges {
+            let range = &*task.locate(range);
             let (mut at, mut records) = (range.start, 0);
             while at < range.end {
                 let piece = self.reader.read(range, &mut at).map_err(source_failure)?;
@@ -99,6 +106,10 @@ impl SlotRunner {
             let name = names::unique(task.batch, task.generation, &format!("delta{:05}", task.slot));
             let written = state::write(self.disk, &self.state_dir, &name, &groups);
             delta = Some(written.map_err(state_failure)?);
+        } else if progress.candidates.bytes() > 0 {
+            let name = names::unique(task.batch, task.generation, &format!("rows{:05}", task.slot));
+            delta =
+                Some(progress.candidates.write(self.disk, &self.state_dir, &name).map_err(state_failure)?);
         }
         let output = self
             .sink
@@ -118,105 +129,19 @@ impl SlotRunner {
             bad: progress.bad,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,
+            absent_columns: progress.absent_columns,
             delta,
             output,
         })
     }
 
-    /// Processes messages and returns their number.
-    fn process_messages(
-        &self,
-        range: &Range,
-        messages: &[Message],
-        task: &SlotTask,
-        progress: &mut SlotProgress,
-    ) -> Result<u64, SlotFailure> {
-        let (format, parts) = match &self.job.source.input {
-            Input::Kafka(topic) => (topic.format, &topic.taken),
-            Input::Received(receiver) => (receiver.format, &receiver.taken),
-            Input::Files(_) | Input::Generator(_) => return Ok(0),
-        };
-        let decoder = MessageDecoder::new(&self.job.source, format, parts);
-        let mut newest_ms = None;
-        for message in messages {
-            progress.bytes += message.bytes();
-            let decoded = decoder.decode(message).map_err(decode_error).and_then(|row| {
-                let event_ms = row.event_ms;
-                self.process_row(row, task, progress)?;
-                newest_ms = newest_ms.max(event_ms);
-                Ok(())
-            });
-            if let Err(error) = decoded {
-                let (partition, offset) = (range.file.clone(), message.offset);
-                self.handle_bad_record(&partition, offset, error, message.text(), progress)
-                    .map_err(|error| SourceError::BadMessage { partition, offset, detail: error.to_string() })
-                    .map_err(source_failure)?;
-            }
-            self.check_output_size(progress)?;
-        }
-        if let Some(newest_ms) = newest_ms {
-            let latest_ms = progress.newest_ms.entry(range.file.clone()).or_insert(newest_ms);
-            *latest_ms = newest_ms.max(*latest_ms);
-        }
-        Ok(messages.len() as u64)
-    }
-
-    /// Processes CSV lines and returns the number of records, which must match the plan.
-    fn process_lines(
-        &self,
-        range: &Range,
-        content: &RangeData,
-        task: &SlotTask,
-        progress: &mut SlotProgress,
-    ) -> Result<u64, SlotFailure> {
-        let decoder =
-            CsvDecoder::new(&self.job.source, &range.file, &content.header).map_err(source_failure)?;
-        let mut reader =
-            csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(content.data.as_slice());
-        let mut record = csv::ByteRecord::new();
-        let mut records = 0;
-        loop {
-            let start = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
-            let offset = range.start + start as u64;
-            match reader.read_byte_record(&mut record) {
-                Ok(false) => break,
-                Ok(true) => records += 1,
-                Err(error) => {
-                    return Err(SlotFailure::fatal(format!("{}, byte {offset}: {error}", range.file)));
-                }
-            }
-            let decoded = decoder
-                .decode(&record)
-                .map_err(decode_error)
-                .and_then(|row| self.process_row(row, task, progress));
-            match decoded {
-                Ok(()) => {}
-                Err(error) => {
-                    let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
-                    let text = content.data.get(start..end).unwrap_or_default();
-                    // The CSV reader attributes a line ending and blank lines to the following record.
-                    let before = text.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
-                    let (text, offset) = (&text[before..], offset + before as u64);
-                    let file = range.file.clone();
-                    self.handle_bad_record(&file, offset, error, text, progress)
-                        .map_err(|error| SourceError::BadRecord { file, offset, detail: error.to_string() })
-                        .map_err(source_failure)?;
-                }
-            }
-            self.check_output_size(progress)?;
-        }
-        if records != range.records {
-            let detail = format!("{} records planned, {records} found", range.records);
-            return Err(source_failure(SourceError::Changed { file: range.file.clone(), detail }));
-        }
-        Ok(records)
-    }
-
     /// Fails the slot if split or function output takes too much memory. The output is buffered until the slot ends and
     /// a plan is never re-split, so an executor that ran out of memory would do so on every retry.
-    fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
+    pub(super) fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
-        if !self.fans_out || (progress.output.text.len() as u64) < mib << 19 {
+        let bytes =
+            || progress.output.text.len() + progress.output.columns.bytes() + progress.candidates.bytes();
+        if !self.fans_out || (bytes() as u64) < mib << 19 {
             return Ok(());
         }
         Err(SlotFailure::fatal(format!(
@@ -224,11 +149,11 @@ impl SlotRunner {
         )))
     }
 
-    /// Handles a bad record according to `source.on_bad_record`.
+    /// Handles a bad record according to `source.on_bad_record`, or stores a late one.
     ///
     /// # Errors
     /// If the job is to fail.
-    fn handle_bad_record(
+    pub(super) fn handle_bad_record(
         &self,
         file: &str,
         offset: u64,
@@ -236,6 +161,9 @@ impl SlotRunner {
         text: &[u8],
         progress: &mut SlotProgress,
     ) -> Result<(), FatalRecordError> {
+        if matches!(*error, RecordError::Late(_)) {
+            return progress.dead_letters.add_late(file, offset, &error, text, self.job.executors.mem_mib);
+        }
         progress.bad += 1;
         match self.job.source.on_bad_record {
             OnBadRecord::Skip => Ok(()),
@@ -244,7 +172,7 @@ impl SlotRunner {
         }
     }
 
-    fn process_row(
+    pub(super) fn process_row(
         &self,
         row: Row,
         task: &SlotTask,
@@ -265,7 +193,8 @@ impl SlotRunner {
     fn check_event_time(&self, event_ms: Option<i64>, task: &SlotTask) -> Result<(), Box<RecordError>> {
         if let (Some(event_ms), Some(now_ms)) = (event_ms, task.batch_time_ms)
             && event_ms > now_ms
-            && let (Some(_), Some(time)) = (&self.aggregator, &self.job.source.event_time)
+            && self.job.uses_watermark()
+            && let Some(time) = &self.job.source.event_time
             && u128::from(event_ms.abs_diff(now_ms)) > time.max_ahead.as_millis()
         {
             return Err(RecordError::TooFarAhead { column: time.column.clone() }.into());
@@ -281,10 +210,11 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), Box<RecordError>> {
-        let event_time = event_ms.filter(|_| self.aggregator.is_some()).map(Value::Time);
+        let aggregator = self.stateful.as_ref().and_then(|stateful| stateful.aggregator.as_ref());
+        let event_time = event_ms.filter(|_| aggregator.is_some()).map(Value::Time);
         let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
         for values in rows {
-            let reason = match &self.aggregator {
+            let reason = match aggregator {
                 Some(aggregator) => aggregator
                     .input_columns()
                     .map(|index| &values[index])
@@ -295,35 +225,65 @@ impl SlotRunner {
             if let Some(reason) = reason {
                 return Err(RecordError::Unwritable(reason).into());
             }
+            if self.sink_key.iter().any(|index| values[*index].is_null()) {
+                return Err(RecordError::Unwritable("a column of `sink.key` is null").into());
+            }
         }
         // Check filtered records too, since their event time also advances the watermark.
         self.check_event_time(event_ms, task)?;
-        progress.filtered += u64::from(rows.is_empty());
-        match (&self.aggregator, event_ms) {
-            (Some(aggregator), Some(event_ms)) => {
-                // The rows share their record's event time, so either all are late or none is.
-                let mut observed = Observed::Added;
-                for values in rows {
-                    observed = aggregator
-                        .observe(&mut progress.groups, values, event_ms, task.watermark_ms)
-                        .map_err(RecordError::Overflow)?;
-                }
-                progress.late += u64::from(observed == Observed::Late);
-            }
-            (Some(_), None) if !rows.is_empty() => return Err(RecordError::NoEventTime.into()),
-            (Some(_), None) => {}
-            (None, _) => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
+        match &self.stateful {
+            _ if rows.is_empty() => progress.filtered += 1,
+            Some(stateful) => self.add_to_state(stateful, rows, event_ms, task, progress)?,
+            None => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
         }
         progress.max_event_ms = progress.max_event_ms.max(event_ms);
         Ok(())
     }
+
+    /// Passes the rows of one record to the stateful operators. They share its time, so either all are late or none is.
+    fn add_to_state(
+        &self,
+        stateful: &StatefulOperators,
+        rows: &[Vec<Value>],
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        let Some(time_ms) = stateful.time_of(event_ms, task.batch_time_ms, task.watermark_ms) else {
+            return Err(RecordError::NoEventTime.into());
+        };
+        let mut observed = Observed::Added;
+        match &stateful.aggregator {
+            Some(aggregator) if !aggregator.is_in_range(time_ms) => {
+                return Err(RecordError::OutsideCalendar.into());
+            }
+            Some(aggregator) if stateful.deduplicator.is_none() => {
+                for values in rows {
+                    observed = aggregator
+                        .observe(&mut progress.groups, values, time_ms, task.watermark_ms)
+                        .map_err(RecordError::Overflow)?;
+                }
+            }
+            _ if task.watermark_ms.is_some_and(|at| stateful.is_late(time_ms, at)) => {
+                observed = Observed::Late
+            }
+            _ => rows.iter().for_each(|values| progress.candidates.push(time_ms, values)),
+        }
+        if observed == Observed::Late {
+            progress.late += 1;
+            if self.job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter) {
+                return Err(RecordError::Late(time_ms).into());
+            }
+        }
+        Ok(())
+    }
 }
 
-fn decode_error(error: Box<DecodeError>) -> Box<RecordError> {
+pub(super) fn decode_error(error: Box<DecodeError>) -> Box<RecordError> {
     Box::new(RecordError::Decode(error))
 }
 
-fn source_failure(error: SourceError) -> SlotFailure {
+pub(super) fn source_failure(error: SourceError) -> SlotFailure {
     SlotFailure { transient: error.is_transient(), message: error.to_string() }
 }
 
@@ -334,6 +294,7 @@ fn state_failure(error: StateError) -> SlotFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::source::Range;
 
     #[test]
     fn output_that_exceeds_executor_memory_fails_the_slot() {
@@ -351,12 +312,8 @@ mod tests {
             SlotRunner::new(&job, Disk::VOLATILE).run(&SlotTask {
                 generation: 1,
                 batch: 1,
-                plan_hash: String::new(),
-                slot: 0,
-                attempt: String::new(),
                 ranges: vec![range],
-                watermark_ms: None,
-                batch_time_ms: None,
+                ..SlotTask::default()
             })
         };
         assert_eq!(run(10).unwrap().output.unwrap().rows, 20_000);

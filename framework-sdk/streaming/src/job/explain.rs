@@ -26,10 +26,13 @@ impl Job {
         add("columns", describe_columns(&self.source.columns));
         if let Some(event_time) = &self.source.event_time {
             let delay = format_duration(event_time.watermark_delay.as_millis());
-            add(
-                "event time",
-                format!("column {}, watermark {delay} behind the latest event time", event_time.column),
-            );
+            let is_finite_files = self.source.finite && matches!(self.source.input, Input::Files(_));
+            let watermark = if is_finite_files && !event_time.has_watermark_delay {
+                "in a new job no record is late".to_owned()
+            } else {
+                format!("watermark {delay} behind the latest event time")
+            };
+            add("event time", format!("column {}, {watermark}", event_time.column));
         }
         for (index, operator) in self.operators.iter().enumerate() {
             match operator {
@@ -67,8 +70,12 @@ impl Job {
                 }
             }
         }
+        if let Some(Deduplicate { keys, within_ms }) = &self.deduplicate {
+            let within = within_ms.map(|ms| format!(" within {}", format_millis(ms))).unwrap_or_default();
+            add("deduplicate", format!("the first record of each {}{within}", keys.join(", ")));
+        }
         if let Some(aggregate) = &self.aggregate {
-            add("window", describe_window(aggregate.window));
+            add("window", describe_window(aggregate));
             let values: Vec<String> = aggregate.values.iter().map(describe_value).collect();
             let by =
                 if aggregate.keys.is_empty() { "all records".to_owned() } else { aggregate.keys.join(", ") };
@@ -107,7 +114,10 @@ impl Job {
 
 fn describe_source(source: &Source) -> String {
     let mut text = match &source.input {
-        Input::Files(dir) => format!("CSV files in {}", dir.path.display()),
+        Input::Files(dir) => {
+            let format = dir.format.map(|format| format!("{} ", format.to_string().to_uppercase()));
+            format!("{}files in {}", format.unwrap_or_default(), dir.path.display())
+        }
         Input::Generator(generator) => describe_generator(generator),
         Input::Kafka(topic) => {
             let format = match topic.format {
@@ -157,18 +167,32 @@ fn describe_columns(columns: &[Column]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-fn describe_window(window: Window) -> String {
-    let time = |ms: i64| format_duration(u128::from(ms.unsigned_abs()));
+fn describe_window(aggregate: &Aggregate) -> String {
+    let time = format_millis;
     let shift = |offset_ms: i64| match offset_ms {
         0 => String::new(),
         offset_ms => format!(", shifted by {}", time(offset_ms)),
     };
-    match window {
+    match aggregate.window {
         Window::Tumbling { size_ms, offset_ms } => format!("{}{}", time(size_ms), shift(offset_ms)),
         Window::Hopping { size_ms, every_ms, offset_ms } => {
             format!("{}, one every {}{}", time(size_ms), time(every_ms), shift(offset_ms))
         }
         Window::Session { session_gap_ms } => format!("sessions with a gap of {}", time(session_gap_ms)),
+        Window::Calendar { unit, size, every, offset_ms } => {
+            let length = |count: i64| match unit {
+                CalendarUnit::Day => format!("{count} d"),
+                CalendarUnit::Month if count == 1 => "1 month".to_owned(),
+                CalendarUnit::Month => format!("{count} months"),
+            };
+            let hop = if every == size { String::new() } else { format!(", one every {}", length(every)) };
+            let zone = aggregate.zone.as_ref().map_or("UTC", |zone| zone.name());
+            format!("{} in {zone}{hop}{}", length(size), shift(offset_ms))
+        }
+        Window::Running { expire_after_ms } => {
+            let expiry = expire_after_ms.map(|ms| format!(", and expires after {} without one", time(ms)));
+            format!("none; a key is emitted after each update{}", expiry.unwrap_or_default())
+        }
     }
 }
 
@@ -179,6 +203,9 @@ fn describe_value(value: &AggregateValue) -> String {
         AggregateFunction::Min => "min",
         AggregateFunction::Max => "max",
         AggregateFunction::Avg => "avg",
+        AggregateFunction::CountDistinct => "count_distinct",
+        AggregateFunction::First => "first",
+        AggregateFunction::Last => "last",
     };
     let column = value.column.as_ref().map_or("records", |column| &column.name);
     format!("{function}({column}) as {}", value.name)
@@ -205,6 +232,10 @@ fn describe_sink(sink: &Sink) -> String {
             format!("Kafka topic {}, {}", target.topic, describe_cluster(&target.cluster))
         }
     }
+}
+
+fn format_millis(ms: i64) -> String {
+    format!("{}{}", if ms < 0 { "-" } else { "" }, format_duration(ms.unsigned_abs().into()))
 }
 
 fn format_duration(ms: u128) -> String {

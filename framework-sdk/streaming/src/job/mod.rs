@@ -10,8 +10,11 @@
 //!   kafka.rs, receiver.rs               Kafka clusters and topics; HTTP and TCP sources
 //!   generator.rs, restart.rs            generated sources; restart policies
 //!   join.rs, split.rs, call.rs          lookup joins, the split operator, user-defined functions
+//!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
+//!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
 //! expr/        predicates, value expressions and their parser
+//! file.rs      the text of a job file, in any Unicode encoding
 //! functions.rs the registry of user-defined functions
 //! topology.rs  the hash of the settings that committed state depends on
 //! explain.rs   the human-readable plan
@@ -21,6 +24,7 @@
 mod error;
 mod explain;
 pub(crate) mod expr;
+mod file;
 mod functions;
 mod parse;
 mod spec;
@@ -32,11 +36,14 @@ pub use error::{JobError, Problem};
 pub use explain::Step;
 pub use expr::Expr;
 pub use expr::term::{Term, Uncomputable};
+pub use file::read_job_text;
 pub(crate) use functions::{CallError, CallResult, Function, FunctionRegistry};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
+pub(crate) use parse::validate::MAX_COLUMNS;
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
+pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};
 pub use spec::generator::Generator;
 #[cfg(test)]
 pub(crate) use spec::generator::NEXMARK_COLUMNS;
@@ -48,14 +55,20 @@ pub use spec::kafka::{
 pub use spec::receiver::{Protocol, Receiver};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
 pub use spec::selection::{Selection, Top};
-pub use spec::sink::{KafkaTarget, PostgresTable, Sink, SinkFormat, SinkTarget, Webhook};
-pub use spec::source::{Compression, Directory, EventTime, Input, OnBadRecord, Source, TimeFormat};
+pub use spec::sink::{
+    KafkaTarget, PostgresTable, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,
+};
+pub use spec::source::{EventTime, Input, Notation, OnBadRecord, OnLate, Source, TimeFormat};
 pub use spec::split::Split;
 pub use spec::{
-    Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, Executors, Job, Operator, Projection,
-    Window,
+    Aggregate, AggregateFunction, AggregateValue, BackPressure, Batch, CalendarUnit, Deduplicate, Executors,
+    Job, Operator, Projection, Window,
 };
+
+/// Ends the error message for a job that tries to join two streams.
+pub(crate) const STREAM_JOIN_HINT: &str =
+    "the built-in engine joins a stream only with lookup tables; to join two streams, use Spark or Flink";
 
 // Names from release 0.1.0.
 #[deprecated(note = "renamed to `Directory`")]
-pub use spec::source::Directory as Folder; // released
+pub use spec::directory::Directory as Folder; // released

@@ -1,7 +1,10 @@
 //! The validated job specification. Only validation constructs these types, so their users can rely on its rules.
 
+pub(super) mod aggregate;
 pub(super) mod call;
 pub(super) mod checkpoint;
+pub(super) mod deduplicate;
+pub(crate) mod directory;
 pub(super) mod generator;
 pub(super) mod guarantee;
 pub(super) mod join;
@@ -12,18 +15,22 @@ pub(super) mod selection;
 pub(super) mod sink;
 pub(super) mod source;
 pub(super) mod split;
+pub(super) mod window;
 
 use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
 
+pub use self::aggregate::{Aggregate, AggregateFunction, AggregateValue};
+pub use self::deduplicate::Deduplicate;
+pub use self::window::{CalendarUnit, Window};
 use super::expr::Expr;
 use super::expr::term::Term;
 use super::parse::validate;
 use super::{
-    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Selection, Sink, Source,
-    Split, edit, topology,
+    Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Sink, Source, Split, edit,
+    topology,
 };
 use crate::files::hex_sha256;
 use crate::value::{Column, Type};
@@ -39,11 +46,14 @@ pub struct Job {
     pub slots: u32,
     pub source: Source,
     pub operators: Vec<Operator>,
+    pub deduplicate: Option<Deduplicate>,
     pub aggregate: Option<Aggregate>,
     pub sink: Sink,
     pub checkpoint: Checkpoint,
     pub batch: Batch,
     pub executors: Executors,
+    /// Memory limit up to which a driver that runs out of memory is relaunched with more.
+    pub driver_max_mem_mib: u64,
     pub back_pressure: BackPressure,
     /// Retry policy for slots that fail with transient errors.
     pub supervision: RestartPolicy,
@@ -111,6 +121,17 @@ impl Job {
         output_columns(self.pipeline_columns(), self.aggregate.as_ref())
     }
 
+    /// Returns whether the job has windows, or keyed state that expires.
+    pub(crate) fn has_timed_state(&self) -> bool {
+        self.aggregate.as_ref().is_some_and(|a| a.window != Window::Running { expire_after_ms: None })
+            || self.deduplicate.as_ref().is_some_and(|d| d.within_ms.is_some())
+    }
+
+    /// Returns whether the job's results depend on a watermark of event time.
+    pub(crate) fn uses_watermark(&self) -> bool {
+        self.source.event_time.is_some() && self.has_timed_state()
+    }
+
     /// Returns the job's processing guarantee.
     pub fn guarantee(&self) -> Guarantee {
         Guarantee::of(self)
@@ -151,10 +172,12 @@ impl Job {
 /// Returns the columns of the output, given those that reach the sink or the aggregation.
 pub(super) fn output_columns(columns: Vec<Column>, aggregate: Option<&Aggregate>) -> Vec<Column> {
     let Some(aggregate) = aggregate else { return columns };
-    let mut output = vec![
-        Column { name: "window_start".to_owned(), kind: Type::Time },
-        Column { name: "window_end".to_owned(), kind: Type::Time },
-    ];
+    let mut output = Vec::new();
+    if !matches!(aggregate.window, Window::Running { .. }) {
+        output.extend(
+            ["window_start", "window_end"].map(|name| Column { name: name.to_owned(), kind: Type::Time }),
+        );
+    }
     output.extend(aggregate.keys.iter().filter_map(|key| columns.iter().find(|c| c.name == *key).cloned()));
     output.extend(aggregate.values.iter().map(|v| Column { name: v.name.clone(), kind: v.output }));
     output
@@ -198,49 +221,6 @@ impl Operator {
 pub struct Projection {
     pub input: String,
     pub output: Column,
-}
-
-/// Aggregation by key within windows of event time.
-#[derive(Clone, Debug)]
-pub struct Aggregate {
-    pub window: Window,
-    pub keys: Vec<String>,
-    pub values: Vec<AggregateValue>,
-    pub selection: Selection,
-}
-
-/// Event-time windows, aligned to the Unix epoch. The field names distinguish the variants in the topology hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(untagged)]
-pub enum Window {
-    /// `[k·size + offset, (k+1)·size + offset)`.
-    Tumbling { size_ms: i64, offset_ms: i64 },
-    /// `[k·every + offset, k·every + offset + size)`. A record belongs to every window that covers it.
-    Hopping { size_ms: i64, every_ms: i64, offset_ms: i64 },
-    /// Per key, a run of records that are less than the gap apart.
-    Session { session_gap_ms: i64 },
-}
-
-#[derive(Clone, Debug, Serialize)]
-pub struct AggregateValue {
-    pub name: String,
-    pub function: AggregateFunction,
-    /// `None` for a count of records.
-    pub column: Option<Column>,
-    /// Type of the result.
-    pub output: Type,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AggregateFunction {
-    /// Counts records, or the non-null values of a column.
-    Count,
-    /// The sum of no values is zero.
-    Sum,
-    Min,
-    Max,
-    Avg,
 }
 
 #[derive(Clone, Debug)]

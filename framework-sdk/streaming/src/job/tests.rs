@@ -98,8 +98,8 @@ fn every_problem_names_its_key() {
         ("aggregate.values", Value::Array(vec![]), "aggregate.values: must list at least one value"),
         (
             "sink.format",
-            text("parquet"),
-            "sink.format: unknown value `parquet`, expected one of `csv`, `jsonl`",
+            text("orc"),
+            "sink.format: unknown value `orc`, expected one of `csv`, `tsv`, `jsonl`, `lines`, `parquet`",
         ),
         ("checkpoint.path", Value::Integer(1), "checkpoint.path: expected a string"),
         ("batch.interval_ms", Value::Integer(1), "batch.interval_ms: must be between 10 and 3600000"),
@@ -164,12 +164,12 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
             "operators[0].project: column `carrier` is defined twice",
         ),
         (
-            with("as = \"delay\" }", "as = \"delay\", cast = \"float\" }"),
+            with("as = \"delay\" }", "as = \"delay\", cast = \"complex\" }"),
             "operators[0].project[1].cast: unknown type",
         ),
         (
             with("as = \"delay\" }", "as = \"delay\", cast = \"text\" }"),
-            "aggregate.values[2].column: `sum` and `avg` need an int or decimal column, not text",
+            "aggregate.values[2].column: `sum` and `avg` need a numeric column, not text",
         ),
         (
             with("function = \"sum\"", "function = \"median\""),
@@ -193,7 +193,7 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
         ),
         (
             with("[[operators]]", "[[operators]]\nmap = \"dep_delay * carrier\"\nas = \"x\"\n[[operators]]"),
-            "operators[0].map: `*` needs int or decimal operands, not int and text",
+            "operators[0].map: `*` needs numeric operands, not int and text",
         ),
         (
             with("[[operators]]", "[[operators]]\nsplit = { column = \"dep_delay\" }\n[[operators]]"),
@@ -207,10 +207,65 @@ fn operators_and_aggregates_are_validated_against_their_input_columns() {
             with("[aggregate]", "[aggregate]\ntop = { by = \"delay\" }"),
             "aggregate.top.by: unknown column `delay`",
         ),
-        (with("[window]\nkind = \"tumbling\"\nsize = \"1d\"", ""), "window: missing: a job with [aggregate]"),
     ] {
         let found = problems(&text);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected}: {found:?}");
+    }
+}
+
+/// Returns an unbounded job over generated records, with more top-level keys.
+fn generator_job(keys: &str) -> String {
+    format!(
+        "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'\n\
+         aggregate.values = [{{ function = 'count', as = 'n' }}]\n{keys}"
+    )
+}
+
+#[test]
+fn stateful_settings_are_validated() {
+    for (keys, expected) in [
+        ("aggregate.top.by = 'n'", "aggregate.top: needs a [window]"),
+        ("aggregate.expire_after = '1h'\nwindow.size = '1h'", "aggregate.expire_after: cannot be combined"),
+        ("deduplicate.keys = ['seq']", "deduplicate.within: missing"),
+        ("deduplicate = { keys = [], within = '1h' }", "deduplicate.keys: must list at least one"),
+        ("deduplicate = { keys = ['x'], within = '1h' }", "deduplicate.keys[0]: unknown column `x`"),
+        ("window = { size = '1h', zone = 'Europe/Berlin' }", "window.zone: needs windows of whole days"),
+        ("window = { size = '1d', zone = 'Europe/Atlantis' }", "window.zone: "),
+        ("window = { size = '0 months' }", "window.size: "),
+        ("window = { size = '1 month', every = '2 months' }", "window.every: "),
+        ("window = { size = '1 month', every = '1d' }", "window.every: must be a number of months"),
+        ("window = { size = '1h', offset = '-2h' }", "window.offset: "),
+        ("[sources.other]", "use Spark or Flink"),
+        ("[[operators]]\njoin = 'source'", "use Spark or Flink"),
+    ] {
+        let found = problems(&generator_job(keys));
+        assert!(matches!(&found[..], [problem] if problem.contains(expected)), "{keys}: {found:?}");
+    }
+}
+
+#[test]
+fn stateful_settings_are_part_of_the_topology_and_the_plan() {
+    for (keys, [old, new], key, step) in [
+        ("aggregate.expire_after = '?'", ["1h", "2h"], "aggregate.expire_after", "expires after 2 h"),
+        (
+            "deduplicate = { keys = ['seq'], within = '?' }",
+            ["1h", "2h"],
+            "deduplicate",
+            "each seq within 2 h",
+        ),
+        (
+            "window = { size = '1 week', zone = '?' }",
+            ["UTC", "Asia/Tokyo"],
+            "window.zone",
+            "7 d in Asia/Tokyo",
+        ),
+        ("window.size = '?'", ["1 month", "1 year"], "window", "12 months in UTC"),
+        ("window = { size = '1 day', offset = '?' }", ["8h", "-8h"], "window", "1 d, shifted by -8 h"),
+    ] {
+        let [old, new] =
+            [old, new].map(|value| Job::from_toml_str(&generator_job(&keys.replace('?', value))).unwrap());
+        assert_eq!(old.differences(&new), [key]);
+        assert!(new.steps().iter().any(|found| found.text.contains(step)), "{:?}", new.steps());
     }
 }
 

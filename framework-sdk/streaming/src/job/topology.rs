@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::spec::*;
 use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Taken, TimeFormat};
 use crate::files::hex_sha256;
+use crate::time::Zone;
 use crate::value::Column;
 
 /// Incremented when the meaning of state or positions changes between versions of this crate.
@@ -34,6 +35,12 @@ struct Topology<'a> {
     /// Omitted for the file sink, so that the hashes of running jobs do not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     sink: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deduplicate: Option<&'a Deduplicate>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zone: Option<&'a Zone>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expire_after_ms: Option<i64>,
 }
 
 #[derive(Serialize)]
@@ -73,7 +80,7 @@ pub(super) fn differences(left: &Job, right: &Job) -> Vec<&'static str> {
 }
 
 /// Fields of [`Topology`], and the corresponding job file keys.
-const KEYS: [(&str, &str); 12] = [
+const KEYS: [(&str, &str); 15] = [
     ("generator", "source"),
     ("kafka", "source.topic"),
     ("received", "source.kind"),
@@ -86,6 +93,9 @@ const KEYS: [(&str, &str); 12] = [
     ("values", "aggregate.values"),
     ("sink_format", "sink.format"),
     ("sink", "sink.kind"),
+    ("deduplicate", "deduplicate"),
+    ("zone", "window.zone"),
+    ("expire_after_ms", "aggregate.expire_after"),
 ];
 
 fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
@@ -94,6 +104,10 @@ fn hash_with(job: &Job, on_bad_record: OnBadRecord) -> String {
 
 fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
     let source = &job.source;
+    let (window, expire_after_ms) = match job.aggregate.as_ref().map(|a| a.window) {
+        Some(Window::Running { expire_after_ms }) => (None, expire_after_ms),
+        window => (window, None),
+    };
     let topology = Topology {
         format: FORMAT,
         generator: match source.input {
@@ -126,7 +140,7 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
                 }
             })
             .collect(),
-        window: job.aggregate.as_ref().map(|a| a.window),
+        window,
         keys: job.aggregate.as_ref().map(|a| a.keys.as_slice()),
         values: job.aggregate.as_ref().map(|a| a.values.as_slice()),
         sink_format: job.sink.format,
@@ -138,6 +152,9 @@ fn serialize(job: &Job, on_bad_record: OnBadRecord) -> Vec<u8> {
             SinkTarget::Stdout => Some("stdout"),
             SinkTarget::Kafka(_) => Some("kafka"),
         },
+        deduplicate: job.deduplicate.as_ref(),
+        zone: job.aggregate.as_ref().and_then(|a| a.zone.as_ref()),
+        expire_after_ms,
     };
     serde_json::to_vec(&topology).expect("plain data with string keys always serializes to JSON")
 }

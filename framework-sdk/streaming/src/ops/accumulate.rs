@@ -1,16 +1,20 @@
-//! Accumulators for the aggregate functions. They are exact, and independent of the order of merging.
+//! Accumulators for the aggregate functions. They are exact, and independent of the order of merging, except that
+//! `first` and `last` break ties in time by that order.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::float_sum::FloatSum;
 use crate::job::{AggregateFunction, AggregateValue};
 use crate::value::{self, Type, Value};
 
-/// A sum overflowed 128 bits.
+/// A sum overflowed 128 bits, or the range of a float.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a sum is out of range")]
 pub struct Overflow;
 
-/// The partial result of one aggregate function.
+/// The partial result of one aggregate function. State files store the index of the variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Accumulator {
     Count(u64),
@@ -22,22 +26,34 @@ pub(crate) enum Accumulator {
         sum: i128,
         count: u64,
     },
+    /// The sum or average of floats.
+    Floats(Box<FloatSum>),
+    Distinct(BTreeSet<Value>),
+    /// A time and a value. They are boxed so that the other variants do not grow.
+    First(Option<Box<(i64, Value)>>),
+    Last(Option<Box<(i64, Value)>>),
 }
 
 impl Accumulator {
     /// Returns the accumulator for no values.
-    pub(crate) fn empty(function: AggregateFunction) -> Self {
-        match function {
+    pub(crate) fn empty(spec: &AggregateValue) -> Self {
+        match spec.function {
+            AggregateFunction::Sum | AggregateFunction::Avg if spec.output == Type::Float => {
+                Self::Floats(Box::default())
+            }
             AggregateFunction::Count => Self::Count(0),
             AggregateFunction::Sum => Self::Sum(0),
             AggregateFunction::Min => Self::Min(Value::Null),
             AggregateFunction::Max => Self::Max(Value::Null),
             AggregateFunction::Avg => Self::Avg { sum: 0, count: 0 },
+            AggregateFunction::CountDistinct => Self::Distinct(BTreeSet::new()),
+            AggregateFunction::First => Self::First(None),
+            AggregateFunction::Last => Self::Last(None),
         }
     }
 
     /// Adds one value; nulls are ignored. `None` stands for the record itself, as in a plain count.
-    pub(crate) fn add(&mut self, value: Option<&Value>) -> Result<(), Overflow> {
+    pub(crate) fn add(&mut self, value: Option<&Value>, time_ms: i64) -> Result<(), Overflow> {
         if value.is_some_and(Value::is_null) {
             return Ok(());
         }
@@ -55,11 +71,20 @@ impl Accumulator {
             }
             Self::Min(min) => update_min(min, value),
             Self::Max(max) => update_max(max, value),
+            Self::Floats(sum) => sum.add(value.and_then(Value::to_f64).unwrap_or_default())?,
+            Self::Distinct(values) => value.into_iter().for_each(|value| insert_distinct(values, value)),
+            Self::First(first) if first.as_ref().is_none_or(|first| time_ms < first.0) => {
+                assign_timed(first, time_ms, value)
+            }
+            Self::Last(last) if last.as_ref().is_none_or(|last| time_ms >= last.0) => {
+                assign_timed(last, time_ms, value)
+            }
+            Self::First(_) | Self::Last(_) => {}
         }
         Ok(())
     }
 
-    /// Merges another accumulator of the same function.
+    /// Merges an accumulator of the same function, whose records come later in the input.
     pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Overflow> {
         match (self, other) {
             (Self::Count(a), Self::Count(b)) => *a = a.checked_add(*b).ok_or(Overflow)?,
@@ -70,6 +95,13 @@ impl Accumulator {
             }
             (Self::Min(a), Self::Min(b)) => update_min(a, Some(b)),
             (Self::Max(a), Self::Max(b)) => update_max(a, Some(b)),
+            (Self::Floats(a), Self::Floats(b)) => a.merge(b)?,
+            (Self::Distinct(a), Self::Distinct(b)) => b.iter().for_each(|value| insert_distinct(a, value)),
+            (a @ Self::First(_), Self::First(b)) | (a @ Self::Last(_), Self::Last(b)) => {
+                if let Some((time_ms, value)) = b.as_deref() {
+                    a.add(Some(value), *time_ms)?;
+                }
+            }
             // The topology hash rules out state from a different aggregation. If some gets through, fail rather than
             // ignore it.
             _ => return Err(Overflow),
@@ -78,9 +110,9 @@ impl Accumulator {
     }
 
     /// Returns the final result.
-    pub(crate) fn result(&self, spec: &AggregateValue) -> Value {
+    pub(crate) fn result(&self, spec: &AggregateValue) -> Result<Value, Overflow> {
         let kind = spec.column.as_ref().map_or(Type::Int, |c| c.kind);
-        match self {
+        Ok(match self {
             Self::Count(count) => Value::Int(i64::try_from(*count).unwrap_or(i64::MAX)),
             Self::Sum(sum) if kind == Type::Decimal => Value::Decimal(*sum),
             Self::Sum(sum) => match i64::try_from(*sum) {
@@ -91,8 +123,29 @@ impl Accumulator {
             Self::Min(value) | Self::Max(value) => value.clone(),
             Self::Avg { sum, count } => value::average_millionths(*sum, value::scale_of(kind), *count)
                 .map_or(Value::Null, Value::Decimal),
-        }
+            Self::Floats(sum) if spec.function == AggregateFunction::Sum => {
+                Value::float(sum.sum()).ok_or(Overflow)?
+            }
+            Self::Floats(sum) => sum.mean().and_then(Value::float).unwrap_or(Value::Null),
+            Self::Distinct(values) => Value::Int(i64::try_from(values.len()).unwrap_or(i64::MAX)),
+            Self::First(timed) | Self::Last(timed) => {
+                timed.as_ref().map_or(Value::Null, |timed| timed.1.clone())
+            }
+        })
     }
+}
+
+fn insert_distinct(values: &mut BTreeSet<Value>, value: &Value) {
+    if !values.contains(value) {
+        values.insert(value.clone());
+    }
+}
+
+fn assign_timed(timed: &mut Option<Box<(i64, Value)>>, time_ms: i64, value: Option<&Value>) {
+    let Some(value) = value else { return };
+    let timed = timed.get_or_insert_with(|| Box::new((time_ms, Value::Null)));
+    timed.0 = time_ms;
+    timed.1.assign(value);
 }
 
 fn update_min(min: &mut Value, value: Option<&Value>) {

@@ -1,19 +1,24 @@
-//! Windowed aggregation: keyed state per event-time window, and the watermark that closes windows.
+//! Aggregation: keyed state per event-time window, and the watermark that closes windows.
 //!
 //! The watermark is constant within a batch and advances when the batch is committed. A record is late if all its
 //! windows had ended at its batch's watermark; with session windows, if it is older than the watermark. Late records
-//! are counted and dropped.
+//! are counted and not aggregated.
+//!
+//! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
+//! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
 use super::accumulate::{Accumulator, Overflow};
+use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::FixedWindows;
 use super::sessions::SessionWindows;
-use crate::job::{Aggregate, Input, Job, Uncomputable, Window};
+use crate::job::{Aggregate, Input, Job, Selection, Window};
 use crate::source::Position;
+use crate::time::Zone;
 use crate::value::{Column, Value};
 
 /// Identifies a group: a window and the key values. `sessions.rs` describes how sessions are encoded.
@@ -52,22 +57,41 @@ pub(crate) enum Observed {
     Late,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Windows {
     Fixed(FixedWindows),
     Sessions(SessionWindows),
+    Calendar(CalendarWindows),
+    /// One window that lasts until the end of the input.
+    Global,
 }
 
-impl From<Window> for Windows {
-    fn from(window: Window) -> Self {
-        match window {
+impl Windows {
+    fn new(spec: &Aggregate) -> Self {
+        match spec.window {
             Window::Tumbling { size_ms, offset_ms } => {
                 Self::Fixed(FixedWindows { size_ms, every_ms: size_ms, offset_ms })
             }
             Window::Hopping { size_ms, every_ms, offset_ms } => {
                 Self::Fixed(FixedWindows { size_ms, every_ms, offset_ms })
             }
-            Window::Session { session_gap_ms } => Self::Sessions(SessionWindows { gap_ms: session_gap_ms }),
+            Window::Session { session_gap_ms: gap_ms }
+            | Window::Running { expire_after_ms: Some(gap_ms) } => Self::Sessions(SessionWindows { gap_ms }),
+            Window::Calendar { unit, size, every, offset_ms } => {
+                let zone = spec.zone.clone().unwrap_or_else(Zone::utc);
+                Self::Calendar(CalendarWindows { unit, size, every, offset_ms, zone })
+            }
+            Window::Running { expire_after_ms: None } => Self::Global,
+        }
+    }
+
+    /// Returns the start and end of a group's window.
+    fn span(&self, key: &GroupKey, accumulators: &[Accumulator]) -> (i64, i64) {
+        match self {
+            Self::Fixed(windows) => (key.window_start, windows.end(key.window_start)),
+            Self::Calendar(windows) => (key.window_start, windows.end(key.window_start)),
+            Self::Sessions(sessions) => sessions.span(key, accumulators),
+            Self::Global => (i64::MIN, i64::MAX),
         }
     }
 }
@@ -91,12 +115,40 @@ impl Aggregator {
         };
         let keys = spec.keys.iter().map(|key| index_of(key)).collect();
         let inputs = spec.values.iter().map(|v| v.column.as_ref().map(|c| index_of(&c.name))).collect();
-        Some(Self { windows: spec.window.into(), spec, keys, inputs })
+        Some(Self { windows: Windows::new(&spec), spec, keys, inputs })
     }
 
     /// Returns the indices of the columns that the aggregation reads.
     pub(crate) fn input_columns(&self) -> impl Iterator<Item = usize> {
         self.keys.iter().copied().chain(self.inputs.iter().flatten().copied())
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.spec.window, Window::Running { .. })
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        matches!(self.windows, Windows::Sessions(_))
+    }
+
+    pub(crate) fn selection(&self) -> &Selection {
+        &self.spec.selection
+    }
+
+    /// Returns whether windows are defined at `event_ms`.
+    pub(crate) fn is_in_range(&self, event_ms: i64) -> bool {
+        !matches!(self.windows, Windows::Calendar(_)) || CALENDAR_RANGE_MS.contains(&event_ms)
+    }
+
+    /// Returns whether [`Aggregator::observe`] would find a record late.
+    pub(super) fn is_late(&self, event_ms: i64, watermark_ms: i64) -> bool {
+        match &self.windows {
+            Windows::Fixed(windows) => {
+                windows.covering(event_ms).all(|start| windows.end(start) <= watermark_ms)
+            }
+            Windows::Calendar(windows) => windows.covering(event_ms, Some(watermark_ms)).next().is_none(),
+            Windows::Sessions(_) | Windows::Global => !self.is_running() && event_ms < watermark_ms,
+        }
     }
 
     /// Adds one row to `partials`, unless it is late at `watermark_ms`.
@@ -107,37 +159,51 @@ impl Aggregator {
         event_ms: i64,
         watermark_ms: Option<i64>,
     ) -> Result<Observed, Overflow> {
-        let mut observed = Observed::Late;
-        match self.windows {
+        match &self.windows {
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
-                let PartialAggregates { windows: groups, lookup_key, .. } = partials;
-                lookup_key.keys.resize(self.keys.len(), Value::Null);
-                for (key, index) in lookup_key.keys.iter_mut().zip(&self.keys) {
-                    key.assign(&row[*index]);
-                }
-                for window_start in windows.covering(event_ms).take_while(is_open) {
-                    lookup_key.window_start = window_start;
-                    match groups.get_mut(lookup_key) {
-                        Some(accumulators) => self.add(accumulators, row)?,
-                        None => {
-                            let mut accumulators = self.new_accumulators();
-                            self.add(&mut accumulators, row)?;
-                            groups.insert(lookup_key.clone(), accumulators);
-                        }
-                    }
-                    observed = Observed::Added;
-                }
+                self.add_to_windows(partials, row, event_ms, windows.covering(event_ms).take_while(is_open))
             }
+            Windows::Calendar(windows) => {
+                self.add_to_windows(partials, row, event_ms, windows.covering(event_ms, watermark_ms))
+            }
+            _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => Ok(Observed::Late),
+            Windows::Global => self.add_to_windows(partials, row, event_ms, [0]),
             Windows::Sessions(sessions) => {
-                if watermark_ms.is_none_or(|at| event_ms >= at) {
+                let mut accumulators = self.new_accumulators();
+                self.add(&mut accumulators, row, event_ms)?;
+                let keys = self.keys.iter().map(|index| row[*index].clone()).collect();
+                let active_ms = watermark_ms.map_or(event_ms, |at| at.max(event_ms));
+                sessions.add(&mut partials.sessions, keys, active_ms, accumulators)?;
+                Ok(Observed::Added)
+            }
+        }
+    }
+
+    fn add_to_windows(
+        &self,
+        partials: &mut PartialAggregates,
+        row: &[Value],
+        event_ms: i64,
+        starts: impl IntoIterator<Item = i64>,
+    ) -> Result<Observed, Overflow> {
+        let mut observed = Observed::Late;
+        let PartialAggregates { windows: groups, lookup_key, .. } = partials;
+        lookup_key.keys.resize(self.keys.len(), Value::Null);
+        for (key, index) in lookup_key.keys.iter_mut().zip(&self.keys) {
+            key.assign(&row[*index]);
+        }
+        for window_start in starts {
+            lookup_key.window_start = window_start;
+            match groups.get_mut(lookup_key) {
+                Some(accumulators) => self.add(accumulators, row, event_ms)?,
+                None => {
                     let mut accumulators = self.new_accumulators();
-                    self.add(&mut accumulators, row)?;
-                    let keys = self.keys.iter().map(|index| row[*index].clone()).collect();
-                    sessions.add(&mut partials.sessions, keys, event_ms, accumulators)?;
-                    observed = Observed::Added;
+                    self.add(&mut accumulators, row, event_ms)?;
+                    groups.insert(lookup_key.clone(), accumulators);
                 }
             }
+            observed = Observed::Added;
         }
         Ok(observed)
     }
@@ -147,7 +213,7 @@ impl Aggregator {
         group.keys.get(..self.keys.len()).unwrap_or(&group.keys)
     }
 
-    /// Merges `delta` into `groups`.
+    /// Merges `delta` into `groups`. Deltas must be merged in input order.
     pub(crate) fn merge(
         &self,
         groups: &mut KeyedState,
@@ -156,7 +222,7 @@ impl Aggregator {
         for (key, accumulators) in delta {
             match self.windows {
                 Windows::Sessions(sessions) => sessions.merge(groups, key, accumulators)?,
-                Windows::Fixed(_) => match groups.entry(key) {
+                _ => match groups.entry(key) {
                     Entry::Occupied(existing) => merge_accumulators(existing.into_mut(), &accumulators)?,
                     Entry::Vacant(entry) => {
                         entry.insert(accumulators);
@@ -169,12 +235,11 @@ impl Aggregator {
 
     /// Removes and returns the groups whose window has ended at `watermark_ms`, sorted.
     pub(crate) fn close(&self, groups: &mut KeyedState, watermark_ms: i64) -> KeyedState {
-        let windows = match self.windows {
-            Windows::Fixed(windows) => windows,
-            Windows::Sessions(sessions) => return sessions.close(groups, watermark_ms),
-        };
-        let first_open = groups.keys().find(|key| windows.end(key.window_start) > watermark_ms).cloned();
-        match first_open {
+        if let Windows::Sessions(sessions) = self.windows {
+            return sessions.close(groups, watermark_ms);
+        }
+        let first_open = groups.iter().find(|(key, values)| self.windows.span(key, values).1 > watermark_ms);
+        match first_open.map(|(key, _)| key.clone()) {
             None => std::mem::take(groups),
             Some(key) => {
                 let open = groups.split_off(&key);
@@ -183,42 +248,46 @@ impl Aggregator {
         }
     }
 
-    /// Returns the number of distinct windows in `groups`. Each session counts as one.
-    pub(crate) fn count_windows(&self, groups: &KeyedState) -> u64 {
-        let count = match self.windows {
-            Windows::Fixed(_) => groups.keys().map(|key| key.window_start).collect::<BTreeSet<_>>().len(),
-            Windows::Sessions(_) => groups.len(),
-        };
-        count as u64
+    /// Returns the latest end, up to `at_most_ms`, of a window in `groups`.
+    pub(crate) fn latest_window_end(&self, groups: &KeyedState, at_most_ms: i64) -> Option<i64> {
+        let ends = groups.iter().map(|(key, accumulators)| self.windows.span(key, accumulators).1);
+        match self.spec.window {
+            Window::Running { .. } => None,
+            Window::Session { .. } => ends.filter(|end| *end <= at_most_ms).max(),
+            _ => ends.take_while(|end| *end <= at_most_ms).last(),
+        }
     }
 
-    /// Returns the output rows of closed groups, after applying `having` and `top`.
-    ///
-    /// # Errors
-    /// If `aggregate.having` cannot be evaluated.
-    pub(crate) fn rows(&self, closed: &KeyedState) -> Result<Vec<Vec<Value>>, Uncomputable> {
-        self.spec.selection.select(closed.iter().map(|(key, accumulators)| self.row(key, accumulators)))
+    /// Returns the group with the current value of a running aggregate, for `keys` that are in `groups`.
+    pub(crate) fn find_current(
+        groups: &KeyedState,
+        mut keys: Vec<Value>,
+    ) -> Option<(&GroupKey, &Vec<Accumulator>)> {
+        keys.push(Value::Time(i64::MAX));
+        groups.range(..=GroupKey { window_start: 0, keys }).next_back()
     }
 
-    /// Returns the output row of a closed group.
-    pub(crate) fn row(&self, key: &GroupKey, accumulators: &[Accumulator]) -> Vec<Value> {
-        let (start, end) = match self.windows {
-            Windows::Fixed(windows) => (key.window_start, windows.end(key.window_start)),
-            Windows::Sessions(sessions) => sessions.span(key, accumulators),
-        };
-        let mut row = vec![Value::Time(start), Value::Time(end)];
+    /// Returns the output row of a group.
+    pub(crate) fn row(&self, key: &GroupKey, accumulators: &[Accumulator]) -> Result<Vec<Value>, Overflow> {
+        let mut row = Vec::with_capacity(2 + self.keys.len() + self.inputs.len());
+        if !self.is_running() {
+            let (start, end) = self.windows.span(key, accumulators);
+            row.extend([Value::Time(start), Value::Time(end)]);
+        }
         row.extend_from_slice(self.keys_of(key));
-        row.extend(accumulators.iter().zip(&self.spec.values).map(|(a, spec)| a.result(spec)));
-        row
+        for (accumulator, spec) in accumulators.iter().zip(&self.spec.values) {
+            row.push(accumulator.result(spec)?);
+        }
+        Ok(row)
     }
 
     fn new_accumulators(&self) -> Vec<Accumulator> {
-        self.spec.values.iter().map(|v| Accumulator::empty(v.function)).collect()
+        self.spec.values.iter().map(Accumulator::empty).collect()
     }
 
-    fn add(&self, accumulators: &mut [Accumulator], row: &[Value]) -> Result<(), Overflow> {
+    fn add(&self, accumulators: &mut [Accumulator], row: &[Value], time_ms: i64) -> Result<(), Overflow> {
         for (accumulator, input) in accumulators.iter_mut().zip(&self.inputs) {
-            accumulator.add(input.map(|index| &row[index]))?;
+            accumulator.add(input.map(|index| &row[index]), time_ms)?;
         }
         Ok(())
     }
@@ -324,7 +393,7 @@ mod tests {
             Value::Int(2),
             Value::Decimal(2_000_000),
         ];
-        assert_eq!(aggregator.row(key, accumulators), expected);
+        assert_eq!(aggregator.row(key, accumulators).unwrap(), expected);
         assert_eq!(watermark_ms(&job, Some(50), false), Some(40));
         assert_eq!(watermark_ms(&job, None, false), None);
         assert_eq!(watermark_ms(&job, None, true), Some(i64::MAX));
@@ -338,7 +407,7 @@ mod tests {
         aggregator.observe(&mut partials, &row(1, None), 50, None).unwrap();
         let groups = partials.into_groups();
         let (key, accumulators) = groups.iter().next().unwrap();
-        let result = &aggregator.row(key, accumulators)[3..];
+        let result = &aggregator.row(key, accumulators).unwrap()[3..];
         assert_eq!(
             result,
             [Value::Int(1), Value::Int(0), Value::Int(0), Value::Null, Value::Null, Value::Null]

@@ -1,14 +1,18 @@
-//! Stream operators, compiled from a validated job: filter, map, split, call, project, join, window, aggregate.
+//! Stream operators, compiled from a job: filter, map, split, call, project, join, deduplicate, window, aggregate.
 //!
 //! They are pure: rows in, rows or mergeable partial aggregates out. All results are exact and ordered, so a slot is
 //! deterministic wherever and however often it runs.
 
 mod accumulate;
 mod aggregate;
+mod calendar_windows;
+mod deduplicate;
 mod fixed_windows;
+mod float_sum;
 mod lookup;
 mod pipeline;
 mod sessions;
+mod stateful;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -17,4 +21,7 @@ pub use accumulate::Overflow;
 pub(crate) use aggregate::{
     Aggregator, GroupKey, KeyedState, Observed, PartialAggregates, watermark_event_ms, watermark_ms,
 };
+pub(crate) use deduplicate::{Deduplicator, SeenKeys};
+pub(crate) use lookup::check_table;
 pub(crate) use pipeline::{OperatorError, Pipeline};
+pub(crate) use stateful::StatefulOperators;

@@ -1,7 +1,8 @@
 //! The pipeline of stateless, per-row operators: filter, map, split, call, project and join.
 
 use super::lookup::{Lookup, LookupError};
-use crate::job::{Call, CallError, Expr, Function, Job, Missing, Operator, Term, Uncomputable};
+use crate::job::expr::EvalError;
+use crate::job::{Call, CallError, Expr, Function, Job, Missing, Operator, Term};
 use crate::value::{Column, Type, Value};
 
 /// Memory limit for the rows that splits and functions produce from one record. Copied columns count for every row.
@@ -11,9 +12,9 @@ const MAX_SPLIT_BYTES: usize = 64 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OperatorError {
     #[error("filter: {0}")]
-    Filter(Uncomputable),
+    Filter(EvalError),
     #[error("column `{column}`: {error}")]
-    Map { column: String, error: Uncomputable },
+    Map { column: String, error: EvalError },
     #[error("splitting the record produces too much data")]
     SplitTooLarge,
     #[error("{function}: {error}")]
@@ -186,7 +187,7 @@ fn run_steps(
     Ok(())
 }
 
-fn index_of(columns: &[Column], name: &str) -> usize {
+pub(super) fn index_of(columns: &[Column], name: &str) -> usize {
     columns.iter().position(|column| column.name == name).expect("validated with the job")
 }
 

@@ -34,7 +34,7 @@ impl SessionWindows {
         self.merge(groups, GroupKey { window_start: 0, keys }, accumulators)
     }
 
-    /// Inserts a session and merges it with those it overlaps. Sessions may arrive in any order.
+    /// Inserts a session and merges it with those it overlaps. Sessions may arrive in any order of time.
     pub(super) fn merge(
         self,
         groups: &mut KeyedState,
@@ -42,8 +42,9 @@ impl SessionWindows {
         mut accumulators: Vec<Accumulator>,
     ) -> Result<(), Overflow> {
         while let Some(neighbor) = self.find_overlapping(groups, &key, &accumulators) {
-            let Some(other) = groups.remove(&neighbor) else { break };
-            merge_accumulators(&mut accumulators, &other)?;
+            let Some(mut earlier) = groups.remove(&neighbor) else { break };
+            merge_accumulators(&mut earlier, &accumulators)?;
+            accumulators = earlier;
             key = key.min(neighbor);
         }
         groups.insert(key, accumulators);

@@ -39,6 +39,7 @@ fn job(window: Window) -> Job {
             vec![("window.size", size_ms), ("window.every", every_ms), ("window.offset", offset_ms)]
         }
         Window::Session { session_gap_ms } => vec![("window.session_gap", session_gap_ms)],
+        other => panic!("{other:?} is not tested here"),
     };
     let changes: Vec<_> = keys.into_iter().map(|(key, value)| (key, ms(value))).collect();
     let job = Job::from_toml_str(&edit(JOB, &changes).unwrap()).unwrap();
@@ -48,7 +49,7 @@ fn job(window: Window) -> Job {
 
 fn collect(aggregator: &Aggregator, closed: &KeyedState, seen: &mut WindowSums) {
     for (key, accumulators) in closed {
-        let row = aggregator.row(key, accumulators);
+        let row = aggregator.row(key, accumulators).unwrap();
         let [Value::Time(start), Value::Time(end), Value::Text(key), Value::Int(count), Value::Int(sum)] =
             &row[..]
         else {
@@ -99,9 +100,9 @@ fn run(job: &Job, batches: &[Batch]) -> WindowSums {
 fn windows() -> impl Strategy<Value = Window> {
     let sizes = (1i64..300).prop_flat_map(|size| (Just(size), 1..=size));
     prop_oneof![
-        (1i64..300, 0i64..300)
+        (1i64..300, -300i64..300)
             .prop_map(|(size, offset)| Window::Tumbling { size_ms: size, offset_ms: offset % size }),
-        (sizes, 0i64..300).prop_map(|((size, every), offset)| Window::Hopping {
+        (sizes, -300i64..300).prop_map(|((size, every), offset)| Window::Hopping {
             size_ms: size,
             every_ms: every,
             offset_ms: offset % every

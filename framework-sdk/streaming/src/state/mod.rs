@@ -8,13 +8,17 @@
 //! shard 2              ■ ─────
 //! ```
 //!
+//! In a deduplicating job, slots pass rows to the driver, which writes the deltas itself.
+//!
 //! This module never modifies or removes a file. The state consists of the files that the register references.
 
 mod file;
 mod refs;
+mod rows;
 mod shards;
 
 pub use file::StateError;
 pub(crate) use file::write;
 pub use refs::{Shard, StateRefs};
-pub(crate) use shards::ShardedState;
+pub(crate) use rows::RowBuffer;
+pub(crate) use shards::{PendingDelta, ShardedState};

@@ -7,26 +7,23 @@ use std::time::Duration;
 use toml::Table;
 
 use super::section::Section;
-use crate::job::FunctionRegistry;
 use crate::job::error::JobError;
 use crate::job::expr::parser;
 use crate::job::expr::{self, Expr};
 use crate::job::spec::call::{self, Call};
 use crate::job::spec::checkpoint::Checkpoint;
 use crate::job::spec::join::{self, LookupTable};
-use crate::job::spec::selection::Selection;
 use crate::job::spec::sink::read_sink;
 use crate::job::spec::source::{Input, read_source};
 use crate::job::spec::split::Split;
 use crate::job::spec::*;
+use crate::job::{FunctionRegistry, STREAM_JOIN_HINT};
 use crate::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
 pub(crate) const MAX_COLUMNS: usize = 256;
 const MAX_OPERATORS: usize = 32;
 pub(crate) const MAX_TABLES: usize = 16;
-const MAX_AGGREGATES: usize = 64;
-const MAX_KEYS: usize = 16;
 /// Chosen so that the slots and state references of the largest job fit in the register.
 const MAX_SLOTS: u64 = 32;
 const MAX_BATCH_RECORDS: u64 = 1_000_000;
@@ -34,9 +31,6 @@ const MAX_BATCH_RECORDS: u64 = 1_000_000;
 const SMALL_BATCH_RECORDS: u64 = 100;
 const MAX_BATCH_BYTES: u64 = 256 << 20;
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
-const MAX_WINDOW: Duration = Duration::from_secs(3660 * 86_400);
-/// Maximum number of hopping windows per record. Each one is an entry in the keyed state.
-const MAX_WINDOWS_PER_RECORD: u128 = 1000;
 
 pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     if text.len() > MAX_TEXT_BYTES {
@@ -44,6 +38,15 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     }
     let table: Table =
         toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
+    if table.contains_key("sql") {
+        return crate::sql::job(text);
+    }
+    if table.contains_key("sources") || table.get("source").is_some_and(toml::Value::is_array) {
+        return Err(JobError::single(
+            "source",
+            format!("a job has exactly one [source]: {STREAM_JOIN_HINT}"),
+        ));
+    }
     let mut problems = Vec::new();
     let job = read_job(Section::root(table, &mut problems), text);
     if problems.is_empty() { Ok(job) } else { Err(JobError { problems }) }
@@ -70,7 +73,10 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         operator.apply_schema(&mut columns);
         Some(operator)
     });
-    let aggregate = read_aggregate(&mut root, &columns, source.event_time.is_some());
+    let deduplicate = root
+        .has("deduplicate")
+        .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
+    let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
@@ -88,6 +94,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
             format!("must be at least {}, the value of `source.copies`", receiver.copies),
         );
     }
+    let driver_max_mem_mib = root.section("driver", |s| s.integer("max_mem", 4096, 16, 1 << 22));
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
@@ -98,11 +105,13 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         slots: to_u32(slots),
         source,
         operators: operators.into_iter().flatten().collect(),
+        deduplicate,
         aggregate,
         sink,
         checkpoint,
         batch,
         executors,
+        driver_max_mem_mib,
         back_pressure,
         supervision,
         binary,
@@ -147,7 +156,7 @@ pub(crate) fn read_column_type(section: &mut Section<'_>, key: &str) -> Option<T
     let text = section.optional_text(key)?;
     let kind = Type::from_name(&text);
     if kind.is_none() {
-        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::NAMES.join(", ")));
+        section.report(key, format!("unknown type `{text}`, expected one of {}", Type::ALL_NAMES.join(", ")));
     }
     kind
 }
@@ -218,124 +227,6 @@ fn read_projection(section: &mut Section<'_>, columns: &[Column]) -> Projection 
     Projection { input, output: Column { name, kind } }
 }
 
-fn read_aggregate(root: &mut Section<'_>, columns: &[Column], has_event_time: bool) -> Option<Aggregate> {
-    match (root.has("window"), root.has("aggregate")) {
-        (false, false) => return None,
-        (true, false) => root.report("aggregate", "missing: a job with [window] also needs [aggregate]"),
-        (false, true) => root.report("window", "missing: a job with [aggregate] also needs [window]"),
-        (true, true) => {}
-    }
-    if !has_event_time {
-        root.report("source.event_time", "missing: windows need an event-time column");
-    }
-    let window = root.section("window", read_window);
-    let aggregate = root.section("aggregate", |s| {
-        let keys = s.texts("keys", MAX_KEYS).unwrap_or_default();
-        for (index, key) in keys.iter().enumerate() {
-            if !columns.iter().any(|c| c.name == *key) {
-                s.report(
-                    &format!("keys[{index}]"),
-                    format!("unknown column `{key}`{}", expr::available_columns(columns)),
-                );
-            }
-        }
-        let values = s.sections("values", MAX_AGGREGATES, |s| read_aggregate_value(s, columns));
-        if values.is_empty() {
-            s.report("values", "must list at least one value");
-        }
-        let mut names: BTreeSet<&str> = BTreeSet::from(["window_start", "window_end"]);
-        let all = keys.iter().map(String::as_str).chain(values.iter().map(|v| v.name.as_str()));
-        let duplicates: Vec<&str> = all.filter(|name| !names.insert(name)).collect();
-        for name in duplicates {
-            s.report("values", format!("output column `{name}` is defined twice"));
-        }
-        let all = Aggregate { window, keys, values, selection: Selection::default() };
-        let output = output_columns(columns.to_vec(), Some(&all));
-        Aggregate { selection: Selection::read(s, &output, window), ..all }
-    });
-    Some(aggregate)
-}
-
-// The keys determine the window type. `kind` is optional and must agree with them.
-fn read_window(section: &mut Section<'_>) -> Window {
-    let shortest = Duration::from_millis(1);
-    if section.has("session_gap") {
-        section.choice("kind", &[("session", ())], Some(()));
-        for key in ["size", "every", "offset"] {
-            if section.optional_text(key).is_some() {
-                section.report(key, "cannot be combined with `session_gap`");
-            }
-        }
-        let gap = section.duration("session_gap", shortest, MAX_WINDOW).unwrap_or(DAY);
-        return Window::Session { session_gap_ms: millis(gap) };
-    }
-    let present = section.has("size");
-    let size = section.duration("size", shortest, MAX_WINDOW);
-    if !present {
-        section.report("size", "missing: set `size`, or `session_gap` for session windows");
-    }
-    let size = size.unwrap_or(DAY);
-    if !section.has("every") {
-        section.choice("kind", &[("tumbling", ())], Some(()));
-        let offset = section.duration("offset", Duration::ZERO, size).unwrap_or_default();
-        return Window::Tumbling { size_ms: millis(size), offset_ms: millis(offset) };
-    }
-    section.choice("kind", &[("hopping", ())], Some(()));
-    let every = section.duration("every", shortest, size).unwrap_or(size);
-    let offset = section.duration("offset", Duration::ZERO, every).unwrap_or_default();
-    let windows = size.as_millis().div_ceil(every.as_millis());
-    if windows > MAX_WINDOWS_PER_RECORD {
-        let message = format!(
-            "each record would be in {windows} windows, at most {MAX_WINDOWS_PER_RECORD} are allowed; \
-             increase `every` or reduce `size`"
-        );
-        section.report("every", message);
-    }
-    Window::Hopping { size_ms: millis(size), every_ms: millis(every), offset_ms: millis(offset) }
-}
-
-fn read_aggregate_value(section: &mut Section<'_>, columns: &[Column]) -> AggregateValue {
-    let function = section.choice(
-        "function",
-        &[
-            ("count", AggregateFunction::Count),
-            ("sum", AggregateFunction::Sum),
-            ("min", AggregateFunction::Min),
-            ("max", AggregateFunction::Max),
-            ("avg", AggregateFunction::Avg),
-        ],
-        None,
-    );
-    let name = section.text("as");
-    let column_name = section.optional_text("column");
-    let column = column_name.as_ref().and_then(|name| columns.iter().find(|c| c.name == *name)).cloned();
-    match (&column_name, &column) {
-        (Some(name), None) => {
-            section.report("column", format!("unknown column `{name}`{}", expr::available_columns(columns)))
-        }
-        (None, _) if function != AggregateFunction::Count => {
-            section.report("column", "missing: every function except `count` needs a column")
-        }
-        _ => {}
-    }
-    let kind = column.as_ref().map_or(Type::Int, |c| c.kind);
-    if matches!(function, AggregateFunction::Sum | AggregateFunction::Avg)
-        && column.is_some()
-        && !matches!(kind, Type::Int | Type::Decimal)
-    {
-        section.report(
-            "column",
-            format!("`sum` and `avg` need an int or decimal column, not {kind}; cast it with `project`"),
-        );
-    }
-    let output = match function {
-        AggregateFunction::Count => Type::Int,
-        AggregateFunction::Avg => Type::Decimal,
-        AggregateFunction::Sum | AggregateFunction::Min | AggregateFunction::Max => kind,
-    };
-    AggregateValue { name, function, column, output }
-}
-
 fn read_batch(section: &mut Section<'_>) -> Batch {
     Batch {
         interval: Duration::from_millis(section.integer("interval_ms", 1000, 10, 3_600_000)),
@@ -358,8 +249,4 @@ fn read_back_pressure(section: &mut Section<'_>, batch: &Batch) -> BackPressure 
         integral: section.number("integral", 0.2, 0.0, 0.5),
         derivative: section.number("derivative", 0.0, 0.0, 0.2),
     }
-}
-
-fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -1,5 +1,4 @@
-//! The `having` and `top` settings, which select the groups of a closed window to emit: types, validation and
-//! evaluation.
+//! The `having` and `top` settings, which select the groups to emit: types, validation and evaluation.
 //!
 //! State holds all groups regardless of the selection, so these keys may change while a job runs.
 
@@ -40,6 +39,9 @@ impl Selection {
                 section
                     .report("top", "cannot be combined with `session_gap`: each session is its own window");
             }
+            if matches!(window, Window::Running { .. }) {
+                section.report("top", "needs a [window]: it ranks the groups of a window when that closes");
+            }
             section.section("top", |s| {
                 let groups = s.integer("n", 1, 1, MAX_TOP);
                 let name = s.text("by");
@@ -53,29 +55,58 @@ impl Selection {
         Self { having: having.flatten(), top: top.flatten() }
     }
 
-    /// Returns the rows to emit. `rows` must be sorted by window and then by key; the key order breaks ties.
+    /// Returns a selector that passes the selected rows to `emit`.
+    pub(crate) fn selector<F: FnMut(Vec<Value>)>(&self, emit: F) -> RowSelector<'_, F> {
+        RowSelector { selection: self, best: Vec::new(), emit }
+    }
+}
+
+/// Applies a [`Selection`] to a sequence of rows, holding at most twice the rows that `top` keeps per window.
+pub(crate) struct RowSelector<'a, F> {
+    selection: &'a Selection,
+    /// The current window's candidates for `top`.
+    best: Vec<Vec<Value>>,
+    emit: F,
+}
+
+impl<F: FnMut(Vec<Value>)> RowSelector<'_, F> {
+    /// Adds a row. Rows must be sorted by window and then by key; the key order breaks ties.
     ///
     /// # Errors
-    /// If `having` cannot be evaluated for a row.
-    pub(crate) fn select(
-        &self,
-        rows: impl Iterator<Item = Vec<Value>>,
-    ) -> Result<Vec<Vec<Value>>, Uncomputable> {
-        let mut selected = Vec::new();
-        for row in rows {
-            if self.having.as_ref().map_or(Ok(true), |having| having.accepts(&row))? {
-                selected.push(row);
-            }
+    /// If `having` cannot be evaluated for the row.
+    pub(crate) fn push(&mut self, row: Vec<Value>) -> Result<(), Uncomputable> {
+        if !self.selection.having.as_ref().map_or(Ok(true), |having| having.accepts(&row))? {
+            return Ok(());
         }
-        let Some(Top { groups, by }) = self.top else { return Ok(selected) };
-        let mut best = Vec::new();
+        let Some(top) = self.selection.top else {
+            (self.emit)(row);
+            return Ok(());
+        };
         // The first column is the window start.
-        for window in selected.chunk_by_mut(|a, b| a.first() == b.first()) {
-            // The sort is stable, so ties stay in key order.
-            window.sort_by(|a, b| b[by].compare(&a[by]));
-            best.extend(window.iter_mut().take(groups).map(std::mem::take));
+        if self.best.first().is_some_and(|best| best.first() != row.first()) {
+            self.flush();
+        } else if self.best.len() / 2 >= top.groups {
+            self.rank();
         }
-        Ok(best)
+        self.best.push(row);
+        Ok(())
+    }
+
+    /// Emits the rows of the last window.
+    pub(crate) fn finish(mut self) {
+        self.flush();
+    }
+
+    fn flush(&mut self) {
+        self.rank();
+        self.best.drain(..).for_each(&mut self.emit);
+    }
+
+    fn rank(&mut self) {
+        let Some(Top { groups, by }) = self.selection.top else { return };
+        // The sort is stable, so ties stay in key order.
+        self.best.sort_by(|a, b| b[by].compare(&a[by]));
+        self.best.truncate(groups);
     }
 }
 
@@ -91,6 +122,14 @@ mod tests {
             .collect()
     }
 
+    fn select(selection: &Selection, rows: &[Vec<Value>]) -> Result<Vec<Vec<Value>>, Uncomputable> {
+        let mut selected = Vec::new();
+        let mut selector = selection.selector(|row| selected.push(row));
+        rows.iter().try_for_each(|row| selector.push(row.clone()))?;
+        selector.finish();
+        Ok(selected)
+    }
+
     #[test]
     fn top_keeps_the_largest_per_window_and_breaks_ties_by_key() {
         let all = rows(&[
@@ -104,7 +143,7 @@ mod tests {
         ]);
         let top = |groups| Selection { having: None, top: Some(Top { groups, by: 2 }) };
         let keys = |selection: &Selection| -> String {
-            let selected = selection.select(all.iter().cloned()).unwrap();
+            let selected = select(selection, &all).unwrap();
             selected
                 .iter()
                 .map(|row| if let Value::Text(key) = &row[1] { key.as_str() } else { "?" })
@@ -119,6 +158,6 @@ mod tests {
         let having = |text| Some(Expr::parse(text, &columns).unwrap());
         assert_eq!(keys(&Selection { having: having("k != 'b' and v > 0"), ..top(1) }), "dc");
         let faulty = Selection { having: having("1 / (v - 1) > 0"), top: None };
-        assert_eq!(faulty.select(all.iter().cloned()), Err(Uncomputable::DivisionByZero));
+        assert_eq!(select(&faulty, &all), Err(Uncomputable::DivisionByZero));
     }
 }

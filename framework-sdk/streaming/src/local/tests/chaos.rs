@@ -7,6 +7,8 @@
 //! rule (which alone stops most stale drivers); for tables and topics, the commit markers. Both the recount and
 //! `recount.py` must then find errors.
 
+mod stateful;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -289,6 +291,22 @@ async fn run_seed(seed: u64, scenario: &Scenario) -> SeedReport {
     if let SinkKind::Kafka(broker) = &scenario.sink_kind {
         data.produce(&mut rng, broker).await;
     }
+    let (register, mut report) =
+        run_with_faults(&mut rng, scenario, |rng| data.job(rng, root, scenario)).await;
+    let output = data.output(&root.join("out"), &register, scenario).await;
+    let line = |row: &Vec<String>| format!("0,{}", row[0].parse::<u64>().unwrap() + 1);
+    report.pass_through =
+        (!data.aggregate).then(|| (output.iter().map(line).collect(), data.records.len() as u64));
+    report.recount = data.recount(output).err();
+    report
+}
+
+/// Runs generations with random faults until the job has finished and all stale drivers have exited.
+async fn run_with_faults(
+    rng: &mut SmallRng,
+    scenario: &Scenario,
+    build_job: impl Fn(&mut SmallRng) -> Job,
+) -> (MemoryRegister, SeedReport) {
     let register = if scenario.fenced { MemoryRegister::default() } else { MemoryRegister::without_fence() };
     let (mut tasks, outcomes) = (JoinSet::new(), Outcomes::default());
     let mut stale_drivers: Vec<(u64, Arc<Notify>)> = Vec::new();
@@ -311,7 +329,7 @@ async fn run_seed(seed: u64, scenario: &Scenario) -> SeedReport {
         let resume = Arc::new(Notify::new());
         let probe =
             ChaosProbe { fault, remaining: Arc::new(AtomicU32::new(count)), paused, resume: resume.clone() };
-        let (job, writer) = (data.job(&mut rng, root, scenario), register.clone());
+        let (job, writer) = (build_job(rng), register.clone());
         let (all_outcomes, disk) = (outcomes.clone(), scenario.disk);
         tasks.spawn(async move {
             let result = run_generation(&job, &writer, generation, probe, disk).await.map(drop);
@@ -377,12 +395,7 @@ async fn run_seed(seed: u64, scenario: &Scenario) -> SeedReport {
         }
     }
     report.rejected = register.rejected_writes();
-    let output = data.output(&root.join("out"), &register, scenario).await;
-    let line = |row: &Vec<String>| format!("0,{}", row[0].parse::<u64>().unwrap() + 1);
-    report.pass_through =
-        (!data.aggregate).then(|| (output.iter().map(line).collect(), data.records.len() as u64));
-    report.recount = data.recount(output).err();
-    report
+    (register, report)
 }
 
 /// Runs several seeds concurrently, since each one mostly waits.

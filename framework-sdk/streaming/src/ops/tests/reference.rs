@@ -28,6 +28,7 @@ pub(crate) fn window_sums(window: Window, records: &[Record]) -> WindowSums {
             }
             return windows;
         }
+        other => panic!("{other:?} has no reference here"),
     };
     for record in records {
         let time = record.1;
