@@ -11,8 +11,11 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
+use tepui_streaming::infer::check_input;
+use tepui_streaming::job::read_job_text;
+use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_savepoint,
+    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory, inherit_savepoint,
 };
 
 use super::stream::savepoint;
@@ -27,7 +30,7 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui submit job.toml
-  tepui submit --check job.toml                    validate the job and print its guarantee
+  tepui submit --check job.toml                    validate the job and a sample of its input
   tepui submit --replace job.toml                  update a running job
   tepui submit --replace --savepoint old job.toml  update it, taking a savepoint first
   tepui submit copy.toml --from old                start a new job from a savepoint
@@ -37,7 +40,7 @@ pub struct SubmitArgs {
     /// Job file (TOML) of a streaming job. Relative paths in it are resolved against the file's directory.
     #[arg(required_unless_present = "command", conflicts_with_all = ["command", "name"])]
     job: Option<PathBuf>,
-    /// Validate the job and print its delivery guarantee without submitting it.
+    /// Validate the job against a sample of its input files and print its delivery guarantee, without submitting it.
     #[arg(long, requires = "job")]
     check: bool,
     /// If a driver with this name is active, restart it with the new job or command.
@@ -127,9 +130,14 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
                 begin_from(&mut spec, &job, dir)?;
             }
             if args.check {
+                output::print_status(&check_input(&job)?.to_string());
+                if let Err(error) = ensure_no_local_run(&job) {
+                    output::print_status(&format!("warning: {error}"));
+                }
                 output::print_status(&format!("{} is a valid job, {}", job.name, job.guarantee()));
                 return Ok(ExitCode::SUCCESS);
             }
+            ensure_no_local_run(&job)?;
             spec
         }
         None => command_spec(&args)?,
@@ -137,6 +145,9 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     args.apply(&mut spec)?;
     let client = args.client.client()?;
     ensure_resumable(&client, &spec).await?;
+    if args.job.is_some() {
+        inherit_memory(&client, &mut spec).await?;
+    }
     if args.job.is_some()
         && args.from.is_none()
         && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
@@ -177,10 +188,14 @@ pub async fn submit_job(masters: &[String], job: &Job) -> anyhow::Result<SubmitD
     client.submit_driver(driver_spec(job)?).await.context("submit the driver")
 }
 
+/// Reads and validates a job file, and prints its warnings.
 pub(crate) fn read_job(path: &Path) -> anyhow::Result<Job> {
     let file_name = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("read {file_name}"))?;
+    let text = read_job_text(path).with_context(|| format!("read {file_name}"))?;
     let job = Job::from_toml_str(&text).with_context(|| format!("invalid job file {file_name}"))?;
+    for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
+        output::print_status(&format!("warning: {warning}"));
+    }
     let path = std::path::absolute(path).with_context(|| format!("resolve the directory of {file_name}"))?;
     let dir = path.parent().unwrap_or(&path);
     job.with_base(dir).with_context(|| format!("invalid job file {file_name}"))

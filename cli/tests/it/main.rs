@@ -3,3 +3,4 @@
 mod commands;
 mod local_cluster;
 mod maintenance;
+mod stream;

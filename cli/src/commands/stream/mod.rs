@@ -1,8 +1,11 @@
-//! `tepui stream`: subcommands that inspect and manage streaming jobs. `process.rs` has the entry points of a job's
-//! driver and executors.
+//! `tepui stream`: subcommands that create, run, inspect and manage streaming jobs. `process.rs` has the entry points
+//! of a job's driver and executors.
 
+mod init;
 mod plan;
 pub(crate) mod process;
+mod run;
+mod run_view;
 pub(crate) mod savepoint;
 mod scale;
 mod status;
@@ -20,6 +23,10 @@ pub struct StreamArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum StreamCommand {
+    /// Write a job file for a data file or directory, with column types inferred from a sample.
+    Init(init::InitArgs),
+    /// Run a job in this process, without a cluster, and preview its output. An interrupted run resumes.
+    Run(run::RunArgs),
     /// Show the steps of a job and its delivery guarantee. Contacts no cluster.
     Plan(plan::PlanArgs),
     /// Show the progress, throughput and backlog of streaming jobs.
@@ -38,6 +45,8 @@ enum StreamCommand {
 /// Returns the subcommand's error.
 pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
     match args.command {
+        StreamCommand::Init(args) => init::run(&args),
+        StreamCommand::Run(args) => Box::pin(run::run(args)).await,
         StreamCommand::Plan(args) => plan::run(&args),
         StreamCommand::Status(args) => status::run(args).await,
         StreamCommand::Savepoint(args) => savepoint::run(args).await,

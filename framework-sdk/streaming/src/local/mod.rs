@@ -1,10 +1,16 @@
-//! Local mode: runs a job in one process, with the same engine, an in-memory register and in-process slots.
+//! Local mode: runs a job in one process, with the same engine and in-process slots.
 //!
-//! It is for trying out a job file, and for crash tests in which the engine stops or pauses at named points, successors
-//! take over, and stale drivers wake up late.
+//! A [`LocalRun`] keeps the register in a file, and can be resumed. The functions here keep it in memory. They are for
+//! tests, including crash tests in which the engine stops or pauses at named points, successors take over, and stale
+//! drivers wake up late.
 
 mod determinism;
+mod error;
+mod file_register;
+mod local_run;
 mod memory_register;
+pub(crate) mod preview;
+mod run_dir;
 mod slots;
 #[cfg(test)]
 mod tests;
@@ -19,7 +25,10 @@ use crate::job::Job;
 use crate::register::Register;
 
 use determinism::DeterminismCheck;
+pub use error::LocalRunError;
+pub use local_run::{LocalRun, RunProgress};
 pub use memory_register::MemoryRegister;
+pub use run_dir::ensure_no_local_run;
 pub(crate) use slots::LocalSlots;
 
 /// The base job of most tests here: counts and sums by key in 100 ms windows.

@@ -15,8 +15,11 @@ use tracing_subscriber::EnvFilter;
 use super::{Program, binary};
 use crate::driver::driver_main;
 use crate::executor::executor_main;
-use crate::job::{Job, edit};
-use crate::submit::{begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_savepoint};
+use crate::infer::check_input;
+use crate::job::{Job, edit, read_job_text};
+use crate::submit::{
+    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory, inherit_savepoint,
+};
 
 /// How long to look for a leading master.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +52,7 @@ struct SubmitArgs {
     /// running executable.
     #[arg(long, value_name = "URI")]
     binary: Option<String>,
-    /// Validate the job and print its processing guarantee, without submitting it.
+    /// Validate the job against a sample of its input files and print its processing guarantee, without submitting it.
     #[arg(long)]
     check: bool,
     /// If a driver with this name is still active, restart it with this job file and this program.
@@ -114,12 +117,17 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
         }
         begin_from(&mut spec, &job, dir)?;
     }
+    for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
+        print_stderr(&format!("warning: {warning}"));
+    }
     if args.check {
+        print_stderr(&check_input(&job)?.to_string());
         print_stderr(&format!("{name} is a valid job, {}", job.guarantee()));
         return Ok(());
     }
     let client = client()?;
     ensure_resumable(&client, &spec).await?;
+    inherit_memory(&client, &mut spec).await?;
     if args.from.is_none()
         && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
     {
@@ -143,7 +151,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
 
 fn read_job(args: &SubmitArgs, program: &Program) -> anyhow::Result<Job> {
     let shown = args.job.display();
-    let text = std::fs::read_to_string(&args.job).with_context(|| format!("read {shown}"))?;
+    let text = read_job_text(&args.job).with_context(|| format!("read {shown}"))?;
     let path = std::path::absolute(&args.job).with_context(|| format!("resolve the directory of {shown}"))?;
     let job = program.job(&text).and_then(|job| job.with_base(path.parent().unwrap_or(&path)));
     let job = job.with_context(|| format!("{shown} is not a valid job for this program"))?;

@@ -12,18 +12,19 @@
 //! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
 //! expects them.
 
+use std::borrow::Cow;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
 use crate::files::{Disk, FileFault, FileRef, is_plain_name, read_verified};
-use crate::job::{Job, SinkTarget};
+use crate::job::{Job, SinkCompression, SinkFormat, SinkTarget};
 use crate::names;
 use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::format::RowEncoder;
 use crate::storage::StorageLocation;
-use crate::value::Value;
+use crate::value::{Column, Value};
 
 const STAGING_DIR: &str = ".staging";
 
@@ -38,6 +39,8 @@ pub struct FileSink {
     root: StorageLocation,
     staging: StorageLocation,
     encoder: RowEncoder,
+    columns: Vec<Column>,
+    compression: SinkCompression,
     disk: Disk,
 }
 
@@ -46,8 +49,10 @@ impl FileSink {
         let bucket = job.checkpoint.bucket.clone().filter(|_| !matches!(job.sink.target, SinkTarget::Files));
         let root = StorageLocation { path: job.sink.path.clone(), bucket };
         let staging = root.join(STAGING_DIR);
-        let encoder = RowEncoder::new(job.sink.format, &job.output_columns());
-        Self { root, staging, encoder, disk }
+        let columns = job.output_columns();
+        let encoder =
+            RowEncoder::new(job.sink.format, &columns).with_escaped_formulas(job.sink.escape_formulas);
+        Self { root, staging, encoder, columns, compression: job.sink.compression, disk }
     }
 
     /// Creates the output and staging directories.
@@ -62,6 +67,7 @@ impl FileSink {
     }
 
     /// Stages the rows of part `part` of a batch. Returns `None` if there are no rows.
+    #[cfg(test)]
     pub(crate) fn stage(
         &self,
         batch: u64,
@@ -86,10 +92,35 @@ impl FileSink {
             return Ok(None);
         }
         let name = names::unique(batch, generation, &format!("part{part:05}"));
-        let FileRef { name, bytes, sha256 } =
-            self.disk.write_new(&self.staging, &name, rows.text.as_bytes())?;
-        let published = format!("batch={batch:010}/part-{part:05}.{}", self.encoder.format.extension());
+        let content =
+            self.build_file(rows).map_err(FileFault::io("encode", &self.staging.path.join(&name)))?;
+        let FileRef { name, bytes, sha256 } = self.disk.write_new(&self.staging, &name, &content)?;
+        let format = self.encoder.format;
+        // Parquet compresses its pages, not the file.
+        let suffix = if format == SinkFormat::Parquet { "" } else { self.compression.suffix() };
+        let published = format!("batch={batch:010}/part-{part:05}.{}{suffix}", format.extension());
         Ok(Some(OutputFile { staged: name, published, rows: rows.rows, bytes, sha256 }))
+    }
+
+    /// Returns the content of a file. It depends only on the rows: the gzip header has no timestamp.
+    fn build_file<'r>(&self, rows: &'r EncodedRows) -> io::Result<Cow<'r, [u8]>> {
+        let text = rows.text.as_bytes();
+        Ok(match self.compression {
+            compression if self.encoder.format == SinkFormat::Parquet => {
+                crate::parquet::write_file(&self.columns, &rows.columns, compression)?.into()
+            }
+            SinkCompression::None => text.into(),
+            SinkCompression::Gzip => {
+                let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+                encoder.write_all(text)?;
+                encoder.finish()?.into()
+            }
+            SinkCompression::Zstd => {
+                let mut compressor = zstd::bulk::Compressor::new(zstd::DEFAULT_COMPRESSION_LEVEL)?;
+                compressor.include_checksum(true)?;
+                compressor.compress(text)?.into()
+            }
+        })
     }
 
     /// Checks that files can be published here, before the first batch is committed.

@@ -1,0 +1,173 @@
+//! `tepui stream run`: runs a job in this process. The preview goes to standard output; progress and the summary go to
+//! standard error.
+
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use serde::Serialize;
+use tepui_proto::stream_status::{StreamStatus, StreamTotals};
+use tepui_streaming::Job;
+use tepui_streaming::driver::EngineError;
+use tepui_streaming::infer::escape_controls;
+use tepui_streaming::job::{OnBadRecord, SinkTarget};
+use tepui_streaming::local::{LocalRun, LocalRunError};
+use tepui_streaming::value::Column;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
+
+use super::run_view::{ProgressLine, format_count, render_preview};
+use crate::commands::submit::read_job;
+use crate::exit::INTERRUPTED;
+use crate::output::{self, Format, print_status};
+use crate::signals::ShutdownSignals;
+
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Flags of `tepui stream run`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui stream run job.toml            start the job, or resume it after Ctrl-C or a crash
+  tepui stream run --fresh job.toml    start over, after a change to the job or its input
+  tepui stream run --clean job.toml    free the job's directories for `tepui submit`")]
+pub(super) struct RunArgs {
+    /// Job file (TOML). Relative paths in it are resolved against the file's directory.
+    job: PathBuf,
+    /// Start over: first delete the position, state, dead letters and output files of the job's previous local run.
+    /// Rows in PostgreSQL or Kafka are not deleted.
+    #[arg(long)]
+    fresh: bool,
+    /// Delete the same files as --fresh, and exit without running the job.
+    #[arg(long, conflicts_with = "fresh")]
+    clean: bool,
+    /// Number of output rows to show, up to 10000.
+    #[arg(long, default_value_t = 10, value_name = "ROWS", value_parser = clap::value_parser!(u16).range(..=10_000))]
+    preview: u16,
+    /// Output format.
+    #[arg(long, short, value_enum, default_value_t = Format::Table)]
+    output: Format,
+}
+
+#[derive(Serialize)]
+struct RunReport<'a> {
+    name: &'a str,
+    finished: bool,
+    resumed: bool,
+    totals: &'a StreamTotals,
+    skipped_files: u64,
+    notes: &'a [String],
+    columns: Vec<String>,
+    preview: Vec<Vec<Option<String>>>,
+}
+
+pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
+    let job = read_job(&args.job)?;
+    let name = &job.name;
+    if (args.fresh || args.clean) && LocalRun::delete(&job)? {
+        print_status(&format!("deleted the previous run of {name}"));
+    } else if args.clean {
+        print_status(&format!("{name} has no local run to delete"));
+    }
+    if args.clean {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let prints_rows = matches!(job.sink.target, SinkTarget::Stdout);
+    let mut signals = ShutdownSignals::listen().context("install the signal handlers")?;
+    let run = LocalRun::open(&job, if prints_rows { 0 } else { args.preview.into() })?;
+    let before = run.progress().status;
+    let resumed = before.committed.batch > 0;
+    if resumed && !before.finished {
+        print_status(&format!("{name} resumes after {}", format_count(before.totals.records, "record")));
+    }
+    if !job.source.finite && !before.finished {
+        print_status(&format!("{name} keeps reading new input; press Ctrl-C to stop it"));
+    }
+    let started = Instant::now();
+    let mut line = ProgressLine::new(prints_rows);
+    let mut running = pin!(run.run_until(signals.next()));
+    let mut closed = pin!(wait_for_closed_stdout());
+    let result = loop {
+        tokio::select! {
+            result = &mut running => break result,
+            // The sink would retry forever, as in `tepui stream run job.toml | head`.
+            () = &mut closed, if prints_rows => return Ok(ExitCode::SUCCESS),
+            () = tokio::time::sleep(REFRESH_INTERVAL) => line.update(&run.progress(), started.elapsed()),
+        }
+    };
+    drop(line);
+    let status = run.progress().status;
+    let finished = result.map_err(|error| explain_failure(error, &job, &status))?;
+    let columns: Vec<Column> = job.output_columns();
+    let report = RunReport {
+        name,
+        finished,
+        resumed,
+        totals: &status.totals,
+        skipped_files: status.skipped_files.unwrap_or(0),
+        notes: &status.notes,
+        columns: columns.iter().map(|column| column.name.clone()).collect(),
+        preview: run.preview(),
+    };
+    let printed = output::print(args.output, &report, || {
+        render_preview(&columns, &report.preview, status.totals.output_rows)
+    });
+    let elapsed = output::milliseconds(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
+    if before.finished {
+        print_summary(&job, "had already finished", &status);
+        print_status("nothing was read; use --fresh to delete the output and run it again");
+    } else if finished {
+        print_summary(&job, &format!("finished in {elapsed}"), &status);
+    } else {
+        print_summary(&job, &format!("stopped after {elapsed}"), &status);
+        print_status("run it again without --fresh to resume");
+    }
+    printed?;
+    Ok(if finished { ExitCode::SUCCESS } else { ExitCode::from(INTERRUPTED) })
+}
+
+/// Completes when standard output is a pipe that has lost its reader.
+async fn wait_for_closed_stdout() {
+    // The checked constructor would make standard output non-blocking.
+    match std::io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked) {
+        Ok(stdout) => drop(stdout.ready(Interest::ERROR).await),
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Prints what a failed run has committed, and returns its error, which may quote the input.
+fn explain_failure(error: LocalRunError, job: &Job, status: &StreamStatus) -> anyhow::Error {
+    if status.committed.batch > 0 {
+        print_summary(job, "failed", status);
+        print_status("the next run resumes from there; use --fresh to start over");
+    }
+    anyhow::Error::msg(escape_controls(&match error {
+        LocalRunError::Engine(EngineError::Slot(failure)) => failure.message,
+        error => error.to_string(),
+    }))
+}
+
+fn print_summary(job: &Job, outcome: &str, status: &StreamStatus) {
+    let totals = &status.totals;
+    let target = match job.sink.target {
+        SinkTarget::Files => format!(" to {}", job.sink.path.display()),
+        _ => String::new(),
+    };
+    print_status(&format!(
+        "{} {outcome}: read {} ({} late, {} bad), wrote {}{target}",
+        job.name,
+        format_count(totals.records, "record"),
+        totals.dropped_late,
+        totals.bad_records,
+        format_count(totals.output_rows, "row"),
+    ));
+    for note in status.notes.iter().chain(&status.warning) {
+        print_status(&format!("note: {}", escape_controls(note)));
+    }
+    if totals.bad_records > 0 && job.source.on_bad_record == OnBadRecord::DeadLetter {
+        let dir = job.checkpoint.path.join("dead-letters");
+        print_status(&format!("note: the bad records are in {}", dir.display()));
+    }
+}

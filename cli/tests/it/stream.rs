@@ -1,0 +1,157 @@
+//! Tests of the streaming commands that need no cluster: `stream init`, `stream run` and `submit --check`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+const TEPUI: &str = env!("CARGO_BIN_EXE_tepui");
+const JOB: &str = "name = 'a'\nsink = { kind = 'files', path = 'out' }\ncheckpoint.path = 'state'\n\
+                   batch.interval_ms = 10\n[source]\nkind = 'files'\npath = 'in'\nfinite = true\n\
+                   columns = [{ name = 'é' }, { name = 'n', type = 'int' }]\n";
+
+/// A working directory with `job.toml` and its input.
+struct JobDir(tempfile::TempDir);
+
+impl JobDir {
+    fn new(job: &str, input: &str) -> Self {
+        let dir = Self(tempfile::tempdir().expect("a temporary directory"));
+        fs::create_dir(dir.path("in")).expect("the directory is writable");
+        dir.write("job.toml", job);
+        dir.write("in/a.csv", input);
+        dir
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path(name), content).expect("the directory is writable");
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(TEPUI);
+        command.args(line.split(' ')).current_dir(self.0.path()).env_clear();
+        command
+    }
+
+    /// Runs a command that must exit with `code` and print `message`, and returns its standard output.
+    fn run(&self, line: &str, code: i32, message: &str) -> String {
+        let output = self.command(line).output().expect("the executable runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && stderr.contains(message), "{line}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+}
+
+/// A child process that is killed if its test fails.
+struct ChildGuard(Child);
+
+impl Drop for ChildGuard {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_first_job_of_the_tutorial_prints_what_the_page_shows() {
+    let page =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/streaming/tutorial.md")).unwrap();
+    let section = page.split("\n## ").find(|section| section.starts_with("A first job")).unwrap();
+    let script: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("    ")).collect();
+    let dir = tempfile::tempdir().unwrap();
+    let path = format!("{}:/usr/bin:/bin", Path::new(TEPUI).parent().unwrap().display());
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-ec", &script.join("\n")]).current_dir(dir.path()).env_clear().env("PATH", path);
+    let output = shell.output().unwrap();
+    let shown = section.split("```").nth(1).unwrap().strip_prefix("text\n").unwrap();
+    assert!(output.status.success() && output.stdout.ends_with(shown.as_bytes()), "{output:?}");
+}
+
+#[test]
+fn init_never_overwrites_a_job_file() {
+    let dir = JobDir::new(JOB, "é,n\nx,1\n");
+    dir.run("stream init in", 1, "job.toml already exists");
+    assert_eq!(fs::read_to_string(dir.path("job.toml")).unwrap(), JOB);
+    dir.run("stream init nothing --job b.toml", 1, "nothing");
+    dir.run("stream init in --job b.toml", 0, "tepui stream run b.toml");
+}
+
+#[test]
+fn a_run_previews_its_output_and_starts_over_only_on_request() {
+    let job = format!("{JOB}on_bad_record = 'dead_letter'\n");
+    let dir = JobDir::new(&job, "é,n\n\"\u{1b}[2J\n\",1\ny,many\nz,\n");
+    dir.write("in/b.xlsx", "");
+    let table = dir.run("stream run job.toml --preview 1", 0, "read 3 records (0 late, 1 bad), wrote 2 rows");
+    assert_eq!(table, "é            n\n\\u{1b}[2J\\n  1\n(1 of 2 rows)\n");
+    dir.run("stream run job.toml", 0, "had already finished");
+    dir.write("job.toml", job.replace("'int'", "'text'"));
+    dir.run("stream run job.toml", 1, "use --fresh");
+    let report: Value =
+        serde_json::from_str(&dir.run("stream run job.toml --fresh -o json", 0, "b.xlsx")).unwrap();
+    assert_eq!(report["preview"], json!([["\u{1b}[2J\n", "1"], ["y", "many"], ["z", null]]));
+    dir.run("submit --check job.toml", 0, "--clean");
+    dir.run("stream run job.toml --clean", 0, "deleted");
+    assert!(tepui_streaming::local::published_files(&dir.path("out")).unwrap().is_empty());
+}
+
+#[test]
+fn an_interrupted_run_resumes_and_excludes_other_runs_while_it_lasts() {
+    let job = JOB.replace("'files', path = 'out'", "'stdout'");
+    for (signal, code) in [(Some(Signal::SIGINT), Some(130)), (Some(Signal::SIGKILL), None), (None, Some(0))]
+    {
+        let dir = JobDir::new(&job.replace("finite = true", ""), "é,n\nx,1\n");
+        let mut command = dir.command("stream run job.toml");
+        let mut child = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        let mut rows = BufReader::new(child.0.stdout.take().unwrap()).lines();
+        assert_eq!(rows.next().unwrap().unwrap(), r#"{"é":"x","n":1}"#);
+        dir.run("stream run job.toml --fresh", 1, "another `tepui stream run`");
+        match signal {
+            Some(signal) => kill(Pid::from_raw(child.0.id().cast_signed()), signal).unwrap(),
+            None => drop(rows),
+        }
+        assert_eq!(child.0.wait().unwrap().code(), code);
+
+        dir.write("in/b.csv", "é,n\ny,2\n");
+        let mut child = ChildGuard(command.stderr(Stdio::piped()).spawn().unwrap());
+        let mut rows = BufReader::new(child.0.stdout.take().unwrap()).lines();
+        assert!(rows.any(|row| row.unwrap() == r#"{"é":"y","n":2}"#));
+        kill(Pid::from_raw(child.0.id().cast_signed()), Signal::SIGINT).unwrap();
+        let summary = std::io::read_to_string(child.0.stderr.take().unwrap()).unwrap();
+        assert!(
+            summary.contains("resumes after 1 record") && summary.contains("read 2 records"),
+            "{summary}"
+        );
+    }
+}
+
+#[test]
+fn check_reads_the_input_if_this_host_has_it() {
+    let dir = JobDir::new(JOB, "é,n\nx,many\n");
+    dir.run("submit --check job.toml", 1, "line 2");
+    fs::remove_dir_all(dir.path("in")).unwrap();
+    dir.run("submit --check job.toml", 0, "warning: source.path");
+    assert!(!dir.path("state").exists() && !dir.path("out").exists());
+}
+
+#[test]
+fn job_files_are_read_as_editors_save_them() {
+    let dir = JobDir::new(JOB, "é,n\nx,1\n");
+    let windows = format!("\u{feff}{}", JOB.replace('\n', "\r\n"));
+    let little_endian: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big_endian = JOB.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    for content in [little_endian, big_endian, windows.into_bytes(), JOB.replace('\n', "\r").into_bytes()] {
+        dir.write("job.toml", content);
+        dir.run("submit --check job.toml", 0, "sampled 1 of 1");
+    }
+    dir.write("job.toml", b"name = 'a'\n# caf\xe9\n");
+    dir.run("stream run job.toml", 1, "line 2 is not UTF-8");
+    dir.write("job.toml", JOB.replace("name = ", "name =\u{a0}"));
+    dir.run("stream run job.toml", 1, "a no-break space");
+}

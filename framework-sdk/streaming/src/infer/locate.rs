@@ -1,0 +1,81 @@
+//! Input discovery: turns the path of a file or directory into a file source, and detects its format.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use super::{SampleError, resolve, resolve_parent};
+use crate::job::{Directory, FileFormat};
+use crate::source::SourceError;
+use crate::source::files::select_files;
+use crate::source::format::{classify, sniff};
+
+/// Number of lines from which the format of a text file is detected.
+const DETECTION_LINES: u64 = 200;
+
+/// Returns a source with a format that reads `input`. `base` is the directory of the job file.
+pub(super) fn locate_input(input: &Path, base: &Path) -> Result<Directory, SampleError> {
+    let path = resolve(input)?;
+    let (mut dir, files) = if path.is_dir() {
+        search_directory(&path, base)?
+    } else {
+        let include = vec![input.file_name().unwrap_or_default().to_string_lossy().into_owned()];
+        let dir = Directory { path: resolve_parent(input)?, include, ..Directory::default() };
+        if dir.include[0].starts_with(['.', '_']) {
+            let detail = "a job skips files whose names start with `.` or `_`; rename it";
+            return Err(SourceError::invalid(&dir.include[0], detail).into());
+        }
+        let files = select_files(&dir)?;
+        (dir, files)
+    };
+    dir.format = files.iter().find_map(|name| classify(name).format);
+    if dir.format.is_some() {
+        return Ok(dir);
+    }
+    let has_content = |name: &&String| dir.path.join(name).metadata().is_ok_and(|file| file.len() > 0);
+    let first = files.iter().find(has_content).ok_or_else(|| SampleError::NoData(input.to_owned()))?;
+    let format = detect_format(&dir, first)?;
+    // These formats select files by their extension only.
+    if dir.include.is_empty() && matches!(format, FileFormat::Csv | FileFormat::Parquet) {
+        let pattern = |name: &String| match Path::new(classify(name).unrotated).extension() {
+            Some(extension) => format!("*.{}", extension.display()),
+            None => "*".to_owned(),
+        };
+        dir.include.extend(files.iter().map(pattern).collect::<BTreeSet<_>>());
+    }
+    Ok(Directory { format: Some(format), ..dir })
+}
+
+/// Returns the first selection that finds files. It prefers names that show a format, and the directory itself.
+fn search_directory(path: &Path, base: &Path) -> Result<(Directory, Vec<String>), SourceError> {
+    let plain = Directory { path: path.to_owned(), ..Directory::default() };
+    // The subdirectories of the job's own directory hold the output of other jobs.
+    for recursive in [false, !base.starts_with(path)] {
+        for format in [None, Some(FileFormat::Parquet), Some(FileFormat::JsonLines)] {
+            let dir = Directory { format, recursive, ..plain.clone() };
+            if let Ok(files) = select_files(&dir) {
+                return Ok((dir, files));
+            }
+        }
+    }
+    select_files(&plain).map(|files| (plain, files))
+}
+
+fn detect_format(dir: &Directory, name: &str) -> Result<FileFormat, SourceError> {
+    let mut magic = [0; 4];
+    if File::open(dir.path.join(name)).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+        && &magic == b"PAR1"
+    {
+        return Ok(FileFormat::Parquet);
+    }
+    let read_as = |format| sniff(&Directory { format: Some(format), ..dir.clone() }, name, DETECTION_LINES);
+    if read_as(FileFormat::JsonLines).is_ok_and(|json| json.rows.len() as u64 > json.malformed) {
+        return Ok(FileFormat::JsonLines);
+    }
+    let table = read_as(FileFormat::Csv)?;
+    // Each line of a log may have a comma in its timestamp.
+    let is_log = classify(name).unrotated.to_lowercase().ends_with(".log");
+    let is_table = !is_log && table.names.len() > 1 && !table.rows.is_empty() && table.malformed == 0;
+    Ok(if is_table { FileFormat::Csv } else { FileFormat::Lines })
+}
