@@ -1,13 +1,12 @@
 //! Tests of the SQL translation: supported statements, rejected statements, and equivalence with the same job in TOML.
 
-use std::path::{Path, PathBuf};
+mod clauses;
+mod released;
 
-use tepui_streaming::Job;
-use tepui_streaming::job::edit;
-use tepui_streaming::local::{published_files, run};
-use toml::{Table, Value};
+use toml::Table;
 
 use super::{GENERATED_KEYS, job};
+use crate::Job;
 
 const DESCRIPTION: &str = "
 name = 'departures'
@@ -49,6 +48,16 @@ fn plan(sql: &str) -> Result<Table, String> {
     let parts =
         GENERATED_KEYS.into_iter().filter_map(|part| Some((part.to_owned(), description.remove(part)?)));
     Ok(parts.collect())
+}
+
+/// Checks the job keys that each statement translates to, and reports all that differ.
+fn assert_plans(cases: &[(&str, &str)]) {
+    let differences = cases.iter().filter_map(|(sql, expected)| {
+        let actual = plan(sql);
+        (actual != Ok(toml::from_str(expected).unwrap())).then(|| format!("{sql}: {actual:?}"))
+    });
+    let report = differences.collect::<Vec<_>>().join("\n");
+    assert!(report.is_empty(), "{report}");
 }
 
 #[test]
@@ -143,11 +152,8 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
         ("SELECT * FROM source; SELECT * FROM source".to_owned(), "sql: expected one SELECT"),
         ("SELECT * FROM flights".to_owned(), "unknown table `flights`; available tables: carriers, source"),
         ("SELECT carier FROM source".to_owned(), "No field named carier"),
-        ("SELECT dep_delay * 2 AS twice FROM source".to_owned(), "dep_delay * 2`: columns can be renamed"),
-        ("SELECT CAST(fare AS DOUBLE) AS fare FROM source".to_owned(), "`CAST AS Float64`"),
         ("SELECT CAST(dep_delay AS TIMESTAMP) AS t FROM source".to_owned(), "TIMESTAMP(3)"),
         ("SELECT * FROM source WHERE dep_delay = NULL".to_owned(), "`NULL`: a comparison with NULL"),
-        ("SELECT * FROM source WHERE carrier LIKE 'U%'".to_owned(), "expression is not supported in WHERE"),
         (
             "SELECT * FROM source WHERE dep_delay > 'x'".to_owned(),
             "`x` is not a valid value for column `dep_delay`",
@@ -168,10 +174,6 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
             "streams cannot be joined",
         ),
         (
-            "SELECT carrier, count(*) AS n FROM source GROUP BY carrier".to_owned(),
-            "`GROUP BY`: an unbounded stream",
-        ),
-        (
             format!("SELECT count(*) AS n FROM source GROUP BY carrier, {day}"),
             "carrier`: every GROUP BY column",
         ),
@@ -180,15 +182,9 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
             format!("SELECT count(*) AS n, carrier FROM source GROUP BY carrier, {day}"),
             "before the aggregates",
         ),
-        (format!("SELECT count(DISTINCT carrier) AS n FROM source GROUP BY {day}"), "DISTINCT, FILTER"),
-        (format!("SELECT count(*) AS n FROM source GROUP BY {day} HAVING count(*) > 5"), "`HAVING`"),
         (
             format!("SELECT n FROM (SELECT count(*) AS n FROM source GROUP BY {day}) t"),
             "`GROUP BY`: only supported in the outermost",
-        ),
-        (
-            "SELECT count(*) AS n FROM source GROUP BY date_bin(INTERVAL '1 month', time_hour)".to_owned(),
-            "expected a positive whole number of milliseconds",
         ),
         (
             "SELECT count(*) AS n FROM source GROUP BY date_bin(INTERVAL '1 day', dep_delay)".to_owned(),
@@ -207,14 +203,19 @@ fn unsupported_sql_is_rejected_with_the_offending_part() {
 fn the_examples_have_sql_equivalents() {
     for (example, sql) in [
         (
-            include_str!("../../../examples/numbers.toml"),
+            include_str!("../../../../../examples/numbers.toml"),
             "SELECT partition, count(*) AS records, sum(amount) AS sum FROM source
              GROUP BY partition, date_bin(INTERVAL '10 seconds', time)",
         ),
         (
-            include_str!("../../../examples/clicks.toml"),
+            include_str!("../../../../../examples/clicks.toml"),
             "SELECT page, count(*) AS visits, avg(ms) AS average_ms FROM source WHERE status = 200
              GROUP BY page, date_bin(INTERVAL '1 minute', at)",
+        ),
+        (
+            include_str!("../../../../../examples/own-words.toml"),
+            "SELECT letters, count(*) AS words FROM words(source) AS t(word TEXT, letters BIGINT)
+             GROUP BY letters, date_bin(INTERVAL '1 day', event_time())",
         ),
     ] {
         let sql_job = job(&with_sql(example, sql)).unwrap();
@@ -222,34 +223,11 @@ fn the_examples_have_sql_equivalents() {
     }
 }
 
-/// Runs a job over the example flights and returns its output rows.
-async fn output(description: &str) -> Vec<String> {
-    let dir = tempfile::tempdir().unwrap();
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
-    let path = |path: PathBuf| Value::String(path.display().to_string());
-    let changes = [
-        ("source.path", path(examples.join("data/flights"))),
-        ("sink.path", path(dir.path().join("out"))),
-        ("checkpoint.path", path(dir.path().join("state"))),
-        ("batch.interval_ms", Value::Integer(10)),
-        ("batch.max_records", Value::Integer(3000)),
-        ("backpressure.enabled", Value::Boolean(false)),
-    ];
-    let job = Job::from_toml_str(&edit(description, &changes).unwrap()).unwrap();
-    assert!(run(&job).await.unwrap().finished);
-    let files = published_files(&job.sink.path).unwrap();
-    let texts: Vec<String> = files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    // The number of files, each with a header line, depends on the batching.
-    let mut rows: Vec<String> =
-        texts.iter().flat_map(|text| text.lines().skip(1)).map(str::to_owned).collect();
-    rows.sort();
-    rows
-}
-
-#[tokio::test]
-async fn a_sql_job_produces_the_same_output_as_its_toml_equivalent() {
-    let sql_job = job(include_str!("../../../examples/flights.sql.toml")).unwrap();
-    let rows = output(sql_job.as_toml()).await;
-    assert!(rows.len() > 300, "{} rows", rows.len());
-    assert_eq!(rows, output(include_str!("../../../examples/flights.toml")).await);
+#[test]
+fn a_job_file_with_sql_is_translated_when_it_is_parsed() {
+    let parsed = Job::from_toml_str(&with_sql(DESCRIPTION, "SELECT carrier\rFROM source")).unwrap();
+    assert!(parsed.as_toml().starts_with("# SELECT carrier FROM source\n"));
+    assert!(!toml::from_str::<Table>(parsed.as_toml()).unwrap().contains_key("sql"));
+    assert_eq!(parsed.output_columns().len(), 1);
+    assert_eq!(job(DESCRIPTION).unwrap_err().to_string(), "sql: missing");
 }
