@@ -16,6 +16,7 @@ mod dashboard;
 mod disk_corruption;
 mod disk_faults;
 mod driver_crashes;
+mod driver_memory;
 mod drivers;
 mod failover;
 mod failure_matrix;

@@ -26,6 +26,10 @@ pub(crate) struct DriverOptions {
     pub(crate) savepoint: Option<PathBuf>,
     /// Publish-only mode: publish committed output, then exit.
     pub(crate) publish_only: bool,
+    /// A note about this driver, for the job's status.
+    pub(crate) note: Option<String>,
+    /// An error that stops the job before it runs.
+    pub(crate) fatal_error: Option<String>,
 }
 
 /// Reads this driver's start options.
@@ -33,6 +37,7 @@ pub(crate) fn driver_options() -> DriverOptions {
     DriverOptions {
         savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
+        ..DriverOptions::default()
     }
 }
 

@@ -11,6 +11,8 @@
 //! state/      keyed state files                     wire/       the protocol between driver and executors
 //! sink/       outputs                               local/      the same engine in one process
 //! savepoint/  copies of a job's last commit         program/    user-defined functions in the user's executable
+//! sql/        SQL → operators                       infer/      sample files → job file
+//! parquet/    Parquet, for source and sink
 //!
 //! submit.rs, environment.rs   job → driver specification; the environment of drivers and executors
 //! storage.rs, bucket.rs       storage location (directory or bucket) of state and staged output; S3 client
@@ -30,11 +32,13 @@ mod environment;
 pub mod executor;
 mod fail_point;
 mod files;
+pub mod infer;
 pub mod job;
 mod kafka;
 pub mod local;
 mod names;
 mod ops;
+mod parquet;
 mod probe;
 mod program;
 pub mod receiver;
@@ -43,6 +47,7 @@ pub mod savepoint;
 mod shared_dirs;
 pub mod sink;
 pub mod source;
+pub mod sql;
 mod stall;
 mod state;
 mod storage;

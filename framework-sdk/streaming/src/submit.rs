@@ -8,7 +8,7 @@ use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
-use crate::driver::{EXIT_DATA, scalars};
+use crate::driver::{EXIT_DATA, memory, scalars};
 use crate::environment;
 use crate::job::{Job, JobError, edit};
 use crate::program::attach_program;
@@ -104,6 +104,20 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     }
     environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
     Ok(Some(dir.to_owned()))
+}
+
+/// Carries over the memory that the job's driver has grown to, unless `spec` asks for another amount than the previous
+/// submission did. Submitting an unchanged job thus stays idempotent.
+///
+/// # Errors
+/// If no leading master responds.
+pub async fn inherit_memory(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let Some(job) = job_of(spec)? else { return Ok(()) };
+    let mut drivers = client.get_drivers(Some(&job.name)).await.context("look up the driver")?;
+    if let Some(previous) = drivers.pop().and_then(|driver| driver.spec) {
+        memory::inherit(spec, &previous, job.driver_max_mem_mib);
+    }
+    Ok(())
 }
 
 /// Checks that the job in `spec` can resume from its position, if it has one. Its driver checks this too, but only

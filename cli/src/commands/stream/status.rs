@@ -11,6 +11,7 @@ use tepui_proto::restarts;
 use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
+use tepui_streaming::infer::escape_controls;
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
@@ -177,13 +178,16 @@ fn render_overview(streams: &[JobReport]) -> String {
     let mut text = table.render();
     for stream in streams {
         if let Some(error) = &stream.summary.last_error {
-            text.push_str(&format!("\n{} stopped: {error}\n", stream.name));
+            text.push_str(&format!("\n{} stopped: {}\n", stream.name, escape_controls(error)));
         }
         if let Some(reason) = &stream.waits_for {
-            text.push_str(&format!("\n{} is waiting for {reason}\n", stream.name));
+            text.push_str(&format!("\n{} is waiting for {}\n", stream.name, escape_controls(reason)));
         }
         if let Some(warning) = &stream.summary.warning {
-            text.push_str(&format!("\n{} is still running, but {warning}\n", stream.name));
+            text.push_str(&format!("\n{} is still running, but {}\n", stream.name, escape_controls(warning)));
+        }
+        for note in &stream.summary.notes {
+            text.push_str(&format!("\n{}: {}\n", stream.name, escape_controls(note)));
         }
     }
     text

@@ -28,6 +28,10 @@ pub(super) struct StreamSummary {
     /// A problem that needs attention although the stream is still running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
+    /// Facts that an operator should know, such as files that are not read.
+    pub(super) notes: Vec<String>,
+    /// Number of entries in the source directory that are not read.
+    pub(super) skipped_files: Option<u64>,
     /// Throughput over the batches in the register; 0 once the next batch is long overdue.
     pub(super) records_per_second: Option<f64>,
     pub(super) processing_ms: Option<u64>,
@@ -140,6 +144,8 @@ impl StreamSummary {
             state_bytes: status.state_bytes(),
             last_error: status.last_error.clone(),
             warning: status.warning.clone(),
+            notes: status.notes.clone(),
+            skipped_files: status.skipped_files,
             records_per_second: rate,
             processing_ms: median(|batch| batch.ms),
             commit_ms: median(|batch| batch.commit_ms),

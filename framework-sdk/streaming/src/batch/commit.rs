@@ -153,6 +153,7 @@ mod tests {
             bad: 0,
             max_event_ms: Some(100 + i64::from(slot)),
             newest_ms: BTreeMap::new(),
+            absent_columns: None,
             delta: None,
             output: None,
         }

@@ -1,14 +1,16 @@
 //! Slot tasks and their results, exchanged between driver and executors as JSON.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::files::FileRef;
 use crate::register::{OutputFile, SlotRanges};
+use crate::source::Range;
 
 /// One attempt at one slot of a planned batch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotTask {
     pub(crate) generation: u64,
     pub(crate) batch: u64,
@@ -21,10 +23,30 @@ pub(crate) struct SlotTask {
     pub(crate) watermark_ms: Option<i64>,
     /// When the batch was planned. This is the only clock a slot may use. `None` if the driver is from an older build.
     pub(crate) batch_time_ms: Option<i64>,
+    /// The job was begun by release 0.1.0, so plausibility checks that came later must not stop it.
+    #[serde(default = "is_from_released_driver")]
+    pub(crate) legacy: bool,
+    /// The current names of files that were renamed after planning.
+    #[serde(default)]
+    pub(crate) moved: BTreeMap<String, String>,
+}
+
+fn is_from_released_driver() -> bool {
+    true
+}
+
+impl SlotTask {
+    /// Returns `range` with the current name of its file.
+    pub(crate) fn locate<'r>(&self, range: &'r Range) -> Cow<'r, Range> {
+        match self.moved.get(&range.file) {
+            Some(file) => Cow::Owned(Range { file: file.clone(), ..range.clone() }),
+            None => Cow::Borrowed(range),
+        }
+    }
 }
 
 /// The result of a successful attempt. It takes effect only if a commit references it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotResult {
     pub(crate) generation: u64,
     pub(crate) batch: u64,
@@ -46,6 +68,9 @@ pub(crate) struct SlotResult {
     /// Latest event time per partition, for partitioned sources.
     #[serde(default)]
     pub(crate) newest_ms: BTreeMap<String, i64>,
+    /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
+    #[serde(default)]
+    pub(crate) absent_columns: Option<BTreeSet<String>>,
     /// The state delta (partial aggregates), if the job aggregates.
     pub(crate) delta: Option<FileRef>,
     /// Staged output, if the job does not aggregate.

@@ -43,7 +43,7 @@ pub enum EngineError {
     NoState(FileFault),
     #[error(transparent)]
     Source(#[from] SourceError),
-    #[error("slot: {0}")]
+    #[error("{0}")]
     Slot(#[from] SlotFailure),
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),

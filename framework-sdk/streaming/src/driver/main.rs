@@ -18,6 +18,7 @@ use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
 use super::framework::{self, FrameworkError, FrameworkScheduler};
 use super::masters_register::MastersRegister;
+use super::memory::{self, MemoryDecision};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::environment::{self, DriverOptions};
 use crate::fail_point::FailPoint;
@@ -71,7 +72,14 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         }
     };
     info!(job = job.name, generation = environment.generation, "driver starting");
-    let code = Box::pin(run(&job, &environment, environment::driver_options())).await?;
+    let mut options = environment::driver_options();
+    match Box::pin(memory::adjust(&job, &environment)).await {
+        Ok(MemoryDecision::Run(note)) => options.note = note,
+        Ok(MemoryDecision::Relaunch) => return Ok(EXIT_REPLACED),
+        Ok(MemoryDecision::Fail(error)) => options.fatal_error = Some(error),
+        Err(error) => warn!(%error, "failed to check whether the previous driver ran out of memory"),
+    }
+    let code = Box::pin(run(&job, &environment, options)).await?;
     info!(code, "driver exiting");
     Ok(code)
 }

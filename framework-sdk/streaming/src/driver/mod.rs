@@ -9,6 +9,7 @@
 //! pool/                executor connections and slot scheduling
 //! framework.rs         offers, launches, reconciliation; fleet.rs: executor accounting
 //! resources.rs         the resources of drivers and executors
+//! memory.rs            relaunches a driver that ran out of memory with more
 //! history.rs           the history of recent batches
 //! error.rs             errors that stop the engine
 //! ```
@@ -20,6 +21,7 @@ mod framework;
 mod history;
 mod main;
 mod masters_register;
+pub(crate) mod memory;
 mod merge;
 pub(crate) mod pool;
 mod publisher;

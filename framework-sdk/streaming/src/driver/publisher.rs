@@ -32,6 +32,20 @@ pub(crate) enum Publisher {
 }
 
 impl Publisher {
+    /// Treats the staged rows that the target can never take as bad records, before `register` is committed.
+    pub(super) async fn screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+        stalls: &StallTracker,
+    ) -> Result<(), EngineError> {
+        match self {
+            Self::Kafka(sink) => Ok(Box::pin(sink.screen(job, disk, register, stalls)).await?),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn new(job: &Job, sink: &FileSink, disk: Disk) -> Self {
         let staging = sink.staging().to_owned();
         match &job.sink.target {

@@ -280,6 +280,7 @@ async fn take_a_slot(job: &Job, name: &str, log: &Mutex<MockRegister>) {
         job: job.name.clone(),
         job_hash: job.text_hash(),
         work_hash: None,
+        reads_formats: true,
         executor: name.to_owned(),
         capacity: 1,
         highest_generation: 0,

@@ -84,6 +84,7 @@ impl Worker {
             job: self.job.name.clone(),
             job_hash: self.job.text_hash(),
             work_hash: Some(self.job.work_hash()),
+            reads_formats: true,
             executor: self.name.clone(),
             capacity: self.capacity,
             highest_generation: highest.get(),

@@ -3,20 +3,24 @@
 //! Parts that grow with the number of input files are spilled to separate files when necessary. The register then holds
 //! each file's name, length and SHA-256.
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::document::Register;
+use super::extension::RegisterExtension;
 use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::storage::StorageLocation;
 
-/// Format version of the document. Older versions can still be read. Version 2 has sharded state.
-pub const FORMAT: u32 = 2;
+/// Format version of the document. Older versions can still be read. Version 2 has sharded state, and version 3 the
+/// fingerprints of files.
+pub const FORMAT: u32 = 3;
 /// The masters' limit for a register's value.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
 /// Above this size, parts are spilled to files.
 const SPILL_ABOVE_BYTES: usize = 48 * 1024;
 /// JSON pointers of the parts that can be spilled, in the order in which they are spilled.
-const SPILLABLE: [&str; 3] = ["/committed/position", "/plan/slots", "/plan/after"];
+const SPILLABLE: [&str; 6] =
+    ["/committed/position", "/plan/slots", "/plan/after", "/files", "/planned_files", "/absent_columns"];
 /// Key that marks a spilled part; no part has a key that starts with `$`.
 const FILE_KEY: &str = "$file";
 
@@ -33,19 +37,29 @@ pub enum CodecError {
     Part(#[from] FileFault),
 }
 
+#[derive(Serialize)]
+struct Document<'a> {
+    #[serde(flatten)]
+    register: &'a Register,
+    #[serde(flatten)]
+    extension: &'a RegisterExtension,
+}
+
 /// Encodes a register. `spill_name` returns a new file name in `dir` for each spilled part.
 pub(crate) fn encode(
     register: &Register,
+    extension: &RegisterExtension,
     disk: Disk,
     dir: &StorageLocation,
     mut spill_name: impl FnMut() -> String,
 ) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = serde_json::to_vec(register)?;
+    let document = Document { register, extension };
+    let mut bytes = serde_json::to_vec(&document)?;
     // Fast path: a JSON tree costs many times more than the text, on every batch, and few registers need spilling.
     if bytes.len() <= SPILL_ABOVE_BYTES {
         return Ok(bytes);
     }
-    let mut value = serde_json::to_value(register)?;
+    let mut value = serde_json::to_value(document)?;
     for pointer in SPILLABLE {
         if bytes.len() <= SPILL_ABOVE_BYTES {
             return Ok(bytes);
@@ -60,7 +74,10 @@ pub(crate) fn encode(
 }
 
 /// Decodes a register and loads its spilled parts.
-pub(crate) fn decode(bytes: &[u8], dir: &StorageLocation) -> Result<Register, CodecError> {
+pub(crate) fn decode(
+    bytes: &[u8],
+    dir: &StorageLocation,
+) -> Result<(Register, RegisterExtension), CodecError> {
     let mut value: Value = serde_json::from_slice(bytes)?;
     let found = value.get("format").and_then(Value::as_u64).unwrap_or(0);
     if !(1..=u64::from(FORMAT)).contains(&found) {
@@ -72,7 +89,9 @@ pub(crate) fn decode(bytes: &[u8], dir: &StorageLocation) -> Result<Register, Co
         let reference: FileRef = serde_json::from_value(reference.clone())?;
         *part = serde_json::from_slice(&read_verified(dir, &reference)?)?;
     }
-    Ok(Register { format: FORMAT, ..serde_json::from_value(value)? })
+    let mut extension = RegisterExtension::deserialize(&value)?;
+    extension.legacy |= found < 3;
+    Ok((Register { format: FORMAT, ..serde_json::from_value(value)? }, extension))
 }
 
 #[cfg(test)]
@@ -110,20 +129,31 @@ mod tests {
         for (files, spilled) in [(3, 0), (5000, 1)] {
             let register = register(files);
             let mut count = 0;
-            let bytes = encode(&register, Disk::VOLATILE, &StorageLocation::local(dir.path()), || {
-                count += 1;
-                format!("part-{files}-{count}")
-            })
+            let bytes = encode(
+                &register,
+                &RegisterExtension::default(),
+                Disk::VOLATILE,
+                &StorageLocation::local(dir.path()),
+                || {
+                    count += 1;
+                    format!("part-{files}-{count}")
+                },
+            )
             .unwrap();
             assert!(bytes.len() <= SPILL_ABOVE_BYTES);
             assert_eq!(
-                (decode(&bytes, &StorageLocation::local(dir.path())).unwrap(), count),
+                (decode(&bytes, &StorageLocation::local(dir.path())).unwrap().0, count),
                 (register, spilled)
             );
         }
-        let bytes =
-            encode(&register(5000), Disk::VOLATILE, &StorageLocation::local(dir.path()), || "changed".into())
-                .unwrap();
+        let bytes = encode(
+            &register(5000),
+            &RegisterExtension::default(),
+            Disk::VOLATILE,
+            &StorageLocation::local(dir.path()),
+            || "changed".into(),
+        )
+        .unwrap();
         std::fs::write(dir.path().join("changed"), "{}").unwrap();
         assert!(
             decode(&bytes, &StorageLocation::local(dir.path())).unwrap_err().to_string().contains("changed")

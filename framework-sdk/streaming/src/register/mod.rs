@@ -8,6 +8,7 @@
 
 mod codec;
 mod document;
+mod extension;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
 pub(crate) use codec::{decode, encode};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
+pub(crate) use extension::RegisterExtension;
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
 use tepui_proto::stream_status;
 

@@ -117,7 +117,13 @@ fn encode_full_register() -> Vec<u8> {
         }],
     };
     let dir = tempfile::tempdir().unwrap();
-    encode(&register, Disk::VOLATILE, &StorageLocation::local(dir.path()), || "unused".into()).unwrap()
+    let extension = super::RegisterExtension {
+        notes: vec!["note".into()],
+        skipped_files: Some(39),
+        ..Default::default()
+    };
+    encode(&register, &extension, Disk::VOLATILE, &StorageLocation::local(dir.path()), || "unused".into())
+        .unwrap()
 }
 
 /// Asserts that every field of `read`, at any depth, is set and equals the same field of `stored`.

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::SavepointError;
-use crate::files::{Disk, FileFault, hex_sha256};
-use crate::register::Register;
+use crate::files::{Disk, FileFault, FileRef, hex_sha256};
+use crate::register::{Register, RegisterExtension};
 use crate::storage::StorageLocation;
 
 /// Format version of the file. It increases with that of the register, which the file contains.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const FILE_NAME: &str = "savepoint.json";
 
 /// The on-disk envelope. The checksum covers the exact text of `savepoint`, so any modification is detected.
@@ -32,9 +32,16 @@ pub(super) struct Manifest {
     pub(super) description: String,
     /// The job's name, topology, position, watermark, state and batch number. It has no plan and no pending output.
     pub(super) register: Register,
+    #[serde(default)]
+    pub(super) extension: RegisterExtension,
 }
 
 impl Manifest {
+    /// Returns the files in the savepoint's state directory.
+    pub(super) fn state_files(&self) -> impl Iterator<Item = &FileRef> {
+        self.register.committed.state.files().chain(self.extension.state_files())
+    }
+
     pub(super) fn write(&self, disk: Disk, dir: &Path) -> Result<(), FileFault> {
         let savepoint = to_raw_value(self).expect("plain data with string keys always serializes to JSON");
         let sha256 = hex_sha256(savepoint.get().as_bytes());
@@ -57,6 +64,8 @@ impl Manifest {
         if hex_sha256(envelope.savepoint.get().as_bytes()) != envelope.sha256 {
             return Err(FileFault::corrupt(&path, "SHA-256 mismatch").into());
         }
-        serde_json::from_str(envelope.savepoint.get()).map_err(invalid)
+        let mut manifest: Self = serde_json::from_str(envelope.savepoint.get()).map_err(invalid)?;
+        manifest.extension.legacy |= envelope.format < 3;
+        Ok(manifest)
     }
 }

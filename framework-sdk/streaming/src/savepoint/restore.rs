@@ -7,7 +7,7 @@ use super::{STATE_DIR, SavepointError};
 use crate::files::{Disk, FileRef, read_verified};
 use crate::job::{Input, Job};
 use crate::names;
-use crate::register::{Committed, Register};
+use crate::register::{Committed, Register, RegisterExtension};
 use crate::shared_dirs;
 use crate::storage::StorageLocation;
 
@@ -25,7 +25,7 @@ impl Savepoint {
     /// If `dir` holds no savepoint, a corrupt one, or one in an unsupported format.
     pub fn open(dir: &Path) -> Result<Self, SavepointError> {
         let manifest = Manifest::read(dir)?;
-        for reference in manifest.register.committed.state.files() {
+        for reference in manifest.state_files() {
             read_verified(&StorageLocation::local(dir).join(STATE_DIR), reference)?;
         }
         Ok(Self { dir: dir.to_owned(), manifest })
@@ -58,7 +58,12 @@ impl Savepoint {
 
     /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
     /// crash: the copies are orphans until the register is written.
-    pub(crate) fn restore(&self, job: &Job, generation: u64, disk: Disk) -> Result<Register, SavepointError> {
+    pub(crate) fn restore(
+        &self,
+        job: &Job,
+        generation: u64,
+        disk: Disk,
+    ) -> Result<(Register, RegisterExtension), SavepointError> {
         self.check(job)?;
         let (from, to) = (StorageLocation::local(&self.dir).join(STATE_DIR), job.checkpoint.state_dir());
         let copy = |reference: &FileRef| {
@@ -71,13 +76,18 @@ impl Savepoint {
             (shard.base, shard.batch) = (shard.base.as_ref().map(copy).transpose()?, 0);
         }
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
-        Ok(Register {
+        let mut extension = self.manifest.extension.clone();
+        for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
+            *segment = copy(segment)?;
+        }
+        let register = Register {
             source: saved.source.clone(),
             from: Some(self.dir.clone()),
             committed: Committed { batch: 0, state, ..saved.committed.clone() },
             limit_records: saved.limit_records,
             totals: saved.totals,
             ..Register::initial(job)
-        })
+        };
+        Ok((register, extension))
     }
 }

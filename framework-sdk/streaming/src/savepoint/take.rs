@@ -73,7 +73,8 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
         return Err(SavepointError::Nothing);
     }
     let dir = job.checkpoint.state_dir();
-    let register = register::decode(register, &dir)?;
+    let (register, mut extension) = register::decode(register, &dir)?;
+    extension.planned_files = None;
     if register.job != job.name || !job.can_resume(&register.topology_hash) {
         return Err(SavepointError::OtherDescription);
     }
@@ -84,7 +85,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
         return Err(SavepointError::Nothing);
     }
     // Open the oldest first: they are deleted first, and opening is slow in a bucket.
-    let mut files: Vec<_> = register.committed.state.files().collect();
+    let mut files: Vec<_> = register.committed.state.files().chain(extension.state_files()).collect();
     files.sort_by_key(|file| &file.name);
     let opened: Vec<_> = files
         .into_iter()
@@ -99,6 +100,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     Ok(Manifest {
         taken_at: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
         description: job.as_toml().to_owned(),
+        extension,
         register: Register {
             run: None,
             from: None,

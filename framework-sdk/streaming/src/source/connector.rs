@@ -1,15 +1,16 @@
 //! Common interface of all source kinds. The driver finds input with a [`SplitEnumerator`], and slots read it
 //! with a [`RangeReader`].
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::error::SourceError;
 use super::files::{FileEnumerator, FileRangeReader};
+use super::format::RangeData;
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
 use super::position::{Position, Range};
 use super::received::{WalEnumerator, WalRangeReader};
-use super::scan::{RangeData, Scan, ScanLimits};
+use super::scan::{Scan, ScanLimits};
 use crate::job::{Generator, Input, Job};
 use crate::stall::{StallReason, StallTracker};
 
@@ -27,7 +28,7 @@ pub(crate) enum SplitEnumerator {
 impl SplitEnumerator {
     pub(crate) fn new(job: &Job) -> Self {
         match &job.source.input {
-            Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(dir, job.source.finite)))),
+            Input::Files(dir) => Self::Files(Some(Box::new(FileEnumerator::new(job, dir)))),
             Input::Generator(generator) => Self::Generator(GeneratorEnumerator::new(*generator)),
             Input::Kafka(topic) => Self::Kafka(Box::new(KafkaEnumerator::new(&job.name, topic))),
             Input::Received(receiver) => Self::Received(Box::new(WalEnumerator::new(job, receiver))),
@@ -46,18 +47,10 @@ impl SplitEnumerator {
     ) -> Result<Scan, SourceError> {
         stalls.begin(StallReason::Source);
         let scan = match self {
-            Self::Files(idle) => {
-                let lost = || {
-                    SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"))
-                };
-                let (mut files, position) = (idle.take().ok_or_else(lost)?, position.clone());
-                let handle = tokio::task::spawn_blocking(move || {
-                    let scan = files.scan(&position, limits);
-                    (files, scan)
-                });
-                let (files, scan) = handle.await.map_err(|_| lost())?;
-                *idle = Some(files);
-                scan
+            Self::Files(_) => {
+                let position = position.clone();
+                let scan = self.with_files(move |files| files.scan(&position, limits, SystemTime::now()));
+                scan.await?.transpose().map(Option::unwrap_or_default)
             }
             Self::Generator(generator) => Ok(generator.scan(position, limits)),
             Self::Kafka(kafka) => kafka.scan(position, limits).await,
@@ -65,6 +58,25 @@ impl SplitEnumerator {
         }?;
         stalls.set(StallReason::Source, scan.stall_reason.as_deref());
         Ok(scan)
+    }
+
+    /// Runs `work` on a blocking thread. Returns `None` if this is not a file source.
+    pub(crate) async fn with_files<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut FileEnumerator) -> T + Send + 'static,
+    ) -> Result<Option<T>, SourceError> {
+        let Self::Files(idle) = self else { return Ok(None) };
+        let lost =
+            || SourceError::io("the source directory")(std::io::Error::other("the scan task was lost"));
+        let mut files = idle.take().ok_or_else(lost)?;
+        let handle = tokio::task::spawn_blocking(move || (work(&mut files), files));
+        let (result, files) = handle.await.map_err(|_| lost())?;
+        *idle = Some(files);
+        Ok(Some(result))
+    }
+
+    pub(crate) fn files(&self) -> Option<&FileEnumerator> {
+        if let Self::Files(files) = self { files.as_deref() } else { None }
     }
 
     /// Polls the source's availability and reports it to `stalls` until dropped. Slots that lose the source after the
@@ -92,14 +104,14 @@ impl SplitEnumerator {
 
 /// Raw records of a range, not yet decoded.
 pub(crate) enum RawRecords {
-    /// The whole range as CSV lines.
+    /// The whole range as lines of text.
     Lines(RangeData),
     Messages(Vec<Message>),
 }
 
 /// Reads planned ranges. Every read of a range returns the same records.
 pub(crate) enum RangeReader {
-    Files(FileRangeReader),
+    Files(Box<FileRangeReader>),
     Generator(Generator),
     Kafka(Box<KafkaRangeReader>),
     Received(Box<WalRangeReader>),
@@ -108,7 +120,7 @@ pub(crate) enum RangeReader {
 impl RangeReader {
     pub(crate) fn new(job: &Job) -> Self {
         match &job.source.input {
-            Input::Files(dir) => Self::Files(FileRangeReader::new(dir)),
+            Input::Files(_) => Self::Files(Box::new(FileRangeReader::new(&job.source))),
             Input::Generator(generator) => Self::Generator(*generator),
             Input::Kafka(topic) => Self::Kafka(Box::new(KafkaRangeReader::new(&job.name, topic))),
             Input::Received(receiver) => Self::Received(Box::new(WalRangeReader::new(job, receiver))),

@@ -29,6 +29,11 @@ pub(crate) enum DecodeError {
         time::format_rfc3339_ms(*.ms)
     )]
     EpochUnit { column: String, text: String, ms: i64, likely: &'static str },
+    #[error(
+        "column `{column}`: `{text}` is ambiguous; if the point separates thousands, set `decimal_comma = true` and \
+         `thousands_separator = \".\"`, and otherwise `thousands_separator = \",\"`"
+    )]
+    AmbiguousInt { column: String, text: String },
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
     #[error("it is not UTF-8")]
@@ -79,7 +84,16 @@ impl<'a> FieldParser<'a> {
 
     /// Parses `text` as the value of column `index`.
     pub(crate) fn parse_value(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
-        self.parse(index, text, self.source.notation.separators)
+        let separators = self.source.notation.separators;
+        let value = self.parse(index, text, separators)?;
+        if text.ends_with(".000")
+            && matches!(value, Value::Int(-999..=-1 | 1..=999))
+            && separators == Separators::default()
+        {
+            let column = self.columns()[index].name.clone();
+            return Err(DecodeError::AmbiguousInt { column, text: truncate(text) }.into());
+        }
+        Ok(value)
     }
 
     /// Like `parse_value`, for formats such as JSON that define their own number syntax.

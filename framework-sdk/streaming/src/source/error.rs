@@ -11,13 +11,16 @@ pub enum SourceError {
     Io { file: String, source: io::Error },
     #[error("source.path: {path} does not exist")]
     Absent { path: String },
-    #[error("{file} has shrunk from {was} to {is} bytes after it was read")]
+    #[error(
+        "{file} has shrunk from {was} to {is} bytes after it was read; \
+         restore or remove it, or rename it to read all of it as a new file"
+    )]
     Shrunk { file: String, was: u64, is: u64 },
     #[error("{file} has changed after it was read: {detail}")]
     Changed { file: String, detail: String },
-    #[error("{file} was removed before it was fully read")]
+    #[error("{file} was removed before it was fully read; put it back")]
     Missing { file: String },
-    #[error("{folder} contains more than {limit} input files")]
+    #[error("{folder} contains more than {limit} input files; move those that have been read elsewhere")]
     TooManyFiles { folder: String, limit: usize }, // released
     #[error("{file} has no column `{column}`")]
     MissingColumn { file: String, column: String },
@@ -51,6 +54,11 @@ impl SourceError {
     pub(crate) fn io(file: &str) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
         move |source| Self::Io { file, source }
+    }
+
+    /// Returns an error in the content of `file`, which no retry fixes.
+    pub(crate) fn invalid(file: &str, detail: impl std::fmt::Display) -> Self {
+        Self::io(file)(io::Error::new(io::ErrorKind::InvalidData, detail.to_string()))
     }
 
     /// Returns whether a retry, later or on another host, may succeed.

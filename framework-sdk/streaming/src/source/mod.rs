@@ -8,7 +8,7 @@
 //! decode.rs     fields → typed values
 //! error.rs      errors
 //!
-//! files/        the CSV files of a directory
+//! files/        the files of a directory; format/: CSV, JSON Lines and plain lines
 //! generator.rs  numbered records, generated on read; nexmark.rs: NEXMark auction events
 //! kafka/        the partitions of a Kafka topic
 //! received/     the WALs of receivers
@@ -17,7 +17,8 @@
 mod connector;
 pub(crate) mod decode;
 mod error;
-mod files;
+pub(crate) mod files;
+pub(crate) mod format;
 mod generator;
 pub(crate) mod kafka;
 mod nexmark;
@@ -27,7 +28,8 @@ mod scan;
 
 pub(crate) use connector::{RangeReader, RawRecords, SplitEnumerator};
 pub use error::SourceError;
-pub(crate) use files::find_deleted;
+#[doc(hidden)]
+pub use format::read_file_in_batches;
 pub(crate) use position::TOMBSTONE;
 pub use position::{FilePosition, Position, Range};
-pub(crate) use scan::{Chunk, RangeData, Scan, ScanLimits};
+pub(crate) use scan::{Chunk, Scan, ScanLimits};

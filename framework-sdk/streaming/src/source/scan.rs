@@ -1,4 +1,4 @@
-//! Scan results and range data: what the split enumerators and range readers of all sources return.
+//! Scan results: what the split enumerators of all sources return.
 
 use super::position::FilePosition;
 
@@ -37,10 +37,4 @@ pub(crate) struct Scan {
 pub(crate) struct ScanLimits {
     pub(crate) records: u64,
     pub(crate) bytes: u64,
-}
-
-/// The bytes of a range, and the header of its file.
-pub(crate) struct RangeData {
-    pub(crate) header: Vec<String>,
-    pub(crate) data: Vec<u8>,
 }

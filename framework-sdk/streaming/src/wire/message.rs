@@ -15,6 +15,9 @@ pub(crate) enum FromExecutor {
         /// Hash that ignores the executor count, so that executors survive scaling. Older builds do not send it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         work_hash: Option<String>,
+        /// Whether it reads every input format and notation. Release 0.1.0 would misread or reject some input.
+        #[serde(default)]
+        reads_formats: bool,
         /// The executor's task ID.
         executor: String,
         /// Number of slots that it runs concurrently.

@@ -248,16 +248,7 @@ mod tests {
     const B: ConnectionId = ConnectionId(2);
 
     fn task(slot: u32) -> SlotTask {
-        SlotTask {
-            generation: 1,
-            batch: 1,
-            plan_hash: "p".into(),
-            slot,
-            attempt: String::new(),
-            ranges: Vec::new(),
-            watermark_ms: None,
-            batch_time_ms: None,
-        }
+        SlotTask { generation: 1, batch: 1, plan_hash: "p".into(), slot, ..SlotTask::default() }
     }
 
     fn done(slot: u32, attempt: &str) -> SlotResult {
@@ -275,6 +266,7 @@ mod tests {
             bad: 0,
             max_event_ms: None,
             newest_ms: BTreeMap::new(),
+            absent_columns: None,
             delta: None,
             output: None,
         }

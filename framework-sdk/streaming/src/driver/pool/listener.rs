@@ -12,7 +12,7 @@ use tracing::{debug, info, warn};
 
 use super::connection::Connection;
 use super::{ConnectedExecutors, ConnectionId, OUTBOX_CAPACITY, PoolEvent};
-use crate::job::Job;
+use crate::job::{Input, Job};
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, ToExecutor, read_frame, write_frame};
 
@@ -25,6 +25,7 @@ pub(crate) struct Admission {
     pub(crate) job: String,
     pub(crate) job_hash: String,
     pub(crate) work_hash: String,
+    pub(crate) parses_input: bool,
     pub(crate) generation: u64,
     pub(crate) key: JobKey,
 }
@@ -32,7 +33,8 @@ pub(crate) struct Admission {
 impl Admission {
     pub(crate) fn new(job: &Job, generation: u64, key: JobKey) -> Self {
         let (job_hash, work_hash) = (job.text_hash(), job.work_hash());
-        Self { job: job.name.clone(), job_hash, work_hash, generation, key }
+        let parses_input = !matches!(job.source.input, Input::Generator(_));
+        Self { job: job.name.clone(), job_hash, work_hash, parses_input, generation, key }
     }
 }
 
@@ -125,6 +127,7 @@ async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<Admit
         job,
         job_hash,
         work_hash,
+        reads_formats,
         executor,
         capacity,
         highest_generation,
@@ -140,6 +143,8 @@ async fn handshake(mut stream: TcpStream, admission: &Admission) -> Result<Admit
     } else if job_hash != admission.job_hash && work_hash.as_ref() != Some(&admission.work_hash) {
         // It was launched for an older job file and is of no use for this one.
         Some(("the executor has a different job file".to_owned(), true))
+    } else if admission.parses_input && !reads_formats {
+        Some(("the executor is from an older release".to_owned(), true))
     } else {
         None
     };

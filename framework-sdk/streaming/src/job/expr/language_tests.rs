@@ -155,7 +155,8 @@ fn errors_name_the_cause() {
 #[test]
 fn a_column_name_in_quotes_is_not_compared_as_text() {
     for text in [r#""s" != 'x'"#, r#"b and 'x' = lower("S")"#, r#""s" in ('x')"#, r#""i" > 1"#, "'s' = 'x'"] {
-        let error = evaluate(text).unwrap_err().to_string();
+        let error = super::parser::find_misquoted_test(text, &sample().0)
+            .unwrap_or_else(|| evaluate(text).unwrap_err().to_string());
         assert_eq!(error.matches("write the column in backticks").count(), 1, "{error}");
     }
     for (text, warnings) in

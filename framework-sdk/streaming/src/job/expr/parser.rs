@@ -56,6 +56,12 @@ pub(super) fn find_warnings(text: &str, columns: &[Column]) -> Vec<String> {
     warnings.unwrap_or_default()
 }
 
+/// Returns an error if a valid expression compares only literals, one of which was evidently meant as a column.
+pub(super) fn find_misquoted_test(text: &str, columns: &[Column]) -> Option<String> {
+    let hint = parse(text, columns, |parser| parser.or(0).map(|_| parser.misquoted_test.take())).ok()??;
+    Some(format!("only literals are compared; {hint}"))
+}
+
 fn parse<T>(
     text: &str,
     columns: &[Column],
@@ -72,6 +78,7 @@ fn parse<T>(
         operations: 0,
         last_column: None,
         has_constant_test: false,
+        misquoted_test: None,
     };
     let parsed = rule(&mut parser).map_err(|error| match parser.find_misquoted_column(&tokens) {
         Some(hint) if !error.0.contains(&hint) => ParseError(format!("{error}; {hint}")),
@@ -92,6 +99,8 @@ struct Parser<'a> {
     /// Position of the last token that was resolved as a column.
     last_column: Option<usize>,
     has_constant_test: bool,
+    /// The hint for a constant test with a literal that was meant as a column.
+    misquoted_test: Option<String>,
 }
 
 impl<'a> Parser<'a> {
@@ -183,14 +192,14 @@ impl<'a> Parser<'a> {
             }
             _ => return Ok(left),
         };
-        self.check_constant_test(start)?;
+        self.note_constant_test(start);
         Ok(TypedTerm::predicate(test))
     }
 
-    /// Rejects the test that began at `start` if it has no column, and one of its literals was evidently meant as one.
-    fn check_constant_test(&mut self, start: usize) -> ParseResult<()> {
+    /// Records whether the test that began at `start` has no column.
+    fn note_constant_test(&mut self, start: usize) {
         if self.last_column >= Some(start) {
-            return Ok(());
+            return;
         }
         self.has_constant_test = true;
         let hint = match &self.tokens[start..self.position] {
@@ -200,7 +209,7 @@ impl<'a> Parser<'a> {
             }
             tokens => self.find_misquoted_column(tokens),
         };
-        hint.map_or(Ok(()), |hint| Err(ParseError(format!("only literals are compared; {hint}"))))
+        self.misquoted_test = self.misquoted_test.take().or(hint);
     }
 
     /// Returns a hint if `tokens` has the name of a column in double quotes, as SQL writes it.

@@ -17,10 +17,10 @@ use crate::testing::{EACH_ONCE, recount_lines};
 
 /// Probe that calls a function at every point. Returning `true` stops the engine.
 #[derive(Clone)]
-struct FnProbe(Arc<Mutex<dyn FnMut(Point, u64) -> bool + Send>>);
+pub(super) struct FnProbe(Arc<Mutex<dyn FnMut(Point, u64) -> bool + Send>>);
 
 impl FnProbe {
-    fn new(should_stop: impl FnMut(Point, u64) -> bool + Send + 'static) -> Self {
+    pub(super) fn new(should_stop: impl FnMut(Point, u64) -> bool + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(should_stop)))
     }
 }
@@ -31,34 +31,38 @@ impl Probe for FnProbe {
     }
 }
 
-struct Fixture {
+pub(super) struct Fixture {
     dir: TempDir,
-    register: MemoryRegister,
+    pub(super) register: MemoryRegister,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("in")).unwrap();
         Self { dir, register: MemoryRegister::default() }
     }
 
-    fn input(&self, name: &str) -> PathBuf {
+    pub(super) fn input(&self, name: &str) -> PathBuf {
         self.dir.path().join("in").join(name)
     }
 
-    async fn run(&self, changes: &[(&str, Value)], probe: FnProbe) -> Result<Register, EngineError> {
+    pub(super) async fn run(
+        &self,
+        changes: &[(&str, Value)],
+        probe: FnProbe,
+    ) -> Result<Register, EngineError> {
         let job =
             Job::from_toml_str(&edit(JOB, changes).unwrap()).unwrap().with_base(self.dir.path()).unwrap();
         let generation = self.register.next_generation();
         run_generation(&job, &self.register, generation, probe, Disk::VOLATILE).await
     }
 
-    async fn run_to_end(&self, changes: &[(&str, Value)]) -> Result<Register, EngineError> {
+    pub(super) async fn run_to_end(&self, changes: &[(&str, Value)]) -> Result<Register, EngineError> {
         self.run(changes, FnProbe::new(|_, _| false)).await
     }
 
-    async fn stored_register(&self) -> serde_json::Value {
+    pub(super) async fn stored_register(&self) -> serde_json::Value {
         let found = self.register.writer(0).get().await.unwrap().unwrap();
         serde_json::from_slice(&found.value).unwrap()
     }
@@ -78,7 +82,7 @@ impl Fixture {
     }
 
     /// Returns (count, sum) per key, over all windows.
-    fn sums(&self) -> BTreeMap<String, (i64, i64)> {
+    pub(super) fn sums(&self) -> BTreeMap<String, (i64, i64)> {
         let mut sums: BTreeMap<String, (i64, i64)> = BTreeMap::new();
         for file in published_files(&self.dir.path().join("out")).unwrap() {
             for record in csv::Reader::from_path(file).unwrap().records() {
@@ -91,15 +95,15 @@ impl Fixture {
     }
 }
 
-fn text(value: &str) -> Value {
+pub(super) fn text(value: &str) -> Value {
     Value::String(value.to_owned())
 }
 
-fn records(range: std::ops::Range<i64>, time: impl Fn(i64) -> i64) -> String {
+pub(super) fn records(range: std::ops::Range<i64>, time: impl Fn(i64) -> i64) -> String {
     range.map(|n| format!("{n},k{},{}\n", n % 2, time(n))).collect()
 }
 
-fn write(path: &Path, body: &str) {
+pub(super) fn write(path: &Path, body: &str) {
     fs::write(path, format!("n,k,t\n{body}")).unwrap();
 }
 
@@ -272,7 +276,7 @@ async fn state_is_compacted_and_survives_a_restart() {
         .await
         .unwrap_err();
     let stored = fixture.stored_register().await;
-    assert_eq!(stored["format"], 2);
+    assert_eq!(stored["format"], 3);
     assert_eq!(stored["committed"]["state"]["shards"].as_array().unwrap().len(), 8);
     fixture.run_to_end(&long[..1]).await.unwrap();
     let sum = |parity: i64| (0..300).filter(|n| n % 2 == parity).sum::<i64>();
@@ -324,8 +328,15 @@ async fn a_far_future_event_time_is_a_bad_record_and_makes_no_record_late() {
     // Microseconds instead of milliseconds.
     write(&fixture.input("a.csv"), &records(0..40, |n| if n == 3 { 1_734_701_000_000_000 } else { n }));
     let error = fixture.run_to_end(&[]).await.unwrap_err().to_string();
+    assert!(error.contains("column `t`") && error.contains("unix_us"), "{error}");
+    let unchecked = [("source.check_epoch_unit", Value::Boolean(false))];
+    let error = fixture.run_to_end(&unchecked).await.unwrap_err().to_string();
     assert!(error.contains("column `t`") && error.contains("max_ahead"), "{error}");
-    let totals = fixture.run_to_end(&[("source.on_bad_record", text("skip"))]).await.unwrap().totals;
+    let totals = fixture
+        .run_to_end(&[unchecked[0].clone(), ("source.on_bad_record", text("skip"))])
+        .await
+        .unwrap()
+        .totals;
     assert_eq!((totals.records, totals.bad_records, totals.dropped_late), (40, 1, 0));
 }
 
@@ -443,7 +454,7 @@ async fn the_position_of_many_files_spills_out_of_the_register() {
             &records(file..file + 1, |n| n),
         );
     }
-    let large = [("batch.max_records", Value::Integer(1000))];
+    let large = [("batch.max_records", Value::Integer(64))];
     fixture
         .run(&large, FnProbe::new(|point, batch| point == Point::Committed && batch == 14))
         .await
@@ -499,7 +510,7 @@ async fn a_join_appends_the_columns_of_a_table() {
     assert!(error.contains("names.csv: No such file"), "{error}");
     fs::write(other.dir.path().join("names.csv"), "id,name,weight\nk1,one,x\n").unwrap();
     let error = other.run_to_end(&with("drop")).await.unwrap_err().to_string();
-    assert!(error.contains("names.csv: line 2: `x` is not a valid int"), "{error}");
+    assert!(error.contains("names.csv: line 2: column `weight`: `x` is not a valid int"), "{error}");
     fs::copy(&table, other.dir.path().join("names.csv")).unwrap();
     assert_eq!(other.run_to_end(&with("drop")).await.unwrap().totals.filtered, 10);
     assert_eq!(rows(&other), BTreeSet::from([pair("k1", "one")]));

@@ -138,3 +138,12 @@ fn invalid_notation_is_reported_with_its_key() {
         assert!(error.contains(problem), "{error}");
     }
 }
+
+#[test]
+fn an_int_with_three_zeros_after_the_point_needs_declared_separators() {
+    let int = |keys, text| decode(keys, "type = 'int'", text);
+    assert!(matches!(*int("", "12.000").unwrap_err(), DecodeError::AmbiguousInt { .. }));
+    assert_eq!(int("decimal_comma = true\nthousands_separator = '.'", "12.000").unwrap(), "12000");
+    assert_eq!(int("thousands_separator = ','", "12.000").unwrap(), "12");
+    assert_eq!([int("", "12.00").unwrap(), int("", "1234.000").unwrap()], ["12", "1234"]);
+}

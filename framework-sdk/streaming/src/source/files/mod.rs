@@ -1,17 +1,31 @@
-//! The file source: the CSV files of a directory.
+//! The file source: the files of a directory.
 //!
 //! ```text
-//! listing.rs     directory listing
-//! open_file.rs   an open, decompressed input file
-//! enumerator.rs  split enumerator: finds record boundaries (driver)
-//! reader.rs      reads and verifies exactly one range (executors)
+//! listing.rs      directory listing, and the selection of input files
+//! fingerprint.rs  checksums of the content that has been read
+//! index.rs        the file index: what is known of each file, and its storage
+//! reconcile.rs    matches a listing with the index: new, grown, renamed and replaced files
+//! matching.rs     recognizes gone files under new names
+//! enumerator.rs   split enumerator: finds record boundaries (driver)
+//! relocate.rs     finds files that were renamed after their ranges were planned
+//! open_file.rs    an open, decompressed input file
+//! reader.rs       reads and verifies exactly one range (executors)
 //! ```
 
 mod enumerator;
+mod fingerprint;
+mod index;
 mod listing;
-mod open_file;
+mod matching;
+pub(crate) mod open_file;
 mod reader;
+mod reconcile;
+mod relocate;
+#[cfg(test)]
+mod tests;
 
-pub(super) use enumerator::FileEnumerator;
-pub(crate) use listing::find_deleted;
-pub(super) use reader::FileRangeReader;
+pub(crate) use enumerator::FileEnumerator;
+pub(crate) use index::IndexSnapshot;
+pub(crate) use listing::select_files;
+pub(crate) use reader::FileRangeReader;
+pub(crate) use relocate::{find_deleted, find_moved};

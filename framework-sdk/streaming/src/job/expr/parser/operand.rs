@@ -176,7 +176,7 @@ impl Parser<'_> {
         let mut compared = vec![TypedTerm::literal(Value::Bool(true), Type::Bool)];
         if !self.take("when") {
             compared[0] = self.or(depth)?;
-            self.check_constant_test(start)?;
+            self.note_constant_test(start);
             self.expect("when")?;
         }
         let mut results = Vec::new();

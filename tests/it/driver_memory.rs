@@ -1,0 +1,72 @@
+//! A stream's driver whose state outgrows its memory, on real processes with cgroups.
+
+use tepui_agent::{FindingStatus, check_host};
+use tepui_proto::resources::Resources;
+use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+use tepui_streaming::Job;
+use tepui_tests::harness;
+
+use crate::TEPUI;
+use crate::jobs::{SubmittedJob, spec_with_fail_points};
+
+/// Long keys make the state large at little CPU time.
+const KEY_BYTES: usize = 50_000;
+const KEYS: u64 = 700;
+
+#[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::print_stdout, reason = "reports that the test is skipped")]
+async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let findings = check_host(dir.path());
+    if !findings
+        .iter()
+        .any(|finding| finding.name == "memory limits" && finding.status == FindingStatus::Passed)
+    {
+        anyhow::ensure!(std::env::var_os("TEPUI_CGROUPS_REQUIRED").is_none(), "memory limits are required");
+        println!("skipped: needs root and memory limits");
+        return Ok(());
+    }
+    let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
+    let (root, padding) = (dir.path().display(), "k".repeat(KEY_BYTES));
+    let rows: String = (0..KEYS).map(|key| format!("1,{key}{padding}\n")).collect();
+    std::fs::write(dir.path().join("a.csv"), format!("time,key\n{rows}"))?;
+    let submit = async |mem: u64, max_mem: u64| {
+        let job = Job::from_toml_str(&format!(
+            "name = 'large'
+            source.kind = 'files'
+            source.path = '{root}'
+            source.finite = true
+            source.columns = [{{ name = 'time', type = 'int' }}, {{ name = 'key' }}]
+            source.event_time = {{ column = 'time', format = 'unix_s' }}
+            window.size = '1h'
+            aggregate = {{ keys = ['key'], values = [{{ function = 'count', as = 'n' }}], having = 'n != 1' }}
+            sink = {{ kind = 'files', path = '{root}/out' }}
+            checkpoint.path = '{root}/state'
+            batch = {{ interval_ms = 10, max_bytes = '4MiB' }}
+            executors.count = 1
+            driver.max_mem = {max_mem}"
+        ))?;
+        let resources = Resources::parse(&format!("cpus:1;mem:{mem}"))?.to_proto();
+        let spec = DriverSpec { resources, lease_ms: Some(600_000), ..spec_with_fail_points(&job, &[])? };
+        SubmittedJob::with_spec(&test, job, spec).await
+    };
+
+    let stream = submit(32, 32).await?;
+    stream.wait_for_driver(|driver| driver.state() == DriverState::DriverFailed).await?;
+    let status = stream.status(&[]).await?;
+    assert!(
+        status.contains("ran out of memory with 32 MiB") && status.contains("`driver.max_mem`"),
+        "{status}"
+    );
+
+    let stream = submit(32, 1024).await?;
+    stream.wait_for_driver(|driver| driver.state() == DriverState::DriverFinished).await?;
+    let (totals, status) = (stream.register().await?.totals, stream.status(&[]).await?);
+    assert_eq!(
+        (totals.records, totals.windows_closed, totals.output_rows),
+        (KEYS, 1, 0),
+        "each key counts once"
+    );
+    assert!(status.contains("ran out of memory with 32 MiB and now has"), "{status}");
+    Ok(())
+}
