@@ -9,7 +9,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
 
 use crate::job::{Directory, Executors, Join, LookupTable, Source};
 use crate::source::files::open_file::OpenFile;
@@ -19,6 +21,8 @@ use crate::value::{Column, Type, Value};
 
 /// A table's content may be at most the executor's memory divided by this. Loaded, it takes several times its size.
 const MEMORY_DIVISOR: u64 = 8;
+/// How long the file of a loaded table may be missing, as while it is replaced, before the job fails.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_LIMITS: ScanLimits = ScanLimits { records: u64::MAX, bytes: 256 << 10 };
 
 /// The tables that this process has loaded, by definition and file version. Slots and receivers share them.
@@ -43,6 +47,7 @@ pub(super) struct Lookup {
     max_bytes: u64,
     key_type: Type,
     version: Option<FileVersion>,
+    missing_since: Option<Instant>,
     rows: Arc<TableRows>,
 }
 
@@ -58,6 +63,7 @@ impl Lookup {
             max_bytes: (executors.mem_mib << 20) / MEMORY_DIVISOR,
             key_type: join.on.kind,
             version: None,
+            missing_since: None,
             rows: Arc::default(),
         }
     }
@@ -68,16 +74,17 @@ impl Lookup {
 
     /// Reloads the file if it has changed since the last load.
     pub(super) fn refresh(&mut self) -> Result<(), LookupError> {
-        let loaded = self.version.take();
         let metadata = fs::metadata(&self.table.path).map_err(|source| {
             let error = self.explain(SourceError::Io { file: String::new(), source });
-            // A table that was there a moment ago may be in the middle of being replaced.
-            LookupError { transient: error.transient || loaded.is_some(), ..error }
+            let missing_for = self.missing_since.get_or_insert_with(Instant::now).elapsed();
+            let may_return = self.version.is_some() && missing_for < REPLACE_TIMEOUT;
+            LookupError { transient: error.transient || may_return, ..error }
         })?;
+        self.missing_since = None;
         let version = (metadata.modified().ok(), metadata.len(), metadata.ino());
-        if loaded != Some(version) {
+        if self.version != Some(version) {
             // Free the old rows before loading the new ones.
-            self.rows = Arc::default();
+            (self.rows, self.version) = (Arc::default(), None);
             self.check_size(metadata.len())?;
             self.rows = self.share_or_load(version)?;
         }
@@ -181,6 +188,32 @@ impl Lookup {
                 }
             }
             _ => LookupError { message: format!("failed to read {path}: {source}"), transient: true },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::{Job, Operator};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loaded_table_is_shared_and_may_be_missing_for_a_while() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = "name = 'a'\noperators = [{ join = 't' }]\n[source]\nkind = 'generator'\n\
+                    [tables.t]\npath = 't.csv'\nkey = 'key'\nnull_values = ['NA']\ncolumns = [{ name = 'x' }]\n\
+                    [sink]\nkind = 'files'\npath = 'out'\n[checkpoint]\npath = 'state'\n";
+        let job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
+        let Operator::Join(join) = &job.operators[0] else { panic!("expected a join") };
+        fs::write(&join.table.path, "key,x\n1,NA\n").unwrap();
+        let (mut lookup, mut other) = (Lookup::new(join, &job.executors), Lookup::new(join, &job.executors));
+        assert_eq!((lookup.refresh(), other.refresh()), (Ok(()), Ok(())));
+        assert!(Arc::ptr_eq(&lookup.rows, &other.rows));
+        assert_eq!(lookup.get(&Value::Int(1)).unwrap(), [Value::Null]);
+        fs::remove_file(&join.table.path).unwrap();
+        for is_transient in [true, true, false] {
+            assert_eq!(lookup.refresh().unwrap_err().transient, is_transient);
+            tokio::time::advance(REPLACE_TIMEOUT / 2).await;
         }
     }
 }

@@ -17,8 +17,17 @@ use crate::value::Column;
 const MAX_INCLUDE_PATTERNS: usize = 32;
 const MAX_SKIP_LINES: u64 = 10_000;
 /// Keys that apply only to CSV and TSV.
-const DELIMITED_KEYS: [&str; 7] =
-    ["delimiter", "quote", "escape", "header", "trim", "ragged_rows", "total_rows"];
+const DELIMITED_KEYS: [&str; 9] = [
+    "delimiter",
+    "quote",
+    "escape",
+    "header",
+    "trim",
+    "ragged_rows",
+    "total_rows",
+    "empty_rows",
+    "repeated_headers",
+];
 
 /// A directory of input files.
 #[derive(Clone, Debug, Default)]
@@ -100,6 +109,10 @@ pub struct Dialect {
     pub(crate) ragged_rows: bool,
     /// `None` if a row that sums up the rows above it is a bad record.
     pub(crate) skip_total_rows: Option<bool>,
+    /// Applies to rows whose fields are all empty. `None` skips them, unless release 0.1.0 began the job.
+    pub(crate) skip_empty_rows: Option<bool>,
+    /// `None` if only an exact repetition is skipped.
+    pub(crate) skip_repeated_headers: Option<bool>,
 }
 
 impl Default for Dialect {
@@ -114,6 +127,8 @@ impl Default for Dialect {
             trim: None,
             ragged_rows: false,
             skip_total_rows: None,
+            skip_empty_rows: None,
+            skip_repeated_headers: None,
         }
     }
 }
@@ -189,12 +204,14 @@ pub(crate) fn read_dialect(section: &mut Section<'_>) -> Dialect {
         skip_lines: section.integer("skip_lines", 0, 0, MAX_SKIP_LINES),
         trim: section.has("trim").then(|| section.boolean("trim", false)),
         ragged_rows: section.boolean("ragged_rows", false),
-        skip_total_rows: section.choice(
-            "total_rows",
-            &[("skip", Some(true)), ("keep", Some(false))],
-            Some(None),
-        ),
+        skip_total_rows: read_skip(section, "total_rows"),
+        skip_empty_rows: read_skip(section, "empty_rows"),
+        skip_repeated_headers: read_skip(section, "repeated_headers"),
     }
+}
+
+fn read_skip(section: &mut Section<'_>, key: &str) -> Option<bool> {
+    section.choice(key, &[("skip", Some(true)), ("keep", Some(false))], Some(None))
 }
 
 fn read_character(section: &mut Section<'_>, key: &str) -> Option<u8> {

@@ -54,8 +54,9 @@ pub(crate) struct RecordDecoder<'a> {
     at: usize,
     parser: FieldParser<'a>,
     trims_start: bool,
-    /// The first bytes of records that may be something other than data. Spares all others the checks.
-    special_starts: [bool; 256],
+    is_legacy: bool,
+    /// By first byte, a bit set of the lengths of header names and total labels. Spares most records the checks.
+    special_lengths: [u32; 256],
     /// Offset of the file's total row; searched when a record has its label.
     total_offset: OnceCell<Option<u64>>,
     json: Option<JsonDecoder>,
@@ -67,11 +68,12 @@ pub(crate) struct RecordDecoder<'a> {
 impl<'a> RecordDecoder<'a> {
     pub(crate) fn new(source: &'a Source, name: &'a str, range: &'a RangeData) -> Self {
         let layout = &*range.layout;
-        let mut special_starts = [false; 256];
+        let mut special_lengths = [0; 256];
         let names = layout.header.iter().map(String::as_str).chain(totals::LABELS);
-        for first in names.filter_map(|name| name.bytes().next()).chain(*b" \t") {
-            special_starts[usize::from(first.to_ascii_lowercase())] = true;
-            special_starts[usize::from(first.to_ascii_uppercase())] = true;
+        for name in names {
+            for first in name.bytes().take(1).flat_map(|b| [b.to_ascii_lowercase(), b.to_ascii_uppercase()]) {
+                special_lengths[usize::from(first)] |= 1 << (name.len() % 32);
+            }
         }
         let is_json = matches!(layout.format, FileFormat::JsonLines | FileFormat::Parquet);
         Self {
@@ -83,7 +85,8 @@ impl<'a> RecordDecoder<'a> {
             at: 0,
             parser: FieldParser::new(source),
             trims_start: layout.syntax.is_padded,
-            special_starts,
+            is_legacy: false,
+            special_lengths,
             total_offset: OnceCell::new(),
             json: is_json.then(|| JsonDecoder::new(source.columns.iter().map(|column| &*column.name))),
             groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
@@ -92,10 +95,11 @@ impl<'a> RecordDecoder<'a> {
         }
     }
 
-    /// Adapts to a job that release 0.1.0 began, whose state holds keys with their leading spaces.
+    /// Adapts to a job that release 0.1.0 began, which keeps the records and values that it may have read correctly.
     pub(crate) fn with_legacy(mut self, is_legacy: bool) -> Self {
         self.parser = self.parser.with_legacy(is_legacy);
         self.trims_start &= !is_legacy;
+        self.is_legacy = is_legacy;
         self
     }
 
@@ -133,8 +137,9 @@ impl<'a> RecordDecoder<'a> {
             Some(QuoteFault::Stray) => Err(FormatError::StrayQuote.into()),
             Some(QuoteFault::Unclosed) => Err(FormatError::UnclosedQuote.into()),
             None if self.layout.format.is_delimited() => {
-                let first = self.fields[0].slice(record).first();
-                if first.is_none_or(|byte| self.special_starts[usize::from(*byte)])
+                let first = self.fields[0].slice(record).trim_ascii();
+                if (first.is_empty()
+                    || self.special_lengths[usize::from(first[0])] & (1 << (first.len() % 32)) != 0)
                     && let Some(special) = self.classify_special(record, offset)
                 {
                     return special;
@@ -155,23 +160,15 @@ impl<'a> RecordDecoder<'a> {
 
     /// Recognizes empty rows, repeated headers and total rows.
     fn classify_special(&self, record: &[u8], offset: u64) -> Option<Decoded> {
-        let Layout { header, width, dialect, .. } = self.layout;
-        let texts = || self.fields.iter().map(|field| field.slice(record).trim_ascii());
-        // `""` is how a table of one column writes null.
-        if texts().all(<[u8]>::is_empty) && (*width > 1 || self.fields[0].quoting == Quoting::None) {
-            return Some(Decoded::Ignored);
+        let Layout { width, dialect, .. } = self.layout;
+        if self.fields.iter().all(|field| field.slice(record).trim_ascii().is_empty()) {
+            // `""` is how a table of one column writes null.
+            let is_null = *width == 1 && self.fields[0].quoting != Quoting::None;
+            let skips = dialect.skip_empty_rows.unwrap_or(!self.is_legacy && !is_null);
+            return (skips || self.fields.len() != *width).then_some(Decoded::Ignored);
         }
-        if self.fields.len() == header.len() {
-            let is_name = |text: &[u8], name: &String| text.eq_ignore_ascii_case(name.as_bytes());
-            if texts().zip(header).all(|(text, name)| is_name(text, name)) {
-                // A list of words may well contain the name of its only column.
-                let is_word_list =
-                    *width == 1 && self.source.columns.iter().all(|column| column.kind == Type::Text);
-                return (!is_word_list || record.starts_with(BOM)).then_some(Decoded::Ignored);
-            }
-            if header.iter().all(|name| texts().any(|text| is_name(text, name))) {
-                return Some(Decoded::Fatal(FormatError::ReorderedHeader.into()));
-            }
+        if let Some(header) = self.classify_header(record) {
+            return Some(header);
         }
         if !totals::is_label(self.fields[0].slice(record)) {
             return None;
@@ -185,9 +182,42 @@ impl<'a> RecordDecoder<'a> {
         is_total.then(|| Decoded::Bad(FormatError::TotalRow.into()))
     }
 
+    fn classify_header(&self, record: &[u8]) -> Option<Decoded> {
+        let (header, skips) = (&self.layout.header, self.layout.dialect.skip_repeated_headers);
+        // A list of words may well contain the name of its only column.
+        let is_word_list = header.len() == 1
+            && self.source.columns.iter().all(|column| column.kind == Type::Text)
+            && !record.starts_with(BOM);
+        if self.fields.len() != header.len() || !skips.unwrap_or(!is_word_list) {
+            return None;
+        }
+        let texts = || self.fields.iter().map(|field| field.slice(record).trim_ascii());
+        let is_name = |text: &[u8], name: &String| text.eq_ignore_ascii_case(name.as_bytes());
+        if texts().eq(header.iter().map(String::as_bytes)) {
+            Some(Decoded::Ignored)
+        } else if self.is_legacy && skips.is_none() {
+            None
+        } else if texts().zip(header).all(|(text, name)| is_name(text, name)) {
+            Some(if skips.is_some() {
+                Decoded::Ignored
+            } else {
+                Decoded::Bad(FormatError::SimilarHeader.into())
+            })
+        } else {
+            let is_reordered = header.iter().all(|name| texts().any(|text| is_name(text, name)));
+            is_reordered.then(|| Decoded::Fatal(FormatError::ReorderedHeader.into()))
+        }
+    }
+
+    /// Returns whether the record only has trailing delimiters in excess, in a job that has always accepted them.
+    fn has_legacy_trailer(&self) -> bool {
+        let extra = self.fields.get(self.layout.width..);
+        self.is_legacy && extra.is_some_and(|extra| extra.iter().all(|field| field.start == field.end))
+    }
+
     fn read_fields(&mut self, record: &[u8], utf8: Option<&str>) -> Result<Vec<Value>, Box<DecodeError>> {
         let layout = self.layout;
-        if self.fields.len() != layout.width && !layout.dialect.ragged_rows {
+        if self.fields.len() != layout.width && !layout.dialect.ragged_rows && !self.has_legacy_trailer() {
             return Err(self.explain_field_count().into());
         }
         let mut values = Vec::with_capacity(layout.origins.len());
@@ -240,10 +270,7 @@ impl<'a> RecordDecoder<'a> {
     }
 
     fn read_members(&self, json: &JsonDecoder, record: &[u8]) -> Result<Vec<Value>, Box<DecodeError>> {
-        // The parser sees one line, so its line number would mislead.
-        let explain =
-            |error: serde_json::Error| FormatError::NotJsonLine(error.to_string().replace("line 1 ", ""));
-        let members = json.members(record).map_err(explain)?;
+        let members = json.members(record).map_err(|error| FormatError::from_json(&error, record))?;
         let is_parquet = self.layout.format == FileFormat::Parquet;
         let mut values = Vec::with_capacity(members.len());
         for (index, member) in members.into_iter().enumerate() {

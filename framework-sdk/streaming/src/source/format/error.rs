@@ -54,8 +54,13 @@ pub(crate) enum FormatError {
         .lines + 1
     )]
     RecordsAboveHeader { lines: u64 },
-    #[error("the header is repeated with its columns in another order; split the file at this line")]
+    #[error(
+        "the header is repeated with its columns in another order; split the file at this line, or set \
+         `repeated_headers = \"keep\"` if the line is a record"
+    )]
     ReorderedHeader,
+    #[error("the row is the header in another letter case; set `repeated_headers` to \"skip\" or \"keep\"")]
+    SimilarHeader,
     #[error("the fields may be separated by {0:?} or by {1:?}; set `delimiter`")]
     AmbiguousDelimiter(char, char),
     #[error("no header or complete line is within the first {0} bytes")]
@@ -70,6 +75,15 @@ pub(crate) enum FormatError {
         "column `{0}` needs a group `(?<{0}>...)` in `source.pattern`; the whole line is the column `line`"
     )]
     MissingGroup(String),
+}
+
+impl FormatError {
+    /// Returns the error for a line that is not a JSON object, quoting it from where the parser stopped.
+    pub(super) fn from_json(error: &serde_json::Error, line: &[u8]) -> Self {
+        let rest = String::from_utf8_lossy(line.get(error.column().saturating_sub(1)..).unwrap_or_default());
+        // The parser sees one line, so its line number would mislead.
+        Self::NotJsonLine(format!("{}: `{}`", error.to_string().replace("at line 1 ", "at "), excerpt(&rest)))
+    }
 }
 
 impl From<FormatError> for Box<DecodeError> {

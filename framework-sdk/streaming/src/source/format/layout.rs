@@ -162,13 +162,14 @@ impl Layout {
         fault: Option<QuoteFault>,
         fields: &[FieldSpan],
     ) -> bool {
-        if fault.is_none() && (fields.is_empty() || fields.len() == self.width) {
+        if fault.is_none() && (fields.is_empty() || fields.len() == self.width || self.dialect.ragged_rows) {
             return false;
         }
         let is_full =
             |line: &[u8]| memchr::memchr_iter(self.syntax.delimiter, line).count() + 1 >= self.width;
-        let mut later = record.trim_ascii_end().split(|byte| matches!(byte, b'\r' | b'\n')).skip(1);
-        later.any(|line| fault.is_some() || is_full(line))
+        let mut lines = record.trim_ascii_end().split(|byte| matches!(byte, b'\r' | b'\n'));
+        let is_first_full = lines.next().is_some_and(is_full);
+        lines.any(|line| fault.is_some() || (is_first_full && is_full(line)))
     }
 
     /// Decodes text from the file, replacing what is invalid.

@@ -16,6 +16,7 @@ use crate::source::{ScanLimits, SourceError};
 use crate::value::Value;
 
 const NO_LIMITS: ScanLimits = ScanLimits { records: u64::MAX, bytes: u64::MAX };
+const TEXT_COLUMNS: &str = "columns = [{ name = 'a' }, { name = 'b' }]";
 const CLEAN: &str = "shop,amount\nnörth,1\nsouth,2\n";
 const CLEAN_ROWS: &str = "nörth|1 / south|2";
 
@@ -105,7 +106,7 @@ fn files_as_people_save_them_read_like_a_clean_file() {
         "Shop , AMOUNT,Till\nnörth,1,7\nsouth,2,7",
         "sep=:\nshop:amount\nnörth:1\nsouth:2\n",
         "shop,amount\nnörth,1\n,\n   \n\nsouth,2\n\"\",\"\"\n",
-        "shop,amount\nnörth,1\nshop,amount\n\u{feff}\"Shop\",\"Amount\"\nsouth,2\n",
+        "shop,amount\nnörth,1\nshop,amount\n\u{feff}\"shop\",\"amount\"\nsouth,2\n",
         "\"amount\", \"x\", \"shop\"\n1, \"a,\nb\", nörth\n2, c, \"south\" \n",
         "shop,amount,,\nnörth,1,,\nsouth,2,,\n",
         "shop;\"price,\nnet\";amount\nnörth;1,5;1\nsouth;2,5;2\n",
@@ -151,6 +152,33 @@ fn keys_settle_what_cannot_be_detected() {
     );
     assert_eq!(read("a.tsv", "quote = ''", "shop\tamount\n\"a\t1\n"), "\"a|1");
     assert_eq!(read("a.csv", "trim = false", "amount, shop\n1, a\n"), " a|1");
+}
+
+#[test]
+fn keys_decide_whether_empty_rows_and_headers_are_records() {
+    let read =
+        |key: &str, rows: &str| read("a.csv", &format!("{TEXT_COLUMNS}\n{key}"), format!("a,b\n{rows}"));
+    assert_mentions(&read("", "A,B"), &["BAD", "`repeated_headers`"]);
+    assert_mentions(&read("", "B,A"), &["FATAL", "`repeated_headers"]);
+    assert_eq!(read("repeated_headers = 'skip'", "A,B"), "");
+    assert_eq!(read("repeated_headers = 'keep'", "a,b\nB,A"), "a|b / B|A");
+    assert_eq!(read("empty_rows = 'keep'", ",\n \n"), "null|null");
+    assert_eq!(read("ragged_rows = true", "\"x,\ny\",1,"), "x,\ny|1");
+}
+
+#[test]
+fn a_job_begun_by_the_first_release_keeps_what_it_read_correctly() {
+    let (_dir, source) =
+        create("a.csv", TEXT_COLUMNS, "a, b\n1, 2,\n\"x\ny\",1,\n,\nA,B\nb,a\na, b\n1,2,3\n");
+    let range = OpenFile::open(&source, "a.csv", true).unwrap().read_next(NO_LIMITS).unwrap().unwrap();
+    let records = RecordDecoder::new(&source, "a.csv", &range).with_legacy(true);
+    let texts = records.map(|record| match record.decoded {
+        Decoded::Row(row) => render(&row.values),
+        Decoded::Ignored => "ignored".to_owned(),
+        Decoded::Bad(_) => "bad".to_owned(),
+        Decoded::Fatal(error) => panic!("{error}"),
+    });
+    assert_eq!(texts.collect::<Vec<_>>(), ["1| 2", "x\ny|1", "null|null", "A|B", "b|a", "ignored", "bad"]);
 }
 
 #[test]
@@ -264,7 +292,10 @@ fn dotted_columns_reach_nested_members() {
     let (_dir, source) = create("a.jsonl", keys, text + "\n{\"x\":1}{}");
     let sample = decode_sample(&source, "a.jsonl", 10).unwrap();
     assert_eq!((sample.rows.len(), sample.absent_columns), (4, Some(BTreeSet::from(["x".to_owned()]))));
-    assert_mentions(&sample.bad[0].to_string(), &["line 6 of a.jsonl", "not one JSON object"]);
+    assert_mentions(
+        &sample.bad[0].to_string(),
+        &["line 6 of a.jsonl", "not one JSON object", "at column 8: `{}`"],
+    );
 }
 
 #[test]
