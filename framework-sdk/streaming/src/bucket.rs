@@ -3,6 +3,8 @@
 //! Calls block, like file I/O. The bucket needs no commit logic: object names are unique, and the register determines
 //! which objects are part of the state.
 
+mod config;
+
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
@@ -10,18 +12,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::AmazonS3;
 use object_store::path::Path as Key;
-use object_store::{Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use tepui_sdk::backoff::Backoff;
-use tepui_sdk::transport::install_crypto;
 use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
 use crate::stall::{StallReason, StallTracker};
 
-/// Timeout of one request, including the transfer of its object.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) use config::BucketConfig;
+use config::{ConfigError, read_environment};
+
 /// How long any process but a driver retries. A slot may succeed on another agent, and a user wants to see the error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A write times out after [`RETRY_TIMEOUT`] plus the time its bytes take at this rate.
@@ -29,28 +31,11 @@ const MIN_BYTES_PER_SECOND: u64 = 100_000;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Connection settings of a bucket, from the job file.
-#[derive(Debug)]
-pub(crate) struct BucketConfig {
-    pub(crate) bucket: String,
-    /// Defaults to Amazon S3.
-    pub(crate) endpoint: Option<reqwest::Url>,
-    pub(crate) region: String,
-    /// Defaults to the host's instance role.
-    pub(crate) credentials_file: Option<PathBuf>,
-    /// PEM file with the CA certificates to trust. Defaults to the host's.
-    pub(crate) ca_file: Option<PathBuf>,
-}
-
 /// Why one attempt of a request failed.
 #[derive(Debug, thiserror::Error)]
 enum BucketError {
-    #[error("checkpoint.{key} ({}): {error}", path.display())]
-    Read { key: &'static str, path: PathBuf, error: io::Error },
-    #[error("checkpoint.ca_file ({}): {}", path.display(), root_cause(error))]
-    Certificates { path: PathBuf, error: Error },
-    #[error("checkpoint.credentials_file ({}): missing line `{name} = …`", path.display())]
-    MissingCredential { path: PathBuf, name: &'static str },
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     #[error("{}", root_cause(.0))]
     Store(Error),
     #[error("{0}")]
@@ -172,71 +157,9 @@ impl Bucket {
         let mut cached = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         match &*cached {
             Some(client) => Ok(client.clone()),
-            None => Ok(cached.insert(self.config.build_client()?).clone()),
+            None => Ok(cached.insert(self.config.build_client(&read_environment())?).clone()),
         }
     }
-}
-
-impl BucketConfig {
-    fn build_client(&self) -> Result<AmazonS3, BucketError> {
-        install_crypto();
-        let plain = self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
-        let mut options = ClientOptions::new()
-            .with_timeout(REQUEST_TIMEOUT)
-            .with_allow_http(plain)
-            // Plain HTTP must work on a host without CA certificates.
-            .with_no_system_certificates(plain || self.ca_file.is_some());
-        if let Some(path) = &self.ca_file {
-            let text = std::fs::read(path).map_err(|error| BucketError::Read {
-                key: "ca_file",
-                path: path.clone(),
-                error,
-            })?;
-            let trusted = Certificate::from_pem_bundle(&text)
-                .map_err(|error| BucketError::Certificates { path: path.clone(), error })?;
-            options = trusted.into_iter().fold(options, ClientOptions::with_root_certificate);
-        }
-        let mut builder = AmazonS3Builder::new()
-            .with_bucket_name(&self.bucket)
-            .with_region(&self.region)
-            .with_client_options(options)
-            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
-        if let Some(url) = &self.endpoint {
-            builder = builder.with_endpoint(url.as_str());
-        }
-        if let Some(path) = &self.credentials_file {
-            let text = std::fs::read_to_string(path).map_err(|error| BucketError::Read {
-                key: "credentials_file",
-                path: path.clone(),
-                error,
-            })?;
-            let needed = |name| {
-                credential(&text, name)
-                    .ok_or_else(|| BucketError::MissingCredential { path: path.clone(), name })
-            };
-            builder = builder
-                .with_access_key_id(needed("aws_access_key_id")?)
-                .with_secret_access_key(needed("aws_secret_access_key")?);
-            if let Some(token) = credential(&text, "aws_session_token") {
-                builder = builder.with_token(token);
-            }
-        }
-        builder.build().map_err(BucketError::Store)
-    }
-}
-
-/// Returns a value from a file in the format of `~/.aws/credentials`: from the `default` profile, or from before any
-/// profile.
-fn credential<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let mut in_default_profile = true;
-    text.lines().map(str::trim).find_map(|line| {
-        if line.starts_with('[') {
-            in_default_profile = line == "[default]";
-        }
-        let value = line.strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
-        // The value goes into an HTTP header, so reject control characters.
-        (in_default_profile && !value.chars().any(char::is_control)).then_some(value)
-    })
 }
 
 /// Returns the object key: the part after `s3://bucket/`.
@@ -291,6 +214,10 @@ fn block_on<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use object_store::ClientOptions;
+    use object_store::aws::AmazonS3Builder;
+    use tepui_sdk::transport::install_crypto;
+
     use super::*;
 
     #[test]
@@ -311,16 +238,10 @@ mod tests {
             .with_client_options(options.with_allow_http(true))
             .with_endpoint(format!("http://{}", silent.local_addr().unwrap()))
             .with_bucket_name("b")
-            .with_skip_signature(true);
+            .with_access_key_id("id")
+            .with_secret_access_key("secret");
         let start = tokio::time::Instant::now();
         write(&client.build().unwrap(), &"k".into(), Bytes::new(), PutMode::Create).await.unwrap_err();
         assert_eq!(start.elapsed().as_secs(), RETRY_TIMEOUT.as_secs());
-    }
-
-    #[test]
-    fn credentials_come_from_the_default_profile() {
-        let text = "[other]\nid = no\ntoken = no\n[default]\n# id = no\nidle = no\n  id=a=b \r\n";
-        assert_eq!((credential(text, "id"), credential(text, "token")), (Some("a=b"), None));
-        assert_eq!(credential("id = a\n", "id"), Some("a"));
     }
 }

@@ -27,7 +27,11 @@ pub struct KafkaFault {
 
 impl From<KrafkaError> for KafkaFault {
     fn from(error: KrafkaError) -> Self {
-        Self { transient: !is_permanent(&error), message: error.to_string() }
+        let mut message = error.to_string();
+        if let Some((_, remedy)) = PERMANENT_ERRORS.iter().find(|(code, _)| has_code(&error, *code)) {
+            message = format!("{message}; {remedy}");
+        }
+        Self { transient: !is_permanent(&error), message }
     }
 }
 
@@ -73,18 +77,28 @@ async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, Kafka
     }))
 }
 
-/// Broker error codes that need an operator's action.
-const PERMANENT_ERRORS: [ErrorCode; 9] = [
-    ErrorCode::InvalidTopic,
-    ErrorCode::MessageTooLarge,
-    ErrorCode::RecordListTooLarge,
-    ErrorCode::InvalidRecord,
-    ErrorCode::PolicyViolation,
-    ErrorCode::TopicAuthorizationFailed,
-    ErrorCode::ClusterAuthorizationFailed,
-    ErrorCode::TransactionalIdAuthorizationFailed,
-    ErrorCode::UnsupportedSaslMechanism,
+/// Broker error codes that need an operator's action, each with that action.
+const PERMANENT_ERRORS: [(ErrorCode, &str); 10] = [
+    (ErrorCode::InvalidTopic, "correct `topic`"),
+    (ErrorCode::MessageTooLarge, "raise the topic's `max.message.bytes`"),
+    (ErrorCode::RecordListTooLarge, "raise the topic's `segment.bytes`"),
+    (ErrorCode::InvalidRecord, "if the topic is compacted, set `sink.key` to columns that are never null"),
+    (ErrorCode::PolicyViolation, "create the marker topic in advance"),
+    (ErrorCode::TopicAuthorizationFailed, "grant this user access to the topic"),
+    (ErrorCode::ClusterAuthorizationFailed, "check this user's ACLs"),
+    (ErrorCode::TransactionalIdAuthorizationFailed, "grant this user the transactional ID `tepui-<job>`"),
+    (ErrorCode::UnsupportedSaslMechanism, "correct `mechanism`"),
+    (ErrorCode::InvalidTransactionTimeout, "raise the brokers' `transaction.max.timeout.ms` to 300000"),
 ];
+
+fn has_code(error: &KrafkaError, wanted: ErrorCode) -> bool {
+    match error {
+        KrafkaError::Broker { code, .. } => *code == wanted,
+        // The cause of an abortable transaction error is available only as text.
+        KrafkaError::TransactionAbortable { message } => message.contains(&format!("{wanted:?}")),
+        _ => false,
+    }
+}
 
 /// Returns whether the error needs an operator's action. All others are retried, with a new client if necessary.
 fn is_permanent(error: &KrafkaError) -> bool {
@@ -95,19 +109,17 @@ fn is_permanent(error: &KrafkaError) -> bool {
         KrafkaError::Protocol { kind, .. } => {
             matches!(kind, ProtocolErrorKind::CrcMismatch | ProtocolErrorKind::UnknownApiVersion)
         }
-        KrafkaError::Broker { code, .. } => PERMANENT_ERRORS.contains(code),
-        // The cause of an abortable transaction error is available only as text.
-        KrafkaError::TransactionAbortable { message } => {
-            PERMANENT_ERRORS.iter().any(|code| message.contains(&format!("{code:?}")))
-        }
-        _ => false,
+        _ => PERMANENT_ERRORS.iter().any(|(code, _)| has_code(error, *code)),
     }
 }
 
 /// Describes a topic, which must exist. It is not auto-created.
 pub(crate) async fn describe_topic(admin: &AdminClient, topic: &str) -> Result<TopicDescription, KafkaFault> {
     let mut described = admin.describe_topics([topic], DescribeTopicsOptions::default()).await?;
-    let unknown = || KafkaFault { message: format!("topic `{topic}` does not exist"), transient: false };
+    let unknown = || KafkaFault {
+        message: format!("topic `{topic}` does not exist; create it, or correct `topic`"),
+        transient: false,
+    };
     match described.remove(topic).ok_or_else(unknown)? {
         Err(KrafkaError::Broker { code: ErrorCode::UnknownTopicOrPartition, .. }) => Err(unknown()),
         found => Ok(found?),

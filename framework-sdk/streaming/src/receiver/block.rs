@@ -24,18 +24,20 @@ pub(crate) struct BlockHeader {
     pub(crate) crc: u32,
 }
 
-/// Encodes a request body as a block. Each non-empty line is a record.
+/// Returns the records of a request body: its non-empty lines.
+pub(super) fn split_records(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let lines = body.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    lines.filter(|line| !line.is_empty())
+}
+
+/// Encodes the records of a request body as a block.
 ///
 /// # Errors
 /// If a record could be mistaken for a block header.
 pub(crate) fn encode(sender: Option<(String, u64)>, body: &[u8]) -> Result<(Vec<u8>, u32), &'static str> {
     let mut lines = Vec::with_capacity(body.len() + 1);
     let mut records = 0;
-    for line in body.split(|byte| *byte == b'\n') {
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        if line.is_empty() {
-            continue;
-        }
+    for line in split_records(body) {
         if line[0] == HEADER_MARKER {
             return Err("a record must not start with the byte 0x01");
         }

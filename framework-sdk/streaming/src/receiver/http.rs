@@ -1,7 +1,7 @@
 //! HTTP ingestion endpoint of a receiver.
 //!
-//! A POST returns 200 once its records are durable on the required number of disks. Any other outcome means that they
-//! were not stored, or may not have been, and the sender must repeat the request.
+//! A POST returns 200 once its records are durable on the required number of disks. A rejected request (400, 413, 415)
+//! stores nothing and uses no sequence number. After any other outcome, the sender must repeat the request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,14 @@ use tokio::time::timeout;
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
+use super::body::decode_body;
+use super::check::RecordChecker;
 use super::wal_server::json_response;
 use super::wal_writer::WalHandle;
+use crate::batch::messages::CheckError;
 use crate::fail_point;
 use crate::files::hex_sha256;
+use crate::job::{MessageFormat, Receiver};
 
 /// Maximum number of concurrent requests. Further ones get 503 with `Retry-After`.
 const MAX_REQUESTS: usize = 64;
@@ -32,14 +36,29 @@ const MAX_SENDER_BYTES: usize = 128;
 #[derive(Clone)]
 struct IngestState {
     wal: WalHandle,
+    checker: RecordChecker,
+    format: MessageFormat,
+    /// Reject requests without a sequence number.
     numbered: bool,
     token: Option<String>,
     permits: Arc<Semaphore>,
 }
 
-/// Builds the router. With `numbered`, requests without a sequence number are rejected.
-pub(super) fn router(wal: WalHandle, numbered: bool, token: Option<String>) -> Router {
-    let state = IngestState { wal, numbered, token, permits: Arc::new(Semaphore::new(MAX_REQUESTS)) };
+/// Builds the router.
+pub(super) fn router(
+    wal: WalHandle,
+    checker: RecordChecker,
+    receiver: &Receiver,
+    token: Option<String>,
+) -> Router {
+    let state = IngestState {
+        wal,
+        checker,
+        format: receiver.format,
+        numbered: receiver.numbered,
+        token,
+        permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+    };
     Router::new()
         .route("/records", post(post_records))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
@@ -79,10 +98,20 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         Ok(sender) => sender,
         Err(reason) => return reject(reason),
     };
+    let encoding = headers.get(header::CONTENT_ENCODING).map(|value| value.as_bytes());
+    let body = match decode_body(body, encoding.unwrap_or_default(), state.format) {
+        Ok(lines) => lines,
+        Err(error) => return (error.status(), format!("{error}\n")).into_response(),
+    };
     let (block, count) = match block::encode(sender.clone(), &body) {
         Ok(encoded) => encoded,
         Err(reason) => return reject(reason),
     };
+    match state.checker.check(&body).await {
+        Ok(()) => {}
+        Err(error @ CheckError::BadRecord { .. }) => return reject(&format!("{error}; nothing was stored")),
+        Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
+    }
     // An empty request still consumes its sequence number.
     if (count > 0 || sender.is_some())
         && let Err(reason) = state.wal.write(block).await

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tracing::{debug, info};
 
+use super::check::RecordChecker;
 use super::supervision::{Component, ComponentError, supervise};
 use super::wal_client::{WalClient, WalEndpoint};
 use super::wal_server::{self, CurrentWal};
@@ -25,6 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 struct ReceiverContext {
     receiver: Receiver,
+    checker: RecordChecker,
     store: Arc<WalStore>,
     client: WalClient,
     current: CurrentWal,
@@ -58,6 +60,7 @@ pub(crate) async fn run_receiver(
     };
     let context = ReceiverContext {
         receiver: receiver.clone(),
+        checker: RecordChecker::new(job, disk),
         store,
         client,
         current: CurrentWal::default(),
@@ -167,13 +170,16 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
     let served = async {
         match receiver.protocol {
             Protocol::Http => {
-                let router = http::router(wal, receiver.numbered, token);
+                let router = http::router(wal, context.checker.clone(), receiver, token);
                 match axum::serve(listener, router).await {
                     Ok(()) => ComponentError::Transient("the server stopped listening".to_owned()),
                     Err(error) => ComponentError::from_io("serve senders", &error),
                 }
             }
-            Protocol::Tcp => ComponentError::from_io("accept senders", &tcp::serve(&listener, &wal).await),
+            Protocol::Tcp => ComponentError::from_io(
+                "accept senders",
+                &tcp::serve(&listener, &wal, &context.checker).await,
+            ),
         }
     };
     tokio::select! {

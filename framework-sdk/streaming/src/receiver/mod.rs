@@ -16,6 +16,8 @@
 //! wal_server.rs  WAL server, for the job's other processes
 //! wal_client.rs  discovery of WAL servers, and their client
 //! http.rs tcp.rs ingestion protocols
+//! body.rs        HTTP bodies → lines: gzip, JSON arrays and pretty-printed JSON
+//! check.rs       rejects records that would stop the job
 //! supervision.rs restarts of failed components
 //! ```
 //!
@@ -23,6 +25,8 @@
 //! fences the writer: that replica then holds everything that will ever be acknowledged.
 
 mod block;
+mod body;
+mod check;
 mod http;
 mod main;
 mod supervision;

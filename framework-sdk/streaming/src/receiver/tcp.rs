@@ -2,35 +2,47 @@
 //!
 //! After persisting lines, the receiver replies with a line that holds the connection's record count so far, so the
 //! sender knows where to resume. There are no sequence numbers, so records may be duplicated.
+//!
+//! A record that would stop the job ends the connection with `error: record N: <reason>`. The records before it are
+//! stored and acknowledged first, so the outcome does not depend on how the stream was split into packets.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tepui_sdk::backoff::Backoff;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::MAX_REQUEST_BYTES;
 use super::block;
+use super::check::RecordChecker;
 use super::wal_writer::{WalHandle, WriteError};
+use crate::batch::messages::CheckError;
 
 /// Maximum number of concurrent senders. Further ones wait in the listen backlog.
 const MAX_SENDERS: usize = 64;
 /// Idle timeout of a sender's connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// How long a rejected sender has to read the error.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts senders for as long as it is polled.
-pub(super) async fn serve(listener: &TcpListener, wal: &WalHandle) -> std::io::Error {
+pub(super) async fn serve(
+    listener: &TcpListener,
+    wal: &WalHandle,
+    checker: &RecordChecker,
+) -> std::io::Error {
     let mut senders = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if senders.len() < MAX_SENDERS => match accepted {
                 Ok((stream, peer)) => {
-                    let wal = wal.clone();
+                    let (wal, checker) = (wal.clone(), checker.clone());
                     senders.spawn(async move {
-                        let result = serve_connection(stream, &wal).await;
+                        let result = serve_connection(stream, &wal, &checker).await;
                         info!(%peer, ?result, "sender disconnected");
                     });
                 }
@@ -43,7 +55,11 @@ pub(super) async fn serve(listener: &TcpListener, wal: &WalHandle) -> std::io::E
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, wal: &WalHandle) -> std::io::Result<u64> {
+async fn serve_connection(
+    mut stream: TcpStream,
+    wal: &WalHandle,
+    checker: &RecordChecker,
+) -> std::io::Result<u64> {
     let (mut buffer, mut written) = (Vec::new(), 0u64);
     loop {
         // A sender whose host died never closes the connection.
@@ -53,29 +69,58 @@ async fn serve_connection(mut stream: TcpStream, wal: &WalHandle) -> std::io::Re
         let complete_len = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |result| result + 1);
         if complete_len > 0 {
             let rest = buffer.split_off(complete_len);
-            let lines = std::mem::replace(&mut buffer, rest);
-            match block::encode(None, &lines) {
-                Ok((block, records)) => {
-                    if records > 0 {
-                        write_with_retries(wal, block).await;
-                    }
-                    written += u64::from(records);
-                    stream.write_all(format!("{written}\n").as_bytes()).await?;
-                }
-                Err(reason) => {
-                    stream.write_all(format!("error: {reason}\n").as_bytes()).await?;
-                    return Ok(written);
-                }
+            let (lines, rejection) = check_lines(checker, std::mem::replace(&mut buffer, rest).into()).await;
+            let (block, records) = match block::encode(None, &lines) {
+                Ok(encoded) => encoded,
+                Err(reason) => return close_with_error(stream, reason, written).await,
+            };
+            if records > 0 {
+                write_with_retries(wal, block).await;
             }
+            written += u64::from(records);
+            stream.write_all(format!("{written}\n").as_bytes()).await?;
+            if let Some(reason) = rejection {
+                return close_with_error(stream, &format!("record {}: {reason}", written + 1), written).await;
+            }
+        }
+        if at_eof && !buffer.is_empty() {
+            return close_with_error(stream, "the last line has no newline and was not stored", written)
+                .await;
         }
         if at_eof {
             return Ok(written);
         }
         if buffer.len() > MAX_REQUEST_BYTES {
-            stream.write_all(b"error: a record is too long\n").await?;
-            return Ok(written);
+            return close_with_error(stream, "a record is too long", written).await;
         }
     }
+}
+
+/// Returns the lines before the first bad record, and why that one is bad. Waits while they cannot be checked.
+async fn check_lines(checker: &RecordChecker, lines: Bytes) -> (Bytes, Option<String>) {
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+    loop {
+        match checker.check(&lines).await {
+            Ok(()) => return (lines, None),
+            Err(CheckError::BadRecord { index, reason }) => {
+                let record = block::split_records(&lines).nth(index).unwrap_or(&lines);
+                return (lines.slice(..record.as_ptr().addr() - lines.as_ptr().addr()), Some(reason));
+            }
+            Err(error) => warn!(%error, "applying back-pressure to the sender"),
+        }
+        tokio::time::sleep(backoff.next(rand::random())).await;
+    }
+}
+
+/// Reports an error to the sender and closes the connection. Returns `written`.
+async fn close_with_error(mut stream: TcpStream, reason: &str, written: u64) -> std::io::Result<u64> {
+    // Many senders never read the replies.
+    warn!(reason, "closing a sender's connection");
+    stream.write_all(format!("error: {}\n", reason.replace(['\r', '\n'], " ")).as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread input resets the connection, which can discard the reply.
+    drop(timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
+    Ok(written)
 }
 
 /// Retries until the block is persisted. The socket is not read meanwhile, which applies back-pressure to the sender.

@@ -1,6 +1,8 @@
 //! In-process receiver tests over real connections. Agents die and lose their disks under load, and every record must
 //! count exactly once.
 
+mod rejections;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

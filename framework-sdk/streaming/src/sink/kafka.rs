@@ -6,25 +6,32 @@
 //! driver that wakes up briefly takes the ID from its successor, reads the same marker and finds nothing to do; the
 //! successor then takes the ID back.
 
+mod limits;
+mod topics;
+
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
-use krafka::admin::{CreateTopicsOptions, NewTopic, OffsetSpec};
+use krafka::admin::OffsetSpec;
 use krafka::consumer::{AutoOffsetReset, IsolationLevel};
-use krafka::error::{ErrorCode, KrafkaError};
 use krafka::producer::TransactionalProducer;
 use krafka::{Kafka, Record};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 use tokio::time::timeout;
 
-use super::PublishError;
-use crate::files::fetch_verified;
+use super::{PublishError, PublishRetry, Refused};
+use crate::batch::screen::screen_output;
+use crate::files::{Disk, fetch_verified};
 use crate::job::{Job, KafkaTarget};
-use crate::kafka::{KafkaFault, connect, describe_topic, list_offsets};
+use crate::kafka::{KafkaFault, connect, list_offsets};
 use crate::register::{OutputFile, Register};
+use crate::stall::StallTracker;
 use crate::storage::StorageLocation;
+
+pub(crate) use limits::MessageLimits;
+use limits::message_key;
+use topics::{TopicConfig, create_marker_topic};
 
 /// Name prefix of a job's marker topic. Jobs do not share the topic, because one job's open transaction would block
 /// reading the markers of all others.
@@ -45,10 +52,14 @@ pub(crate) struct KafkaPublisher {
     target: KafkaTarget,
     staging: StorageLocation,
     producer: Option<TransactionalProducer>,
+    /// The client that reads the topic's configuration before each commit.
+    config_client: Option<Kafka>,
     /// The newest batch that this driver knows to be published.
     published_batch: u64,
     /// False only in negative-control tests.
     uses_marker: bool,
+    /// The job was begun by release 0.1.0, and keeps its encoding of message keys.
+    pub(crate) legacy: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -65,9 +76,52 @@ impl KafkaPublisher {
             target: target.clone(),
             staging,
             producer: None,
+            config_client: None,
+            legacy: false,
             published_batch: 0,
             uses_marker,
         }
+    }
+
+    /// Treats the staged rows that the topic would reject as bad records. Call it before `register` is committed.
+    pub(crate) async fn screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+        stalls: &StallTracker,
+    ) -> Result<(), Refused> {
+        if register.committed.outputs.is_empty() {
+            return Ok(());
+        }
+        let mut retry = PublishRetry::new(stalls);
+        while let Err(error) = self.try_screen(job, disk, register).await {
+            retry.back_off(error).await?;
+        }
+        retry.finish();
+        Ok(())
+    }
+
+    async fn try_screen(
+        &mut self,
+        job: &Job,
+        disk: Disk,
+        register: &mut Register,
+    ) -> Result<(), PublishError> {
+        let kafka = match self.config_client.take() {
+            Some(kafka) => kafka,
+            None => connect(&self.target.cluster, &self.job).await?,
+        };
+        let mut limits = TopicConfig::read(&kafka, &self.target.topic).await?.to_limits(&self.target)?;
+        limits.legacy = self.legacy;
+        self.config_client = Some(kafka);
+        if register.committed.outputs.iter().any(|file| limits.may_reject(file.bytes)) {
+            let (job, staging, staged) = (job.clone(), self.staging.clone(), register.clone());
+            let screened =
+                tokio::task::spawn_blocking(move || screen_output(&job, disk, &staging, &limits, staged));
+            *register = screened.await.map_err(|error| PublishError::Transient(error.to_string()))??;
+        }
+        Ok(())
     }
 
     /// Sends the last committed batch in an open transaction. Returns `false` if it is empty or already published.
@@ -125,8 +179,10 @@ impl KafkaPublisher {
         let mut in_flight = FuturesOrdered::new();
         for line in content.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let mut record = Record::new(&self.target.topic, content.slice_ref(line));
-            if !self.target.key.is_empty() {
-                record = record.key(message_key(&self.target.key, line)?);
+            let key = message_key(&self.target.key, line, self.legacy)
+                .map_err(|error| PublishError::permanent("checkpoint.path", error.to_string()))?;
+            if let Some(key) = key {
+                record = record.key(key);
             }
             in_flight.push_back(producer.enqueue(record).await.map_err(KafkaFault::from)?);
             if in_flight.len() > MAX_IN_FLIGHT {
@@ -143,11 +199,11 @@ impl KafkaPublisher {
     /// marker.
     async fn open(&mut self, register: &Register) -> Result<TransactionalProducer, PublishError> {
         let kafka = connect(&self.target.cluster, &self.job).await?;
-        // Require the topic to exist: brokers may auto-create it, with too few partitions.
-        describe_topic(&kafka.admin(), &self.target.topic).await?;
-        create_marker_topic(&kafka, &self.marker_topic).await?;
+        let config = TopicConfig::read(&kafka, &self.target.topic).await?;
+        create_marker_topic(&kafka, &self.marker_topic, &self.target.topic, &config).await?;
         let producer = kafka
             .producer()
+            .batch_size(config.to_limits(&self.target)?.batch_bytes())
             .transaction_timeout(TRANSACTION_TIMEOUT)
             .delivery_timeout(DELIVERY_TIMEOUT)
             .metrics_push(false)
@@ -180,42 +236,6 @@ impl From<KafkaFault> for PublishError {
         } else {
             Self::permanent("sink", error.message)
         }
-    }
-}
-
-/// Returns the message key for the row in `line`.
-fn message_key(columns: &[String], line: &[u8]) -> Result<Vec<u8>, PublishError> {
-    let row: Map<String, Value> = serde_json::from_slice(line)
-        .map_err(|error| PublishError::permanent("checkpoint.path", error.to_string()))?;
-    let mut values: Vec<Value> =
-        columns.iter().map(|name| row.get(name).cloned().unwrap_or_default()).collect();
-    let key = if values.len() == 1 { values.remove(0) } else { Value::Array(values) };
-    Ok(match key {
-        Value::String(text) => text.into_bytes(),
-        other => other.to_string().into_bytes(),
-    })
-}
-
-/// Creates the marker topic if it does not exist.
-async fn create_marker_topic(kafka: &Kafka, marker_topic: &str) -> Result<(), PublishError> {
-    // Compact aggressively: only the last marker is needed.
-    let topic = NewTopic::new(marker_topic, 1, -1)
-        .map_err(KafkaFault::from)?
-        .with_config("cleanup.policy", "compact")
-        .with_config("min.cleanable.dirty.ratio", "0.1")
-        .with_config("segment.ms", "3600000");
-    let created = kafka.admin().create_topics([topic], CreateTopicsOptions::default()).await;
-    match created.map_err(KafkaFault::from)?.remove(marker_topic) {
-        // A user who may not create topics can use one that was created beforehand.
-        Some(Err(KrafkaError::Broker {
-            code:
-                ErrorCode::TopicAlreadyExists
-                | ErrorCode::TopicAuthorizationFailed
-                | ErrorCode::ClusterAuthorizationFailed,
-            ..
-        })) => Ok(()),
-        Some(Err(error)) => Err(KafkaFault::from(error).into()),
-        _ => Ok(()),
     }
 }
 

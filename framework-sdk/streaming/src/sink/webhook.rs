@@ -67,7 +67,9 @@ impl WebhookPublisher {
             _ => {
                 return Err(PublishError::permanent(
                     "sink.url",
-                    format!("the webhook rejected part {key} with {status}"),
+                    format!(
+                        "the webhook rejected part {key} with {status}; check the URL and the server's log"
+                    ),
                 ));
             }
         }

@@ -82,12 +82,16 @@ fn read_bucket_access(section: &mut Section<'_>, rest: &str) -> BucketConfig {
         }
         url
     });
-    let region = section.optional_text("region").unwrap_or_else(|| "us-east-1".to_owned());
-    if !is_name(&region) {
+    let region = section.optional_text("region");
+    if !region.as_deref().is_none_or(is_name) {
         section.report("region", "expected a region name such as `eu-west-1`");
     }
     let [credentials_file, ca_file] =
         ["credentials_file", "ca_file"].map(|key| section.has(key).then(|| read_path(section, key)));
     let bucket = rest.split('/').next().unwrap_or_default().to_owned();
-    BucketConfig { bucket, endpoint, region, credentials_file, ca_file }
+    let instance_role = section.has("instance_role").then(|| section.boolean("instance_role", false));
+    if instance_role == Some(true) && credentials_file.is_some() {
+        section.report("instance_role", "cannot be combined with `credentials_file`");
+    }
+    BucketConfig { bucket, endpoint, region, credentials_file, ca_file, instance_role }
 }

@@ -44,6 +44,8 @@ pub struct KafkaTopic {
     pub taken: Vec<Taken>,
     pub from: Begin,
     pub on_gap: OnGap,
+    /// Filter out messages without a value, instead of reading their value columns as null.
+    pub skip_tombstones: bool,
 }
 
 /// Encoding of a message's value.
@@ -133,6 +135,7 @@ impl KafkaTopic {
                 Some(MessageFormat::Json),
             ),
             taken: Vec::new(),
+            skip_tombstones: section.boolean("skip_tombstones", false),
             from: section.choice(
                 "from",
                 &[("earliest", Begin::Earliest), ("latest", Begin::Latest)],

@@ -2,11 +2,12 @@
 //!
 //! Every sink first stages its output as files. The kind determines where a committed batch is published from there.
 
+mod ssl_mode;
+
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
 use serde::Serialize;
-use tokio_postgres::config::SslMode;
 
 use super::kafka::{KafkaCluster, read_topic};
 use crate::job::expr;
@@ -14,7 +15,12 @@ use crate::job::parse::section::Section;
 use crate::job::parse::validate::read_path;
 use crate::value::Column;
 
+pub use ssl_mode::SslMode;
+use ssl_mode::{read_tls, split_tls_parameters};
+
 const MAX_KEY_COLUMNS: usize = 32;
+/// PostgreSQL truncates longer identifiers, so that two names could mean the same table or column.
+const MAX_IDENTIFIER_BYTES: usize = 63;
 
 /// Where output goes once its batch is committed.
 #[derive(Clone, Debug)]
@@ -23,6 +29,31 @@ pub struct Sink {
     pub path: PathBuf,
     pub format: SinkFormat,
     pub target: SinkTarget,
+    /// Compression of published files. For Parquet, the codec of the pages.
+    pub compression: SinkCompression,
+    /// Escape CSV and TSV fields that a spreadsheet would evaluate as formulas.
+    pub escape_formulas: bool,
+}
+
+/// Compression of the file sink's output.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SinkCompression {
+    #[default]
+    None,
+    Gzip,
+    Zstd,
+}
+
+impl SinkCompression {
+    /// Returns what follows the extension of a text file.
+    pub(crate) fn suffix(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Gzip => ".gz",
+            Self::Zstd => ".zst",
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -45,6 +76,8 @@ pub struct KafkaTarget {
     pub topic: String,
     /// Columns that form the message key: a single value as is, several as a JSON array.
     pub key: Vec<String>,
+    /// Size limit of a message, in addition to the topic's own.
+    pub max_message_bytes: Option<u64>,
 }
 
 /// A PostgreSQL table and its connection settings.
@@ -53,7 +86,9 @@ pub struct PostgresTable {
     pub server: tokio_postgres::Config,
     /// Read on every connect, so the password can be rotated while the job runs.
     pub password_file: Option<PathBuf>,
+    /// Whether `ssl_mode` requires TLS.
     pub tls: bool,
+    pub ssl_mode: SslMode,
     /// PEM file with the CA certificates to trust. Defaults to the public web CAs.
     pub ca_file: Option<PathBuf>,
     /// The table name, optionally preceded by the schema.
@@ -62,6 +97,8 @@ pub struct PostgresTable {
     pub key: Vec<String>,
     /// Create the table if it does not exist.
     pub create: bool,
+    /// The first schema, table or column name that the server would truncate.
+    pub overlong_name: Option<String>,
 }
 
 /// A URL that receives each part of a batch as JSON lines.
@@ -78,6 +115,10 @@ pub enum SinkFormat {
     Jsonl,
     /// The text format of PostgreSQL's COPY.
     Copy,
+    Tsv,
+    Parquet,
+    /// The value of the only column, one per line.
+    Lines,
 }
 
 impl SinkFormat {
@@ -86,11 +127,34 @@ impl SinkFormat {
             Self::Csv => "csv",
             Self::Jsonl => "jsonl",
             Self::Copy => "copy",
+            Self::Tsv => "tsv",
+            Self::Parquet => "parquet",
+            Self::Lines => "txt",
         }
     }
 }
 
 impl Sink {
+    /// Returns warnings about settings that do not do what they seem to.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.new_job_error());
+        if matches!(&self.target, SinkTarget::Postgres(table) if table.ssl_mode == SslMode::Require) {
+            let warning = "sink.url: `sslmode=require` encrypts the connection but does not verify the server; \
+                           set `sink.ca_file` or `sslmode=verify-full`";
+            warnings.push(warning.to_owned());
+        }
+        warnings
+    }
+
+    /// Returns why a new job cannot use this sink. A job begun by release 0.1.0 may still resume with it.
+    pub(crate) fn new_job_error(&self) -> Option<String> {
+        let SinkTarget::Postgres(table) = &self.target else { return None };
+        let name = table.overlong_name.as_ref()?;
+        Some(format!(
+            "sink.table: `{name}` exceeds PostgreSQL's limit of {MAX_IDENTIFIER_BYTES} bytes; use a shorter name"
+        ))
+    }
+
     /// Returns the paths that the job file sets explicitly, each with its key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.target {
@@ -125,56 +189,70 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
         ("register", SinkKind::Table),
         ("stdout", SinkKind::Stdout),
     ];
-    let staged = checkpoint.join("output");
-    match section.choice("kind", &kinds, None) {
-        SinkKind::Files => Sink {
-            path: read_path(section, "path"),
-            format: section.choice(
-                "format",
-                &[("csv", SinkFormat::Csv), ("jsonl", SinkFormat::Jsonl)],
-                Some(SinkFormat::Csv),
-            ),
-            target: SinkTarget::Files,
-        },
-        SinkKind::Postgres => Sink {
-            path: staged,
-            format: SinkFormat::Copy,
-            target: SinkTarget::Postgres(Box::new(read_postgres(section, columns))),
-        },
-        SinkKind::Webhook => Sink {
-            path: staged,
-            format: SinkFormat::Jsonl,
-            target: SinkTarget::Webhook(read_webhook(section)),
-        },
+    let target = match section.choice("kind", &kinds, None) {
+        SinkKind::Files => return read_files(section, columns),
+        SinkKind::Postgres => SinkTarget::Postgres(Box::new(read_postgres(section, columns))),
+        SinkKind::Webhook => SinkTarget::Webhook(read_webhook(section)),
         SinkKind::Table => {
             let key = read_key(section, columns);
             if key.is_empty() {
                 section.report("key", "missing: list the columns that identify a row");
             }
-            Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Table(key) }
+            SinkTarget::Table(key)
         }
-        SinkKind::Stdout => Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Stdout },
-        SinkKind::Kafka => {
-            let target = KafkaTarget {
-                cluster: KafkaCluster::read(section),
-                topic: read_topic(section),
-                key: read_key(section, columns),
-            };
-            Sink { path: staged, format: SinkFormat::Jsonl, target: SinkTarget::Kafka(Box::new(target)) }
-        }
+        SinkKind::Stdout => SinkTarget::Stdout,
+        SinkKind::Kafka => SinkTarget::Kafka(Box::new(KafkaTarget {
+            cluster: KafkaCluster::read(section),
+            topic: read_topic(section),
+            key: read_key(section, columns),
+            max_message_bytes: section
+                .has("max_message_bytes")
+                .then(|| section.bytes("max_message_bytes", 1 << 20, 1 << 10, 1 << 30)),
+        })),
+    };
+    Sink {
+        path: checkpoint.join("output"),
+        format: if matches!(target, SinkTarget::Postgres(_)) { SinkFormat::Copy } else { SinkFormat::Jsonl },
+        target,
+        compression: SinkCompression::None,
+        escape_formulas: false,
     }
+}
+
+fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
+    let path = read_path(section, "path");
+    let formats = [
+        ("csv", SinkFormat::Csv),
+        ("tsv", SinkFormat::Tsv),
+        ("jsonl", SinkFormat::Jsonl),
+        ("lines", SinkFormat::Lines),
+        ("parquet", SinkFormat::Parquet),
+    ];
+    let format = section.choice("format", &formats, Some(SinkFormat::Csv));
+    if format == SinkFormat::Lines && columns.len() > 1 {
+        let count = columns.len();
+        section.report(
+            "format",
+            format!("`lines` writes one column, but the output has {count}; select one with `project`"),
+        );
+    }
+    let codecs =
+        [("none", SinkCompression::None), ("gzip", SinkCompression::Gzip), ("zstd", SinkCompression::Zstd)];
+    let default = if format == SinkFormat::Parquet { SinkCompression::Zstd } else { SinkCompression::None };
+    let compression = section.choice("compression", &codecs, Some(default));
+    let escape_formulas = section.boolean("escape_formulas", false);
+    if escape_formulas && !matches!(format, SinkFormat::Csv | SinkFormat::Tsv) {
+        section.report("escape_formulas", "applies only to the formats `csv` and `tsv`");
+    }
+    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas }
 }
 
 fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
     let password_file = section.has("password_file").then(|| read_path(section, "password_file"));
-    let mut server = read_postgres_url(section, password_file.is_some());
-    let ca_file = section.has("ca_file").then(|| read_path(section, "ca_file"));
-    let needs_tls = ca_file.is_some() || server.get_ssl_mode() == SslMode::Require;
-    let tls = section.boolean("tls", needs_tls);
-    if needs_tls && !tls {
-        section.report("tls", "cannot be false with `ca_file`, or with `sslmode=require` in `url`");
-    }
-    server.ssl_mode(if tls { SslMode::Require } else { SslMode::Disable });
+    let (url, parameters) = split_tls_parameters(&section.text("url"));
+    let mut server = parse_postgres_url(section, &url, password_file.is_some());
+    let (ssl_mode, ca_file) = read_tls(section, parameters);
+    server.ssl_mode(ssl_mode.attempts().0);
     let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
     if table.len() > 2 || table.iter().any(|name| name.contains('\0') || (table.len() > 1 && name.is_empty()))
     {
@@ -183,11 +261,15 @@ fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable
     if matches!(table.last().map(String::as_str), Some("tepui_stream_rows" | "tepui_stream_commit")) {
         section.report("table", "this name is reserved for an internal table of the sink");
     }
+    let mut names = table.iter().chain(columns.iter().map(|column| &column.name));
+    let overlong_name = names.find(|name| name.len() > MAX_IDENTIFIER_BYTES).cloned();
     let key = read_key(section, columns);
     PostgresTable {
         server,
         password_file,
-        tls,
+        tls: ssl_mode.requires_tls(),
+        ssl_mode,
+        overlong_name,
         ca_file,
         table,
         key,
@@ -206,12 +288,15 @@ fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
     key
 }
 
-fn read_postgres_url(section: &mut Section<'_>, has_password_file: bool) -> tokio_postgres::Config {
-    let text = section.text("url");
+fn parse_postgres_url(
+    section: &mut Section<'_>,
+    text: &str,
+    has_password_file: bool,
+) -> tokio_postgres::Config {
     if text.is_empty() {
         return tokio_postgres::Config::new();
     }
-    let server = match tokio_postgres::Config::from_str(&text) {
+    let server = match tokio_postgres::Config::from_str(text) {
         Ok(server) => server,
         Err(error) => {
             let cause =

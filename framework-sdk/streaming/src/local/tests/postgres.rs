@@ -128,7 +128,8 @@ async fn tables_are_created_filled_and_updated() {
     std::fs::write(rules, "local all all trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n").unwrap();
     Server::query(&url, "SELECT pg_reload_conf()").await;
     let named = |name: &str| vec![("name", text(name)), ("sink.table", text(name)), with_password[0].clone()];
-    let error = Fixture::new(10).run(&server.tcp_url(), &named("plain")).await.unwrap_err().to_string();
+    let plain = [named("plain"), vec![("sink.tls", false.into())]].concat();
+    let error = Fixture::new(10).run(&server.tcp_url(), &plain).await.unwrap_err().to_string();
     assert!(error.contains("no encryption"), "{error}");
     let trusted = ("sink.ca_file", text(&server.ca_file().display().to_string()));
     let encrypted = [named("encrypted"), vec![trusted]].concat();
@@ -222,7 +223,7 @@ async fn permanent_errors_stop_the_job_and_name_the_key() {
     let no = Value::Boolean(false);
     let of_table = |name: &str| vec![("sink.create", no.clone()), ("sink.table", text(name))];
     let cases = [
-        (of_table("absent"), "sink.table: relation \"absent\" does not exist"),
+        (of_table("absent"), "sink.table: relation \"absent\" does not exist; create the table, or set"),
         (of_table("few"), "sink.table: column \"k\" does not exist"),
         (of_table("other"), "sink.table: invalid input syntax for type boolean: \"2\""),
         (
@@ -247,6 +248,8 @@ async fn permanent_errors_stop_the_job_and_name_the_key() {
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().contains(expected), "{error}");
         Server::query(&url, "DROP TABLE IF EXISTS tepui_stream_commit").await;
     }
+    let error = Fixture::new(1).run(&url, &[("sink.table", text(&"a".repeat(64)))]).await.unwrap_err();
+    assert!(error.is_final() && error.to_string().contains("limit of 63 bytes"), "{error}");
     // A newly bootstrapped cluster does not know the job, but the database does.
     Fixture::new(10).run(&url, &[]).await.unwrap();
     let error = Fixture::new(10).run(&url, &[]).await.unwrap_err().to_string();
@@ -261,4 +264,83 @@ async fn permanent_errors_stop_the_job_and_name_the_key() {
     Server::query(&url, "UPDATE tepui_stream_commit SET batch = 2 WHERE job = 'restored'").await;
     let error = fixture.run(&url, &name).await.unwrap_err().to_string();
     assert!(error.contains("batch 2 of job `restored`, but the next batch to publish is 4"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_are_synchronous_and_floats_are_exact() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let table = "CREATE TABLE rows (n text, k text, d text, t text, b text, \
+                 level text DEFAULT current_setting('synchronous_commit'))";
+    Server::query(&url, table).await;
+    for (name, level) in [("lower", "off"), ("higher", "remote_apply")] {
+        Server::query(&url, &format!("ALTER ROLE tepui SET synchronous_commit = {level}")).await;
+        Fixture::new(1).run(&url, &[("name", text(name))]).await.unwrap();
+    }
+    assert_eq!(Server::query(&url, "SELECT level FROM rows ORDER BY 1").await, [["on"], ["remote_apply"]]);
+
+    let (fixture, floats) = (Fixture::new(0), ["5e-324", "0.30000000000000004", "1.7976931348623157e+308"]);
+    std::fs::write(fixture.dir.path().join("in/a.csv"), format!("f\n{}\n", floats.join("\n"))).unwrap();
+    let column = Value::Table("name = 'f'\ntype = 'float'".parse().unwrap());
+    fixture
+        .run(&url, &[("sink.table", text("floats")), ("source.columns", vec![column].into())])
+        .await
+        .unwrap();
+    let stored = Server::query(&url, "SELECT f, pg_typeof(f) FROM floats ORDER BY 1").await;
+    assert_eq!(stored, floats.map(|float| [float, "double precision"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sslmode_means_what_it_means_to_libpq() {
+    let Some(mut server) = Server::start().await else { return };
+    let (other_ca, own) = (server.ca_file(), server.ca_file().with_file_name("server.crt"));
+    let setup = "CREATE USER encrypted SUPERUSER; CREATE USER plain SUPERUSER; \
+                 CREATE FUNCTION uses_tls() RETURNS bool LANGUAGE sql \
+                 AS 'SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()'; \
+                 CREATE TABLE rows (n text, k text, d text, t text, b text, tls bool DEFAULT uses_tls())";
+    Server::query(&server.url(), setup).await;
+    let rules =
+        "local all all trust\nhostssl all tepui,encrypted all trust\nhostnossl all tepui,plain all trust\n";
+    std::fs::write(own.with_file_name("pg_hba.conf"), rules).unwrap();
+    let trust = |path: &std::path::Path| vec![("sink.ca_file", text(&path.display().to_string()))];
+    let (socket, tcp) = (server.url(), server.tcp_url());
+    let by_name = tcp.replace("127.0.0.1", "localhost");
+    // The expected result is whether the connection is encrypted, or the key at fault.
+    let self_signed = vec![
+        (tcp.clone(), vec![], "t"),
+        (format!("{tcp}?sslmode=disable"), vec![], "f"),
+        (format!("{tcp}?sslmode=allow"), vec![], "f"),
+        (format!("{tcp}?sslmode=allow&user=encrypted"), vec![], "t"),
+        (format!("{tcp}?sslmode=prefer&user=plain"), vec![], "f"),
+        (format!("{tcp}?sslmode=require"), vec![], "t"),
+        (format!("{tcp}?sslmode=require&user=plain"), vec![], "sink.url"),
+        (format!("{tcp}?sslmode=require&sslrootcert={}", other_ca.display()), vec![], "sink.ca_file"),
+        (format!("{tcp}?sslmode=require"), trust(&own), "sink.ca_file"),
+        (format!("{tcp}?sslmode=verify-ca"), trust(&own), "t"),
+        (format!("{by_name}?sslmode=verify-full"), trust(&own), "t"),
+        (by_name.clone(), trust(&other_ca), "sink.ca_file"),
+        (by_name, vec![("sink.tls", true.into())], "sink.ca_file"),
+        (format!("{socket} sslmode=require"), vec![], "f"),
+    ];
+    for (certificate, cases) in [
+        (include_str!("../../testing/tls/self-signed.pem"), self_signed),
+        (
+            include_str!("../../testing/tls/version-1.pem"),
+            vec![(format!("{tcp}?sslmode=require"), vec![], "t")],
+        ),
+    ] {
+        server.stop();
+        std::fs::write(&own, certificate).unwrap();
+        server.begin().await;
+        for (url, changes, expected) in cases {
+            let outcome = match Fixture::new(1).run(&url, &changes).await {
+                Ok(_) => {
+                    let reset = "DELETE FROM tepui_stream_commit; DELETE FROM rows RETURNING tls";
+                    Server::query(&socket, reset).await.concat().concat()
+                }
+                Err(error) => error.to_string(),
+            };
+            assert_eq!(outcome.split(':').next(), Some(expected), "{url} {changes:?}: {outcome}");
+        }
+    }
 }

@@ -22,4 +22,4 @@ mod session;
 mod sql;
 mod tls;
 
-pub(crate) use publisher::PostgresPublisher;
+pub(crate) use publisher::{PostgresPublisher, find_key_inputs};

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 
 use super::session::Session;
 use super::sql::{self, Statements};
-use crate::job::{Job, PostgresTable};
+use crate::job::{Job, PostgresTable, SinkTarget};
 use crate::register::{OutputFile, Register};
 use crate::sink::PublishError;
 use crate::sink::staged::StagedReader;
@@ -91,6 +91,22 @@ impl LoadedBatch<'_> {
         }
         Err(PublishError::Transient("the commit marker did not advance".to_owned()))
     }
+}
+
+/// Returns the indexes of the pipeline's columns that become the upsert key, and therefore must not be null.
+pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
+    let SinkTarget::Postgres(table) = &job.sink.target else { return Vec::new() };
+    let reaches_sink = |name: &&String| {
+        job.aggregate.as_ref().is_none_or(|aggregate| {
+            // A selection may drop the group whose key is null.
+            aggregate.keys.contains(name)
+                && aggregate.selection.having.is_none()
+                && aggregate.selection.top.is_none()
+        })
+    };
+    let columns = job.pipeline_columns();
+    let index_of = |name: &String| columns.iter().position(|column| column.name == *name);
+    table.key.iter().filter(reaches_sink).filter_map(index_of).collect()
 }
 
 /// Reads the marker and returns whether the last committed batch has been applied.

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::config::Host;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config, Error};
 
 use super::sql::{self, Statements};
-use super::tls;
-use crate::job::PostgresTable;
+use super::tls::{TlsConnector, find_tls_error};
+use crate::job::{PostgresTable, SslMode};
 use crate::sink::PublishError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,23 +45,49 @@ impl Session {
             })?;
             server.password(password.trim_end_matches(['\r', '\n']));
         }
-        let mut running = JoinSet::new();
-        // The connection's error can be ignored: the statement in progress reports it too.
-        let client = if target.tls {
-            let (client, connection) = server.connect(tls::connector(target.ca_file.as_deref())?).await?;
-            running.spawn(async move { drop(connection.await) });
-            client
-        } else {
-            let (client, connection) = server.connect(NoTls).await?;
-            running.spawn(async move { drop(connection.await) });
-            client
-        };
-        let session = Self { client, _connection: running };
-        // With a lock timeout, a blocked driver periodically reports the wait and retries.
-        session.client.batch_execute("SET lock_timeout = '60s'").await?;
+        let session = Self::negotiate(server, target).await?;
+        session.client.batch_execute(sql::CONFIGURE_SESSION).await?;
         session.create_tables(statements).await?;
         session.client.batch_execute(&statements.create_temp_table).await?;
         Ok(session)
+    }
+
+    /// Connects with or without TLS, in the order in which libpq tries them.
+    async fn negotiate(mut server: Config, target: &PostgresTable) -> Result<Self, PublishError> {
+        let addresses = server.get_hostaddrs().to_vec();
+        let is_local =
+            addresses.is_empty() && server.get_hosts().iter().all(|host| matches!(host, Host::Unix(_)));
+        if server.get_hosts().is_empty() {
+            // The client library starts no handshake without a host name.
+            for address in addresses {
+                server.host(address.to_string());
+            }
+        }
+        // Servers offer no TLS on Unix sockets, and libpq ignores the mode there.
+        let mode = if is_local { SslMode::Disable } else { target.ssl_mode };
+        let tls = TlsConnector::new(mode, target.ca_file.as_deref())?;
+        let (first, second) = mode.attempts();
+        let error = match Self::connect(server.ssl_mode(first), &tls).await {
+            Ok(session) => return Ok(session),
+            Err(error) => error,
+        };
+        let is_rejected = |error: &Error| {
+            error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+                || find_tls_error(error).is_some()
+        };
+        let may_retry = is_rejected(&error) || error.code() == Some(&SqlState::INVALID_PASSWORD);
+        let Some(second) = second.filter(|_| may_retry) else { return Err(error.into()) };
+        // Report the attempt that got further.
+        let retried = Self::connect(server.ssl_mode(second), &tls).await;
+        Ok(retried.map_err(|later| if is_rejected(&later) { error } else { later })?)
+    }
+
+    async fn connect(server: &Config, tls: &TlsConnector) -> Result<Self, Error> {
+        let (client, connection) = server.connect(tls.clone()).await?;
+        let mut running = JoinSet::new();
+        // The connection's error can be ignored: the statement in progress reports it too.
+        running.spawn(async move { drop(connection.await) });
+        Ok(Self { client, _connection: running })
     }
 
     async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {

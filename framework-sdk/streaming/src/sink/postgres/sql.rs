@@ -3,6 +3,11 @@
 use crate::job::PostgresTable;
 use crate::value::{Column, Type};
 
+/// With a lock timeout, a blocked driver periodically reports the wait and retries. Commits must be synchronous,
+/// because a batch is deleted from staging once it is published. Every level but `off` flushes the WAL and is kept; it
+/// is set all the same, so that reloading the server's configuration cannot lower it.
+pub(super) const CONFIGURE_SESSION: &str = "SET lock_timeout = '60s'; SELECT set_config('synchronous_commit', \
+     coalesce(nullif(current_setting('synchronous_commit'), 'off'), 'on'), false)";
 /// Creates the marker table.
 pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
@@ -107,6 +112,7 @@ fn sql_type(kind: Type) -> &'static str {
         Type::Text => "text",
         Type::Int => "bigint",
         Type::Decimal => "numeric",
+        Type::Float => "double precision",
         Type::Bool => "boolean",
         Type::Time => "timestamptz",
     }
@@ -121,10 +127,12 @@ mod tests {
             server: tokio_postgres::Config::new(),
             password_file: None,
             tls: false,
+            ssl_mode: crate::job::SslMode::Disable,
             ca_file: None,
             table: vec!["a b".into(), "t\"x".into()],
             key: key.iter().map(|name| (*name).to_owned()).collect(),
             create: true,
+            overlong_name: None,
         }
     }
 

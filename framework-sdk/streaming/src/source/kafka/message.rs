@@ -1,16 +1,17 @@
 //! Message decoding: parses Kafka messages and received records into typed values according to the job's columns.
 
-use std::borrow::Cow;
-use std::fmt;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krafka::ConsumerRecord;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::value::RawValue;
 
 use crate::job::{MessageFormat, Source, Taken};
 use crate::source::decode::{DecodeError, FieldParser, Row};
+use crate::source::format::{JsonDecoder, csv_message_fields};
 use crate::value::Value;
+
+/// The timestamp of a message that has none.
+const NO_TIMESTAMP: i64 = -1;
 
 /// The parts of a message that a job can read.
 #[derive(Clone, Debug)]
@@ -40,6 +41,10 @@ impl Message {
         Self { partition: 0, offset, timestamp_ms: 0, key: None, value: Some(value) }
     }
 
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.value.is_none()
+    }
+
     /// Returns the size of key and value in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.text().len() + self.key.as_ref().map_or(0, Bytes::len)) as u64
@@ -51,41 +56,52 @@ impl Message {
     }
 }
 
-/// The text of each column that is read from a message's value, or `None` for null.
-type Fields<'m> = Vec<Option<Cow<'m, str>>>;
-
 /// Decodes the messages of one source.
 pub(crate) struct MessageDecoder<'a> {
     format: MessageFormat,
     /// The message part that each declared column is read from.
     parts: &'a [Taken],
     parser: FieldParser<'a>,
-    /// Names of the columns that are read from the value, in order.
-    names: Vec<&'a str>,
+    json: JsonDecoder,
+    /// Number of columns that are read from the value.
+    width: usize,
 }
 
 impl<'a> MessageDecoder<'a> {
     pub(crate) fn new(source: &'a Source, format: MessageFormat, parts: &'a [Taken]) -> Self {
         let columns = source.columns.iter().zip(parts);
         let names = columns.filter(|(_, parts)| **parts == Taken::Value);
-        let names = names.map(|(column, _)| &*column.name).collect();
-        Self { format, parts, parser: FieldParser::new(source), names }
+        let json = JsonDecoder::new(names.clone().map(|(column, _)| &*column.name));
+        Self { format, parts, parser: FieldParser::new(source), json, width: names.count() }
     }
 
-    /// Decodes one message.
+    /// See [`FieldParser::with_legacy`].
+    pub(crate) fn with_legacy(self, legacy: bool) -> Self {
+        Self { parser: self.parser.with_legacy(legacy), ..self }
+    }
+
+    /// Narrows `absent` to the JSON columns that no decoded message had.
+    pub(crate) fn merge_absent(&self, absent: &mut Option<BTreeSet<String>>) {
+        self.json.merge_absent(absent);
+    }
+
+    /// Decodes one message. The value columns of a tombstone are null.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, Box<DecodeError>> {
-        let mut fields = match self.format {
-            _ if self.names.is_empty() => Vec::new(),
-            MessageFormat::Json => self.json_fields(message)?,
-            MessageFormat::Csv => self.csv_fields(message)?,
-        }
-        .into_iter();
+        let (members, fields) = match self.format {
+            _ if self.width == 0 || message.is_tombstone() => (Vec::new(), Vec::new()),
+            MessageFormat::Json => {
+                (self.json.members(message.text()).map_err(DecodeError::NotJsonObject)?, Vec::new())
+            }
+            MessageFormat::Csv => (Vec::new(), csv_message_fields(message.text(), self.width)?),
+        };
+        let (mut members, mut fields) = (members.into_iter(), fields.into_iter());
         let mut values = Vec::with_capacity(self.parts.len());
         for (index, part) in self.parts.iter().enumerate() {
             values.push(match part {
-                Taken::Value => match fields.next().flatten() {
-                    Some(text) => self.parser.parse_value(index, &text)?,
-                    None => Value::Null,
+                Taken::Value => match (members.next().flatten(), fields.next().flatten()) {
+                    (Some(member), _) => self.parse_member(index, member)?,
+                    (None, Some(text)) => self.parser.parse_value(index, &text)?,
+                    (None, None) => Value::Null,
                 },
                 Taken::Key => match &message.key {
                     Some(key) => {
@@ -96,106 +112,19 @@ impl<'a> MessageDecoder<'a> {
                 },
                 Taken::Partition => Value::Int(i64::from(message.partition)),
                 Taken::Offset => Value::Int(i64::try_from(message.offset).unwrap_or(i64::MAX)),
+                Taken::Timestamp if message.timestamp_ms == NO_TIMESTAMP => Value::Null,
                 Taken::Timestamp => Value::Time(message.timestamp_ms),
             });
         }
         self.parser.build_row(values)
     }
 
-    /// Returns the text of each value column from a JSON object, in order. Missing members and `null` both give `None`.
-    fn json_fields<'m>(&self, message: &'m Message) -> Result<Fields<'m>, Box<DecodeError>> {
-        if message.value.is_none() {
-            return Ok(vec![None; self.names.len()]);
+    fn parse_member(&self, index: usize, member: &str) -> Result<Value, Box<DecodeError>> {
+        match JsonDecoder::unquote(member)? {
+            Some(text) if member.starts_with('"') => self.parser.parse_value(index, &text),
+            Some(text) => self.parser.parse_plain(index, &text),
+            None => Ok(Value::Null),
         }
-        let mut json = serde_json::Deserializer::from_slice(message.text());
-        let members = (&mut json)
-            .deserialize_map(MembersVisitor { names: &self.names })
-            .and_then(|found| json.end().map(|()| found));
-        let members = members.map_err(DecodeError::NotJsonObject)?;
-        members
-            .into_iter()
-            .map(|raw| match raw.map(RawValue::get) {
-                None | Some("null") => Ok(None),
-                Some(text) if text.starts_with('"') => serde_json::from_str(text)
-                    .map(|text: String| Some(Cow::Owned(text)))
-                    .map_err(|error| DecodeError::JsonString(error).into()),
-                // Keep the raw JSON, so that numbers are not rounded and text columns can hold objects and arrays.
-                Some(text) => Ok(Some(Cow::Borrowed(text))),
-            })
-            .collect()
-    }
-
-    fn csv_fields<'m>(&self, message: &'m Message) -> Result<Fields<'m>, Box<DecodeError>> {
-        let expected = self.names.len();
-        if message.value.is_none() {
-            return Ok(vec![None; expected]);
-        }
-        let mut reader = csv::ReaderBuilder::new()
-            .has_headers(false)
-            .flexible(true)
-            .buffer_capacity(message.text().len().max(16))
-            .from_reader(message.text());
-        let mut record = csv::ByteRecord::new();
-        reader.read_byte_record(&mut record).map_err(DecodeError::Csv)?;
-        let end = usize::try_from(reader.position().byte()).unwrap_or(usize::MAX);
-        let rest = message.text().get(end..).unwrap_or_default();
-        if rest.iter().any(|byte| !matches!(byte, b'\r' | b'\n')) {
-            return Err(DecodeError::MultipleLines.into());
-        }
-        if record.len() != expected {
-            return Err(DecodeError::FieldCount { found: record.len(), expected }.into());
-        }
-        let texts = record.iter().map(|field| str::from_utf8(field).map_err(|_| DecodeError::MessageNotUtf8));
-        texts.map(|text| Ok(Some(Cow::Owned(text?.to_owned())))).collect()
-    }
-}
-
-/// Serde visitor that extracts the named members of an object and skips the rest.
-struct MembersVisitor<'n> {
-    names: &'n [&'n str],
-}
-
-impl<'de> Visitor<'de> for MembersVisitor<'_> {
-    type Value = Vec<Option<&'de RawValue>>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut found = vec![None; self.names.len()];
-        while let Some(index) = map.next_key_seed(MemberIndex { names: self.names })? {
-            match index {
-                Some(index) => found[index] = Some(map.next_value()?),
-                None => drop(map.next_value::<IgnoredAny>()?),
-            }
-        }
-        Ok(found)
-    }
-}
-
-/// Resolves a member name to its index among the wanted names.
-struct MemberIndex<'n> {
-    names: &'n [&'n str],
-}
-
-impl<'de> DeserializeSeed<'de> for MemberIndex<'_> {
-    type Value = Option<usize>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for MemberIndex<'_> {
-    type Value = Option<usize>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the name of a member")
-    }
-
-    fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.names.iter().position(|wanted| *wanted == name))
     }
 }
 

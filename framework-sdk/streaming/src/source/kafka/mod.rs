@@ -7,9 +7,11 @@
 //! ```text
 //! enumerator.rs  split enumerator: partition offsets → input of the next batch (driver)
 //! reader.rs      reads exactly one range (executors)
+//! append_time.rs the broker's timestamps of a LogAppendTime topic
 //! message.rs     a message → typed values
 //! ```
 
+mod append_time;
 mod enumerator;
 mod message;
 mod reader;

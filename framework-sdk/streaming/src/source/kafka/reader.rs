@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use krafka::KrafkaError;
 use krafka::consumer::{AutoOffsetReset, Consumer, ConsumerRecord, IsolationLevel};
+use krafka::{Kafka, KrafkaError};
 use tepui_sdk::backoff::Backoff;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::debug;
 
+use super::append_time::apply_append_times;
 use super::message::Message;
 use super::parse_partition;
-use crate::job::{KafkaTopic, OnGap};
+use crate::job::{KafkaTopic, OnGap, Taken};
 use crate::kafka::{KafkaFault, connect};
 use crate::source::SourceError;
 use crate::source::position::Range;
@@ -30,7 +31,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct KafkaRangeReader {
     job: String,
     topic: KafkaTopic,
-    consumer: Option<Consumer>,
+    consumer: Option<(Consumer, Kafka)>,
     /// The consumer's current partition and offset.
     position: Option<(i32, u64)>,
 }
@@ -111,15 +112,15 @@ impl KafkaRangeReader {
                 .max_poll_records(MAX_CHUNK_MESSAGES)
                 .max_buffered_records(2 * MAX_CHUNK_MESSAGES)
                 .metrics_push(false);
-            self.consumer = Some(consumer.build().await?);
+            self.consumer = Some((consumer.build().await?, kafka));
         }
-        let Some(consumer) = &self.consumer else { return Ok(Vec::new()) };
+        let Some((consumer, kafka)) = &self.consumer else { return Ok(Vec::new()) };
         if self.position != Some((partition, *at)) {
             self.position = None;
             consumer.assign(&topic, vec![partition]).await?;
             consumer.seek(&topic, partition, i64::try_from(*at).unwrap_or(i64::MAX)).await?;
         }
-        let records = match consumer.poll(poll_timeout).await {
+        let mut records = match consumer.poll(poll_timeout).await {
             Err(KrafkaError::NoOffset { .. }) => return Err(FetchError::OutOfRange),
             records => records?,
         };
@@ -127,15 +128,19 @@ impl KafkaRangeReader {
         let last = records.last().map(|record| offset(record) + 1);
         let position = consumer.position(&topic, partition).await.and_then(|next| u64::try_from(next).ok());
         let next = last.max(position).unwrap_or(*at);
+        records.retain(|record| offset(record) < range.end);
+        if self.topic.taken.contains(&Taken::Timestamp) {
+            apply_append_times(kafka, &mut records).await?;
+        }
         self.position = Some((partition, next));
         *at = next.min(range.end);
-        Ok(records.into_iter().filter(|record| offset(record) < range.end).map(Message::from).collect())
+        Ok(records.into_iter().map(Message::from).collect())
     }
 
     /// Handles an out-of-range offset. It was either deleted, or a lagging broker does not have it yet.
     async fn handle_gap(&mut self, partition: i32, range: &Range, at: &mut u64) -> Result<(), SourceError> {
         self.position = None;
-        let Some(consumer) = &self.consumer else { return Ok(()) };
+        let Some((consumer, _)) = &self.consumer else { return Ok(()) };
         let watermarks =
             consumer.fetch_watermarks(&self.topic.topic, partition).await.map_err(KafkaFault::from)?;
         let first = u64::try_from(watermarks.0).unwrap_or_default();

@@ -116,7 +116,7 @@ impl WalEnumerator {
         let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
         let stall_reason = self.report_unreadable(&unreachable, gap.as_ref());
         hidden |= !logs.iter().all(is_fully_readable);
-        updates.extend(unseen_update(position, hidden && self.job.aggregate.is_some()));
+        updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
         for ((log, replicas), before) in logs.iter().zip(&before) {
             if log.offset < log.end {
                 // The watermark must wait for the unread data.
@@ -245,7 +245,7 @@ impl WalEnumerator {
         gap: Option<&SequenceGap>,
     ) -> Option<String> {
         let agents: Vec<&str> = unreachable.iter().map(|endpoint| endpoint.agent.as_str()).collect();
-        let holds_watermark = self.job.aggregate.is_some() && unreachable.len() as u64 >= self.copies;
+        let holds_watermark = self.job.uses_watermark() && unreachable.len() as u64 >= self.copies;
         let stall_reason = if agents.is_empty() {
             gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
