@@ -511,6 +511,7 @@ function renderStream(card, register) {
     ["Waiting for", waitsFor ?? "–"],
     ["Last error", value.trouble ?? "–"],
     ["Warning", value.warning ?? "–"],
+    ["Notes", value.notes?.join("; ") ?? "–"],
     ["Planned", value.plan ? `batch ${number(value.plan.batch)}, ${number(value.plan.records)} records` : "–"],
     ["Driver address", value.driver?.address ?? "–"],
     ["Register", `version ${number(register.version)}, ${number(register.bytes)} bytes`],

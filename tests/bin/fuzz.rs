@@ -17,7 +17,7 @@ struct Arguments {
     /// Target to run, or `all`. `list` prints the available targets.
     #[arg(long, default_value = "all")]
     target: String,
-    /// Number of inputs per target.
+    /// Number of inputs per target. Slow targets, which read files, get proportionally fewer.
     #[arg(long, default_value_t = 1_000_000)]
     inputs: u64,
     #[arg(long, default_value_t = 1)]
@@ -69,7 +69,8 @@ fn run_target(target: &mut dyn FuzzTarget, arguments: &Arguments) -> bool {
         println!("{}: {result:?}", target.name());
         return result.is_ok();
     }
-    match fuzz::run(target, arguments.seed, arguments.inputs, arguments.trace.as_deref()) {
+    let inputs = arguments.inputs.div_ceil(target.relative_cost());
+    match fuzz::run(target, arguments.seed, inputs, arguments.trace.as_deref()) {
         Ok(report) => {
             println!(
                 "{}: {} inputs, {} shapes, {:.1} s, slowest {:.1} ms, no failure",

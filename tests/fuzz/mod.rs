@@ -44,7 +44,7 @@ pub trait FuzzTarget {
         true
     }
 
-    /// Returns roughly how much slower an input is than one for an in-memory decoder. Short runs use fewer of them.
+    /// Returns roughly how much slower an input is than one for an in-memory decoder. Runs use fewer of them.
     fn relative_cost(&self) -> u64 {
         1
     }

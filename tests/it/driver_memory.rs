@@ -14,7 +14,6 @@ const KEY_BYTES: usize = 50_000;
 const KEYS: u64 = 700;
 
 #[tokio::test(flavor = "multi_thread")]
-#[expect(clippy::print_stdout, reason = "reports that the test is skipped")]
 async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let findings = check_host(dir.path());

@@ -53,7 +53,7 @@ fn sums_job(name: &str) -> String {
         source.path = '{data}/input'
         source.finite = true
         source.columns = [{{ name = 'n', type = 'int' }}, {{ name = 'key' }}]
-        source.event_time = {{ column = 'n', format = 'unix_s' }}
+        source.event_time = {{ column = 'n', format = 'unix_s', watermark_delay = '0s' }}
         window.size = '{WINDOW_ROWS}s'
         aggregate.keys = ['key']
         aggregate.values = [{{ function = 'count', as = 'rows' }}, {{ function = 'sum', column = 'n', as = 'sum' }}]
@@ -89,6 +89,8 @@ fn write_input(dir: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(dir)?;
     fs::write(dir.join("a.csv"), file(0))?;
     fs::write(dir.join("b.csv"), file(1))?;
+    // Enough files for the file index to need a segment.
+    (0..10).try_for_each(|index| fs::write(dir.join(format!("empty-{index}.csv")), "n,key\n"))?;
     let mut compressed = GzEncoder::new(fs::File::create(dir.join("c.csv.gz"))?, Compression::default());
     compressed.write_all(file(2).as_bytes())?;
     compressed.finish()?;

@@ -18,12 +18,13 @@ use crate::storage::StorageLocation;
 const DASHBOARD_SCRIPT: &str = include_str!("../../../../scheduler/dashboard/app.js");
 
 /// The expressions with which the dashboard reads a job's register, and the JSON pointers of what they read.
-const DASHBOARD_READS: [(&str, &str); 31] = [
+const DASHBOARD_READS: [(&str, &str); 32] = [
     ("value.job", "/job"),
     ("value.finished", "/finished"),
     ("value.guarantee", "/guarantee"),
     ("value.trouble", "/trouble"),
     ("value.warning", "/warning"),
+    ("value.notes", "/notes/0"),
     ("value.source", "/source"),
     ("register.source_kind", "/source_kind"),
     ("value.unread_bytes", "/unread_bytes"),

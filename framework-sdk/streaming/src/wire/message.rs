@@ -7,6 +7,7 @@ use crate::batch::{SlotFailure, SlotResult, SlotTask};
 /// From an executor to its driver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "a few short-lived messages per slot")]
 pub(crate) enum FromExecutor {
     Hello {
         job: String,

@@ -1,18 +1,18 @@
 //! In-process tests of the engine: input handling, crash recovery, savepoints, sinks and the example jobs.
 
+mod changing_files;
 mod chaos;
+mod connectors;
 mod engine;
 mod flights;
+mod formats;
 mod generator;
 mod nexmark;
+mod parquet;
+mod pipelines;
 mod postgres;
 mod savepoints;
-mod table;
-mod webhook;
-mod values;
-mod formats;
-mod pipelines;
-mod connectors;
 mod sql;
-mod parquet;
-mod changing_files;
+mod table;
+mod values;
+mod webhook;
