@@ -383,6 +383,7 @@ async fn membership_changes_are_atomic_across_leader_crashes() {
         cluster.await_voters(&[1, 2, 3, 4, 5, next]).await;
     }
     expected.push("last".to_owned());
-    cluster.write("last").await;
+    // As in the loop, the leadership may still be changing.
+    write_exactly_once(&cluster, "last").await;
     cluster.await_all_applied(&expected).await;
 }
