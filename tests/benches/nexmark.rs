@@ -119,7 +119,7 @@ fn job(example: &str, name: &str, root: &Path, input: &Path) -> anyhow::Result<J
     let columns =
         columns.iter().map(|column| format!("{{ name = '{}', type = '{}' }}", column.name, column.kind));
     let source: Table = toml::from_str(&format!(
-        "kind = 'files'\npath = '{}'\nfinite = true\ncolumns = [{}]\nevent_time = {{ column = 'time' }}\n",
+        "kind = 'files'\npath = '{}'\nfinite = true\ncolumns = [{}]\nevent_time = {{ column = 'time', watermark_delay = '0s' }}\n",
         input.display(),
         columns.collect::<Vec<_>>().join(", ")
     ))?;

@@ -35,7 +35,7 @@ fn job(name: &str, root: &Path, rest: &str) -> anyhow::Result<Job> {
     let text = format!(
         "name = '{name}'\nslots = 4\n{rest}\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
          columns = [{{ name = 'seq', type = 'int' }}, {{ name = 'key' }}, {{ name = 'amount', type = 'int' }}, \
-         {{ name = 'time', type = 'int' }}]\nevent_time = {{ column = 'time', format = 'unix_ms' }}\n\
+         {{ name = 'time', type = 'int' }}]\nevent_time = {{ column = 'time', format = 'unix_ms', watermark_delay = '0s' }}\n\
          [sink]\nkind = 'files'\npath = '{root}/{name}'\n[checkpoint]\npath = '{root}/state-{name}'\n\
          [batch]\ninterval_ms = 10\nmax_records = 200000\n[backpressure]\nenabled = false\n[executors]\ncount = 2\ncpus = 1\n"
     );
