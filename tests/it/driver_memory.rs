@@ -11,7 +11,8 @@ use crate::jobs::{SubmittedJob, spec_with_fail_points};
 
 /// Long keys make the state large at little CPU time.
 const KEY_BYTES: usize = 50_000;
-const KEYS: u64 = 700;
+/// More state than fits in 32 MiB and the 32 MiB that an agent adds for the executor.
+const KEYS: u64 = 1400;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
@@ -41,7 +42,7 @@ async fn a_driver_gets_more_memory_up_to_its_limit() -> anyhow::Result<()> {
             aggregate = {{ keys = ['key'], values = [{{ function = 'count', as = 'n' }}], having = 'n != 1' }}
             sink = {{ kind = 'files', path = '{root}/out' }}
             checkpoint.path = '{root}/state'
-            batch = {{ interval_ms = 10, max_bytes = '4MiB' }}
+            batch = {{ interval_ms = 10, max_bytes = '8MiB' }}
             executors.count = 1
             driver.max_mem = {max_mem}"
         ))?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use tepui_proto::final_exit;
 use tepui_proto::resources::Resources;
+use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
@@ -147,6 +148,15 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     ensure_resumable(&client, &spec).await?;
     if args.job.is_some() {
         inherit_memory(&client, &mut spec).await?;
+        let register =
+            client.state_get(spec.name(), REGISTER_KEY).await.context("look up the job's position")?;
+        if serde_json::from_slice::<StreamStatus>(register.value()).is_ok_and(|status| status.finished) {
+            output::print_status(&format!(
+                "warning: {} has finished and reads no more input; to run it again, give it another `name` and its \
+                 own directories",
+                spec.name()
+            ));
+        }
     }
     if args.job.is_some()
         && args.from.is_none()

@@ -109,7 +109,11 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
     };
     match state.checker.check(&body).await {
         Ok(()) => {}
-        Err(error @ CheckError::BadRecord { .. }) => return reject(&format!("{error}; nothing was stored")),
+        Err(error @ CheckError::BadRecord { .. }) => {
+            let hint =
+                if sender.is_some() { ", so the next request must have the same `Tepui-Number`" } else { "" };
+            return reject(&format!("{error}; nothing was stored{hint}"));
+        }
         Err(error @ CheckError::Unavailable(_)) => return unavailable(&error.to_string()),
     }
     // An empty request still consumes its sequence number.

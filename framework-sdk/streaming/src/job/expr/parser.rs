@@ -300,7 +300,9 @@ impl<'a> Parser<'a> {
         };
         let invalid = || {
             let (text, name) = (token.as_str(), &column.name);
-            ParseError(format!("`{text}` is not a valid value for column `{name}` of type {kind}"))
+            let is_quoted = matches!(token, Token::Text(..)) && kind.parse(text).is_some();
+            let hint = if is_quoted { "; write it without quotes" } else { "" };
+            ParseError(format!("`{text}` is not a valid value for column `{name}` of type {kind}{hint}"))
         };
         let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
         let literal = match (&token, kind) {

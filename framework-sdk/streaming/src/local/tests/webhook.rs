@@ -144,7 +144,7 @@ async fn an_address_that_refuses_stops_the_job() {
     for status in ["400 Bad Request", "301 Moved Permanently"] {
         let (result, _) = run_with_server(None, |_| Some(status)).await;
         let error = result.unwrap_err();
-        let expected = format!("/1/0 with {status}");
+        let expected = format!("/1/0 with {status}; check the URL and the server's log");
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().ends_with(&expected), "{error}");
     }
 }

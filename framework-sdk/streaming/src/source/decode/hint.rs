@@ -21,6 +21,11 @@ pub(super) fn suggest_for_number(text: &str, kind: Type, declared: Separators) -
     let parses = |separators: Separators, kind: Type| {
         separators.normalize(text, &mut [0; MAX_NUMBER_BYTES]).and_then(|text| kind.parse(text)).is_some()
     };
+    if text.contains(['$', '€', '£', '¥', '%']) {
+        return Some(
+            "read it as text, and remove the symbol with `replace` and `cast` in a `map`".to_owned(),
+        );
+    }
     let mut remedies = Vec::new();
     if parses(declared, Type::Decimal) {
         remedies.push("`type = \"decimal\"` or `\"float\"`".to_owned());
@@ -55,6 +60,9 @@ pub(super) fn suggest_for_time(text: &str, parser: &TimeParser) -> Option<String
     }
     if let Some(format) = text.trim().parse().ok().and_then(time::infer_epoch_format) {
         return Some(format!("set `format = \"{format}\"`"));
+    }
+    if parser.name.contains('%') {
+        return Some(format!("it does not match the pattern {}, or the date does not exist", parser.name));
     }
     text.contains(|c: char| c.is_ascii_digit()).then(|| {
         "if the date exists, set `format` to its strftime pattern, such as \"%d/%m/%Y %H:%M:%S\"".to_owned()

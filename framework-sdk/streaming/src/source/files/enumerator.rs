@@ -51,7 +51,7 @@ pub(crate) struct FileEnumerator {
     next_listing_at: Option<Instant>,
     /// The mutex only makes the enumerator `Sync`, which decoders are not.
     current: Mutex<Option<OpenFile>>,
-    /// Why complete lines of a growing file stay unread, by file.
+    /// Why lines of a growing file stay unread, by file.
     waits: BTreeMap<String, String>,
     /// Files with an unread rest, which a new driver looks at once: to read it if the job has become finite, or else to
     /// report why it waits.

@@ -155,14 +155,15 @@ impl OpenFile {
         Ok(Records { start, data: self.consume(end), ends, at_end })
     }
 
-    /// Explains why complete lines remain unread after [`Self::read_records`] has reached the end of a growing file.
+    /// Explains why lines remain unread after [`Self::read_records`] has reached the end of a growing file.
     pub(crate) fn explain_wait(&self) -> Option<String> {
         let first = skip_line_breaks(&self.buffer, 0);
         let rest = &self.buffer[first..];
-        if self.remainder() != Remainder::Unwritten
-            || memchr::memchr2(b'\r', b'\n', rest.trim_ascii()).is_none()
-        {
+        if self.remainder() != Remainder::Unwritten || rest.trim_ascii().is_empty() {
             return None;
+        }
+        if memchr::memchr2(b'\r', b'\n', rest).is_none() {
+            return Some(format!("the last line of {} is not read until it has a line ending", self.name));
         }
         let Some(layout) = &self.layout else {
             return Some(format!(

@@ -207,6 +207,8 @@ fn a_malformed_line_is_one_bad_record() {
         assert_mentions(&rows, &["a|1 / b|2 / BAD ", reason, " / c|4"]);
     }
     assert_mentions(&read("a.csv", "", "shop,amount\na,1\nb,\"2\n"), &["a|1 / BAD a quote is not closed"]);
+    let grouped = read("a.csv", "thousands_separator = ','", "shop;amount\na;1,000\nb;2\nTotal;1,002\n");
+    assert!(grouped.contains("`total_rows`"), "{grouped}");
     assert_eq!(read("a.csv", "", "shop,amount\nShell,1\nBP,2\nTotal,4\n"), "Shell|1 / BP|2 / Total|4");
 }
 
@@ -360,7 +362,8 @@ fn a_growing_file_explains_why_it_is_not_read() {
         assert!(file.read_records(0, NO_LIMITS)?.at_end);
         Ok::<_, SourceError>(file.explain_wait().unwrap_or_default())
     };
-    assert_eq!(explain("shop,amount\na,1\n\"b").unwrap(), "");
+    assert_eq!(explain("shop,amount\na,1\n").unwrap(), "");
+    assert_mentions(&explain("shop,amount\na,1\n\"b").unwrap(), &["line ending"]);
     assert_mentions(&explain("shop,amount\na,1\n\"b,2\nc,3\n").unwrap(), &["byte 16", "quote"]);
     assert_mentions(&explain("shop:amount\na:1\n").unwrap(), &["declared columns"]);
     assert_mentions(&explain("shop,sum\na,1\n").unwrap_err().to_string(), &["no column `amount`"]);

@@ -8,6 +8,7 @@ use super::content::open_content;
 use super::layout::Layout;
 use super::tokenizer::skip_line_breaks;
 use crate::job::Source;
+use crate::value::number::{MAX_NUMBER_BYTES, Separators};
 
 pub(super) const LABELS: [&str; 4] = ["total", "totals", "total:", "grand total"];
 /// Only this much of a file is searched, since the search reads it again.
@@ -28,7 +29,8 @@ pub(super) fn find_total_row(source: &Source, name: &str, layout: &Layout) -> Op
     while at < data.len() {
         let record = &data[at..];
         let frame = layout.syntax.split(record, &mut fields);
-        let numbers = fields.iter().map(|field| parse_number(field.slice(record)));
+        let numbers =
+            fields.iter().map(|field| parse_number(field.slice(record), source.notation.separators));
         let mut columns = numbers.zip(&mut sums).filter_map(|(number, sum)| Some((number?, sum)));
         if is_label(fields[0].slice(record)) {
             let is_total = columns.any(|(number, (sum, count))| {
@@ -45,6 +47,8 @@ pub(super) fn find_total_row(source: &Source, name: &str, layout: &Layout) -> Op
     None
 }
 
-fn parse_number(field: &[u8]) -> Option<f64> {
-    str::from_utf8(field).ok()?.trim().replace(',', ".").parse().ok().filter(|number| *number != 0.0)
+fn parse_number(field: &[u8], separators: Separators) -> Option<f64> {
+    let (text, mut buffer) = (str::from_utf8(field).ok()?.trim(), [0; MAX_NUMBER_BYTES]);
+    let plain = separators.normalize(text, &mut buffer).unwrap_or(text);
+    plain.replace(',', ".").parse().ok().filter(|number| *number != 0.0)
 }

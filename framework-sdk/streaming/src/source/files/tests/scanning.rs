@@ -102,6 +102,7 @@ fn an_unterminated_last_record_is_read_once_the_source_is_finite() {
     dir.write("a.csv", "x\n1\n2");
     dir.write("b.csv", "x\n3\n\n");
     assert_eq!(dir.drain(9), ["1", "3"]);
+    assert_eq!(dir.notes(), ["the last line of a.csv is not read until it has a line ending"]);
     dir.keys = "finite = true";
     dir.restart();
     assert_eq!(dir.drain(9), ["2"]);
