@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tepui_proto::resources::Resources;
-use tepui_proto::{MediaType, wire};
+use tepui_proto::{MediaType, final_exit, wire};
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::leader_call::Repeat;
 use tepui_sdk::operator::Client;
@@ -16,6 +16,7 @@ use tepui_sdk::v1;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::EXIT_DATA;
 use crate::job::Job;
 
 /// Label of a driver whose memory has been raised. Its value is the submitted memory in MiB.
@@ -132,7 +133,10 @@ fn next_mem_mib(job: &Job, mem_mib: u64, agents_mib: &[u64]) -> Result<u64, Memo
 
 /// Returns the memory limit that the previous launch exceeded, if it did. Attempts keep only the agent's message.
 fn exceeded_limit_mib(driver: &Driver) -> Option<u64> {
-    let (_, amounts) = driver.attempts.iter().nth_back(1)?.message().split_once("memory limit exceeded: ")?;
+    let mut earlier = driver.attempts.iter().rev().skip(1).peekable();
+    // The masters give up only after two launches in a row have reported the failure.
+    earlier.next_if(|attempt| final_exit::code_in(attempt.message()) == Some(EXIT_DATA));
+    let (_, amounts) = earlier.next()?.message().split_once("memory limit exceeded: ")?;
     amounts.split_once("limit ")?.1.split('.').next()?.parse().ok()
 }
 
