@@ -57,9 +57,10 @@ fn build_jobs(seed: u64, broker: &Broker, database: &Postgres, dir: &Path) -> an
     let received = format!(
         "kind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\nnumbered = true\n[sink]\n{kafka}"
     );
-    // No `sink.key`, which would hide duplicate rows.
+    // No `sink.key`, which would hide duplicate rows. `CLOSING_SEQ` looks like a date in seconds.
     let summed = format!(
-        "{kafka}\nevent_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms' }}\n[window]\nsize = '10ms'\n\
+        "{kafka}\ncheck_epoch_unit = false\n\
+         event_time = {{ column = 'seq', format = 'unix_ms', watermark_delay = '20ms' }}\n[window]\nsize = '10ms'\n\
          [aggregate]\nkeys = ['key']\nvalues = [{{ function = 'count', as = 'n' }}, {{ function = 'sum', column = 'seq', as = 'sum' }}]\n\
          [sink]\nkind = 'postgres'\nurl = '{}'\ntable = 'sums_{seed}'\ncreate = true",
         database.url()
