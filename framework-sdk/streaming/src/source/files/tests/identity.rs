@@ -103,6 +103,7 @@ fn a_compressed_namesake_counts_only_if_it_has_other_records() {
     for (text, records) in [(TWO, &NONE[..]), ("x\n3\n", &["3"])] {
         let mut dir = after_reading();
         dir.write("a.csv.gz", text);
+        dir.elapsed = Duration::from_secs(3600);
         assert_eq!(dir.drain(9), records);
         dir.remove("a.csv");
         assert_eq!(dir.drain(9), NONE);
