@@ -222,9 +222,11 @@ impl RaftStore {
                     let bytes = file.bytes().map_err(|e| SnapshotError(e.to_string()))?;
                     return Ok(SnapshotTaken { index: file.header.last_index().unwrap_or_default(), bytes });
                 }
-                // Trigger again after every change: openraft ignores the trigger while an earlier snapshot is being
-                // written.
-                raft.trigger().snapshot().await.map_err(|e| SnapshotError(e.to_string()))?;
+                // Trigger again after a change, because openraft ignores the trigger until an earlier snapshot is
+                // done. A trigger sent during a write could arrive after its failure, and fill the disk again.
+                if !snapshots.is_writing() && !skipped.has_changed().unwrap_or(true) {
+                    raft.trigger().snapshot().await.map_err(|e| SnapshotError(e.to_string()))?;
+                }
                 tokio::select! {
                     biased;
                     Ok(()) = skipped.changed() => return Err(SnapshotError(skipped.borrow().1.clone())),

@@ -13,7 +13,7 @@ mod throttle;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
@@ -126,6 +126,7 @@ struct Shared {
     floor: SpaceFloor,
     /// Number of snapshots skipped for lack of disk space, and the latest error.
     skipped: watch::Sender<(u64, String)>,
+    is_writing: AtomicBool,
     operations: OperationTracker,
 }
 
@@ -160,6 +161,7 @@ impl SnapshotStore {
             next_temp_id: AtomicU64::new(0),
             floor,
             skipped: watch::Sender::default(),
+            is_writing: AtomicBool::new(false),
             operations: OperationTracker::default(),
         };
         Ok(SnapshotStore { shared: Arc::new(shared) })
@@ -196,6 +198,11 @@ impl SnapshotStore {
         self.shared.skipped.subscribe()
     }
 
+    /// Returns whether [`Self::write_if_it_fits`] is running. It reports a skipped snapshot before this turns false.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.shared.is_writing.load(Ordering::SeqCst)
+    }
+
     /// Writes a frozen copy and makes it current. If disk space is short, leaves no file and returns a placeholder as
     /// the inner `Err`. Blocks.
     pub(crate) fn write_if_it_fits(
@@ -205,18 +212,22 @@ impl SnapshotStore {
     ) -> io::Result<Result<SnapshotFile, SnapshotFile>> {
         // Assume about the size of the previous snapshot.
         let estimated_bytes = self.current().map_or(Ok(0), |last| last.bytes())?;
-        match self.shared.floor.check_for(estimated_bytes).and_then(|()| self.write(header, frozen)) {
-            Ok(file) => Ok(Ok(file)),
-            Err(error) if is_full(&error) => {
-                tracing::warn!(%error, "not enough disk space for a snapshot; will retry later");
-                self.shared.skipped.send_modify(|(count, reason)| {
-                    *count += 1;
-                    *reason = error.to_string();
-                });
-                Ok(Err(SnapshotFile::placeholder(&self.shared.dir)?))
-            }
-            Err(error) => Err(error),
-        }
+        self.shared.is_writing.store(true, Ordering::SeqCst);
+        let written =
+            match self.shared.floor.check_for(estimated_bytes).and_then(|()| self.write(header, frozen)) {
+                Ok(file) => Ok(Ok(file)),
+                Err(error) if is_full(&error) => {
+                    tracing::warn!(%error, "not enough disk space for a snapshot; will retry later");
+                    self.shared.skipped.send_modify(|(count, reason)| {
+                        *count += 1;
+                        *reason = error.to_string();
+                    });
+                    SnapshotFile::placeholder(&self.shared.dir).map(Err)
+                }
+                Err(error) => Err(error),
+            };
+        self.shared.is_writing.store(false, Ordering::SeqCst);
+        written
     }
 
     /// Aborts running writes and waits until nothing modifies the directory.

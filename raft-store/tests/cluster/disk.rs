@@ -290,9 +290,7 @@ async fn assert_snapshot_needs_space(cluster: &mut Cluster, disk: &SmallDisk, ex
     assert!(error.contains(expected), "{error}");
     assert!(cluster.store(1).fatal().borrow().is_none());
     let snapshots = cluster.data_dir(1).join("snapshots");
-    // The call triggers repeatedly, so a second attempt may still be running when the first has failed.
-    let is_empty = || (std::fs::read_dir(&snapshots).unwrap().count() == 0).then_some(());
-    wait_until("the removal of the partial snapshot", is_empty).await;
+    assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0, "a partial snapshot remains");
     cluster.write("in between").await;
     std::fs::remove_file(disk.0.join("ballast")).unwrap();
     let taken = cluster.store(1).trigger_snapshot().await.unwrap();
