@@ -61,10 +61,11 @@ impl Type {
     }
 
     /// Parses one field. Returns `None` if the text is not a valid value of this type.
+    #[inline]
     pub(crate) fn parse(self, text: &str) -> Option<Value> {
         match self {
             Self::Text => Some(Value::Text(text.to_owned())),
-            Self::Int => parse_int(text.trim()).map(Value::Int),
+            Self::Int => text.parse().ok().or_else(|| parse_int(text.trim())).map(Value::Int),
             Self::Decimal => parse_decimal(text.trim()).map(Value::Decimal),
             Self::Float => text.trim().parse().ok().and_then(Value::float),
             Self::Bool => parse_bool(text.trim()).map(Value::Bool),

@@ -92,6 +92,8 @@ impl SlotRunner {
         };
         let task = SlotTask { batch_time_ms: Some(now_ms), ..SlotTask::default() };
         let mut progress = SlotProgress::default();
+        // Only size limits depend on the encoding.
+        progress.discards_output = limits.is_none() && !self.fans_out;
         for (index, record) in records.enumerate() {
             let bad = |reason: String| CheckError::BadRecord { index, reason };
             let start = progress.output.text.len();

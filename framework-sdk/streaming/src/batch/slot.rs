@@ -25,7 +25,7 @@ pub(crate) struct SlotRunner {
     pub(super) job: Job,
     pub(super) pipeline: Pipeline,
     /// Whether one record can become several.
-    fans_out: bool,
+    pub(super) fans_out: bool,
     stateful: Option<StatefulOperators>,
     reader: RangeReader,
     sink: FileSink,
@@ -52,6 +52,8 @@ pub(super) struct SlotProgress {
     /// Rows for the driver to deduplicate.
     candidates: RowBuffer,
     pub(super) output: EncodedRows,
+    /// Whether rows are only checked, and not added to `output`.
+    pub(super) discards_output: bool,
     /// Output rows of the last record. The buffer is reused to avoid an allocation per record.
     rows: Vec<Vec<Value>>,
 }
@@ -234,6 +236,7 @@ impl SlotRunner {
         match &self.stateful {
             _ if rows.is_empty() => progress.filtered += 1,
             Some(stateful) => self.add_to_state(stateful, rows, event_ms, task, progress)?,
+            None if progress.discards_output => {}
             None => rows.iter().for_each(|values| self.sink.encode(values, &mut progress.output)),
         }
         progress.max_event_ms = progress.max_event_ms.max(event_ms);

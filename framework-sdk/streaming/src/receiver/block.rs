@@ -26,8 +26,15 @@ pub(crate) struct BlockHeader {
 
 /// Returns the records of a request body: its non-empty lines.
 pub(super) fn split_records(body: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let lines = body.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-    lines.filter(|line| !line.is_empty())
+    let unterminated = &body[memchr::memrchr(b'\n', body).map_or(0, |end| end + 1)..];
+    let lines = complete_lines(body).chain([unterminated]);
+    lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).filter(|line| !line.is_empty())
+}
+
+/// Iterates over the lines that end in a newline, without it.
+fn complete_lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut start = 0;
+    memchr::memchr_iter(b'\n', bytes).map(move |end| &bytes[std::mem::replace(&mut start, end + 1)..end])
 }
 
 /// Encodes the records of a request body as a block.
@@ -71,13 +78,12 @@ pub(crate) struct InvalidBlockHeader(serde_json::Error);
 
 /// Iterates over the complete lines in a slice of a WAL.
 pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'_>, InvalidBlockHeader>> {
-    let complete_len = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    bytes[..complete_len].split_inclusive(|byte| *byte == b'\n').map(|line| match line {
+    complete_lines(bytes).map(|line| match line {
         [HEADER_MARKER, header @ ..] => {
             let header = serde_json::from_slice(header).map_err(InvalidBlockHeader)?;
-            Ok(WalLine::Block(header, line.len()))
+            Ok(WalLine::Block(header, line.len() + 1))
         }
-        _ => Ok(WalLine::Record(&line[..line.len() - 1])),
+        _ => Ok(WalLine::Record(line)),
     })
 }
 

@@ -101,6 +101,8 @@ impl<'a> FieldParser<'a> {
         self.parse(index, text, Separators::default())
     }
 
+    // Without inlining, each level of calls copies the value through memory.
+    #[inline(always)]
     fn parse(&self, index: usize, text: &str, separators: Separators) -> Result<Value, Box<DecodeError>> {
         // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
         let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);

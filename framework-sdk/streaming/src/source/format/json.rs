@@ -9,11 +9,15 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
+use smallvec::SmallVec;
 
 use crate::source::decode::DecodeError;
 
 /// Maximum nesting of a column, which bounds the recursion.
 pub(super) const MAX_DEPTH: usize = 32;
+
+/// The JSON text of each column.
+type Members<'m> = SmallVec<[Option<&'m str>; 6]>;
 
 /// Decodes JSON objects, and tracks which columns none of them had.
 pub(crate) struct JsonDecoder {
@@ -42,9 +46,19 @@ impl JsonDecoder {
     }
 
     /// Returns the JSON text of each column, or `None` if the object lacks it.
-    pub(crate) fn members<'m>(&self, text: &'m [u8]) -> Result<Vec<Option<&'m str>>, serde_json::Error> {
-        let mut found = vec![None; self.names.len()];
-        let mut json = serde_json::Deserializer::from_slice(text);
+    pub(crate) fn members<'m>(&self, text: &'m [u8]) -> Result<Members<'m>, serde_json::Error> {
+        // One UTF-8 check is faster than one per string. Invalid bytes are tolerated in members that are not read.
+        match str::from_utf8(text) {
+            Ok(text) => self.read_object(serde_json::Deserializer::from_str(text)),
+            Err(_) => self.read_object(serde_json::Deserializer::from_slice(text)),
+        }
+    }
+
+    fn read_object<'m>(
+        &self,
+        mut json: serde_json::Deserializer<impl serde_json::de::Read<'m>>,
+    ) -> Result<Members<'m>, serde_json::Error> {
+        let mut found = Members::from_elem(None, self.names.len());
         let key = MemberLookup { decoder: self, prefix: "" };
         (&mut json).deserialize_map(MembersVisitor { key, depth: 0, found: &mut found })?;
         json.end()?;

@@ -88,13 +88,13 @@ impl<'a> MessageDecoder<'a> {
     /// Decodes one message. The value columns of a tombstone are null.
     pub(crate) fn decode(&self, message: &Message) -> Result<Row, Box<DecodeError>> {
         let (members, fields) = match self.format {
-            _ if self.width == 0 || message.is_tombstone() => (Vec::new(), Vec::new()),
+            _ if self.width == 0 || message.is_tombstone() => Default::default(),
             MessageFormat::Json => {
                 (self.json.members(message.text()).map_err(DecodeError::NotJsonObject)?, Vec::new())
             }
-            MessageFormat::Csv => (Vec::new(), csv_message_fields(message.text(), self.width)?),
+            MessageFormat::Csv => (Default::default(), csv_message_fields(message.text(), self.width)?),
         };
-        let (mut members, mut fields) = (members.into_iter(), fields.into_iter());
+        let (mut members, mut fields) = (members.iter().copied(), fields.into_iter());
         let mut values = Vec::with_capacity(self.parts.len());
         for (index, part) in self.parts.iter().enumerate() {
             values.push(match part {

@@ -150,7 +150,7 @@ impl WalCursor {
         };
         let (mut from, mut at, mut ends, mut gap) = (0, 0, Vec::new(), None);
         while at < bytes.len() && left.records > 0 && left.bytes > 0 {
-            let Some(length) = bytes[at..].iter().position(|byte| *byte == b'\n').map(|end| end + 1) else {
+            let Some(length) = memchr::memchr(b'\n', &bytes[at..]).map(|end| end + 1) else {
                 break;
             };
             match parse_lines(&bytes[at..at + length]).next().transpose().map_err(&changed)? {
