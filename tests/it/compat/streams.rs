@@ -7,6 +7,8 @@
 //! - `saved` is the same job, stopped with a savepoint;
 //! - `events` has acknowledged requests that are only in its receivers' write-ahead logs.
 
+mod deduplication;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
@@ -229,10 +231,11 @@ fn master_address(test: &TestCluster) -> anyhow::Result<String> {
 
 /// Unpacks each fixture, lets `prepare` change it, starts the cluster and runs `check`.
 async fn on_each_fixture(
+    name: &str,
     prepare: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
     check: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    for fixture in fixtures(FIXTURE)? {
+    for fixture in fixtures(name)? {
         let mut test = harness::prepare(options(TEPUI))?;
         unpack(&fixture, test.cluster.dir())?;
         prepare(&test).await?;
@@ -254,7 +257,7 @@ async fn assert_running_jobs_resume(test: &TestCluster) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_streams_resume_from_their_work_directories() -> anyhow::Result<()> {
-    on_each_fixture(async |_| Ok(()), assert_running_jobs_resume).await
+    on_each_fixture(FIXTURE, async |_| Ok(()), assert_running_jobs_resume).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -266,7 +269,7 @@ async fn released_streams_resume_from_a_released_backup() -> anyhow::Result<()> 
         let work_dir = cluster.master_dir(0).display().to_string();
         run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await
     };
-    on_each_fixture(restore, assert_running_jobs_resume).await
+    on_each_fixture(FIXTURE, restore, assert_running_jobs_resume).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -275,13 +278,13 @@ async fn a_new_job_starts_from_a_released_savepoint() -> anyhow::Result<()> {
         submit(test, &sums_job("restored"), &["--from", &format!("{}/savepoint", data_path())]).await?;
         assert_exact_sums(test, &["saved", "restored"]).await
     };
-    on_each_fixture(async |_| Ok(()), check).await
+    on_each_fixture(FIXTURE, async |_| Ok(()), check).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a fixture into the source tree"]
 async fn record() -> anyhow::Result<()> {
-    let mut test = harness::start(options(&previous_build())).await?;
+    let test = harness::start(options(&previous_build())).await?;
     let (data, dir) = (data_path(), test.cluster.dir().to_owned());
     let mid_run = ROWS_PER_FILE + 200;
     write_input(&dir.join("data/input"))?;
@@ -315,9 +318,13 @@ async fn record() -> anyhow::Result<()> {
     let receivers =
         current_receivers(&test, &Job::from_toml_str(&events_job(&dir.join("data").display().to_string()))?);
     fs::write(dir.join(STALE_RECEIVERS), receivers.join("\n"))?;
+    record_after_power_loss(test, FIXTURE)
+}
+
+fn record_after_power_loss(mut test: TestCluster, name: &str) -> anyhow::Result<()> {
     test.cluster.kill_master(0);
     test.cluster.kill_agent_host(0);
     test.cluster.kill_agent_host(1);
-    let archive = pack(&dir, &["master-1/raft", "agent-1/meta", "agent-2/meta", "data"])?;
-    Ok(fs::write(recording_dir()?.join(FIXTURE), archive)?)
+    let archive = pack(test.cluster.dir(), &["master-1/raft", "agent-1/meta", "agent-2/meta", "data"])?;
+    Ok(fs::write(recording_dir()?.join(name), archive)?)
 }
