@@ -18,7 +18,8 @@ const REPLACEMENTS: [(&[&str], &str); 7] = [
 ];
 
 /// Released names in lines that are too many to mark with `// released`, or where rustfmt would move the mark.
-const RELEASED_NAMES: [&str; 2] = ["OtherFolder", "pub fn patience("];
+/// The last one is Flink's.
+const RELEASED_NAMES: [&str; 3] = ["OtherFolder", "pub fn patience(", "createPluginManagerFromRootFolder"];
 
 /// Returns the first word to avoid and its replacement. Text in backticks or braces is code, and so is a word that is
 /// joined to another one by `_`; `nobody` is allowed as the Unix user, in quotes or after "user".
