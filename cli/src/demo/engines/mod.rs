@@ -129,8 +129,10 @@ pub(super) async fn run(
             files.add_input(&format!("{}-empty", batch.last_window), "")?;
         }
         if let Err(error) = wait_for_window(live, &files, &batch.last_window, kills.len() + 1).await {
-            let log =
-                run_tepui(cluster, &["logs", JOB, "--stderr"].map(str::to_owned)).await.unwrap_or_default();
+            let mut logs = vec!["logs".to_owned(), JOB.to_owned()];
+            // Flink logs to standard output.
+            logs.extend((engine == DemoEngine::Spark).then(|| "--stderr".to_owned()));
+            let log = run_tepui(cluster, &logs).await.unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             anyhow::bail!("{error:#}\n--- driver\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
         }
