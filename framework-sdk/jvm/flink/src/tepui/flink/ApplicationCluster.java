@@ -9,17 +9,23 @@ import org.apache.flink.client.deployment.application.ApplicationClusterEntryPoi
 import org.apache.flink.client.deployment.application.ApplicationDispatcherLeaderProcessFactoryFactory;
 import org.apache.flink.client.program.PackagedProgram;
 import org.apache.flink.configuration.Configuration;
+import org.apache.flink.configuration.JobManagerOptions;
 import org.apache.flink.runtime.application.ArchivedApplication;
 import org.apache.flink.runtime.dispatcher.ArchivedApplicationStore;
 import org.apache.flink.runtime.dispatcher.Dispatcher;
 import org.apache.flink.runtime.dispatcher.DispatcherFactory;
 import org.apache.flink.runtime.dispatcher.DispatcherGateway;
+import org.apache.flink.runtime.dispatcher.DispatcherServices;
+import org.apache.flink.runtime.dispatcher.JobManagerRunnerFactory;
+import org.apache.flink.runtime.dispatcher.JobMasterServiceLeadershipRunnerFactory;
 import org.apache.flink.runtime.dispatcher.MemoryArchivedApplicationStore;
-import org.apache.flink.runtime.dispatcher.SessionDispatcherFactory;
+import org.apache.flink.runtime.dispatcher.StandaloneDispatcher;
+import org.apache.flink.runtime.dispatcher.cleanup.CheckpointResourcesCleanupRunnerFactory;
 import org.apache.flink.runtime.dispatcher.runner.DefaultDispatcherRunnerFactory;
 import org.apache.flink.runtime.entrypoint.component.DefaultDispatcherResourceManagerComponentFactory;
 import org.apache.flink.runtime.entrypoint.component.DispatcherResourceManagerComponentFactory;
 import org.apache.flink.runtime.highavailability.HighAvailabilityServices;
+import org.apache.flink.runtime.jobgraph.JobType;
 import org.apache.flink.runtime.resourcemanager.StandaloneResourceManagerFactory;
 import org.apache.flink.runtime.rest.ApplicationRestEndpointFactory;
 import org.apache.flink.runtime.rpc.RpcSystemUtils;
@@ -73,9 +79,11 @@ final class ApplicationCluster extends ApplicationClusterEntryPoint {
     @Override
     protected DispatcherResourceManagerComponentFactory createDispatcherResourceManagerComponentFactory(
             Configuration configuration) {
+        JobManagerRunnerFactory runners = createRunnerFactory();
         DispatcherFactory dispatchers = (rpc, id, jobs, jobResults, applications, results, bootstrap, services) -> {
-            Dispatcher dispatcher = SessionDispatcherFactory.INSTANCE.createDispatcher(
-                    rpc, id, jobs, jobResults, applications, results, bootstrap, services);
+            Dispatcher dispatcher = new StandaloneDispatcher(
+                    rpc, id, jobs, jobResults, applications, results, bootstrap,
+                    DispatcherServices.from(services, runners, CheckpointResourcesCleanupRunnerFactory.INSTANCE));
             new JobStopper(record, dispatcher.getSelfGateway(DispatcherGateway.class)).start();
             return dispatcher;
         };
@@ -104,6 +112,18 @@ final class ApplicationCluster extends ApplicationClusterEntryPoint {
         } finally {
             super.onFatalError(error);
         }
+    }
+
+    /** Flink rejects a batch job in reactive mode, and the type of a job is known only once the program submits it. */
+    private static JobManagerRunnerFactory createRunnerFactory() {
+        return (plan, configuration, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp) -> {
+            Configuration settings = new Configuration(configuration);
+            if (plan.getJobType() == JobType.BATCH) {
+                settings.removeConfig(JobManagerOptions.SCHEDULER_MODE);
+            }
+            return JobMasterServiceLeadershipRunnerFactory.INSTANCE.createJobManagerRunner(
+                    plan, settings, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp);
+        };
     }
 
     private void recordEnd(ArchivedApplication application) throws IOException {
