@@ -120,7 +120,9 @@ final class Session {
         TaskStatus status = update;
         boolean needsAcknowledgement = status.json().get("uuid").exists();
         if (task.status == null) {
-            if (task.launchedHere && status.state().equals("TASK_UNKNOWN")) {
+            // The master reports a task that it does not know as gone if the agent is registered.
+            boolean isUnknown = status.state().equals("TASK_UNKNOWN") || status.state().equals("TASK_GONE");
+            if (task.launchedHere && isUnknown && status.reason().equals("REASON_RECONCILIATION")) {
                 status = TaskStatus.of(
                         status.json(), "TASK_DROPPED", status.reason(), "the launch did not reach the leading master");
             }

@@ -15,7 +15,7 @@ public final class SessionTest {
         Check.equal("REVIVE RECONCILE RECONCILE:t", resubscribe(session));
         Check.equal("", drain(session, Session.RECONCILE_INTERVAL_MS - 1));
         Check.equal("RECONCILE:t", drain(session, Session.RECONCILE_INTERVAL_MS));
-        Check.equal("TASK_DROPPED", update(session, "TASK_UNKNOWN"));
+        Check.equal("TASK_DROPPED", update(session, "TASK_GONE"));
         Check.equal("", update(session, "TASK_UNKNOWN"));
         Check.equal("REVIVE RECONCILE", resubscribe(session));
     }
