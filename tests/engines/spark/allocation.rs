@@ -94,10 +94,12 @@ async fn executors_are_decommissioned_for_maintenance_and_drains(
     // The replacement starts while the first executor is still finishing its Spark task.
     let second = job.wait_for_executors(cluster, 2).await?.remove(1);
     assert_ne!(second.agent, first.agent);
+    let status = cluster.tepui(&["maintenance", "status"]).await?;
+    // One framework has accepted, and none has declined.
+    assert_contains(&status.split_whitespace().collect::<Vec<_>>().join(" "), "draining 1 0");
     job.finish_round(cluster, 1).await?;
     cluster.wait_for_replacement(job.name, &first, 1).await?;
     assert_eq!(find_task(cluster, &first).await?.state(), TaskState::TaskFinished);
-    assert_contains(&cluster.tepui(&["maintenance", "status"]).await?.to_lowercase(), "accept");
 
     let agent_id = find_task(cluster, &second).await?.agent_id.unwrap_or_default();
     cluster.tepui(&["agents", "drain", agent_id.value()]).await?;
