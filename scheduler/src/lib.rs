@@ -12,7 +12,6 @@
 //!     └────────── runtime/applied_state ◀─────────────────────────┘
 //! ```
 
-mod artifacts;
 mod config;
 mod http;
 pub mod offline;
@@ -25,7 +24,6 @@ mod settings;
 mod stats;
 mod view;
 
-pub use artifacts::ArtifactLimits;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };

@@ -32,7 +32,6 @@ mod monitor;
 mod namespaces;
 pub(crate) mod network;
 mod origin;
-mod partition;
 pub(crate) mod proxy;
 mod report;
 mod run;
@@ -47,7 +46,6 @@ pub use endurance::{EnduranceReport, KillRecord, ProgressReport, run_endurance};
 pub use faults::{Direction, Fault};
 pub use flapping::{FlappingReport, run_flapping};
 pub use history::Counts;
-pub use partition::AgentPartition;
 pub use report::{Cycle, Report, Totals};
 pub use run::run;
 

@@ -115,8 +115,7 @@ impl FrameworkScheduler {
             environment: environment.clone(),
             mark,
             lost_dir: None,
-            fleet: Fleet::new(&job.name, environment.generation, job.executors.count)
-                .with_artifacts(job.has_artifacts()),
+            fleet: Fleet::new(&job.name, environment.generation, job.executors.count),
             connected,
             stalls,
             pool,
