@@ -26,6 +26,7 @@ use crate::containerizer::{
 };
 use crate::executor_tokens::TokenSigner;
 use crate::fetcher::Fetcher;
+use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
 use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
@@ -81,6 +82,7 @@ impl Server {
             layout,
             tokens,
             handle,
+            masters: watch::Sender::new(file.state().masters.clone()),
             stats: AgentStats::new(),
             tracker: TaskTracker::new(),
             stop_external: CancellationToken::new(),
@@ -165,6 +167,8 @@ struct Startup {
     advertised: SocketAddr,
     tokens: Option<TokenSigner>,
     images: Option<ImageStore>,
+    /// Master addresses as last reported by a master.
+    masters: watch::Sender<Vec<String>>,
     handle: LoopHandle,
     stats: Arc<AgentStats>,
     tracker: TaskTracker,
@@ -223,9 +227,15 @@ impl Startup {
         if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
             tracing::warn!("without the cpu cgroup, tasks on revocable CPUs get as much CPU time as others");
         }
-        let fetcher = open_fetcher(config, layout)?;
+        let artifacts = ArtifactResolver {
+            configured: config.masters.clone(),
+            reported: self.masters.subscribe(),
+            secret: config.secret.clone(),
+        };
+        let fetcher = open_fetcher(config, layout, artifacts.clone())?;
         let nested = NestedContainers::new(
             settings.clone(),
+            artifacts,
             cgroups.clone(),
             images.clone(),
             tracker.clone(),
@@ -258,7 +268,7 @@ impl Startup {
         let state = file.state().clone();
         let info = v1::AgentInfo { port: Some(advertised.port().into()), ..info };
         let core = core_config(config, advertised.ip(), info);
-        let (masters, reported) = watch::channel(state.masters.clone());
+        let (masters, reported) = (self.masters.clone(), self.masters.subscribe());
         let link = MasterLink::new(config, core.max_tasks, handle.clone(), stats.clone(), reported)?;
         let (journal, durable, write) = Journal::new(file);
         let journal_task = tokio::task::spawn_blocking(write);
@@ -412,11 +422,12 @@ fn open_cgroups(config: &Config, layout: &Layout) -> Result<Option<Cgroups>, Err
     Ok(Some(cgroups))
 }
 
-fn open_fetcher(config: &Config, layout: &Layout) -> Result<Fetcher, Error> {
+fn open_fetcher(config: &Config, layout: &Layout, artifacts: ArtifactResolver) -> Result<Fetcher, Error> {
     let cache = FetcherCache::open(layout.cache(), config.fetcher_cache_bytes);
     Ok(Fetcher {
         cache: Some(Arc::new(cache.map_err(Error::file("empty", &layout.cache()))?)),
         stall_timeout: config.timers.fetcher_stall_timeout,
+        artifacts: Some(artifacts),
         frameworks_home: config.frameworks_home.clone(),
         enforces_disk_quota: config.isolation.enforce_disk,
     })

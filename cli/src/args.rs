@@ -57,6 +57,10 @@ pub(crate) enum Command {
     Submit(Box<commands::submit::SubmitArgs>),
     /// Inspect and manage streaming jobs.
     Stream(commands::stream::StreamArgs),
+    /// Run Apache Spark applications.
+    Spark(Box<commands::spark::SparkArgs>),
+    /// Run Apache Flink jobs.
+    Flink(Box<commands::flink::FlinkArgs>),
     /// List supervised drivers, or show one in detail.
     #[command(visible_alias = "status")]
     Drivers(commands::drivers::DriversArgs),
@@ -210,6 +214,8 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Submit(args) => Box::pin(commands::submit::run(*args)).await,
         Command::Drivers(args) => Box::pin(commands::drivers::run(args)).await,
         Command::Stream(args) => Box::pin(commands::stream::run(args)).await,
+        Command::Spark(args) => Box::pin(commands::spark::run(*args)).await,
+        Command::Flink(args) => Box::pin(commands::flink::run(*args)).await,
         Command::KillDriver(args) => Box::pin(commands::drivers::kill::run(args)).await,
         Command::RestartDriver(args) => Box::pin(commands::drivers::restart::run(args)).await,
         Command::State(args) => Box::pin(commands::state::run(args)).await,

@@ -7,6 +7,7 @@
 //! output/          table and JSON output
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
+//! jvm/             building the plugins of Spark and Flink, and submitting their drivers
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
 
@@ -16,6 +17,8 @@ pub mod commands;
 mod container;
 pub mod demo;
 mod exit;
+mod files;
+mod jvm;
 pub mod live;
 pub mod logging;
 pub mod output;

@@ -18,6 +18,8 @@ pub const DRIVER_GENERATION: &str = "TEPUI_DRIVER_GENERATION";
 pub const DRIVER_TOKEN: &str = "TEPUI_DRIVER_TOKEN";
 /// Framework ID that the driver subscribes with; the same in every generation.
 pub const FRAMEWORK_ID: &str = "TEPUI_FRAMEWORK_ID";
+/// Token that a driver passes to its tasks so that they can read its registers; the same in every generation.
+pub const REGISTER_TOKEN: &str = "TEPUI_REGISTER_TOKEN";
 
 /// Principal for masters that require authentication.
 pub const PRINCIPAL: &str = "TEPUI_PRINCIPAL";

@@ -1,7 +1,8 @@
 //! Lease renewal for a supervised driver.
 //!
 //! `Lease::keep` returns when the lease is lost, and the program must then stop itself. Fencing protects the registers
-//! regardless; the lease only bounds how long two generations run at the same time.
+//! regardless; the lease only bounds how long two generations run at the same time. An exclusive driver, whose
+//! generations must not overlap at all, calls `Lease::acquire` first.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 /// Why the lease was lost. The driver must stop immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum LeaseLost {
-    /// The masters have launched a newer generation.
+    /// The masters have launched a newer generation, or are about to.
     #[error("this driver was replaced by generation {generation}")]
     Replaced {
         /// The newest generation.
@@ -43,6 +44,10 @@ pub struct Lease {
     token: String,
     renewal_interval: Duration,
     duration: Duration,
+    /// How long before its expiry the lease counts as lost.
+    margin: Duration,
+    /// When the last successful renewal was sent.
+    renewed_at: Option<Instant>,
 }
 
 impl Lease {
@@ -56,6 +61,8 @@ impl Lease {
             token,
             renewal_interval: DEFAULT_RENEWAL_INTERVAL,
             duration: DEFAULT_LEASE_DURATION,
+            margin: Duration::ZERO,
+            renewed_at: None,
         }
     }
 
@@ -73,16 +80,45 @@ impl Lease {
         self
     }
 
+    /// Waits for the first renewal, before which an exclusive driver must not act. [`Self::keep`] then returns `margin`
+    /// before the lease expires, which leaves the program time to stop. The margin is at most a third of the lease.
+    pub async fn acquire(mut self, margin: Duration) -> Result<Self, LeaseLost> {
+        self.margin = margin;
+        let renewed_at = self.renew(Instant::now()).await?;
+        // A slow response may grant a lease that has already expired.
+        if Instant::now() >= self.lost_at(renewed_at) {
+            return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
+        }
+        self.renewed_at = Some(renewed_at);
+        Ok(self)
+    }
+
     /// Renews the lease until it is lost. Run the program concurrently with this future, and stop it when the future
     /// completes.
     pub async fn keep(mut self) -> LeaseLost {
-        let mut renewed_at = Instant::now();
+        let mut renewed_at = self.renewed_at.unwrap_or_else(Instant::now);
+        loop {
+            renewed_at = match self.renew(renewed_at).await {
+                Ok(sent_at) => sent_at,
+                Err(lost) => return lost,
+            };
+            tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + self.renewal_interval))
+                .await;
+        }
+    }
+
+    fn lost_at(&self, renewed_at: Instant) -> Instant {
+        renewed_at + (self.duration - self.margin.min(self.duration / 3))
+    }
+
+    /// Retries until one renewal succeeds, and returns when it was sent.
+    async fn renew(&mut self, renewed_at: Instant) -> Result<Instant, LeaseLost> {
         loop {
             // Check expiry first: after the whole process was paused, it must not act on an expired lease.
-            let expires_at = renewed_at + self.duration;
+            let expires_at = self.lost_at(renewed_at);
             let sent_at = Instant::now();
             if sent_at >= expires_at {
-                return LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) };
+                return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
             let call = renew_lease(&self.name, self.generation);
             let deadline = expires_at.min(sent_at + self.renewal_interval);
@@ -91,19 +127,19 @@ impl Lease {
                 Ok(Ok(response)) => {
                     let renewed = response.renew_lease.unwrap_or_default();
                     if renewed.valid == Some(false) {
-                        return LeaseLost::Replaced { generation: renewed.generation.unwrap_or_default() };
+                        return Err(LeaseLost::Replaced { generation: renewed.generation() });
                     }
-                    renewed_at = sent_at;
                     if let Some(lease_ms) = renewed.lease_ms.filter(|lease_ms| *lease_ms > 0) {
                         self.duration = Duration::from_millis(lease_ms);
                         self.renewal_interval = self.renewal_interval.min(self.duration / 3);
                     }
                     debug!(generation = self.generation, "lease renewed");
-                    tokio::time::sleep(self.renewal_interval).await;
+                    return Ok(sent_at);
                 }
                 Ok(Err(error)) => {
                     warn!(%error, "failed to renew the driver's lease, retrying");
-                    tokio::time::sleep(self.renewal_interval / 10).await;
+                    tokio::time::sleep_until(expires_at.min(Instant::now() + self.renewal_interval / 10))
+                        .await;
                 }
                 Err(_) => {}
             }

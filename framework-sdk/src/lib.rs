@@ -8,12 +8,14 @@
 //! scheduler::Driver        a framework's subscription to the leading master
 //! executor::Driver         a custom executor's subscription to its agent
 //! operator::Client         the Mesos operator API and Tepui's extensions
+//! artifacts                uploads of files that agents fetch into sandboxes
 //! state_store              a driver's registers: compare-and-set, fenced by generation
 //! lease                    lease renewal for a supervised driver
 //! master_detector, transport, event_stream, backoff   building blocks of the above
 //! testing                  a scripted master (feature "testing")
 //! ```
 
+pub mod artifacts;
 pub mod backoff;
 pub mod environment;
 pub mod event_stream;

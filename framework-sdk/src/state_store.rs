@@ -5,6 +5,8 @@
 //! generation and value. A CONFLICT is never retried: another write happened, and only the caller knows how to handle
 //! that.
 
+mod reader;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -12,11 +14,13 @@ use bytes::Bytes;
 use thiserror::Error;
 use tokio::time::Instant;
 
+pub use self::reader::{RegisterEntry, RegisterReader};
 use crate::environment::DriverEnvironment;
-use crate::operator::tepui_client::{state_cas, state_get};
+use crate::operator::tepui_client::{new_call, state_cas};
 use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::response::state_cas::Result as CasResult;
-use crate::transport::SetupError;
+use crate::tepui::operator::{Call, call};
+use crate::transport::{DRIVER_TOKEN, SetupError};
 
 /// Maximum size of a register's value, in bytes.
 pub const VALUE_LIMIT_BYTES: usize = 64 * 1024;
@@ -25,7 +29,7 @@ const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Contents of a register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Register {
-    /// 0 if the register does not exist.
+    /// 0 if the register does not exist, unless this generation has deleted registers; see [`RegisterEntry`].
     pub version: u64,
     /// Driver generation that wrote the value.
     pub generation: u64,
@@ -36,7 +40,7 @@ pub struct Register {
 /// Result of a compare-and-set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cas {
-    /// The value was written; this is the new version.
+    /// The register was written or deleted; this is the new version.
     Ok(u64),
     /// The register's version is not the expected one.
     Conflict {
@@ -103,24 +107,59 @@ impl RegisterClient {
 
     /// Reads a register. The result reflects every write that was acknowledged before the call.
     pub async fn get(&self, key: &str) -> Result<Register, RegisterError> {
-        let call = state_get(&self.scope, key);
-        let response = self.client.tepui_with(&call, Some(&self.token), self.deadline()).await?;
-        let found = response.state_get.ok_or(OperatorError::Incomplete("state_get"))?;
-        Ok(Register {
-            version: found.version.unwrap_or_default(),
-            generation: found.generation.unwrap_or_default(),
-            value: found.value.unwrap_or_default(),
-        })
+        let RegisterEntry { version, generation, value, .. } = self.lookup(key).await?;
+        Ok(Register { version, generation, value: value.unwrap_or_default() })
     }
 
-    /// Writes `value` if the register's version is `expected_version` (0 if it must not exist). After an error the
+    /// Like [`Self::get`], but distinguishes an absent register from an empty one.
+    pub async fn lookup(&self, key: &str) -> Result<RegisterEntry, RegisterError> {
+        self.reader().lookup(key).await
+    }
+
+    /// Waits for a register to change; see [`RegisterReader::wait`].
+    pub async fn wait(
+        &self,
+        key: &str,
+        known_version: u64,
+        timeout: Duration,
+    ) -> Result<RegisterEntry, RegisterError> {
+        self.reader().wait(key, known_version, timeout).await
+    }
+
+    /// Lists registers by prefix; see [`RegisterReader::list`].
+    pub async fn list(&self, prefix: &str) -> Result<Vec<RegisterEntry>, RegisterError> {
+        self.reader().list(prefix).await
+    }
+
+    /// Writes `value` if the register's version is `expected_version` (the one that was read). After an error the
     /// outcome may be unknown; it is safe to retry with the same version and value.
     pub async fn cas(&self, key: &str, expected_version: u64, value: Bytes) -> Result<Cas, RegisterError> {
         if value.len() > VALUE_LIMIT_BYTES {
             return Err(RegisterError::TooLarge(value.len()));
         }
         let call = state_cas(&self.scope, key, expected_version, self.generation, value);
-        let response = self.client.tepui_with(&call, Some(&self.token), self.deadline()).await?;
+        self.write(&call).await
+    }
+
+    /// Deletes a register if its version is `expected_version`, and returns the version with which to create it again.
+    /// Deleting an absent register succeeds, so it is safe to retry after an error.
+    pub async fn delete(&self, key: &str, expected_version: u64) -> Result<Cas, RegisterError> {
+        let state_delete = Some(call::StateDelete {
+            scope: Some(self.scope.clone()),
+            key: Some(key.to_owned()),
+            expected_version: Some(expected_version),
+            generation: Some(self.generation),
+        });
+        self.write(&Call { state_delete, ..new_call(call::Type::StateDelete) }).await
+    }
+
+    fn reader(&self) -> RegisterReader {
+        let reader = RegisterReader::new(self.client.clone(), &self.scope);
+        reader.with_header(DRIVER_TOKEN, &self.token).retry_timeout(self.retry_timeout)
+    }
+
+    async fn write(&self, call: &Call) -> Result<Cas, RegisterError> {
+        let response = self.client.tepui_with(call, Some(&self.token), self.deadline()).await?;
         let cas = response.state_cas.ok_or(OperatorError::Incomplete("state_cas"))?;
         match CasResult::try_from(cas.result.unwrap_or_default()) {
             Ok(CasResult::Ok) => Ok(Cas::Ok(cas.version.unwrap_or_default())),

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    RETRY_AFTER,
 };
 use thiserror::Error;
 
@@ -216,6 +217,22 @@ impl Transport {
             read_response(address, response).await.map(Opened::Answer)
         };
         with_timeout(address, request.timeout, exchange).await
+    }
+
+    /// Sends a PUT with a streamed body of `bytes` bytes. The caller limits its duration.
+    pub(crate) async fn put(
+        &self,
+        address: &str,
+        path: &str,
+        bytes: u64,
+        body: reqwest::Body,
+    ) -> Result<Answer, TransportError> {
+        let mut builder = self.client.put(format!("http://{address}{path}")).header(CONTENT_LENGTH, bytes);
+        if let Some(value) = &self.authorization {
+            builder = builder.header(AUTHORIZATION, value.clone());
+        }
+        let response = builder.body(body).send().await.map_err(|error| classify(address, &error))?;
+        read_response(address, response).await
     }
 
     async fn start(&self, address: &str, request: &Request) -> Result<reqwest::Response, TransportError> {

@@ -15,6 +15,7 @@ mod impls {
 /// A protobuf-encoded `FileDescriptorSet` of all messages, as declared in the `.proto` files.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+pub mod artifact;
 pub mod basic;
 #[cfg(feature = "connections")]
 pub mod connections;

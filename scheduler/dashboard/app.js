@@ -182,6 +182,19 @@ function badge(cell, [text, tone]) {
   cell.replaceChildren(el("span", { class: `badge ${tone}` }, text));
 }
 
+// A framework chooses its URL, so only HTTP and HTTPS become links.
+function webLink(cell, text) {
+  cell.replaceChildren();
+  let url;
+  try {
+    url = new URL(text);
+  } catch {
+    return;
+  }
+  if (url.protocol !== "http:" && url.protocol !== "https:") return;
+  cell.append(el("a", { href: url.href, rel: "noopener noreferrer" }, url.host));
+}
+
 function bar(cell, { used, total, unit, what }) {
   if (!cell.firstChild) {
     const fill = el("div", { class: "fill" });
@@ -277,6 +290,7 @@ const tables = {
       name: "Status",
       value: (d) => (finite(d.next_launch_in_ms) !== undefined ? `next launch in ${span(d.next_launch_in_ms)}` : d.message ?? ""),
     },
+    { name: "Web UI", value: (d) => webUiUrl(live.one("framework", d.framework_id)), build: webLink },
     { name: "Recent attempts", value: (d) => (d.attempts ?? []).map(attemptLine).reverse(), build: attempts },
   ], "No drivers have been submitted."),
   agents: new Table("agents", [
@@ -294,6 +308,7 @@ const tables = {
     { name: "State", value: (f) => (f.internal ? ["built-in", ""] : f.connected ? ["connected", "good"] : ["disconnected", "warn"]), build: badge },
     { name: "Roles", value: (f) => (f.roles ?? []).join(", ") },
     { name: "User", value: (f) => f.user },
+    { name: "Web UI", value: webUiUrl, build: webLink },
     { name: "Tasks", kind: "number", value: (f) => number(f.tasks) },
   ], "No frameworks are subscribed."),
   tasks: new Table("tasks", [
@@ -308,6 +323,10 @@ const tables = {
     { name: "Message", value: (t) => t.message ?? "" },
   ], "No tasks."),
 };
+
+function webUiUrl(framework) {
+  return framework?.connected ? framework.webui_url ?? "" : "";
+}
 
 function agentName(id) {
   const agent = live.one("agent", id);

@@ -18,6 +18,7 @@ use tepui_scheduler_core::allocator::{Minimums, MinimumsError, Sorter};
 use tepui_scheduler_core::rate_limits::RateLimits;
 use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
+use crate::artifacts::ArtifactLimits;
 use crate::secret::Secret;
 
 /// One entry of the list of masters: `1=host:peer_port/api_port`.
@@ -306,6 +307,7 @@ pub struct Config {
     pub raft_keep_entries: Option<u64>,
     pub timers: Timers,
     pub limits: Limits,
+    pub artifacts: ArtifactLimits,
     /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
     pub inject_divergence: Arc<AtomicBool>,
@@ -374,6 +376,7 @@ impl Config {
             raft_keep_entries: None,
             timers: Timers::default(),
             limits: Limits::default(),
+            artifacts: ArtifactLimits::default(),
             inject_divergence: Arc::default(),
         }
     }
@@ -422,6 +425,7 @@ impl Config {
             ("operation_retry_min", timers.operation_retry_min),
             ("agent_ping_interval", timers.agent_ping_interval),
             ("driver_lease", timers.driver_lease),
+            ("artifact_grace", self.artifacts.grace),
             ("event_heartbeat_interval", timers.event_heartbeat_interval),
         ];
         for (name, value) in intervals {

@@ -12,6 +12,7 @@
 //!     └────────── runtime/applied_state ◀─────────────────────────┘
 //! ```
 
+mod artifacts;
 mod config;
 mod http;
 pub mod offline;
@@ -24,6 +25,7 @@ mod settings;
 mod stats;
 mod view;
 
+pub use artifacts::ArtifactLimits;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };

@@ -24,6 +24,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::config::{Config, ConfigError, ProcessInfo};
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{self, App};
@@ -153,6 +154,12 @@ impl Server {
         );
         let check_results = registrar.check_results();
         let store = RaftStore::open(settings::store_config(&config, me), registrar).await?;
+        // Only now is it certain that no other master uses this directory.
+        let artifact_disk = ArtifactDisk::open(&config).map_err(|source| ServerError::File {
+            what: "read the artifacts in",
+            path: config.work_dir.clone(),
+            source,
+        })?;
         let addresses = Addresses { api, peer: store.peer_listen_addr(), advertised };
         let members = members(&config, &addresses);
         bootstrap(&config, &store, members.clone()).await?;
@@ -181,7 +188,7 @@ impl Server {
             masters,
             whitelist,
         };
-        let server = assemble(config, addresses, store, listener, parts);
+        let server = assemble(config, addresses, store, artifact_disk, listener, parts);
         tracing::info!(api = %server.addresses.api, peer = %server.addresses.peer, "master started");
         Ok(server)
     }
@@ -274,6 +281,7 @@ fn assemble(
     config: Config,
     addresses: Addresses,
     store: RaftStore,
+    artifact_disk: Arc<ArtifactDisk>,
     listener: TcpListener,
     parts: Assembly,
 ) -> Server {
@@ -328,7 +336,11 @@ fn assemble(
         subscribers: limits.event_subscribers,
         tasks: limits.event_tasks,
     }));
+    let artifacts =
+        ArtifactStore::new(&config, artifact_disk, replica.clone(), tracker.clone(), stop.clone());
+    artifacts.start_maintenance(applied_state.clone());
     let app = Arc::new(App {
+        artifacts,
         info,
         handle: handle.clone(),
         role: role.clone(),

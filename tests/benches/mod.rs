@@ -17,6 +17,7 @@ mod reads;
 mod recovery;
 mod registry;
 mod snapshots;
+mod spark;
 mod storm;
 mod streams;
 mod synthetic_registry;
@@ -87,7 +88,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 20] = [
+pub const BENCHMARKS: [(&str, &str); 21] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -106,6 +107,7 @@ pub const BENCHMARKS: [(&str, &str); 20] = [
     ("receivers", "receivers"),
     ("registry", "registry"),
     ("snapshots", "snapshots"),
+    ("spark", "spark"),
     ("elections", "elections"),
     ("soak", "soak"),
 ];
@@ -141,6 +143,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "nexmark" => nexmark::queries(settings).await?,
         "registry" => run_blocking(settings, registry::registry).await?,
         "snapshots" => snapshots::pauses(settings).await?,
+        "spark" => Box::pin(spark::compare(settings)).await?,
         "soak" => commands::soak(settings).await?,
         _later => return Ok(None),
     }))

@@ -32,6 +32,7 @@ mod monitor;
 mod namespaces;
 pub(crate) mod network;
 mod origin;
+mod partition;
 pub(crate) mod proxy;
 mod report;
 mod run;
@@ -46,6 +47,7 @@ pub use endurance::{EnduranceReport, KillRecord, ProgressReport, run_endurance};
 pub use faults::{Direction, Fault};
 pub use flapping::{FlappingReport, run_flapping};
 pub use history::Counts;
+pub use partition::AgentPartition;
 pub use report::{Cycle, Report, Totals};
 pub use run::run;
 

@@ -4,6 +4,7 @@
 mod framework;
 mod lock;
 mod stream;
+mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ pub use stream::{
     KillImpact, SteadyStream, Victim, disk_usage_mb, receiver_addresses, stream_processes, was_logged,
 };
 pub use tepui_testkit::pss;
+pub use watchdog::Watchdog;
 
 /// Timeout for any wait, sized for the slowest machine. No test uses it to assert performance.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);

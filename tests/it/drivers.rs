@@ -1,11 +1,15 @@
 //! Supervised drivers: relaunch after a crash, fencing of stale generations, and consistency of their registers.
 
+mod registers;
+
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui_proto::tepui::operator;
+use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::operator::Client;
 use tepui_sdk::scheduler::Event;
 use tepui_sdk::state_store::{Cas, RegisterClient};
@@ -38,6 +42,7 @@ fn spec(dir: &Path, lease_ms: u64) -> operator::DriverSpec {
 struct DriverEnv {
     generation: u64,
     token: String,
+    register_token: String,
     framework_id: String,
     sandbox: PathBuf,
 }
@@ -55,6 +60,7 @@ async fn wait_for_env(dir: &Path, generation: u64) -> anyhow::Result<DriverEnv> 
     Ok(DriverEnv {
         generation: value("TEPUI_DRIVER_GENERATION").parse()?,
         token: value("TEPUI_DRIVER_TOKEN"),
+        register_token: value("TEPUI_REGISTER_TOKEN"),
         framework_id: value("TEPUI_FRAMEWORK_ID"),
         sandbox: PathBuf::from(value("MESOS_SANDBOX")),
     })
@@ -226,5 +232,31 @@ async fn a_driver_fails_after_two_non_retryable_exits() -> anyhow::Result<()> {
     assert_eq!(agents.len(), 2, "{driver:?}");
     assert_ne!(agents[0], agents[1], "the retry must use another host");
     assert!(driver.message().contains("status 65"), "{driver:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_successor_of_an_exclusive_driver_waits_for_its_lease() -> anyhow::Result<()> {
+    const LEASE_MS: u64 = 12_000;
+    let mut test = harness::start(harness::options(TEPUI, 3, 2)).await?;
+    let (operator, dir) = (test.operator()?.retry_timeout(harness::WAIT_TIMEOUT), tempfile::tempdir()?);
+    operator
+        .submit_driver(operator::DriverSpec { exclusive: Some(true), ..spec(dir.path(), LEASE_MS) })
+        .await?;
+    let first = wait_for_env(dir.path(), 1).await?;
+    let sent_at = Instant::now();
+    let lease =
+        Lease::new(operator.clone(), "counter", 1, &first.token).acquire(Duration::from_secs(1)).await?;
+
+    // The driver outlives its agent, which therefore cannot confirm an exit.
+    let agent = usize::from(first.sandbox.starts_with(test.cluster.agent_dir(1)));
+    test.cluster.kill_agent(agent);
+    let agent_id = operator.get_drivers(Some("counter")).await?.remove(0).agent_id.unwrap_or_default();
+    operator.mark_agent_gone(agent_id).await?;
+    let leader = test.cluster.wait_for_leader(harness::WAIT_TIMEOUT).await?;
+    test.cluster.kill_master(leader);
+    wait_for_env(dir.path(), 2).await?;
+    assert!(sent_at.elapsed() >= Duration::from_millis(LEASE_MS), "{:?}", sent_at.elapsed());
+    assert!(matches!(lease.keep().await, LeaseLost::Expired { .. }), "the lease counts from `acquire`");
     Ok(())
 }

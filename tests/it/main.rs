@@ -4,6 +4,7 @@
 //! They share one executable so that they overlap while waiting, because Cargo runs test executables sequentially.
 //! Tests start in alphabetical order, so one that takes a minute should not come last.
 
+mod artifacts;
 mod basics;
 mod batched_calls;
 mod benches;

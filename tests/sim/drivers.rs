@@ -1,6 +1,6 @@
 //! Modeled driver processes. Each repeatedly increments a counter in a register, subject to generation fencing, and
 //! renews its lease for as long as the masters allow. A driver can be killed or paused; after a pause it resumes where
-//! it left off.
+//! it left off. In some runs it also deletes a register, or is exclusive.
 
 use tepui_proto::tepui::operator;
 use tepui_proto::v1;
@@ -35,11 +35,29 @@ pub(crate) struct SimDriver {
     writing: Option<(u64, u64)>,
     renewing: Option<u64>,
     renewed_at: Micros,
+    renewal_sent_at: Micros,
+    /// End of the exclusive lease as this process sees it; 0 if it has none.
+    exclusive_until: Micros,
     stream: Option<u64>,
 }
 
+/// Returns the lease if this seed's driver is exclusive. The masters of these seeds have the newest feature level, and
+/// the longer lease outlasts the detection of an unreachable agent.
+fn exclusive_lease_ms(seed: u64) -> Option<u64> {
+    match seed % 12 {
+        2 => Some(10_000),
+        5 | 8 => Some(60_000),
+        _ => None,
+    }
+}
+
+/// Returns whether this seed's driver deletes registers. These seeds cover every mix of feature levels.
+fn deletes_registers(seed: u64) -> bool {
+    seed.is_multiple_of(4)
+}
+
 /// Returns the driver spec to submit.
-pub(crate) fn spec() -> operator::DriverSpec {
+pub(crate) fn spec(seed: u64) -> operator::DriverSpec {
     operator::DriverSpec {
         name: Some(DRIVER_NAME.to_owned()),
         command: Some(v1::CommandInfo { value: Some("driver".to_owned()), ..v1::CommandInfo::default() }),
@@ -50,6 +68,8 @@ pub(crate) fn spec() -> operator::DriverSpec {
             backoff_max_ms: Some(5_000),
             ..operator::Supervise::default()
         }),
+        lease_ms: exclusive_lease_ms(seed),
+        exclusive: exclusive_lease_ms(seed).map(|_| true),
         ..operator::DriverSpec::default()
     }
 }
@@ -72,6 +92,8 @@ impl World {
             writing: None,
             renewing: None,
             renewed_at: self.now,
+            renewal_sent_at: 0,
+            exclusive_until: 0,
             stream: None,
         });
         self.after(20 * MS, Event::DriverStep { number });
@@ -81,6 +103,7 @@ impl World {
         if !self.drivers[number].alive {
             return Ok(());
         }
+        self.check_exclusive_leases()?;
         let paused_until = self.drivers[number].paused_until;
         if paused_until > self.now {
             self.event_queue.push(paused_until, Event::DriverStep { number });
@@ -97,7 +120,32 @@ impl World {
             self.driver_renew_lease(number);
         }
         self.driver_subscribe(number);
+        if self.faulty && deletes_registers(self.report.seed) {
+            self.driver_toggle_key(number);
+        }
         Ok(())
+    }
+
+    /// Checks that no live process holds an exclusive lease once a later generation has been launched.
+    fn check_exclusive_leases(&self) -> Result<(), String> {
+        let (newest, now) = (self.checks.generation, self.now + self.checks.clock_jumps);
+        let mut holders = self.drivers.iter().filter(|driver| driver.alive && driver.exclusive_until > now);
+        match holders.find(|driver| driver.generation < newest) {
+            Some(old) => {
+                Err(format!("generation {newest} was launched during the lease of {}", old.generation))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Creates or deletes a register, without waiting for the response.
+    fn driver_toggle_key(&mut self, number: usize) {
+        let Some(node) = self.reachable_leader(number) else { return };
+        self.last_call_number += 1;
+        let (driver, call_number) = (&self.drivers[number], self.last_call_number);
+        let call = super::deletes::toggle_key(&self.nodes[node].registry, driver.generation, call_number);
+        let token = driver.token.clone();
+        self.call_operator(node, Endpoint::Driver(number), call_number, call, Some(token));
     }
 
     fn reachable_leader(&self, number: usize) -> Option<usize> {
@@ -152,6 +200,7 @@ impl World {
         self.last_call_number += 1;
         let call_number = self.last_call_number;
         self.drivers[number].renewing = Some(call_number);
+        self.drivers[number].renewal_sent_at = now;
         let call = core::OperatorCall::RenewLease(call);
         self.call_operator(node, Endpoint::Driver(number), call_number, call, Some(token));
     }
@@ -250,7 +299,14 @@ impl World {
         if self.drivers[number].renewing == Some(call) {
             self.drivers[number].renewing = None;
             match response.and_then(|response| response.renew_lease) {
-                Some(renewed) if renewed.valid == Some(true) => self.drivers[number].renewed_at = self.now,
+                Some(renewed) if renewed.valid == Some(true) => {
+                    let driver = &mut self.drivers[number];
+                    driver.renewed_at = self.now;
+                    if exclusive_lease_ms(self.report.seed).is_some() {
+                        driver.exclusive_until = driver.renewal_sent_at + renewed.lease_ms() * MS;
+                        self.report.count("exclusive lease renewed");
+                    }
+                }
                 Some(_invalid) => self.driver_exit(number, FENCED_EXIT_CODE),
                 None => {}
             }

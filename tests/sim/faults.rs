@@ -224,6 +224,7 @@ impl World {
         let jump = self.rng.between(100, 15_000);
         self.log(|| format!("the clock of master {leader} jumps by {jump} ms"));
         self.nodes[leader].mono_offset += jump * MS;
+        self.checks.clock_jumps += jump * MS;
         true
     }
 

@@ -11,6 +11,7 @@ use tepui_scheduler_core as core;
 use tepui_scheduler_core::registry::{Change, InvariantChecker, StateHash, unallocated};
 
 use super::agents::milli_cpus;
+use super::deletes::DeleteChecker;
 use super::drivers::{DRIVER_NAME, parse_counter};
 use super::event_queue::Micros;
 use super::failover_grace::FailoverGraceChecker;
@@ -58,6 +59,9 @@ pub(crate) struct ClusterChecker {
     /// Every entry that was committed anywhere, in order.
     pub(crate) committed: Vec<Rc<LogEntry>>,
     quotas: QuotaChecker,
+    deletes: DeleteChecker,
+    /// Sum of the forward jumps of the leaders' monotonic clocks. A lease may end that much too early.
+    pub(crate) clock_jumps: Micros,
     failover_grace: FailoverGraceChecker,
     /// The result of each entry on the first replica that applied it.
     outcomes: BTreeMap<usize, (core::Outcome, Vec<Change>)>,
@@ -123,6 +127,9 @@ impl World {
         if entries > self.checks.position.0 {
             self.truth.apply(envelope, outcome)?;
             self.checks.quotas.check_entry(registry, envelope)?;
+            if self.checks.deletes.check_entry(registry, envelope)? {
+                self.report.count("register deleted");
+            }
             self.checks.failover_grace.check_entry(registry, envelope, outcome)?;
             if registry.epoch == envelope.epoch && registry.cluster_ms < envelope.cluster_ms {
                 let (now, then) = (registry.cluster_ms, envelope.cluster_ms);

@@ -29,6 +29,7 @@ macro_rules! mutant {
 
 mod agents;
 mod campaign;
+mod deletes;
 mod drivers;
 mod event;
 mod event_queue;

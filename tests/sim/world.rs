@@ -276,7 +276,7 @@ impl World {
 
     /// Submits the run's supervised driver.
     fn submit(&mut self) -> Result<(), String> {
-        let spec = super::drivers::spec();
+        let spec = super::drivers::spec(self.report.seed);
         self.last_call_number += 1;
         let number = self.last_call_number;
         // Retry until a leader accepts. Submitting the same spec is idempotent.
@@ -306,7 +306,8 @@ impl World {
             return;
         }
         // Simulate an intermediary that retries a request which it considers lost.
-        if self.faulty && matches!(call, core::OperatorCall::StateCas(_)) && self.rng.percent(5) {
+        let is_write = matches!(call, core::OperatorCall::StateCas(_) | core::OperatorCall::StateDelete(_));
+        if self.faulty && is_write && self.rng.percent(5) {
             self.report.count("write duplicated");
             let (call, token) = (Box::new(call.clone()), token.clone());
             let late = delay + self.rng.between(1, 3_000) * MS;

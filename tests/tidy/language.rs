@@ -18,7 +18,8 @@ const REPLACEMENTS: [(&[&str], &str); 7] = [
 ];
 
 /// Released names in lines that are too many to mark with `// released`, or where rustfmt would move the mark.
-const RELEASED_NAMES: [&str; 2] = ["OtherFolder", "pub fn patience("];
+/// The last one is Flink's.
+const RELEASED_NAMES: [&str; 3] = ["OtherFolder", "pub fn patience(", "createPluginManagerFromRootFolder"];
 
 /// Returns the first word to avoid and its replacement. Text in backticks or braces is code, and so is a word that is
 /// joined to another one by `_`; `nobody` is allowed as the Unix user, in quotes or after "user".
@@ -47,8 +48,11 @@ fn words_of(identifier: &str) -> String {
 }
 
 /// Splits a line of source code into its string literals and its trailing comment. A literal that continues from the
-/// previous line is not recognized.
+/// previous line is not recognized. A line of a block comment is recognized by its leading asterisk.
 fn literals_and_comment(line: &str) -> (Vec<&str>, Option<&str>) {
+    if ["/*", "* "].iter().any(|marker| line.trim_start().starts_with(marker)) {
+        return (Vec::new(), Some(line));
+    }
     let (mut literals, mut start, mut escaped) = (Vec::new(), None, false);
     for (at, character) in line.char_indices() {
         match (character, start) {
@@ -71,7 +75,7 @@ fn literals_and_comment(line: &str) -> (Vec<&str>, Option<&str>) {
 
 fn sources() -> Vec<(PathBuf, String)> {
     let is_this_file = |path: &Path| path == Path::new(file!());
-    files("rs").into_iter().chain(files("proto")).filter(|(path, _)| !is_this_file(path)).collect()
+    ["rs", "proto", "java"].into_iter().flat_map(files).filter(|(path, _)| !is_this_file(path)).collect()
 }
 
 /// Returns `path:line: finding` for each line that `check` objects to.
@@ -139,6 +143,10 @@ fn comment_and_page_lines_are_not_too_long() {
     };
     let mut found = findings(&files("md"), too_long);
     found.extend(findings(&sources(), |line| literals_and_comment(line).1.and_then(|_| too_long(line))));
+    // No formatter limits the lines of Java code.
+    found.extend(findings(&files("java"), |line| {
+        too_long(line).filter(|_| literals_and_comment(line).1.is_none())
+    }));
     assert!(found.is_empty(), "lines over {MAX_COLUMNS} columns:\n{}", found.join("\n"));
 }
 
@@ -159,4 +167,12 @@ fn only_whole_words_of_prose_are_flagged() {
 fn a_comment_marker_inside_a_literal_starts_no_comment() {
     let line = r#"get('"', "http://a \"b\"", "c"); // why"#;
     assert_eq!(literals_and_comment(line), (vec![r#"http://a \"b\""#, "c"], Some("// why")));
+}
+
+#[test]
+fn javadoc_lines_are_comments() {
+    for line in ["/** A \"b\". */", "     * More."] {
+        assert_eq!(literals_and_comment(line), (vec![], Some(line)));
+    }
+    assert_eq!(literals_and_comment("    *count += 1;"), (vec![], None));
 }

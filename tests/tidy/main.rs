@@ -45,8 +45,9 @@ fn files(extension: &str) -> Vec<(PathBuf, String)> {
 
 #[test]
 fn no_file_is_too_long() {
-    let long: Vec<String> = files("rs")
+    let long: Vec<String> = [files("rs"), files("java")]
         .iter()
+        .flatten()
         .filter(|(_, text)| text.lines().count() > MAX_LINES)
         .map(|(path, text)| format!("{}: {} lines", path.display(), text.lines().count()))
         .collect();
@@ -61,4 +62,18 @@ fn every_file_starts_with_a_module_doc() {
         .map(|(path, _)| path.display().to_string())
         .collect();
     assert!(undocumented.is_empty(), "files without a `//!` comment:\n{}", undocumented.join("\n"));
+}
+
+#[test]
+fn every_java_file_documents_its_type() {
+    let undocumented: Vec<String> = files("java")
+        .iter()
+        .filter(|(_, text)| !text.lines().any(|line| line.starts_with("/**")))
+        .map(|(path, _)| path.display().to_string())
+        .collect();
+    assert!(
+        undocumented.is_empty(),
+        "files without a top-level Javadoc comment:\n{}",
+        undocumented.join("\n")
+    );
 }

@@ -66,7 +66,9 @@ fn mentioned_paths_exist() {
     ];
     let is_path = |word: &&str| {
         word.split_once('/').is_some_and(|(top, _)| TOP_LEVEL.contains(&top))
-            && [".md", ".rs", ".toml", ".proto"].iter().any(|extension| word.ends_with(extension))
+            && [".md", ".rs", ".toml", ".proto", ".java", ".py", ".sql"]
+                .iter()
+                .any(|extension| word.ends_with(extension))
             && !word.contains(['*', '{', ' '])
     };
     let mut missing = Vec::new();

@@ -36,6 +36,7 @@ use super::launch::request::requested_image;
 use super::session::{OutputChunk, Session, SessionStreams};
 use super::{ContainerizerSettings, checks, cleanup, signal_container};
 use crate::fetcher::Fetcher;
+use crate::fetcher::artifacts::ArtifactResolver;
 use crate::images::{Image, ImageError, ImageStore};
 use crate::runtime_dir::nested::child_dirs;
 use crate::runtime_dir::records;
@@ -97,6 +98,7 @@ impl Drop for LaunchClaim<'_> {
 impl NestedContainers {
     pub(crate) fn new(
         settings: ContainerizerSettings,
+        artifacts: ArtifactResolver,
         cgroups: Option<Cgroups>,
         images: Option<ImageStore>,
         tracker: TaskTracker,
@@ -106,6 +108,7 @@ impl NestedContainers {
         let fetcher = Fetcher {
             cache: None,
             stall_timeout: settings.timers.fetcher_stall_timeout,
+            artifacts: Some(artifacts),
             frameworks_home: None,
             enforces_disk_quota: false,
         };

@@ -4,6 +4,7 @@
 //! A task therefore cannot get a local file that its user could not read, and an archive cannot do more than the
 //! command could.
 
+pub(crate) mod artifacts;
 pub(crate) mod cache;
 
 use std::io;
@@ -13,10 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::Uid;
+use tepui_proto::artifact::ArtifactId;
 use tepui_proto::v1::command_info::Uri;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
+use self::artifacts::ArtifactResolver;
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
 use crate::runtime_dir::spec::{Confinement, ContainerSpec};
 use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
@@ -63,6 +66,8 @@ pub(crate) enum InvalidUri {
     Digest,
     #[error("unsupported scheme '{0}'; use http, https or file")]
     Scheme(String),
+    #[error("expected tepui://artifacts/SHA256/NAME, with 64 lowercase hexadecimal digits")]
+    Artifact,
     #[error("a relative path requires --frameworks-home on the agent")]
     RelativePath,
     #[error("'{0}' is not a file in the sandbox")]
@@ -75,6 +80,8 @@ pub(crate) struct Fetcher {
     pub(crate) cache: Option<Arc<FetcherCache>>,
     /// A download is aborted if it receives no data for this long.
     pub(crate) stall_timeout: Duration,
+    /// `None` in an executor, which does not know the masters.
+    pub(crate) artifacts: Option<ArtifactResolver>,
     /// Base directory of relative paths.
     pub(crate) frameworks_home: Option<PathBuf>,
     /// Whether a file may not exceed the task's disk quota.
@@ -111,7 +118,10 @@ impl Fetcher {
                 .build_item(uri)
                 .map_err(|cause| FetchError::InvalidUri { uri: uri.value().to_owned(), cause })?;
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
-                let lookup = cache.look_up(uid, uri.value()).await;
+                // One entry serves an artifact under all its names.
+                let id = ArtifactId::from_uri(uri.value());
+                let key = id.and_then(|id| id.to_uri("", false).value);
+                let lookup = cache.look_up(uid, key.as_deref().unwrap_or(uri.value())).await;
                 let lookup =
                     lookup.map_err(|cause| FetchError::Cache { uri: uri.value().to_owned(), cause })?;
                 let file = match lookup {
@@ -153,7 +163,12 @@ impl Fetcher {
         {
             return Err(InvalidUri::Digest);
         }
-        let source = self.resolve_source(address)?;
+        let (source, sha256, artifact) = match (ArtifactId::from_uri(address), &self.artifacts) {
+            (Some(id), Some(resolver)) if sha256.as_ref().is_none_or(|given| *given == id.to_string()) => {
+                (address.to_owned(), Some(id.to_string()), Some(resolver.resolve(id)))
+            }
+            _ => (self.resolve_source(address)?, sha256, None),
+        };
         let path = address.split(['?', '#']).next().unwrap_or_default();
         let last = path.rsplit('/').next().unwrap_or_default();
         let name = uri.output_file.as_deref().filter(|name| !name.is_empty()).unwrap_or(last);
@@ -171,6 +186,7 @@ impl Fetcher {
             executable: uri.executable(),
             extract: uri.extract(),
             cached: false,
+            artifact,
         })
     }
 
@@ -179,6 +195,7 @@ impl Fetcher {
         match address.split_once("://") {
             Some(("http" | "https", _)) => Ok(address.to_owned()),
             Some(("file", path)) => Ok(path.strip_prefix("localhost").unwrap_or(path).to_owned()),
+            Some(("tepui", _)) => Err(InvalidUri::Artifact),
             Some((scheme, _)) => Err(InvalidUri::Scheme(scheme.to_owned())),
             None if address.starts_with('/') => Ok(address.to_owned()),
             None => match &self.frameworks_home {
@@ -244,6 +261,7 @@ mod tests {
             cache: Some(Arc::new(FetcherCache::open(dir.join("cache"), 100).unwrap())),
             stall_timeout: Duration::from_secs(1),
             frameworks_home: None,
+            artifacts: None,
             enforces_disk_quota: true,
         }
     }
@@ -269,6 +287,7 @@ mod tests {
         );
         for (bad, expected) in [
             (uri("hdfs://h/a"), "'hdfs'"),
+            (uri("tepui://artifacts/12/a"), "SHA256"),
             (uri("a/b"), "--frameworks-home"),
             (uri("http://h/"), "not a file"),
             (uri("http://h/a#sha256=12"), "64"),

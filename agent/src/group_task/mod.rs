@@ -23,6 +23,7 @@ use tepui_agent_core::{
     CheckKind, CheckResult, CheckState, CheckVerdict, Exit, KillReason, ProbeKind, UnsupportedFeature,
     has_own_limits, terminal_status, validate_features,
 };
+use tepui_proto::artifact::URI_PREFIX;
 use tepui_proto::v1;
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -243,15 +244,18 @@ impl GroupTask {
     }
 
     /// Returns the container that the agent must launch, or `None` if the task shares its executor's file system and
-    /// limits.
+    /// limits and needs no artifact, which only the agent can fetch.
     ///
     /// # Errors
     /// The task requests an unsupported feature.
     fn agent_container(&self) -> Result<Option<ContainerClient>, TaskLaunchError> {
         let container = self.info.container.as_ref();
         validate_features(&self.info.command.clone().unwrap_or_default(), container)?;
-        let by_agent =
-            self.has_image() || has_own_limits(container) || self.volumes().iter().any(is_read_only);
+        let mut uris = self.info.command.iter().flat_map(|command| &command.uris);
+        let by_agent = uris.any(|uri| uri.value().starts_with(URI_PREFIX))
+            || self.has_image()
+            || has_own_limits(container)
+            || self.volumes().iter().any(is_read_only);
         let client = by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone()));
         client.transpose().map_err(TaskLaunchError::Client)
     }
@@ -268,6 +272,7 @@ impl GroupTask {
         let fetcher = Fetcher {
             cache: None,
             stall_timeout: STALL_TIMEOUT,
+            artifacts: None,
             frameworks_home: None,
             enforces_disk_quota: false,
         };

@@ -210,7 +210,7 @@ fn jitter(max: Duration) -> Duration {
 }
 
 /// Merges the address lists. Reported addresses come first; the configured ones help if those are stale.
-fn merge_addresses(configured: &[String], reported: &[String]) -> Vec<String> {
+pub(crate) fn merge_addresses(configured: &[String], reported: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for address in reported.iter().chain(configured) {
         if !all.contains(address) {

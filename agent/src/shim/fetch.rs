@@ -8,12 +8,14 @@ use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use nix::fcntl::OFlag;
+use reqwest::StatusCode;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use tepui_proto::artifact::TOKEN_HEADER;
 
 use super::unpack::{ArchiveFormat, unpack};
 use crate::error::format_error_chain;
@@ -23,6 +25,11 @@ use crate::runtime_dir::spec::Confinement;
 const MAX_JOB_BYTES: u32 = 64 << 20;
 const EXECUTABLE_MODE: u32 = 0o755;
 const CHUNK_BYTES: usize = 64 << 10;
+/// A master that takes longer to accept a connection, or to send more data, is skipped for the next one.
+const MASTER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const MASTER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Average delay before all masters are tried again.
+const MASTER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Suffix of the error message when a file exceeds [`FetchJob::bytes_max`]. The agent matches this text, and the helper
 /// may be of another version, so it must not change.
@@ -59,6 +66,19 @@ pub(crate) struct FetchItem {
     pub(crate) extract: bool,
     /// The source is a shared cache entry. An archive is extracted directly from it, without a copy.
     pub(crate) cached: bool,
+    /// Set if the masters store the file.
+    #[serde(default)]
+    pub(crate) artifact: Option<ArtifactSource>,
+}
+
+/// Where to download an artifact.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArtifactSource {
+    /// `host:port` of the masters, in the order in which to try them.
+    pub(crate) masters: Vec<String>,
+    pub(crate) path: String,
+    /// Valid for this artifact only. The helper runs as the task's user and must not see the cluster secret.
+    pub(crate) token: Option<String>,
 }
 
 /// Why a job failed. The helper prints it for the agent.
@@ -84,7 +104,11 @@ enum ItemError {
     #[error("{}", format_error_chain(.0))]
     Download(reqwest::Error),
     #[error("the server responded with {0}")]
-    Status(reqwest::StatusCode),
+    Status(StatusCode),
+    #[error("no master has this file; upload it again")]
+    ArtifactMissing,
+    #[error("no master delivered it ({0})")]
+    Masters(String),
     #[error("{TOO_LARGE}")]
     TooLarge,
     #[error("failed to create {}: {cause}", .dir.display())]
@@ -147,10 +171,14 @@ fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> R
     if let Some(dir) = target.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         fs::create_dir_all(dir).map_err(|cause| ItemError::CreateDir { dir: dir.to_owned(), cause })?;
     }
-    let digest = copy(&item.source, &target, stall_timeout, max_bytes)?;
-    // A cached copy was verified when it was downloaded.
-    if let Some(expected) = item.sha256.as_ref().filter(|expected| !item.cached && **expected != digest) {
-        return Err(ItemError::Checksum { actual: digest, expected: expected.clone() });
+    if let Some(artifact) = &item.artifact {
+        fetch_artifact(item, artifact, stall_timeout, max_bytes)?;
+    } else {
+        let digest = copy(&item.source, None, &target, stall_timeout, max_bytes)?;
+        // A cached copy was verified when it was downloaded.
+        if !item.cached {
+            verify(item, digest)?;
+        }
     }
     if item.executable {
         fs::set_permissions(&target, Permissions::from_mode(EXECUTABLE_MODE))?;
@@ -161,9 +189,52 @@ fn fetch(item: &FetchItem, stall_timeout: Duration, max_bytes: Option<u64>) -> R
     }
 }
 
+fn verify(item: &FetchItem, actual: String) -> Result<(), ItemError> {
+    match item.sha256.clone().filter(|expected| *expected != actual) {
+        Some(expected) => Err(ItemError::Checksum { actual, expected }),
+        None => Ok(()),
+    }
+}
+
+/// Gets an artifact from the cache, or else from the first master that delivers it intact. Masters that fail are
+/// retried for `stall_timeout`, and busy ones until the agent stops this helper.
+fn fetch_artifact(
+    item: &FetchItem,
+    artifact: &ArtifactSource,
+    stall_timeout: Duration,
+    max_bytes: Option<u64>,
+) -> Result<(), ItemError> {
+    let (target, timeout) = (Path::new(&item.target), stall_timeout.min(MASTER_STALL_TIMEOUT));
+    let fetch_from = |source: &str| verify(item, copy(source, Some(artifact), target, timeout, max_bytes)?);
+    if item.cached && fetch_from(&item.source).is_ok() {
+        return Ok(());
+    }
+    let mut failing_since = None;
+    loop {
+        let (mut failures, mut is_missing) = (Vec::new(), true);
+        for master in &artifact.masters {
+            let Err(error) = fetch_from(&format!("http://{master}{}", artifact.path)) else { return Ok(()) };
+            is_missing &= matches!(error, ItemError::Status(StatusCode::GONE | StatusCode::NOT_FOUND));
+            match error {
+                ItemError::TooLarge | ItemError::Write { .. } => return Err(error),
+                ItemError::Status(StatusCode::TOO_MANY_REQUESTS) => failing_since = None,
+                _ => failures.push(format!("{master}: {error}")),
+            }
+        }
+        if is_missing {
+            return Err(ItemError::ArtifactMissing);
+        }
+        if failing_since.get_or_insert_with(Instant::now).elapsed() > stall_timeout {
+            return Err(ItemError::Masters(failures.join("; ")));
+        }
+        std::thread::sleep(MASTER_RETRY_DELAY.mul_f64(0.5 + rand::random::<f64>()));
+    }
+}
+
 /// Copies or downloads `source` to `target` and returns its SHA-256.
 fn copy(
     source: &str,
+    artifact: Option<&ArtifactSource>,
     target: &Path,
     stall_timeout: Duration,
     max_bytes: Option<u64>,
@@ -193,13 +264,14 @@ fn copy(
             }
         }
     } else {
-        download(source, stall_timeout, write_chunk)?;
+        download(source, artifact, stall_timeout, write_chunk)?;
     }
     Ok(hex::encode(digest.finalize()))
 }
 
 fn download(
     address: &str,
+    artifact: Option<&ArtifactSource>,
     stall_timeout: Duration,
     mut write_chunk: impl FnMut(&[u8]) -> Result<(), ItemError>,
 ) -> Result<(), ItemError> {
@@ -209,12 +281,19 @@ fn download(
     runtime.block_on(async {
         let builder =
             || reqwest::Client::builder().connect_timeout(stall_timeout).read_timeout(stall_timeout);
-        // A host without CA certificates trusts no server but can still use plain HTTP.
-        let client = builder()
-            .build()
-            .or_else(|_| builder().tls_certs_only([]).build())
-            .map_err(ItemError::Download)?;
-        let response = client.get(address).send().await.map_err(ItemError::Download)?;
+        let client = match artifact {
+            // Like the agent's link, this goes to the masters directly.
+            Some(_) => {
+                builder().no_proxy().tls_certs_only([]).connect_timeout(MASTER_CONNECT_TIMEOUT).build()
+            }
+            // A host without CA certificates trusts no server but can still use plain HTTP.
+            None => builder().build().or_else(|_| builder().tls_certs_only([]).build()),
+        };
+        let mut request = client.map_err(ItemError::Download)?.get(address);
+        if let Some(token) = artifact.and_then(|artifact| artifact.token.as_ref()) {
+            request = request.header(TOKEN_HEADER, token);
+        }
+        let response = request.send().await.map_err(ItemError::Download)?;
         if !response.status().is_success() {
             return Err(ItemError::Status(response.status()));
         }

@@ -2,7 +2,9 @@
 
 pub mod kill;
 pub mod restart;
+pub(crate) mod web_ui;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -29,6 +31,9 @@ pub struct DriversArgs {
 #[derive(Serialize)]
 struct Drivers<'a> {
     drivers: &'a [Driver],
+    /// By framework ID.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    web_ui_urls: &'a BTreeMap<String, String>,
 }
 
 /// Prints the supervised drivers.
@@ -41,8 +46,13 @@ pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
     if let Some(name) = &args.name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
-    output::print(args.client.output, &Drivers { drivers: &drivers }, || {
-        let mut text = render_overview(&drivers);
+    let mut links = BTreeMap::new();
+    if drivers.iter().any(|driver| driver.state() == DriverState::DriverRunning) {
+        links = web_ui::web_ui_urls_or_warn(&client).await;
+        links.retain(|id, _| drivers.iter().any(|driver| framework_id(driver) == id));
+    }
+    output::print(args.client.output, &Drivers { drivers: &drivers, web_ui_urls: &links }, || {
+        let mut text = render_overview(&drivers, &links);
         if args.name.is_some() {
             drivers.iter().for_each(|driver| text.push_str(&render_detail(driver)));
         }
@@ -63,6 +73,22 @@ pub(crate) fn is_terminal(driver: &Driver) -> bool {
     matches!(driver.state(), DriverFinished | DriverFailed | DriverKilled)
 }
 
+/// Returns the ID under which a driver subscribes.
+pub(crate) fn framework_id(driver: &Driver) -> &str {
+    driver.framework_id.as_ref().map_or("", |id| id.value())
+}
+
+/// Describes what a driver is waiting for, or else how its last run ended.
+pub(crate) fn describe(driver: &Driver) -> Option<String> {
+    let next = driver.next_launch_in_ms.map(|ms| match driver.state() {
+        DriverState::DriverQueued | DriverState::DriverUnreachable => {
+            format!("next launch in {}, when the previous generation's lease has expired", milliseconds(ms))
+        }
+        _ => format!("next launch in {}", milliseconds(ms)),
+    });
+    next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).filter(|note| !note.is_empty())
+}
+
 /// Describes the resources that a queued driver is waiting for.
 fn queued_reason(driver: &Driver) -> Option<String> {
     let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
@@ -70,13 +96,12 @@ fn queued_reason(driver: &Driver) -> Option<String> {
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
 
-fn render_overview(drivers: &[Driver]) -> String {
+fn render_overview(drivers: &[Driver], links: &BTreeMap<String, String>) -> String {
     let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "AGENT", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
     for driver in drivers {
-        let next = driver.next_launch_in_ms.map(|ms| format!("next launch in {}", milliseconds(ms)));
-        let note =
-            next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).unwrap_or_default();
+        let link = links.get(framework_id(driver)).map(|url| format!("web UI: {url}"));
+        let note = describe(driver).into_iter().chain(link).collect::<Vec<_>>().join("; ");
         table.row([
             driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default(),
             state_name(driver).to_owned(),

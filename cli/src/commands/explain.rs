@@ -7,7 +7,10 @@ use anyhow::Context;
 use tepui_proto::tepui::operator::response::ExplainOffers;
 use tepui_proto::tepui::operator::{OfferObstacle, RoleOffers};
 use tepui_proto::v1::value::Scalar;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::{Client, OperatorError};
 
+use super::drivers::{self, web_ui};
 use crate::args::ClientArgs;
 use crate::output::{self, Table, milliseconds, quantity};
 
@@ -16,10 +19,11 @@ use crate::output::{self, Table, milliseconds, quantity};
 #[command(after_help = "Examples:
   tepui explain 3a1f…-0004
   tepui explain 3a1f…-0004 --output json
+  tepui explain flights            explain the framework of a supervised driver
 
 `tepui frameworks` lists the framework IDs.")]
 pub struct ExplainArgs {
-    /// Framework ID.
+    /// Framework ID or driver name.
     #[arg(value_name = "FRAMEWORK")]
     framework: String,
     #[command(flatten)]
@@ -32,9 +36,30 @@ pub struct ExplainArgs {
 /// Fails if no leading master responds or the framework is unknown.
 pub async fn run(args: ExplainArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let explained = client.explain_offers(&args.framework).await.context("explain the framework's offers")?;
-    output::print(args.client.output, &explained, || render(&explained))?;
+    let explained = explain(&client, &args.framework).await.context("explain the framework's offers")?;
+    let id = explained.framework_id.as_ref().map_or("", |id| id.value());
+    let link = web_ui::web_ui_urls_or_warn(&client).await.remove(id).map(|url| format!("\n\nweb UI: {url}"));
+    output::print(args.client.output, &explained, || render(&explained) + &link.unwrap_or_default())?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Explains the framework with this ID, or else that of the driver with this name.
+async fn explain(client: &Client, name: &str) -> anyhow::Result<ExplainOffers> {
+    let is_unknown =
+        |error: &OperatorError| matches!(error, OperatorError::Call(CallError::Refused { status: 404, .. }));
+    let unknown = match client.explain_offers(name).await {
+        Err(error) if is_unknown(&error) => error,
+        result => return Ok(result?),
+    };
+    let driver = client.get_drivers(Some(name)).await?.pop().ok_or(unknown)?;
+    match client.explain_offers(drivers::framework_id(&driver)).await {
+        Err(error) if is_unknown(&error) => {
+            let note =
+                drivers::describe(&driver).unwrap_or_else(|| format!("see `tepui logs {name} --stderr`"));
+            anyhow::bail!("driver {name} is {} and is not subscribed: {note}", drivers::state_name(&driver))
+        }
+        result => Ok(result?),
+    }
 }
 
 fn render(explained: &ExplainOffers) -> String {

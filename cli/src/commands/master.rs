@@ -1,5 +1,6 @@
 //! `tepui master`: builds the master's configuration from its flags and runs it.
 
+mod artifact_flags;
 pub(super) mod disk_flags;
 pub(super) mod http_flags;
 pub(super) mod offer_flags;
@@ -14,6 +15,7 @@ use anyhow::Context;
 use tepui_raft_store::Timing;
 use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, SetVerbosity};
 
+use self::artifact_flags::ArtifactArgs;
 use self::disk_flags::DiskArgs;
 use self::http_flags::HttpArgs;
 use self::offer_flags::OfferArgs;
@@ -87,6 +89,8 @@ pub struct MasterArgs {
     removals: RemovalArgs,
     #[command(flatten)]
     disk: DiskArgs,
+    #[command(flatten)]
+    artifacts: ArtifactArgs,
     #[command(flatten)]
     pub(crate) log: LogArgs,
 }
@@ -236,6 +240,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     args.timers.apply(&mut config)?;
     args.removals.apply(&mut config);
     args.disk.apply(&mut config);
+    args.artifacts.apply(&mut config);
     Ok(config)
 }
 

@@ -16,13 +16,14 @@ use tepui_streaming::infer::check_input;
 use tepui_streaming::job::read_job_text;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory, inherit_savepoint,
+    attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory,
+    inherit_savepoint,
 };
 
 use super::stream::savepoint;
 use super::{drivers, run};
 use crate::args::{ClientArgs, parse_duration};
-use crate::output;
+use crate::{files, output};
 
 /// The demo submits while its cluster is still coming up.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,6 +36,8 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
   tepui submit --replace job.toml                  update a running job
   tepui submit --replace --savepoint old job.toml  update it, taking a savepoint first
   tepui submit copy.toml --from old                start a new job from a savepoint
+  tepui submit job.toml --file shops.csv           upload a lookup table that the agents lack
+  tepui submit --file driver.sh -- ./driver.sh     upload a program and supervise it
   tepui submit --supervise -- /opt/bin/driver.sh --level 3    supervise a program installed on the agents
   tepui submit --name nightly --max-restarts 3 --final-exit 2 -- /opt/bin/driver.sh --level 3")]
 pub struct SubmitArgs {
@@ -67,6 +70,13 @@ pub struct SubmitArgs {
     /// Set an environment variable for the command. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE", requires = "command")]
     env: Vec<String>,
+    /// Upload a file into the working directory of the driver, and of a job's executors. A path in the job that names
+    /// it reads that copy, and later submissions of the job keep it. May be repeated.
+    #[arg(long, value_name = "PATH[#NAME]")]
+    file: Vec<String>,
+    /// Drop the files that earlier submissions of the job uploaded.
+    #[arg(long, conflicts_with = "command")]
+    clear_files: bool,
     /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
     #[arg(long, conflicts_with = "policy")]
     supervise: bool,
@@ -102,13 +112,23 @@ pub struct SubmitArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Policy {
+pub(crate) enum Policy {
     /// Restart whenever it exits.
     Always,
     /// Restart when it exits with a non-zero code or is lost.
     OnFailure,
     /// Never restart.
     Never,
+}
+
+impl Policy {
+    pub(crate) fn to_proto(self) -> i32 {
+        match self {
+            Policy::Always => supervise::Policy::Always as i32,
+            Policy::OnFailure => supervise::Policy::OnFailure as i32,
+            Policy::Never => supervise::Policy::Never as i32,
+        }
+    }
 }
 
 /// Default resources of a supervised command.
@@ -119,6 +139,7 @@ const DEFAULT_RESOURCES: &str = "cpus:0.1;mem:64";
 /// # Errors
 /// Fails if the job is invalid, no leading master responds, or a different driver has the same name.
 pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
+    let local_files = files::parse_all(&args.file)?;
     let mut spec = match &args.job {
         Some(path) => {
             let job = read_job(path)?;
@@ -147,6 +168,9 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     ensure_resumable(&client, &spec).await?;
     if args.job.is_some() {
+        for message in Box::pin(attach_files(&client, &mut spec, &local_files, !args.clear_files)).await? {
+            output::print_status(&message);
+        }
         inherit_memory(&client, &mut spec).await?;
         let register =
             client.state_get(spec.name(), REGISTER_KEY).await.context("look up the job's position")?;
@@ -157,6 +181,8 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
                 spec.name()
             ));
         }
+    } else {
+        spec.command.get_or_insert_default().uris = files::upload(&client, &local_files).await?;
     }
     if args.job.is_some()
         && args.from.is_none()
@@ -170,14 +196,24 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &args.savepoint {
         savepoint::take(&client, spec.name(), dir).await?;
     }
-    if args.replace && is_active(&client, spec.name()).await? {
+    send(&client, spec, args.replace, args.client.output).await
+}
+
+/// Submits a driver or, with `replace`, updates an active one of the same name, and prints the result.
+pub(crate) async fn send(
+    client: &Client,
+    spec: DriverSpec,
+    replace: bool,
+    format: output::Format,
+) -> anyhow::Result<ExitCode> {
+    if replace && is_active(client, spec.name()).await? {
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
         output::print_status(&format!("driver {name} is restarting with the new specification"));
         return Ok(ExitCode::SUCCESS);
     }
     let response = client.submit_driver(spec).await.context("submit the driver")?;
-    output::print(args.client.output, &response, || {
+    output::print(format, &response, || {
         let verb = if response.created() { "submitted" } else { "was already submitted" };
         format!("driver {} {verb}\n", response.name())
     })?;
@@ -236,11 +272,7 @@ impl SubmitArgs {
         if !self.final_exit.is_empty() {
             spec.labels.push(final_exit::label(&self.final_exit));
         }
-        let policy = self.policy.or(self.supervise.then_some(Policy::OnFailure)).map(|policy| match policy {
-            Policy::Always => supervise::Policy::Always as i32,
-            Policy::OnFailure => supervise::Policy::OnFailure as i32,
-            Policy::Never => supervise::Policy::Never as i32,
-        });
+        let policy = self.policy.or(self.supervise.then_some(Policy::OnFailure)).map(Policy::to_proto);
         let defaults = spec.supervise.take().unwrap_or_default();
         spec.supervise = Some(Supervise {
             policy: policy.or(defaults.policy),

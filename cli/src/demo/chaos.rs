@@ -73,9 +73,9 @@ pub(super) async fn kill_victim(
     live: &LiveView,
     job: &str,
     victim: Victim,
+    stream: &StreamProgress,
     total: u64,
 ) -> anyhow::Result<Kill> {
-    let stream = live_view::stream(live, job);
     anyhow::ensure!(
         (stream.records as f64) < total as f64 * MAX_KILL_PROGRESS,
         "the stream was at {} of {total} records when {} was to be killed: too late to prove anything",
@@ -121,7 +121,7 @@ pub(super) async fn kill_victim(
     Ok(record)
 }
 
-/// Returns the PIDs of one generation of the stream's driver.
+/// Returns the PIDs of one generation of the stream's driver: the built-in engine's, or the JVM of Spark or Flink.
 pub fn driver_processes(dir: &Path, generation: u64) -> Vec<i32> {
     let wanted = format!("TEPUI_DRIVER_GENERATION={generation}");
     find_processes(&[(CLUSTER_VARIABLE, dir)])
@@ -131,7 +131,10 @@ pub fn driver_processes(dir: &Path, generation: u64) -> Vec<i32> {
             let has = |bytes: &[u8], word: &str| {
                 bytes.split(|byte| *byte == 0).any(|found| found == word.as_bytes())
             };
-            has(&read("cmdline"), "stream-driver") && has(&read("environ"), &wanted)
+            let command = read("cmdline");
+            let is_jvm =
+                command.split(|byte| *byte == 0).next().is_some_and(|program| program.ends_with(b"java"));
+            (is_jvm || has(&command, "stream-driver")) && has(&read("environ"), &wanted)
         })
         .collect()
 }

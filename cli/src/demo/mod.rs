@@ -6,6 +6,7 @@
 
 mod chaos;
 mod data;
+mod engines;
 pub mod live_view;
 mod recount;
 mod report;
@@ -22,6 +23,7 @@ use crate::signals::ShutdownSignals;
 use chaos::Kill;
 pub use chaos::driver_processes;
 pub use data::{DemoFiles, RECORDS, write_files};
+pub use engines::DemoEngine;
 pub use recount::{Counts, Recount, recount};
 
 /// Timeout of the whole demo.
@@ -32,6 +34,7 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(300);
 #[command(after_help = "Examples:
   tepui demo                    run with three injected failures
   tepui demo --no-chaos         run without failures
+  tepui demo --engine spark     run the same job and failures on Apache Spark
   tepui demo --keep --dir d     leave the cluster running, with its data in d")]
 pub struct DemoArgs {
     /// Directory for the cluster's data and logs; must not hold an earlier run [default: a temporary directory, removed
@@ -44,6 +47,10 @@ pub struct DemoArgs {
     /// Run the job without killing any process.
     #[arg(long)]
     pub no_chaos: bool,
+    /// Run the job on this engine, found through SPARK_HOME, FLINK_HOME or its Python package; needs a JDK [default:
+    /// the built-in engine].
+    #[arg(long, value_enum)]
+    pub engine: Option<DemoEngine>,
 }
 
 /// Runs the demo.
@@ -52,6 +59,9 @@ pub struct DemoArgs {
 /// Fails if the demo cannot be set up. A wrong result is not an error: it returns exit code 1.
 #[expect(clippy::print_stdout, reason = "the demo reports on standard output")]
 pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
+    if let Some(engine) = args.engine {
+        engine.prepare().await?;
+    }
     let mut stop = ShutdownSignals::listen().context("listen for Ctrl-C")?;
     let temporary = match &args.dir {
         Some(_) => None,
@@ -72,6 +82,10 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let executable = std::env::current_exe().context("locate the current executable")?;
     let mut options = Options::new(executable, &dir);
     options.log = std::env::var("TEPUI_LOG").unwrap_or(options.log);
+    if args.engine.is_some() {
+        options.agent_variants =
+            (0..options.agents).map(|index| (engines::agent_resources(index), Vec::new())).collect();
+    }
     let mut cluster = LocalCluster::prepare(options)?;
 
     let outcome = tokio::select! {
@@ -123,12 +137,15 @@ async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Re
     let mut live = LiveView::follow(cluster.masters());
     wait_until(&mut live, start, "three agents", |live| live_view::registered_agents(live) == 3).await?;
 
-    let text = std::fs::read_to_string(&files.job).context("read the job")?;
-    let job = tepui_streaming::Job::from_toml_str(&text)?;
-    submit(cluster, &job).await?;
-    println!("submitted {} over {} departures of January 2013", job.name, data::RECORDS);
-
-    let kills = follow(cluster, &mut live, &job.name, start, !args.no_chaos).await?;
+    let kills = if let Some(engine) = args.engine {
+        Box::pin(engines::run(engine, cluster, &live, &files, !args.no_chaos)).await?
+    } else {
+        let text = std::fs::read_to_string(&files.job).context("read the job")?;
+        let job = tepui_streaming::Job::from_toml_str(&text)?;
+        submit(cluster, &job).await?;
+        println!("submitted {} over {} departures of January 2013", job.name, data::RECORDS);
+        follow(cluster, &mut live, &job.name, start, !args.no_chaos).await?
+    };
     println!();
     let result = recount(&files.input, &files.output)?;
     println!("{}", report::table(&result));
@@ -196,7 +213,7 @@ async fn follow(
             && driver.state == "RUNNING"
             && (live_view::registered_agents(live) == 3)
         {
-            let kill = chaos::kill_victim(cluster, live, job, *victim, data::RECORDS).await?;
+            let kill = chaos::kill_victim(cluster, live, job, *victim, &stream, data::RECORDS).await?;
             println!("  kill -9 {} ({})", victim.describe(), kill.description);
             kills.push(kill);
             plan = rest;

@@ -137,7 +137,7 @@ impl Client {
         self.call(&Call { r#type: Some(kind as i32), ..Call::default() }).await
     }
 
-    pub(super) fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.retry_timeout
     }
 

@@ -34,9 +34,21 @@ impl Client {
         driver_token: Option<&str>,
         deadline: Instant,
     ) -> Result<Response, OperatorError> {
-        let mut request = self.tepui_request(call);
-        if let Some(token) = driver_token {
-            request = request.header(DRIVER_TOKEN, token);
+        self.tepui_waiting(call, driver_token.map(|token| (DRIVER_TOKEN, token)), Duration::ZERO, deadline)
+            .await
+    }
+
+    /// Sends a call that the leader may hold for `wait`. `token` is a header's name and value.
+    pub(crate) async fn tepui_waiting(
+        &self,
+        call: &Call,
+        token: Option<(&'static str, &str)>,
+        wait: Duration,
+        deadline: Instant,
+    ) -> Result<Response, OperatorError> {
+        let mut request = self.tepui_request(call).answer_within(ATTEMPT_TIMEOUT + wait);
+        if let Some((header, token)) = token {
+            request = request.header(header, token);
         }
         let response = self.caller.call(&request, Repeat::Idempotent, deadline).await?;
         Ok(self.decode(&response)?)

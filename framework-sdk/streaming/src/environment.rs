@@ -48,7 +48,11 @@ pub(crate) fn encode(job: &Job) -> String {
 /// Reads this process's job from the environment.
 pub(crate) fn job() -> anyhow::Result<Job> {
     let text = std::env::var(JOB).with_context(|| format!("environment variable {JOB} is not set"))?;
-    decode(&text)
+    let job = decode(&text)?;
+    if job.artifacts.is_empty() {
+        return Ok(job);
+    }
+    Ok(job.with_sandbox(&std::env::current_dir().context("locate the sandbox")?)?)
 }
 
 /// Decodes a job written by [`encode`].
@@ -76,12 +80,17 @@ pub(crate) fn command<const N: usize>(subcommand: &str, variables: [(&str, Strin
 /// Sets a variable in a command's environment, replacing any existing value.
 pub(crate) fn set(command: &mut v1::CommandInfo, name: &str, value: String) {
     let variables = &mut command.environment.get_or_insert_default().variables;
+    // The order is kept, because the masters compare specifications to recognize a repeated submission.
+    let position = variables.iter().position(|variable| variable.name() == name).unwrap_or(variables.len());
     variables.retain(|variable| variable.name() != name);
-    variables.push(v1::environment::Variable {
-        name: Some(name.to_owned()),
-        value: Some(value),
-        ..v1::environment::Variable::default()
-    });
+    variables.insert(
+        position,
+        v1::environment::Variable {
+            name: Some(name.to_owned()),
+            value: Some(value),
+            ..v1::environment::Variable::default()
+        },
+    );
 }
 
 /// Returns a variable of a command's environment.

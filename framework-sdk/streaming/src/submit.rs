@@ -1,6 +1,8 @@
 //! Job submission: converts between a validated job and the driver specification that the masters supervise, and runs
 //! the pre-submit checks.
 
+mod files;
+
 use std::path::Path;
 
 use anyhow::Context;
@@ -8,6 +10,8 @@ use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
+pub use self::files::attach_files;
+pub(crate) use self::files::{find_previous, upload_program};
 use crate::driver::{EXIT_DATA, memory, scalars};
 use crate::environment;
 use crate::job::{Job, JobError, edit};

@@ -6,6 +6,7 @@ use tepui_http::HttpError;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::artifacts::ArtifactStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
@@ -29,6 +30,7 @@ pub(crate) struct App {
     pub(crate) role: watch::Receiver<Role>,
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) replica: Arc<dyn Replica>,
+    pub(crate) artifacts: Arc<ArtifactStore>,
     pub(crate) operator_events: operator_events::OperatorEventsHandle,
     pub(crate) events: Arc<EventHub>,
     /// The current leader and member list.

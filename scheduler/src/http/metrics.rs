@@ -5,6 +5,8 @@
 pub(super) mod exposition;
 pub(super) mod streams;
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::family::Family;
@@ -51,6 +53,10 @@ fn sample(app: &App, view: &ReadView) {
     metrics.state_differs.set(i64::from(checks.diverged));
     metrics.offers.set(to_gauge(view.local.as_ref().map_or(0, |local| local.offers.len() as u64)));
     metrics.event_subscribers.set(to_gauge(app.events.subscribers() as u64));
+    let (artifacts, artifact_bytes) = app.artifacts.disk.measure();
+    metrics.artifacts.set(to_gauge(artifacts as u64));
+    metrics.artifact_bytes.set(to_gauge(artifact_bytes));
+    metrics.artifacts_missing.set(to_gauge(app.artifacts.missing.load(Ordering::Relaxed) as u64));
     let agents = [
         ("registered", counts.agents_registered),
         ("disconnected", counts.agents_disconnected),

@@ -25,6 +25,8 @@ pub(crate) enum Route {
     Masters,
     /// Tepui's extensions to the operator API.
     TepuiOperator,
+    /// Uploaded files. The handler authenticates, because both clients and servers call it.
+    Artifacts,
     /// A backup of the replicated state.
     Backup,
     /// A range of a file in a task's sandbox.
@@ -80,6 +82,7 @@ impl Route {
                 Some(Realm::ReadOnly)
             }
             Route::AgentLink
+            | Route::Artifacts
             | Route::Masters
             | Route::Health
             | Route::Version
@@ -198,6 +201,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/assets/app.css", Tail::None, Route::Asset(Asset::Style)),
     ("tepui/assets/app.js", Tail::None, Route::Asset(Asset::Script)),
     ("tepui/v1/agent", Tail::None, Route::AgentLink),
+    ("tepui/v1/artifacts", Tail::Any, Route::Artifacts),
     ("tepui/v1/backup", Tail::None, Route::Backup),
     ("tepui/v1/events", Tail::None, Route::Events),
     ("tepui/v1/masters", Tail::None, Route::Masters),

@@ -11,8 +11,8 @@ use tepui_http::{HttpError, response};
 
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
-    agent_link, backup, batch_api, diagnostics, events, files, maintenance, masters, operator_api, resources,
-    sandbox, scheduler_api, tepui_api,
+    agent_link, artifacts, backup, batch_api, diagnostics, events, files, maintenance, masters, operator_api,
+    resources, sandbox, scheduler_api, tepui_api,
 };
 use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{auth, gzip, redirect};
@@ -40,7 +40,13 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
 
 async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Response, HttpError> {
     let registry = || app.read_view().registry;
-    let principal = auth::authenticate(&app.authentication, registry, route.realm(), request.headers())?;
+    let principal = match auth::authenticate(&app.authentication, registry, route.realm(), request.headers())
+    {
+        Err(challenge) if matches!(route, Route::TepuiOperator) => {
+            return Box::pin(tepui_api::handle_unauthenticated(app, request, challenge)).await;
+        }
+        result => result?,
+    };
     // Large handler futures are boxed; otherwise every request's future would be as big as the largest.
     match route {
         Route::Scheduler => Box::pin(scheduler_api::handle(app, request, principal)).await,
@@ -48,6 +54,7 @@ async fn handle(app: &Arc<App>, route: Route, request: Request) -> Result<Respon
         Route::Operator => Box::pin(operator_api::handle(app, request, principal)).await,
         Route::AgentLink => Box::pin(agent_link::handle(app, request)).await,
         Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, principal)).await,
+        Route::Artifacts => Box::pin(artifacts::handle(app, request)).await,
         Route::Backup => backup::handle(app, request.method()).await,
         Route::Sandbox => Box::pin(sandbox::handle(app, request.method(), request.uri().query())).await,
         Route::Teardown => Box::pin(teardown::handle(app, request, principal)).await,

@@ -12,6 +12,8 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
 use tokio::sync::{Notify, watch};
 
+use crate::runtime::register_waiters::RegisterWaiters;
+
 /// A registry with its position in the log.
 #[derive(Clone)]
 pub(crate) struct PublishedRegistry {
@@ -51,6 +53,7 @@ pub(crate) struct AppliedState {
     outbox: Mutex<Outbox>,
     on_apply: Notify,
     feeds: Vec<Arc<ChangeFeed>>,
+    pub(crate) register_waiters: RegisterWaiters,
     fatal: watch::Sender<Option<String>>,
 }
 
@@ -86,6 +89,7 @@ impl AppliedState {
             outbox: Mutex::default(),
             on_apply: Notify::new(),
             feeds,
+            register_waiters: RegisterWaiters::default(),
             fatal: watch::Sender::new(None),
         })
     }
@@ -130,6 +134,7 @@ impl AppliedState {
             }
         }
         self.on_apply.notify_one();
+        self.register_waiters.wake(changes);
         for feed in &self.feeds {
             feed.extend(changes.iter().cloned());
         }

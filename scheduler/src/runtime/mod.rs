@@ -14,6 +14,7 @@ pub(crate) mod handle;
 pub(crate) mod operator_events;
 pub(crate) mod read_view;
 pub(crate) mod regions;
+pub(crate) mod register_waiters;
 pub(crate) mod registrar;
 pub(crate) mod replica;
 pub(crate) mod role;

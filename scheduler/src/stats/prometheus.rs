@@ -33,6 +33,9 @@ pub(crate) struct Metrics {
     pub(crate) states_undecided: Gauge,
     pub(crate) state_differs: Gauge,
     pub(crate) offers: Gauge,
+    pub(crate) artifacts: Gauge,
+    pub(crate) artifact_bytes: Gauge,
+    pub(crate) artifacts_missing: Gauge,
     pub(crate) event_subscribers: Gauge,
     pub(crate) agents: Family<StateLabel, Gauge>,
     pub(crate) frameworks: Family<StateLabel, Gauge>,
@@ -66,6 +69,9 @@ impl Metrics {
             states_undecided: Gauge::default(),
             state_differs: Gauge::default(),
             offers: Gauge::default(),
+            artifacts: Gauge::default(),
+            artifact_bytes: Gauge::default(),
+            artifacts_missing: Gauge::default(),
             event_subscribers: Gauge::default(),
             agents: Family::default(),
             frameworks: Family::default(),
@@ -90,6 +96,10 @@ impl Metrics {
         registry.register("leader", "1 if this master is the leader", self.leader.clone());
         registry.register("epoch", "current leader epoch", self.epoch.clone());
         registry.register("applied_index", "log index of the last applied entry", self.applied_index.clone());
+        registry.register("artifacts", "uploaded files on this master", self.artifacts.clone());
+        registry.register("artifact_bytes", "total size of the uploaded files", self.artifact_bytes.clone());
+        let missing = "uploaded files that are in use and that this master lacks";
+        registry.register("artifacts_missing", missing, self.artifacts_missing.clone());
         let checkpoint = "latest consistency check for which this master has a state hash";
         registry.register("checkpoint", checkpoint, self.consistency_check.clone());
         let compared = "consistency checks in which this master agreed with the others";

@@ -3,10 +3,12 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
 use tepui_proto::tepui::operator;
+use tepui_sdk::lease::Lease;
 use tepui_sdk::state_store::{Cas, RegisterClient};
 use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning, TaskStaging, TaskStarting, TaskUnreachable};
@@ -22,6 +24,8 @@ const FIXTURE: &str = "cluster.gz";
 const DRIVER: &str = "counter";
 const ROLE: &str = "kept";
 const FRAMEWORK: &str = "from an earlier build";
+/// Short, because the test that opens the fixture waits for it to expire.
+const EXCLUSIVE_LEASE_MS: u64 = 8_000;
 
 fn options(executable: &str) -> tepui::cluster::Options {
     let mut options = harness::options(executable, 1, 1);
@@ -36,7 +40,6 @@ fn spec(dir: &Path) -> operator::DriverSpec {
         name: Some(DRIVER.to_owned()),
         command: Some(v1::CommandInfo { value: Some(command), ..v1::CommandInfo::default() }),
         resources: task("driver", "").resources,
-        lease_ms: Some(600_000),
         ..operator::DriverSpec::default()
     }
 }
@@ -77,14 +80,34 @@ async fn record() -> anyhow::Result<()> {
     operator
         .call(&Call { r#type: Some(Type::ReserveResources as i32), reserve_resources, ..Call::default() })
         .await?;
-    operator.submit_driver(spec(dir.path())).await?;
+    let level = harness::eventually("the cluster's feature level", || async {
+        let status = operator.get_raft(&test.cluster.masters()[0]).await.ok()?;
+        let level = status.cluster_feature_level();
+        (level > 0 && level == status.feature_level()).then_some(level)
+    })
+    .await?;
+    let exclusive = (level >= 6).then_some(true);
+    let lease_ms = Some(if level >= 6 { EXCLUSIVE_LEASE_MS } else { 600_000 });
+    operator.submit_driver(operator::DriverSpec { exclusive, lease_ms, ..spec(dir.path()) }).await?;
     let environment = dir.path().join("env");
     let variables =
         harness::eventually("the driver", || async { fs::read_to_string(&environment).ok() }).await?;
     let token =
         variables.lines().find_map(|line| line.strip_prefix("TEPUI_DRIVER_TOKEN=")).unwrap_or_default();
-    let register = RegisterClient::new(operator, DRIVER, 1, token);
+    let register = RegisterClient::new(operator.clone(), DRIVER, 1, token);
     assert_eq!(register.cas("position", 0, Bytes::from_static(b"10")).await?, Cas::Ok(1));
+    // Runs before and after the snapshot.
+    let use_level_six = async |key: &str| {
+        if level >= 6 {
+            let Cas::Ok(version) = register.cas(key, 0, Bytes::new()).await? else {
+                anyhow::bail!("{key} exists")
+            };
+            assert_eq!(register.delete(key, version).await?, Cas::Ok(version + 1));
+            Lease::new(operator.clone(), DRIVER, 1, token).acquire(Duration::ZERO).await?;
+        }
+        anyhow::Ok(())
+    };
+    use_level_six("deleted-first").await?;
     let mut framework = TestFramework::subscribe_as(test.cluster.masters(), info(None), None).await?;
     for number in 0..5 {
         let id = format!("done-{number}");
@@ -93,7 +116,6 @@ async fn record() -> anyhow::Result<()> {
     }
     framework.launch(vec![task("long", "exec sleep 1000")]).await?;
     framework.wait_state("long", TaskRunning).await?;
-    let operator = test.operator()?;
     harness::eventually("the committed running state", || async {
         let tasks = operator.get_tasks().await.ok()?.tasks;
         tasks.iter().any(|task| task.name() == "long" && task.state() == TaskRunning).then_some(())
@@ -101,12 +123,7 @@ async fn record() -> anyhow::Result<()> {
     .await?;
     let snapshots = test.cluster.master_dir(0).join("raft").join("snapshots");
     harness::eventually("a snapshot", || async { fs::read_dir(&snapshots).ok()?.next().map(drop) }).await?;
-    harness::eventually("the cluster's feature level", || async {
-        let status = operator.get_raft(&test.cluster.masters()[0]).await.ok()?;
-        let level = status.cluster_feature_level();
-        (level > 0 && level == status.feature_level()).then_some(level)
-    })
-    .await?;
+    use_level_six("deleted-last").await?;
     // Stop the master first, so that it never learns that the agent's tasks were killed.
     test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
     test.cluster.kill_agent_host(0);
@@ -139,6 +156,13 @@ async fn check_recovered(test: &mut TestCluster) -> anyhow::Result<()> {
     let framework_id = long.framework_id.clone();
     let position = operator.state_get(DRIVER, "position").await?;
     assert_eq!((position.version(), position.value()), (1, &b"10"[..]));
+    // Builds of feature level 6 and above record an exclusive driver that has deleted registers.
+    let is_exclusive =
+        operator.get_drivers(Some(DRIVER)).await?.remove(0).spec.is_some_and(|spec| spec.exclusive());
+    for (key, version) in [("deleted-first", 2), ("deleted-last", 4)] {
+        let found = operator.state_get(DRIVER, key).await?;
+        assert_eq!((found.version(), found.value), (if is_exclusive { version } else { 0 }, None), "{key}");
+    }
 
     // The agent re-registers with its old ID and its reservation, and reports the task's terminal state.
     test.cluster.start_agent(0)?;

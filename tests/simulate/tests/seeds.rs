@@ -8,7 +8,7 @@ use tepui_sim::{self as sim, Plan, Settings};
 const FIXED_SEEDS: u64 = 200;
 
 /// Faults and events that must each occur at least once in the campaign.
-const MUST_HAPPEN: [&str; 27] = [
+const MUST_HAPPEN: [&str; 29] = [
     "leader killed",
     "leader loses power",
     "follower killed",
@@ -36,6 +36,8 @@ const MUST_HAPPEN: [&str; 27] = [
     "framework killed",
     "call of an old instance",
     "proposal with a stale epoch",
+    "register deleted",
+    "exclusive lease renewed",
 ];
 
 fn run(seed: u64, settings: &Settings) -> sim::Report {

@@ -23,12 +23,13 @@ use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::master_detector::MasterDetector;
 use tepui_sdk::scheduler::Driver;
 use tepui_sdk::transport::Transport;
-use tepui_sdk::v1;
+use tepui_sdk::{artifacts, v1};
 
 use crate::args::ClientArgs;
+use crate::files;
 use runner::Runner;
 use spec::TaskSpec;
-pub(super) use spec::{base_name, command};
+pub(crate) use spec::{base_name, command};
 
 /// Far longer than a leader change takes. If `tepui run` is killed, its task keeps running for this long.
 const FAILOVER_TIMEOUT_SECONDS: f64 = 60.0;
@@ -41,6 +42,7 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
   tepui run --cpus 2 --mem 512 -- make test
   tepui run 'for i in 1 2 3; do echo $i; sleep 1; done'    one argument is a shell command
   tepui run --env LEVEL=3 --name nightly -- ./job.sh
+  tepui run --file job.sh --file in.csv -- ./job.sh in.csv  upload files that the agents lack
   tepui run --tty -- bash                                   open a shell on any agent
 
 Exits with the task's exit code, or 128 + n if signal n terminated it. Ctrl-C kills the task and exits with 130.")]
@@ -69,6 +71,9 @@ pub struct RunArgs {
     /// Set an environment variable for the task. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE")]
     env: Vec<String>,
+    /// Upload a file into the task's working directory, under its own name or as NAME. May be repeated.
+    #[arg(long, value_name = "PATH[#NAME]")]
+    file: Vec<String>,
     /// Allocate a terminal for the command and forward standard input, including Ctrl-C. The agent must be reachable
     /// from this host.
     #[arg(long, short)]
@@ -88,12 +93,19 @@ pub struct RunArgs {
 /// # Errors
 /// Fails if no leading master is found, or the cluster rejects or loses the task.
 pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let request = TaskSpec::new(&args)?;
+    let mut request = TaskSpec::new(&args)?;
+    if !args.file.is_empty() {
+        request.command.uris =
+            artifacts::upload(&args.client.client()?, &files::parse_all(&args.file)?).await?;
+    }
+    // The labels keep the files on the masters, however long the task waits for an offer.
+    let labels: Vec<_> = request.command.uris.iter().map(artifacts::label).collect();
     let framework = v1::FrameworkInfo {
         user: Some(request.user.clone()),
         name: Some(format!("tepui run {}", request.name)),
         role: Some(args.role.clone()),
         checkpoint: Some(true),
+        labels: (!labels.is_empty()).then_some(v1::Labels { labels }),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
         capabilities: vec![capability(v1::framework_info::capability::Type::PartitionAware)],
         ..Default::default()

@@ -13,7 +13,7 @@ pub(super) struct TaskSpec {
     pub(super) name: String,
     pub(super) user: String,
     resources: Resources,
-    command: v1::CommandInfo,
+    pub(super) command: v1::CommandInfo,
     /// Set if the task needs a terminal.
     container: Option<v1::ContainerInfo>,
 }

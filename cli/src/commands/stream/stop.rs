@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_sdk::artifacts;
 use tepui_sdk::tepui::operator::DriverState;
 use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
@@ -48,6 +49,10 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let mut spec = driver.spec.clone().unwrap_or_default();
     publish_only(&mut spec);
     if drivers::is_terminal(&driver) {
+        let uris = &spec.command.get_or_insert_default().uris;
+        artifacts::renew(&client, uris)
+            .await
+            .context("find the job's files, which `tepui submit` uploads again")?;
         client.submit_driver(spec).await.context("submit the final driver")?;
     } else {
         client.update_driver(spec, None).await.context("stop the driver")?;

@@ -11,6 +11,8 @@ use crate::shared_dirs::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
 const STARTUP_TIMEOUT_MS: u64 = 60_000;
+/// The same for a task that first downloads artifacts. Its replacement would start that download from the beginning.
+const FETCH_TIMEOUT_MS: u64 = 600_000;
 /// Timeout for a running task that has never connected. It may be waiting for the shared directories.
 const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
@@ -43,6 +45,7 @@ pub(crate) struct Fleet {
     generation: u64,
     desired: u32,
     launched: u64,
+    startup_timeout_ms: u64,
     tasks: BTreeMap<String, ExecutorTask>,
     connected: BTreeSet<String>,
     /// The driver's agent, while executors on it do not count as proof that the directories are shared.
@@ -60,6 +63,7 @@ impl Fleet {
             generation,
             desired,
             launched: 0,
+            startup_timeout_ms: STARTUP_TIMEOUT_MS,
             tasks: BTreeMap::new(),
             connected: BTreeSet::new(),
             driver_agent: None,
@@ -72,6 +76,11 @@ impl Fleet {
     /// loss.
     pub(super) fn with_driver_agent(self, driver_agent: Option<String>) -> Self {
         Self { driver_agent, ..self }
+    }
+
+    /// Gives executors more time to start if they download artifacts.
+    pub(super) fn with_artifacts(self, has_artifacts: bool) -> Self {
+        Self { startup_timeout_ms: if has_artifacts { FETCH_TIMEOUT_MS } else { STARTUP_TIMEOUT_MS }, ..self }
     }
 
     /// Handles a task status update.
@@ -156,7 +165,9 @@ impl Fleet {
             .tasks
             .iter()
             .filter(|(task, executor)| {
-                !self.connected.contains(*task) && !executor.killed && !is_overdue(executor, now_ms)
+                !self.connected.contains(*task)
+                    && !executor.killed
+                    && !is_overdue(executor, now_ms, self.startup_timeout_ms)
             })
             .count();
         let count = u32::try_from(self.connected.len() + expected).unwrap_or(u32::MAX);
@@ -172,7 +183,7 @@ impl Fleet {
         let should_kill = |task: &String, executor: &ExecutorTask| {
             !executor.killed
                 && (excess_tasks.contains(task)
-                    || (!connected.contains(task) && is_overdue(executor, now_ms)))
+                    || (!connected.contains(task) && is_overdue(executor, now_ms, self.startup_timeout_ms)))
         };
         let mut targets = Vec::new();
         for (task, executor) in &mut self.tasks {
@@ -220,9 +231,9 @@ impl Fleet {
     }
 }
 
-fn is_overdue(executor: &ExecutorTask, now_ms: u64) -> bool {
+fn is_overdue(executor: &ExecutorTask, now_ms: u64, startup_timeout_ms: u64) -> bool {
     let limit = match executor {
-        ExecutorTask { running: false, .. } => STARTUP_TIMEOUT_MS,
+        ExecutorTask { running: false, .. } => startup_timeout_ms,
         ExecutorTask { awaiting_connect: true, .. } => CONNECT_TIMEOUT_MS,
         _ => RECONNECT_TIMEOUT_MS,
     };
@@ -241,6 +252,14 @@ mod tests {
 
     fn names(targets: Vec<KillTarget>) -> Vec<String> {
         targets.into_iter().map(|(task, _)| task).collect()
+    }
+
+    #[test]
+    fn an_executor_gets_time_to_download_artifacts() {
+        let mut fleet = Fleet::new("job", 1, 1).with_artifacts(true);
+        fleet.launch(0, None);
+        assert!(fleet.take_surplus(FETCH_TIMEOUT_MS - 1).is_empty());
+        assert_eq!(fleet.take_surplus(FETCH_TIMEOUT_MS).len(), 1);
     }
 
     #[test]

@@ -115,7 +115,8 @@ impl FrameworkScheduler {
             environment: environment.clone(),
             mark,
             lost_dir: None,
-            fleet: Fleet::new(&job.name, environment.generation, job.executors.count),
+            fleet: Fleet::new(&job.name, environment.generation, job.executors.count)
+                .with_artifacts(job.has_artifacts()),
             connected,
             stalls,
             pool,

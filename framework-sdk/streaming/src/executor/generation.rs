@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::FileFault;
 
-const FILE_NAME: &str = "stream-generation.json";
+pub(crate) const GENERATION_FILE: &str = "stream-generation.json";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub(crate) struct HighestGeneration {
 impl HighestGeneration {
     /// Loads the value from the sandbox. A missing file means generation 0.
     pub(crate) fn load(sandbox: &Path) -> Result<Self, FileFault> {
-        let path = sandbox.join(FILE_NAME);
+        let path = sandbox.join(GENERATION_FILE);
         let generation = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(FileFault::io("read", &path)(error)),
@@ -85,7 +85,7 @@ mod tests {
         assert!(!highest.raise(2).unwrap());
         let again = HighestGeneration::load(sandbox.path()).unwrap();
         assert_eq!(again.get(), 3);
-        fs::write(sandbox.path().join(FILE_NAME), r#"{"format":4,"generation":9}"#).unwrap();
+        fs::write(sandbox.path().join(GENERATION_FILE), r#"{"format":4,"generation":9}"#).unwrap();
         assert!(HighestGeneration::load(sandbox.path()).unwrap_err().to_string().contains("format 4"));
     }
 }

@@ -12,6 +12,7 @@ mod locate;
 mod main;
 mod session;
 
+pub(crate) use generation::GENERATION_FILE;
 use generation::HighestGeneration;
 use locate::{DriverLocation, DriverLocator};
 pub use main::executor_main;

@@ -13,6 +13,7 @@
 //!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
+//!   artifact.rs                         uploaded files
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
 //! functions.rs the registry of user-defined functions
@@ -41,6 +42,7 @@ pub(crate) use functions::{CallError, CallResult, Function, FunctionRegistry};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::MAX_COLUMNS;
+pub(crate) use spec::artifact::JobArtifact;
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
 pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};

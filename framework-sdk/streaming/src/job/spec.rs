@@ -1,6 +1,7 @@
 //! The validated job specification. Only validation constructs these types, so their users can rely on its rules.
 
 pub(super) mod aggregate;
+pub(super) mod artifact;
 pub(super) mod call;
 pub(super) mod checkpoint;
 pub(super) mod deduplicate;
@@ -59,6 +60,8 @@ pub struct Job {
     pub supervision: RestartPolicy,
     /// URI from which agents fetch the program that runs the job. If `None`, they run `tepui`.
     pub binary: Option<String>,
+    /// The uploaded files that the driver and executors get.
+    pub(crate) artifacts: Vec<artifact::JobArtifact>,
     /// The user-defined functions that the job calls.
     pub(crate) functions: FunctionRegistry,
     /// The TOML source. It is passed to drivers and executors, which validate it again.
@@ -93,7 +96,8 @@ impl Job {
         self.paths().find(|(_, path)| path.is_relative())
     }
 
-    fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
+    /// Returns every path in the job, with its key.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
         let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
         let tables = self.operators.iter().filter_map(|operator| match operator {
             Operator::Join(join) => {

@@ -5,12 +5,14 @@ use std::io;
 
 use anyhow::Context;
 use sha2::{Digest, Sha256};
+use tepui_proto::artifact::URI_PREFIX;
 use tepui_sdk::v1;
 
-use crate::job::Job;
+use crate::environment;
+use crate::job::{Job, JobArtifact};
 
 /// File name of the program in the sandbox.
-const PROGRAM_FILE: &str = "program";
+pub(crate) const PROGRAM_FILE: &str = "program";
 /// Prefix of the URI fragment with the checksum that agents verify.
 const DIGEST_PREFIX: &str = "#sha256=";
 
@@ -19,7 +21,7 @@ const DIGEST_PREFIX: &str = "#sha256=";
 pub(super) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
     let executable = std::env::current_exe().context("locate the running executable")?;
     let address = given.map_or_else(|| format!("file://{}", executable.display()), str::to_owned);
-    if address.contains(DIGEST_PREFIX) {
+    if has_checksum(&address) {
         return Ok(address);
     }
     let mut digest = Sha256::new();
@@ -28,23 +30,25 @@ pub(super) fn program_uri(given: Option<&str>) -> anyhow::Result<String> {
     Ok(format!("{address}{DIGEST_PREFIX}{}", hex::encode(digest.finalize())))
 }
 
-/// Changes `command` to run the job's program, if it has one, instead of the agent's executable.
+fn has_checksum(uri: &str) -> bool {
+    uri.contains(DIGEST_PREFIX) || uri.starts_with(URI_PREFIX)
+}
+
+/// Changes `command` to fetch the job's files, and to run its program, if it has one, instead of the agent's
+/// executable.
 pub(crate) fn attach_program(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
+    command.uris.extend(job.artifacts.iter().map(JobArtifact::to_uri));
     let Some(address) = &job.binary else { return command };
     command.uris.push(v1::command_info::Uri {
         value: Some(address.clone()),
         executable: Some(true),
         extract: Some(false),
         // Without a checksum the content may change, so it must not be cached.
-        cache: Some(address.contains(DIGEST_PREFIX)),
+        cache: Some(has_checksum(address)),
         output_file: Some(PROGRAM_FILE.to_owned()),
     });
     // The command's variable overrides the agent's variable of the same name.
-    command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
-        name: Some("TEPUI_BIN".to_owned()),
-        value: Some(format!("./{PROGRAM_FILE}")),
-        ..v1::environment::Variable::default()
-    });
+    environment::set(&mut command, "TEPUI_BIN", format!("./{PROGRAM_FILE}"));
     command
 }
 

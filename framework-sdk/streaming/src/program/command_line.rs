@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
+use tepui_proto::artifact::URI_PREFIX;
+use tepui_sdk::artifacts::LocalFile;
 use tepui_sdk::environment::{MASTERS, parse_masters};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
@@ -18,7 +20,8 @@ use crate::executor::executor_main;
 use crate::infer::check_input;
 use crate::job::{Job, edit, read_job_text};
 use crate::submit::{
-    begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory, inherit_savepoint,
+    attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable, find_previous,
+    inherit_memory, inherit_savepoint, upload_program,
 };
 
 /// How long to look for a leading master.
@@ -52,6 +55,17 @@ struct SubmitArgs {
     /// running executable.
     #[arg(long, value_name = "URI")]
     binary: Option<String>,
+    /// Upload this program to the masters, from which agents fetch it. Later submissions of the job do so too, unless
+    /// they name a binary.
+    #[arg(long, conflicts_with = "binary")]
+    upload_binary: bool,
+    /// Upload a file into the working directory of the driver and executors. A path in the job that names it reads that
+    /// copy. Later submissions of the job keep it. May be repeated.
+    #[arg(long, value_name = "PATH[#NAME]")]
+    file: Vec<String>,
+    /// Drop the files that earlier submissions of the job uploaded.
+    #[arg(long)]
+    clear_files: bool,
     /// Validate the job against a sample of its input files and print its processing guarantee, without submitting it.
     #[arg(long)]
     check: bool,
@@ -107,6 +121,10 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
 async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
     let job = read_job(args, program)?;
+    let given = args.binary.as_deref().or(job.binary.as_deref());
+    let (names_binary, binary) = (given.is_some(), binary::program_uri(given)?);
+    let job = program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?;
+    let files = args.file.iter().map(|flag| LocalFile::parse(flag)).collect::<Result<Vec<_>, _>>()?;
     let (name, mut spec) = (&job.name, driver_spec(&job)?);
     let client =
         || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.retry_timeout(LEADER_TIMEOUT));
@@ -127,6 +145,13 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     }
     let client = client()?;
     ensure_resumable(&client, &spec).await?;
+    let previous = find_previous(&client, name).await?.and_then(|job| job.binary);
+    if args.upload_binary || (!names_binary && previous.is_some_and(|uri| uri.starts_with(URI_PREFIX))) {
+        upload_program(&client, &mut spec).await?;
+    }
+    for message in attach_files(&client, &mut spec, &files, !args.clear_files).await? {
+        print_stderr(&message);
+    }
     inherit_memory(&client, &mut spec).await?;
     if args.from.is_none()
         && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
@@ -154,9 +179,7 @@ fn read_job(args: &SubmitArgs, program: &Program) -> anyhow::Result<Job> {
     let text = read_job_text(&args.job).with_context(|| format!("read {shown}"))?;
     let path = std::path::absolute(&args.job).with_context(|| format!("resolve the directory of {shown}"))?;
     let job = program.job(&text).and_then(|job| job.with_base(path.parent().unwrap_or(&path)));
-    let job = job.with_context(|| format!("{shown} is not a valid job for this program"))?;
-    let binary = binary::program_uri(args.binary.as_deref().or(job.binary.as_deref()))?;
-    Ok(program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?)
+    job.with_context(|| format!("{shown} is not a valid job for this program"))
 }
 
 #[cfg(test)]

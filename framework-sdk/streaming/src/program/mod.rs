@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::job::{FunctionRegistry, Job, JobError};
 
-pub(crate) use binary::attach_program;
+pub(crate) use binary::{PROGRAM_FILE, attach_program};
 pub use function::IntoRecords;
 
 /// A program whose functions jobs can call, using `[[operators]]` with `call` and `columns`.

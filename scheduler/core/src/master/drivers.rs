@@ -45,7 +45,6 @@ use super::effect::{LogEvent, Reply};
 use super::id_generator::IdGenerator;
 use super::input::{Now, RequestId};
 use crate::allocator::Demand;
-use crate::digest::sha256;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{DriverRecord, Operation, Outcome, Registry, RejectReason};
 use crate::validation::RejectionKind;
@@ -122,7 +121,8 @@ pub(crate) enum ProposalTag {
     Submit { request: RequestId, name: String },
     Kill { request: RequestId, name: String },
     Replace { request: RequestId, name: String, response_type: response::Type },
-    StateCas { request: RequestId },
+    RegisterWrite { request: RequestId, response_type: response::Type },
+    Renew { request: RequestId, name: String, generation: u64 },
     Launch { name: String, generation: u64 },
     Observe { name: String },
 }
@@ -175,7 +175,12 @@ impl Supervisor {
             ProposalTag::Replace { request, name, response_type } => {
                 self.on_replace_applied(cx, request, &name, response_type, outcome);
             }
-            ProposalTag::StateCas { request } => self.on_state_cas_applied(cx, request, outcome),
+            ProposalTag::RegisterWrite { request, response_type } => {
+                self.on_register_write_applied(cx, request, response_type, outcome);
+            }
+            ProposalTag::Renew { request, name, generation } => {
+                self.on_renewal_applied(cx, request, &name, generation, outcome);
+            }
             ProposalTag::Launch { name, generation } => {
                 self.in_flight.remove(&name);
                 self.on_launch_applied(cx, &name, generation, outcome);
@@ -197,7 +202,8 @@ impl Supervisor {
             ProposalTag::Submit { request, .. }
             | ProposalTag::Kill { request, .. }
             | ProposalTag::Replace { request, .. }
-            | ProposalTag::StateCas { request } => {
+            | ProposalTag::Renew { request, .. }
+            | ProposalTag::RegisterWrite { request, .. } => {
                 let prefix = if unknown { "the outcome is unknown" } else { "nothing was committed" };
                 let reply = Reply::Rejected {
                     kind: RejectionKind::Unavailable,
@@ -282,9 +288,8 @@ impl Supervisor {
         if self.in_flight.contains(driver) || !launch::needs_resources(&record) {
             return;
         }
-        let token = cx.id_generator.next_token();
-        let hash = sha256(token.as_bytes());
-        let operation = launch::operation(cx.registry, &record, agent_id, &token, hash, &cx.config.masters);
+        let operation =
+            launch::operation(cx.registry, &record, agent_id, cx.id_generator, &cx.config.masters);
         let Some(operation) = operation else { return };
         let tag = ProposalTag::Launch { name: driver.to_owned(), generation: operation.generation };
         self.in_flight.insert(driver.to_owned());

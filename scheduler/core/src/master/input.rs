@@ -123,6 +123,7 @@ pub enum OperatorCall {
     UpdateDriver(operator::call::UpdateDriver),
     RestartDriver(operator::call::RestartDriver),
     StateCas(operator::call::StateCas),
+    StateDelete(operator::call::StateDelete),
     RenewLease(operator::call::RenewLease),
     /// A call on agents or machines.
     Fleet(FleetCall),

@@ -4,6 +4,7 @@
 //! cluster reaches its level. The `match` is exhaustive, so a new operation does not compile until it is given a level.
 
 use super::operation::Operation;
+use super::supervision::{ReplaceDriver, SubmitDriver};
 
 /// The highest feature level that this build supports. It increases with every operation or field that an older build
 /// would not understand, and whenever the meaning of an operation changes. A master never proposes anything above its
@@ -16,8 +17,9 @@ use super::operation::Operation;
 /// 3   a cluster bootstrapped from existing state skips ahead in driver generations
 /// 4   drivers can be updated and restarted on request
 /// 5   an executor's exit does not release a port that a task also holds
+/// 6   registers can be deleted; register tokens; exclusive drivers
 /// ```
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 
 /// The level from which masters run consistency checks.
 pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
@@ -34,10 +36,25 @@ const REPLACE_LEVEL: u32 = 4;
 /// The level from which an executor's exit does not release resources that another task or executor also holds.
 pub(super) const SHARED_HOLDINGS_LEVEL: u32 = 5;
 
+/// The level from which registers can be deleted, and drivers get a token with which their tasks read registers.
+pub const REGISTER_ACCESS_LEVEL: u32 = 6;
+
+/// The level from which drivers can be exclusive.
+const EXCLUSIVE_LEVEL: u32 = 6;
+
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.
     pub fn level(&self) -> u32 {
         match self {
+            // An older build would drop these fields silently.
+            Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
+            | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
+                if spec.exclusive.is_some() =>
+            {
+                EXCLUSIVE_LEVEL
+            }
+            Operation::LaunchDriver(launch) if launch.exclusive_lease_ms > 0 => EXCLUSIVE_LEVEL,
+            Operation::LaunchDriver(launch) if !launch.register_token.is_empty() => REGISTER_ACCESS_LEVEL,
             Operation::TakeLead(_)
             | Operation::Tick(_)
             | Operation::AdmitFramework(_)
@@ -75,6 +92,8 @@ impl Operation {
             Operation::ReplaceDriver(_) => REPLACE_LEVEL,
             Operation::ConsistencyCheck(_) => CONSISTENCY_CHECK_LEVEL,
             Operation::FastReregisterAgents(_) => FAST_REREGISTER_LEVEL,
+            Operation::StateDelete(_) => REGISTER_ACCESS_LEVEL,
+            Operation::RenewLease(_) => EXCLUSIVE_LEVEL,
         }
     }
 

@@ -25,6 +25,7 @@ mod state_hash;
 mod supervision;
 mod tables;
 mod task_row;
+mod tombstones;
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +43,9 @@ pub use codec::{CodecError, decode_envelope, encode_envelope};
 pub use consistency_check::{ConsistencyCheck, ConsistencyVerdict, HashReport};
 pub use fleet::*;
 pub use invariants::InvariantChecker;
-pub use levels::{BOOTSTRAP_LEVEL, CONSISTENCY_CHECK_LEVEL, FAST_REREGISTER_LEVEL, FEATURE_LEVEL};
+pub use levels::{
+    BOOTSTRAP_LEVEL, CONSISTENCY_CHECK_LEVEL, FAST_REREGISTER_LEVEL, FEATURE_LEVEL, REGISTER_ACCESS_LEVEL,
+};
 pub use lineage::*;
 pub use operation::*;
 pub use outcome::{CasResult, Change, ChangeKind, Outcome, RejectReason, Reregistered};
@@ -54,3 +57,4 @@ pub use supervision::*;
 pub(crate) use tables::changed_keys;
 pub use tables::{OperationKey, RegisterKey, Registry};
 pub use task_row::TaskRow;
+pub use tombstones::{MAX_TOMBSTONES, Tombstones};

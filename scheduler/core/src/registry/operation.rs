@@ -11,7 +11,9 @@ use tepui_proto::v1::scheduler::OfferConstraints;
 use super::consistency_check::ConsistencyCheck;
 use super::lineage::{Bootstrap, RaiseLevel};
 use super::settings::{SetQuotas, SetWeights};
-use super::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, StateCas, SubmitDriver};
+use super::supervision::{
+    KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, StateCas, StateDelete, SubmitDriver,
+};
 
 use super::fleet::{
     ActivateAgent, DrainAgent, DrainedAgent, FastReregisterAgents, MarkGone, PruneAgents, StartMaintenance,
@@ -41,7 +43,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97"
     )]
     pub operation: Option<Operation>,
 }
@@ -126,6 +128,10 @@ pub enum Operation {
     RaiseLevel(RaiseLevel),
     #[prost(message, tag = "85")]
     ConsistencyCheck(ConsistencyCheck),
+    #[prost(message, tag = "96")]
+    StateDelete(StateDelete),
+    #[prost(message, tag = "97")]
+    RenewLease(RenewLease),
 }
 
 /// Starts a leadership: increments the epoch, regardless of the envelope's epoch.

@@ -34,7 +34,7 @@ pub enum Outcome {
     Lost(Vec<(FrameworkId, v1::TaskStatus)>),
     /// A driver was submitted, or already existed with the same spec.
     Submitted { generation: u64, created: bool },
-    /// The result of a compare-and-set.
+    /// The result of a compare-and-set or of a register's deletion.
     Cas { result: CasResult, version: u64, generation: u64 },
 }
 
@@ -90,6 +90,7 @@ pub enum RejectReason {
     WrongMachineMode,
     Overcommitted,
     DigestMismatch,
+    LeaseHeld,
 }
 
 impl fmt::Display for RejectReason {
@@ -123,6 +124,7 @@ impl fmt::Display for RejectReason {
             Self::WrongMachineMode => "machine is not in the required maintenance mode",
             Self::Overcommitted => "guarantees exceed what the cluster has",
             Self::DigestMismatch => "the agent's state digest does not match the registry",
+            Self::LeaseHeld => "the previous run still holds its lease",
         })
     }
 }

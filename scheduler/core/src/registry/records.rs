@@ -9,6 +9,7 @@ use tepui_proto::v1;
 
 use super::fleet::DrainRecord;
 use super::shared::Shared;
+use super::tombstones::Tombstones;
 use crate::ids::{self, AgentId, ExecutorKey, FrameworkId, TaskKey};
 
 /// The leading master and the time of its election.
@@ -318,6 +319,18 @@ pub struct DriverRecord {
     /// Set if a replacement was requested: the current run is stopped and a new one is launched.
     #[prost(message, optional, tag = "16")]
     pub replace: Option<DriverKill>,
+    /// Set once a driver of this name has deleted a register.
+    #[prost(message, optional, tag = "17")]
+    pub tombstones: Option<Tombstones>,
+    /// The token with which tasks read the registers. It is not hashed, because every generation gets the same one.
+    #[prost(string, tag = "18")]
+    pub register_token: String,
+    /// The lease duration of the last run if it is exclusive, else 0. An update of the spec does not change it.
+    #[prost(uint64, tag = "19")]
+    pub exclusive_lease_ms: u64,
+    /// Cluster time until which the last run may still act. 0 before its first renewal and after its confirmed exit.
+    #[prost(uint64, tag = "20")]
+    pub exclusive_until_ms: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -337,6 +350,16 @@ impl DriverRecord {
         matches!(self.state(), DriverFinished | DriverFailed | DriverKilled)
     }
 
+    /// Returns whether an exclusive run may still act at this cluster time, so that no successor may be launched.
+    pub fn holds_exclusive_lease(&self, cluster_ms: u64) -> bool {
+        cluster_ms < self.exclusive_until_ms && !mutant!("successor-ignores-lease")
+    }
+
+    /// Returns whether this is the current generation and the hash of its token.
+    pub fn is_current(&self, generation: u64, token_sha256: &Bytes) -> bool {
+        generation == self.generation && generation != 0 && *token_sha256 == self.token_sha256
+    }
+
     /// Returns the task of the current generation, if there was a launch.
     pub fn task_key(&self) -> Option<TaskKey> {
         (!self.task_id.is_empty()).then(|| TaskKey::new(crate::ids::DRIVERS_FRAMEWORK, self.task_id.as_str()))
@@ -350,7 +373,7 @@ pub struct RegisterRecord {
     pub scope: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// 1 for the first value.
+    /// Starts above the version of every deleted register of the scope, so at 1 if there is none.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     /// The generation that wrote it.
@@ -363,6 +386,9 @@ pub struct RegisterRecord {
     pub value: Bytes,
     #[prost(uint64, tag = "7")]
     pub written_wall_ms: u64,
+    /// The version that the write expected, if it is not `version - 1`.
+    #[prost(uint64, optional, tag = "8")]
+    pub expected_version: Option<u64>,
 }
 
 /// The status of an offer operation that has an ID, kept until the framework acknowledges it.

@@ -56,6 +56,12 @@ pub struct LaunchDriver {
     /// The framework ID that this generation subscribes with. It changes only if the previous framework was removed.
     #[prost(string, tag = "6")]
     pub framework_id: String,
+    /// The token with which the driver's tasks read its registers; empty below feature level 6.
+    #[prost(string, tag = "7")]
+    pub register_token: String,
+    /// The lease duration if this run is exclusive, else 0.
+    #[prost(uint64, tag = "8")]
+    pub exclusive_lease_ms: u64,
 }
 
 /// Records a state transition that the supervisor decided for a driver's current generation. Rejected, with no effect,
@@ -93,7 +99,7 @@ pub struct StateCas {
     pub scope: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// 0 creates the register.
+    /// See [`Registry::register_version`](super::Registry::register_version).
     #[prost(uint64, tag = "3")]
     pub expected_version: u64,
     #[prost(uint64, tag = "4")]
@@ -103,4 +109,30 @@ pub struct StateCas {
     /// The new value, at most 64 KiB.
     #[prost(bytes = "bytes", tag = "6")]
     pub value: Bytes,
+}
+
+/// Deletes a register, with the same fence and version check as [`StateCas`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StateDelete {
+    #[prost(string, tag = "1")]
+    pub scope: String,
+    #[prost(string, tag = "2")]
+    pub key: String,
+    #[prost(uint64, tag = "3")]
+    pub expected_version: u64,
+    #[prost(uint64, tag = "4")]
+    pub generation: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub token_sha256: Bytes,
+}
+
+/// Extends the lease of an exclusive run. Rejected once a successor is wanted.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RenewLease {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub token_sha256: Bytes,
 }

@@ -57,6 +57,11 @@ pub fn validate_driver(mut spec: DriverSpec, default_lease_ms: u64) -> Result<Dr
     if lease_ms != 0 {
         check_duration("lease_ms", lease_ms, MIN_LEASE_MS)?;
     }
+    // An explicit `false` is dropped, so that it needs no feature level.
+    spec.exclusive = spec.exclusive.filter(|exclusive| *exclusive);
+    if spec.exclusive() && lease_ms == 0 {
+        return Err(Rejection::new("'spec.exclusive' requires a lease, but 'spec.lease_ms' is 0"));
+    }
     Ok(spec)
 }
 
@@ -180,6 +185,7 @@ mod tests {
             (DriverSpec { command: Some(v1::CommandInfo::default()), ..valid_spec() }, "spec.command"),
             (DriverSpec { resources: vec![], ..valid_spec() }, "spec.resources"),
             (DriverSpec { role: Some("a//b".into()), ..valid_spec() }, "spec.role"),
+            (DriverSpec { lease_ms: Some(0), exclusive: Some(true), ..valid_spec() }, "spec.exclusive"),
             (DriverSpec { lease_ms: Some(5), ..valid_spec() }, "spec.lease_ms"),
             (DriverSpec { failover_timeout_ms: Some(0), ..valid_spec() }, "spec.failover_timeout_ms"),
             (policy(Supervise { policy: Some(0), ..Default::default() }), "policy"),

@@ -1,7 +1,8 @@
 //! Validation of writes to framework state registers: names, required fields and value size.
 
 use tepui_proto::ids::validate_id;
-use tepui_proto::tepui::operator::call::StateCas;
+use tepui_proto::tepui::operator::call::{StateCas, StateDelete};
+use tepui_proto::wire::WireMessage;
 
 use super::{Rejection, RejectionKind};
 
@@ -30,6 +31,18 @@ pub fn validate_state_cas(call: &StateCas) -> Result<(), Rejection> {
         return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
     }
     Ok(())
+}
+
+/// Validates a delete before it is proposed.
+///
+/// # Errors
+/// Names the invalid field.
+pub fn validate_state_delete(call: &StateDelete) -> Result<(), Rejection> {
+    if let Some(field) = call.missing() {
+        return Err(Rejection::new(format!("'state_delete.{field}' is not set")));
+    }
+    check_name("state_delete.scope", call.scope.as_deref())?;
+    check_name("state_delete.key", call.key.as_deref())
 }
 
 /// Validates a scope or a key, which follow the rules for IDs.

@@ -42,6 +42,7 @@ const PAGES: &[Page] = &[
     ("metrics", "snapshot", "returns the metrics under their Mesos names"),
     ("registrar(1)", "registry", "returns the replicated state in the format of the Mesos registry"),
     ("system", "stats.json", "returns the load, CPU count and memory of the host"),
+    ("tepui", "v1/artifacts", "GET, PUT or POST /SHA256: files that agents fetch into sandboxes"),
     ("tepui", "v1/backup", "GET: a copy of the replicated state, for tepui raft restore"),
     ("tepui", "v1/events", "streams the events that the dashboard displays"),
     ("tepui", "v1/masters", "streams changes of the leader and the list of masters"),

@@ -1,6 +1,7 @@
 //! Endpoint handlers: the Mesos v1 scheduler and operator APIs, the agent link, and Tepui's own endpoints.
 
 pub(crate) mod agent_link;
+pub(crate) mod artifacts;
 pub(crate) mod backup;
 pub(crate) mod batch_api;
 pub(crate) mod diagnostics;

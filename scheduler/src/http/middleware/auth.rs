@@ -87,6 +87,16 @@ fn is_driver(registry: &Registry, token: &[u8]) -> bool {
         .any(|driver| !driver.has_ended() && driver.token_sha256.as_ref() == digest.as_slice())
 }
 
+/// Returns the name of the live driver whose registers `token` may read. Digests are compared, so that the time taken
+/// leaks nothing about a stored token.
+pub(crate) fn find_readable_scope(registry: &Registry, token: &str) -> Option<String> {
+    let digest = Sha256::digest(token);
+    let mut live =
+        registry.drivers.values().filter(|driver| !driver.has_ended() && !driver.register_token.is_empty());
+    live.find(|driver| Sha256::digest(&driver.register_token) == digest)
+        .map(|driver| driver.name().to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

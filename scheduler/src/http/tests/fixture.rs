@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
@@ -174,7 +175,10 @@ impl Fixture {
         let stop = CancellationToken::new();
         let stats = Arc::new(Stats::new(true));
         let backup_permits = Arc::new(Semaphore::new(2));
+        let config = crate::Config::new(1, "/nowhere");
+        let disk = ArtifactDisk::open(&config).unwrap();
         let app = App {
+            artifacts: ArtifactStore::new(&config, disk, replica.clone(), Default::default(), stop.clone()),
             info: ProcessInfo { log_file, ..info() },
             handle,
             role: role_receiver,

@@ -91,6 +91,8 @@ pub(super) struct Framework<'a> {
     pub(super) internal: bool,
     pub(super) tasks: usize,
     pub(super) user: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) webui_url: Option<&'a str>,
 }
 
 #[derive(Serialize)]

@@ -21,6 +21,8 @@ use crate::view::amounts::{scalars, split_revocable};
 
 /// Number of a driver's most recent attempts that are included.
 const MAX_SHOWN_ATTEMPTS: usize = 10;
+/// Longer links are omitted, to keep events small.
+const MAX_URL_BYTES: usize = 2048;
 
 /// Formats one server-sent event.
 pub(super) fn event(name: &str, data: &impl Display) -> String {
@@ -113,6 +115,7 @@ fn framework<'a>(registry: &Registry, id: &'a str, record: &'a FrameworkRecord) 
         internal: record.internal,
         tasks: view::tasks::of_framework(registry, &record.id()).count(),
         user: info.and_then(|info| info.user.as_deref()).unwrap_or_default(),
+        webui_url: info.and_then(|info| info.webui_url.as_deref()).filter(|url| url.len() <= MAX_URL_BYTES),
     }
 }
 

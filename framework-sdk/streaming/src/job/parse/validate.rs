@@ -17,7 +17,7 @@ use crate::job::spec::sink::read_sink;
 use crate::job::spec::source::{Input, read_source};
 use crate::job::spec::split::Split;
 use crate::job::spec::*;
-use crate::job::{FunctionRegistry, STREAM_JOIN_HINT};
+use crate::job::{FunctionRegistry, JobArtifact, STREAM_JOIN_HINT};
 use crate::value::{Column, Type};
 
 const MAX_TEXT_BYTES: usize = 48 * 1024;
@@ -98,6 +98,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
+    let artifacts = JobArtifact::read_all(&mut root);
     root.finish();
     Job {
         name,
@@ -115,6 +116,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         back_pressure,
         supervision,
         binary,
+        artifacts,
         functions: FunctionRegistry::default(),
         text: text.to_owned(),
     }

@@ -1,6 +1,8 @@
 //! The `call` operator, which invokes a user-defined function: parsing, and validation against the program that runs
 //! the job.
 
+use tepui_proto::artifact::URI_PREFIX;
+
 use crate::job::error::{JobError, Problem};
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::{MAX_COLUMNS, read_column_type};
@@ -35,7 +37,7 @@ impl Call {
 /// Reads `binary`, the URI from which agents fetch the job's program.
 pub(crate) fn read_binary(root: &mut Section<'_>) -> Option<String> {
     let uri = root.optional_text("binary")?;
-    if !["http://", "https://", "file:///"].iter().any(|scheme| uri.starts_with(scheme)) {
+    if !["http://", "https://", "file:///", URI_PREFIX].iter().any(|scheme| uri.starts_with(scheme)) {
         root.report("binary", "expected a URI that starts with http://, https:// or file:///");
     }
     Some(uri)

@@ -1,6 +1,7 @@
 //! Supervisor API: handlers for the calls that submit, kill, update and restart drivers, write their registers and
 //! renew their leases.
 
+use bytes::Bytes;
 use tepui_proto::tepui::operator::{self, call, response};
 
 use super::{Context, ProposalTag, Request, Supervisor, lease};
@@ -9,8 +10,8 @@ use crate::ids::{DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::registry::{
-    CasResult, DriverRecord, KillDriver, Operation, Outcome, Registry, RejectReason, ReplaceDriver, StateCas,
-    SubmitDriver,
+    CasResult, DriverRecord, KillDriver, Operation, Outcome, Registry, RejectReason, RenewLease,
+    ReplaceDriver, StateCas, StateDelete, SubmitDriver,
 };
 use crate::validation::{self, RejectionKind};
 
@@ -35,7 +36,7 @@ impl Supervisor {
             Ok(spec) => {
                 let tag = ProposalTag::Submit { request, name: spec.name().to_owned() };
                 let operation = Operation::SubmitDriver(SubmitDriver { spec: Some(spec) });
-                cx.requests.push(Request::Propose { operation, tag });
+                propose_if_supported(cx, request, operation, tag);
             }
             Err(rejection) => reject(cx, request, rejection.kind, rejection.reason),
         }
@@ -178,31 +179,47 @@ impl Supervisor {
             reject(cx, request, rejection.kind, rejection.reason);
             return;
         }
-        let Some(token) = token else {
-            reject(cx, request, RejectionKind::Forbidden, "writing a register needs the driver's token");
-            return;
-        };
-        let scope = call.scope().to_owned();
-        if cx.registry.driver(&scope).is_none() {
-            reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{scope}'"));
-            return;
-        }
+        let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
         let operation = StateCas {
-            scope,
+            scope: call.scope().to_owned(),
             key: call.key().to_owned(),
             expected_version: call.expected_version(),
             generation: call.generation(),
-            token_sha256: sha256(token.as_bytes()),
+            token_sha256,
             value: call.value.unwrap_or_default(),
         };
-        let tag = ProposalTag::StateCas { request };
+        let tag = ProposalTag::RegisterWrite { request, response_type: response::Type::StateCas };
         cx.requests.push(Request::Propose { operation: Operation::StateCas(operation), tag });
     }
 
-    pub(super) fn on_state_cas_applied(
+    pub(crate) fn state_delete(
         &mut self,
         cx: &mut Context<'_>,
         request: RequestId,
+        call: &call::StateDelete,
+        token: Option<&str>,
+    ) {
+        if let Err(rejection) = validation::validate_state_delete(call) {
+            reject(cx, request, rejection.kind, rejection.reason);
+            return;
+        }
+        let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
+        let operation = Operation::StateDelete(StateDelete {
+            scope: call.scope().to_owned(),
+            key: call.key().to_owned(),
+            expected_version: call.expected_version(),
+            generation: call.generation(),
+            token_sha256,
+        });
+        let tag = ProposalTag::RegisterWrite { request, response_type: response::Type::StateDelete };
+        propose_if_supported(cx, request, operation, tag);
+    }
+
+    pub(super) fn on_register_write_applied(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        response_type: response::Type,
         outcome: &Outcome,
     ) {
         let Outcome::Cas { result, version, generation } = outcome else {
@@ -228,7 +245,7 @@ impl Supervisor {
             generation: Some(*generation),
         };
         let response = operator::Response {
-            r#type: Some(response::Type::StateCas as i32),
+            r#type: Some(response_type as i32),
             state_cas: Some(state_cas),
             ..Default::default()
         };
@@ -256,17 +273,34 @@ impl Supervisor {
         if valid {
             self.record_liveness(cx, &driver);
         }
-        let renew_lease = response::RenewLease {
-            valid: Some(valid),
-            generation: Some(driver.generation),
-            lease_ms: Some(lease::duration_ms(&driver)),
+        if valid && driver.exclusive_lease_ms > 0 {
+            // The commit proves that this master still leads, and binds every later leader.
+            let (name, generation) = (driver.name().to_owned(), driver.generation);
+            let renew =
+                RenewLease { name: name.clone(), generation, token_sha256: driver.token_sha256.clone() };
+            let tag = ProposalTag::Renew { request, name, generation };
+            cx.requests.push(Request::Propose { operation: Operation::RenewLease(renew), tag });
+        } else {
+            respond(cx, request, renewal_response(&driver, valid));
+        }
+    }
+
+    pub(super) fn on_renewal_applied(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        name: &str,
+        generation: u64,
+        outcome: &Outcome,
+    ) {
+        let Some(driver) = cx.registry.driver(name) else {
+            reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{name}'"));
+            return;
         };
-        let response = operator::Response {
-            r#type: Some(response::Type::RenewLease as i32),
-            renew_lease: Some(renew_lease),
-            ..Default::default()
-        };
-        respond(cx, request, response);
+        // Later entries of the same batch may have ended the run, and the record may then have another lease duration.
+        let valid =
+            *outcome == Outcome::Done && driver.generation == generation && driver.exclusive_lease_ms > 0;
+        respond(cx, request, renewal_response(driver, valid));
     }
 
     /// Authorizes a SUBSCRIBE with this framework ID.
@@ -309,10 +343,14 @@ fn replace_driver(
     response_type: response::Type,
 ) {
     let name = replace.name.clone();
-    let operation = Operation::ReplaceDriver(replace);
+    let tag = ProposalTag::Replace { request, name, response_type };
+    propose_if_supported(cx, request, Operation::ReplaceDriver(replace), tag);
+}
+
+/// Proposes the operation of a call, or rejects the call if the cluster's feature level is too low.
+fn propose_if_supported(cx: &mut Context<'_>, request: RequestId, operation: Operation, tag: ProposalTag) {
     if operation.may_be_proposed(cx.registry.feature_level) {
-        cx.requests
-            .push(Request::Propose { operation, tag: ProposalTag::Replace { request, name, response_type } });
+        cx.requests.push(Request::Propose { operation, tag });
     } else {
         // The voters' feature level is still unknown just after the cluster starts, so the caller may retry.
         reject(
@@ -321,6 +359,32 @@ fn replace_driver(
             RejectionKind::Unavailable,
             "not every master is known to support this call: retry, or upgrade all masters",
         );
+    }
+}
+
+/// Returns the hash of the writer's token, or rejects a write that has no token or no driver.
+fn admit_write(cx: &mut Context<'_>, request: RequestId, scope: &str, token: Option<&str>) -> Option<Bytes> {
+    let Some(token) = token else {
+        reject(cx, request, RejectionKind::Forbidden, "writing a register needs the driver's token");
+        return None;
+    };
+    if cx.registry.driver(scope).is_none() {
+        reject(cx, request, RejectionKind::NotFound, format!("there is no driver named '{scope}'"));
+        return None;
+    }
+    Some(sha256(token.as_bytes()))
+}
+
+fn renewal_response(driver: &DriverRecord, valid: bool) -> operator::Response {
+    let renew_lease = response::RenewLease {
+        valid: Some(valid),
+        generation: Some(driver.generation),
+        lease_ms: Some(lease::duration_ms(driver)),
+    };
+    operator::Response {
+        r#type: Some(response::Type::RenewLease as i32),
+        renew_lease: Some(renew_lease),
+        ..Default::default()
     }
 }
 

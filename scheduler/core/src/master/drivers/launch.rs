@@ -4,18 +4,19 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, CommandInfo, TaskInfo};
 
 use super::policy;
 use crate::allocator::Demand;
+use crate::digest::sha256;
 use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
-use crate::registry::{DriverRecord, LaunchDriver, LaunchItem, Registry};
+use crate::master::id_generator::IdGenerator;
+use crate::registry::{DriverRecord, LaunchDriver, LaunchItem, REGISTER_ACCESS_LEVEL, Registry};
 use crate::status::task_view;
 
-/// Returns whether the driver is waiting for resources.
+/// Returns whether the driver is waiting for its next launch. An exclusive lease may still delay it.
 pub(super) fn needs_resources(driver: &DriverRecord) -> bool {
     driver.kill.is_none()
         && match driver.state() {
@@ -70,26 +71,34 @@ pub(in crate::master) fn failover_timeout_ms(registry: &Registry, framework_id: 
     spec.and_then(|spec| spec.failover_timeout_ms).unwrap_or_default()
 }
 
-/// Returns the operation that launches the next generation on this agent, with a secret token for its process.
+/// Returns the operation that launches the next generation on this agent, with the secret tokens for its process.
 pub(super) fn operation(
     registry: &Registry,
     driver: &DriverRecord,
     agent_id: &AgentId,
-    token: &str,
-    token_sha256: Bytes,
+    id_generator: &mut IdGenerator,
     masters: &str,
 ) -> Option<LaunchDriver> {
     let spec = driver.spec.as_ref()?;
     let generation = registry.next_generation(driver);
     let framework_id = framework_id(registry, driver);
     let name = driver.name();
-    let variables = [
+    let token = id_generator.next_token();
+    let mut register_token = driver.register_token.clone();
+    if register_token.is_empty() && registry.feature_level >= REGISTER_ACCESS_LEVEL {
+        register_token = id_generator.next_token();
+    }
+    let generation_text = generation.to_string();
+    let mut variables = vec![
         ("TEPUI_MASTERS", masters),
         ("TEPUI_DRIVER_NAME", name),
-        ("TEPUI_DRIVER_GENERATION", &generation.to_string()),
-        ("TEPUI_DRIVER_TOKEN", token),
-        ("TEPUI_FRAMEWORK_ID", &framework_id),
+        ("TEPUI_DRIVER_GENERATION", generation_text.as_str()),
+        ("TEPUI_DRIVER_TOKEN", token.as_str()),
+        ("TEPUI_FRAMEWORK_ID", framework_id.as_str()),
     ];
+    if !register_token.is_empty() {
+        variables.push(("TEPUI_REGISTER_TOKEN", &register_token));
+    }
     let resources = Resources::from_proto(&spec.resources).ok()?.allocate(spec.role()).to_proto();
     let info = TaskInfo {
         name: Some(name.to_owned()),
@@ -105,7 +114,9 @@ pub(super) fn operation(
         name: name.to_owned(),
         generation,
         agent_id: agent_id.as_str().to_owned(),
-        token_sha256,
+        token_sha256: sha256(token.as_bytes()),
+        register_token,
+        exclusive_lease_ms: if spec.exclusive() { spec.lease_ms() } else { 0 },
         framework_id,
         item: Some(LaunchItem { task: Some(task), info: Some(info), ..LaunchItem::default() }),
     })

@@ -2,6 +2,9 @@
 //!
 //! Leases are leader-local. A new leader grants every driver a full lease, so a leader change alone never expires one.
 //! Clocks affect only how soon a driver is replaced, never whether two generations can write.
+//!
+//! The renewals of an exclusive driver are also committed, and the registry rejects a launch until the last one has
+//! expired. Cluster time never runs ahead of real time, so that promise holds across leader changes.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +19,7 @@ const STARTUP_LEASE_PERIODS: u64 = 3;
 struct Lease {
     generation: u64,
     state: i32,
+    starting: bool,
     until_ms: u64,
 }
 
@@ -32,17 +36,18 @@ impl Leases {
             self.0.remove(driver.name());
             return None;
         }
-        let full = match driver.state() {
-            DriverState::DriverStaging => duration.saturating_mul(STARTUP_LEASE_PERIODS),
-            _ => duration,
-        };
+        // An exclusive run does nothing before its first renewal, so it counts as starting until then.
+        let starting = driver.state() == DriverState::DriverStaging
+            || (driver.exclusive_lease_ms > 0 && driver.exclusive_until_ms == 0);
+        let full = if starting { duration.saturating_mul(STARTUP_LEASE_PERIODS) } else { duration };
         let fresh = Lease {
             generation: driver.generation,
             state: driver.state,
+            starting,
             until_ms: now_ms.saturating_add(full),
         };
         let lease = self.0.entry(driver.name().to_owned()).or_insert(fresh);
-        if (lease.generation, lease.state) != (fresh.generation, fresh.state) {
+        if (lease.generation, lease.state, lease.starting) != (fresh.generation, fresh.state, starting) {
             *lease = fresh;
         }
         Some(lease.until_ms)
@@ -65,6 +70,9 @@ impl Leases {
 
 /// Returns the lease duration, or 0 for a driver without a lease.
 pub(super) fn duration_ms(driver: &DriverRecord) -> u64 {
+    if driver.exclusive_lease_ms > 0 {
+        return driver.exclusive_lease_ms;
+    }
     driver.spec.as_ref().and_then(|spec| spec.lease_ms).unwrap_or_default()
 }
 

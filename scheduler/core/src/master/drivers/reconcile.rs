@@ -276,7 +276,9 @@ impl Supervisor {
                 add_deadline(Some(*at_ms));
                 continue;
             }
-            if launch::needs_resources(driver) {
+            if driver.holds_exclusive_lease(cx.now.cluster_ms) {
+                add_deadline(Some(driver.exclusive_until_ms));
+            } else if launch::needs_resources(driver) {
                 let avoided = self.agent_to_avoid(cx, driver);
                 add_deadline(avoided.as_ref().map(|(_, until_ms)| *until_ms));
                 demands.extend(launch::demand(driver, avoided.map(|(agent, _)| agent)));

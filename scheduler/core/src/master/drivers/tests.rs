@@ -13,6 +13,7 @@ use crate::master::{OperatorCall, Reply};
 use crate::testing::{AgentPeer, FrameworkPeer, Harness, driver_spec, framework_info, uuid};
 
 mod calls;
+mod exclusive;
 mod failover;
 mod runs;
 

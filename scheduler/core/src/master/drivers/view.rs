@@ -3,6 +3,7 @@
 use tepui_proto::tepui::operator::{self, DriverState, response};
 use tepui_proto::v1;
 
+use super::launch;
 use crate::registry::{DriverRecord, GENERATION_MARGIN, Registry};
 
 /// Builds the GET_DRIVERS response for all drivers, or for the named one. Omits tokens and their hashes.
@@ -27,10 +28,12 @@ pub fn restarts(driver: &DriverRecord) -> u32 {
     u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX)
 }
 
-/// Returns the cluster time remaining until the next launch, if the driver is in BACKOFF.
+/// Returns the cluster time remaining until the next launch, if the driver is in BACKOFF or waits for the
+/// exclusive lease of its last run.
 pub fn next_launch_in_ms(registry: &Registry, driver: &DriverRecord) -> Option<u64> {
-    let waits = driver.state() == DriverState::DriverBackoff;
-    waits.then(|| driver.next_launch_ms.saturating_sub(registry.cluster_ms))
+    let waits = driver.state() == DriverState::DriverBackoff
+        || (launch::needs_resources(driver) && driver.holds_exclusive_lease(registry.cluster_ms));
+    waits.then(|| driver.next_launch_ms.max(driver.exclusive_until_ms).saturating_sub(registry.cluster_ms))
 }
 
 /// Returns one driver with its history and its registers.

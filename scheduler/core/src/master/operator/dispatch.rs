@@ -50,6 +50,9 @@ impl Master {
             OperatorCall::StateCas(call) => {
                 self.with_supervisor(|supervisor, cx| supervisor.state_cas(cx, request, call, token));
             }
+            OperatorCall::StateDelete(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.state_delete(cx, request, &call, token));
+            }
             OperatorCall::Fleet(call) => self.on_fleet_call(request, call),
             OperatorCall::UpdateWeights(infos) => self.on_update_weights(request, &infos),
             OperatorCall::UpdateQuota { force, configs } => self.on_update_quota(request, force, &configs),

@@ -1,17 +1,19 @@
-//! Applies operations on supervised drivers: submit, launch, observe, replace and kill.
+//! Applies operations on supervised drivers: submit, launch, renew, observe, replace and kill.
 //!
 //! The supervisor makes the decisions. This module only checks that they are still valid and advances the generation.
 
 use std::sync::Arc;
 
-use tepui_proto::tepui::operator::{Attempt, DriverState};
+use tepui_proto::tepui::operator::{Attempt, DriverState, supervise::Policy};
 use tepui_proto::v1;
 
 use super::ApplyContext;
 use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
 use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
-use crate::registry::supervision::{KillDriver, LaunchDriver, ObserveDriver, ReplaceDriver, SubmitDriver};
+use crate::registry::supervision::{
+    KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, SubmitDriver,
+};
 
 /// Maximum number of drivers, including terminated ones.
 pub const MAX_DRIVERS: usize = 1000;
@@ -19,6 +21,8 @@ pub const MAX_DRIVERS: usize = 1000;
 pub const MAX_ATTEMPTS: usize = 50;
 /// Maximum number of counted failures kept per driver, regardless of its restart budget.
 const MAX_FAILURES: usize = 1000;
+/// Added to an exclusive lease, because cluster time is rounded and gains a millisecond with each leader.
+const LEASE_MARGIN_MS: u64 = 100;
 
 impl ApplyContext<'_> {
     pub(super) fn submit_driver(&mut self, submit: &SubmitDriver) -> Result<Outcome, RejectReason> {
@@ -53,6 +57,9 @@ impl ApplyContext<'_> {
             generation: old.generation,
             framework_id,
             attempts: old.attempts,
+            tombstones: old.tombstones,
+            // A driver that was killed while unreachable may still be running.
+            exclusive_until_ms: old.exclusive_until_ms,
             submitted_wall_ms: self.tables.wall_ms,
             ..Default::default()
         });
@@ -108,6 +115,9 @@ impl ApplyContext<'_> {
         if launch.generation != self.tables.next_generation(&driver) {
             return Err(RejectReason::WrongGeneration);
         }
+        if driver.holds_exclusive_lease(self.tables.cluster_ms) {
+            return Err(RejectReason::LeaseHeld);
+        }
         if self.tables.completed_framework(&FrameworkId::from(launch.framework_id.as_str())).is_some() {
             // A removed framework ID can never subscribe again; the supervisor must choose a new one.
             return Err(RejectReason::CompletedFramework);
@@ -125,6 +135,9 @@ impl ApplyContext<'_> {
         driver.set_state(DriverState::DriverStaging);
         driver.generation = launch.generation;
         driver.token_sha256 = launch.token_sha256.clone();
+        driver.register_token.clone_from(&launch.register_token);
+        driver.exclusive_lease_ms = launch.exclusive_lease_ms;
+        driver.exclusive_until_ms = 0;
         driver.task_id = task_id.value().to_owned();
         driver.agent_id.clone_from(&launch.agent_id);
         driver.replace = None;
@@ -146,6 +159,24 @@ impl ApplyContext<'_> {
         }
         self.put_driver(driver);
         Ok(Outcome::Launched(vec![Ok(launch_seq)]))
+    }
+
+    pub(super) fn renew_lease(&mut self, renew: &RenewLease) -> Result<Outcome, RejectReason> {
+        let mut driver = self.live_driver(&renew.name)?;
+        let supervise = driver.spec.as_ref().and_then(|spec| spec.supervise).unwrap_or_default();
+        // A run that could renew while its successor waits would block that successor forever.
+        let is_wanted = match driver.state() {
+            DriverState::DriverStaging | DriverState::DriverRunning => true,
+            DriverState::DriverUnreachable => supervise.policy() == Policy::Never && driver.replace.is_none(),
+            _ => false,
+        };
+        if !is_wanted || !driver.is_current(renew.generation, &renew.token_sha256) {
+            return Err(RejectReason::WrongGeneration);
+        }
+        driver.exclusive_until_ms =
+            self.tables.cluster_ms.saturating_add(driver.exclusive_lease_ms).saturating_add(LEASE_MARGIN_MS);
+        self.put_driver(driver);
+        Ok(Outcome::Done)
     }
 
     pub(super) fn observe_driver(&mut self, observe: &ObserveDriver) -> Result<Outcome, RejectReason> {
@@ -183,6 +214,11 @@ impl ApplyContext<'_> {
             attempt.message = Some(observe.message.clone()).filter(|text| !text.is_empty());
             attempt.ended_at_ms = Some(self.tables.wall_ms);
         }
+        // Only these states prove that the processes are gone. A lost or gone task may still be running.
+        let exits = [v1::TaskState::TaskFinished, v1::TaskState::TaskFailed, v1::TaskState::TaskKilled];
+        if exits.iter().any(|state| observe.ended == Some(*state as i32)) {
+            driver.exclusive_until_ms = 0;
+        }
         if observe.counted && !superseded {
             driver.failed_at_ms.push(self.tables.cluster_ms);
             let allowed = driver.spec.as_ref().and_then(|spec| spec.supervise.as_ref()?.max_restarts);
@@ -199,7 +235,7 @@ impl ApplyContext<'_> {
         if driver.has_ended() { Err(RejectReason::DriverEnded) } else { Ok(DriverRecord::clone(driver)) }
     }
 
-    fn put_driver(&mut self, driver: DriverRecord) {
+    pub(super) fn put_driver(&mut self, driver: DriverRecord) {
         let name = driver.name().to_owned();
         self.tables.drivers.insert(Arc::from(name.as_str()), Arc::new(driver));
         self.changes.push(Change::Driver(name));
@@ -208,6 +244,7 @@ impl ApplyContext<'_> {
     /// Evicts the terminated driver that was submitted first, along with its registers.
     fn evict_terminated_driver(&mut self) -> Result<(), RejectReason> {
         let ended = self.tables.drivers.values().filter(|driver| driver.has_ended());
+        let ended = ended.filter(|driver| !driver.holds_exclusive_lease(self.tables.cluster_ms));
         let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(RejectReason::TooMany)?;
         let name: Arc<str> = Arc::from(oldest.name());
         for key in self.tables.registers_of(&name) {

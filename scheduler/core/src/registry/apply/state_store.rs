@@ -1,4 +1,4 @@
-//! Applies fenced compare-and-set writes to framework state registers.
+//! Applies fenced compare-and-set writes and deletes to framework state registers.
 //!
 //! A write succeeds if and only if it has the driver's current generation, that generation's token and the expected
 //! version. A replaced driver therefore cannot write once its successor's launch is committed.
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use super::ApplyContext;
 use crate::digest::sha256;
 use crate::registry::outcome::{CasResult, Change, Outcome, RejectReason};
-use crate::registry::records::RegisterRecord;
-use crate::registry::supervision::StateCas;
+use crate::registry::records::{DriverRecord, RegisterRecord};
+use crate::registry::supervision::{StateCas, StateDelete};
 use crate::registry::tables::RegisterKey;
 
 /// Maximum size of a register value, in bytes.
@@ -27,17 +27,14 @@ impl ApplyContext<'_> {
         }
         let key = RegisterKey { scope: Arc::from(cas.scope.as_str()), key: Arc::from(cas.key.as_str()) };
         let old = self.tables.registers.get(&key).cloned();
-        let version = old.as_ref().map_or(0, |register| register.version);
+        let version = self.tables.register_version(&cas.scope, &cas.key);
         let outcome = |result, version| Outcome::Cas { result, version, generation: driver.generation };
-        let fenced = cas.generation != driver.generation
-            || cas.generation == 0
-            || cas.token_sha256 != driver.token_sha256;
-        if fenced && !mutant!("write-without-generation") {
+        if !driver.is_current(cas.generation, &cas.token_sha256) && !mutant!("write-without-generation") {
             return Ok(outcome(CasResult::Fenced, version));
         }
         let hash = sha256(&cas.value);
         if let Some(old) = &old
-            && old.version == cas.expected_version.saturating_add(1)
+            && old.expected_version.or(old.version.checked_sub(1)) == Some(cas.expected_version)
             && old.generation == cas.generation
             && old.value_sha256 == hash
         {
@@ -50,12 +47,17 @@ impl ApplyContext<'_> {
         if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
             return Err(RejectReason::TooMany);
         }
+        let base = match (&old, &driver.tombstones) {
+            (None, Some(tombstones)) => tombstones.highest_version,
+            _ => version,
+        };
         self.tables.registers.insert(
             key,
             Arc::new(RegisterRecord {
                 scope: cas.scope.clone(),
                 key: cas.key.clone(),
-                version: version + 1,
+                version: base + 1,
+                expected_version: (base != version).then_some(version),
                 generation: cas.generation,
                 value_sha256: hash,
                 value: cas.value.clone(),
@@ -63,6 +65,30 @@ impl ApplyContext<'_> {
             }),
         );
         self.changes.push(Change::Register { scope: cas.scope.clone(), key: cas.key.clone() });
-        Ok(outcome(CasResult::Ok, version + 1))
+        Ok(outcome(CasResult::Ok, base + 1))
+    }
+
+    pub(super) fn state_delete(&mut self, delete: &StateDelete) -> Result<Outcome, RejectReason> {
+        let StateDelete { scope, key, .. } = delete;
+        let driver = self.tables.driver(scope).ok_or(RejectReason::UnknownDriver)?.clone();
+        let version = self.tables.register_version(scope, key);
+        let generation = driver.generation;
+        let outcome = |result, version| Ok(Outcome::Cas { result, version, generation });
+        if !driver.is_current(delete.generation, &delete.token_sha256) {
+            return outcome(CasResult::Fenced, version);
+        }
+        if self.tables.register(scope, key).is_none() {
+            // This may be a retry, whose tombstone may already be evicted.
+            return outcome(CasResult::Ok, version);
+        }
+        if version != delete.expected_version && !mutant!("delete-without-version") {
+            return outcome(CasResult::Conflict, version);
+        }
+        self.tables.registers.remove(&RegisterKey { scope: scope.as_str().into(), key: key.as_str().into() });
+        self.changes.push(Change::Register { scope: scope.clone(), key: key.clone() });
+        let mut driver = DriverRecord::clone(&driver);
+        let version = driver.tombstones.get_or_insert_default().insert(key, version, generation);
+        self.put_driver(driver);
+        outcome(CasResult::Ok, version)
     }
 }

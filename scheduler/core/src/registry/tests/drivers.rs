@@ -20,6 +20,7 @@ fn launch(fixture: &mut Fixture, name: &str, generation: u64) -> Outcome {
         token_sha256: format!("token-{generation}").into(),
         item: Some(item(DRIVERS_FRAMEWORK, "a", &task, "cpus:1")),
         framework_id: format!("tepui-driver-{name}"),
+        ..Default::default()
     }))
 }
 

@@ -226,6 +226,19 @@ fn driver_operation() -> impl Strategy<Value = Operation> {
         Just(Operation::KillDriver(KillDriver { name: "d0".to_owned(), grace_ms: None })),
         Just(Operation::ReplaceDriver(ReplaceDriver { name: "d0".to_owned(), spec: None, grace_ms: None })),
         (0_u64..3, 1_u64..5).prop_map(|(expected_version, generation)| {
+            let (scope, key) = ("d0".to_owned(), "k".to_owned());
+            Operation::StateDelete(StateDelete {
+                scope,
+                key,
+                expected_version,
+                generation,
+                ..Default::default()
+            })
+        }),
+        (1_u64..5).prop_map(|generation| {
+            Operation::RenewLease(RenewLease { name: "d0".to_owned(), generation, ..Default::default() })
+        }),
+        (0_u64..3, 1_u64..5).prop_map(|(expected_version, generation)| {
             Operation::StateCas(StateCas {
                 scope: "d0".to_owned(),
                 key: "k".to_owned(),

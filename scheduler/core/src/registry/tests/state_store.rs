@@ -1,10 +1,10 @@
-//! Registry tests for compare-and-set writes to registers, and their fencing.
+//! Registry tests for compare-and-set writes and deletes of registers, and their fencing.
 
 use bytes::Bytes;
 
 use super::*;
 use crate::ids::DRIVERS_FRAMEWORK;
-use crate::registry::{CasResult, MAX_REGISTER_BYTES, MAX_REGISTERS, RejectReason};
+use crate::registry::{CasResult, MAX_REGISTER_BYTES, MAX_REGISTERS, MAX_TOMBSTONES, RejectReason};
 use crate::testing::driver_spec;
 
 fn setup() -> Fixture {
@@ -122,4 +122,85 @@ fn limits_are_checked() {
     }
     let more = StateCas { key: "more".to_owned(), ..cas(0, 1, "a") };
     assert_eq!(apply_cas(&mut fixture, more), Outcome::Rejected(RejectReason::TooMany));
+}
+
+fn delete(fixture: &mut Fixture, key: &str, expected_version: u64, generation: u64) -> (CasResult, u64) {
+    let delete = StateDelete {
+        scope: "d".to_owned(),
+        key: key.to_owned(),
+        expected_version,
+        generation,
+        token_sha256: token(generation),
+    };
+    match fixture.apply(Operation::StateDelete(delete)) {
+        Outcome::Cas { result, version, .. } => (result, version),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_delete_is_fenced_version_checked_and_repeatable() {
+    let mut fixture = setup();
+    write(&mut fixture, cas(0, 1, "a"));
+    launch(&mut fixture, 2);
+    assert_eq!(delete(&mut fixture, "k", 1, 1), (CasResult::Fenced, 1));
+    assert_eq!(delete(&mut fixture, "k", 0, 2), (CasResult::Conflict, 1));
+    assert_eq!(delete(&mut fixture, "k", 1, 2), (CasResult::Ok, 2));
+    assert!(fixture.changes.contains(&Change::Register { scope: "d".to_owned(), key: "k".to_owned() }));
+    assert_eq!(delete(&mut fixture, "k", 1, 2), (CasResult::Ok, 2));
+    assert_eq!(delete(&mut fixture, "unknown", 0, 2), (CasResult::Ok, 0));
+    assert!(fixture.changes.is_empty() && fixture.registry.registers.is_empty());
+}
+
+#[test]
+fn delayed_retries_neither_restore_a_deleted_key_nor_delete_a_new_one() {
+    let mut fixture = setup();
+    write(&mut fixture, cas(0, 1, "a"));
+    write(&mut fixture, cas(1, 1, "b"));
+    assert_eq!(delete(&mut fixture, "k", 2, 1), (CasResult::Ok, 3));
+    assert_eq!(write(&mut fixture, cas(0, 1, "a")), (CasResult::Conflict, 3));
+    assert_eq!(write(&mut fixture, cas(1, 1, "b")), (CasResult::Conflict, 3));
+    assert_eq!(write(&mut fixture, cas(3, 1, "a")), (CasResult::Ok, 4));
+    assert_eq!(write(&mut fixture, cas(0, 1, "a")), (CasResult::Conflict, 4));
+    assert_eq!(delete(&mut fixture, "k", 2, 1), (CasResult::Conflict, 4));
+}
+
+#[test]
+fn deleted_keys_take_bounded_space_and_stay_deleted() {
+    let mut fixture = setup();
+    let (mut creates, mut sizes) = (Vec::new(), Vec::new());
+    for number in 0..5 * MAX_TOMBSTONES {
+        // Keys recur after their tombstones were evicted.
+        let key = format!("{:04}", number % (4 * MAX_TOMBSTONES));
+        let create =
+            StateCas { key: key.clone(), ..cas(fixture.registry.register_version("d", &key), 1, "a") };
+        let (result, version) = write(&mut fixture, create.clone());
+        assert_eq!(result, CasResult::Ok);
+        assert_eq!(delete(&mut fixture, &key, version, 1).0, CasResult::Ok);
+        creates.push(create);
+        sizes.push(prost::Message::encoded_len(&*fixture.registry.drivers["d"]));
+    }
+    assert_eq!(sizes.last(), sizes.get(3 * MAX_TOMBSTONES));
+    for create in creates {
+        assert_eq!(write(&mut fixture, create).0, CasResult::Conflict);
+    }
+}
+
+#[test]
+fn a_resubmitted_driver_creates_with_version_zero_and_continues_the_versions() {
+    let mut fixture = setup();
+    write(&mut fixture, cas(0, 1, "a"));
+    delete(&mut fixture, "k", 1, 1);
+    let state = tepui_proto::tepui::operator::DriverState::DriverFinished as i32;
+    fixture.apply(Operation::ObserveDriver(ObserveDriver {
+        name: "d".to_owned(),
+        generation: 1,
+        state,
+        ..Default::default()
+    }));
+    fixture.apply(Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec("d", "cpus:1")) }));
+    launch(&mut fixture, 2);
+    assert_eq!(write(&mut fixture, cas(0, 1, "a")), (CasResult::Fenced, 0));
+    assert_eq!(write(&mut fixture, cas(0, 2, "b")), (CasResult::Ok, 3));
+    assert_eq!(write(&mut fixture, cas(0, 2, "b")), (CasResult::Ok, 3), "a retry");
 }

@@ -240,3 +240,23 @@ fn the_latest_requested_grace_period_applies() {
         .collect();
     assert_eq!(graces, [600_000_000_000, 1_500_000_000]);
 }
+
+#[test]
+fn nothing_of_level_six_is_proposed_at_level_five() {
+    let mut fixture = Fixture { harness: Harness::at_level(Config::default(), 5), updates: 0 };
+    let mut agent = fixture.harness.agent("cpus:4;mem:1024");
+    let spec = |exclusive| DriverSpec { exclusive: Some(exclusive), ..spec_with(Policy::OnFailure) };
+    assert_eq!(rejection_of(fixture.harness.operator(OperatorCall::SubmitDriver(spec(true)), None)).0, 503);
+    fixture.submit(spec(false));
+    let launched = fixture.take_launch(&mut agent);
+    assert_eq!(fixture.driver().spec.unwrap().exclusive, None);
+    assert_eq!(fixture.harness.registry.drivers["d"].register_token, "");
+    assert_eq!(rejection_of(fixture.replace(Some(spec(true)))).0, 503);
+    let delete = OperatorCall::StateDelete(call::StateDelete {
+        scope: Some("d".into()),
+        key: Some("stream".into()),
+        expected_version: Some(1),
+        generation: Some(1),
+    });
+    assert_eq!(rejection_of(fixture.harness.operator(delete, Some(&launched.token))).0, 503);
+}

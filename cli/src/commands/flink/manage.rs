@@ -1,0 +1,184 @@
+//! `tepui flink status`, `scale` and `stop`. The JobManager commits a request before it responds, so that its successor
+//! completes it.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tepui_sdk::operator::Client;
+
+use super::job::{FlinkJob, RunState};
+use super::settings::parse_location;
+use crate::args::{ClientArgs, parse_duration};
+use crate::jvm::web_ui_url;
+use crate::output;
+
+pub(super) const MAX_TASK_MANAGERS: i64 = 10_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Flags of `tepui flink status`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui flink status orders")]
+pub(super) struct StatusArgs {
+    /// Driver name.
+    name: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Flags of `tepui flink scale`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui flink scale orders 4
+
+The number survives restarts of the JobManager. The next submit overrides it.")]
+pub(super) struct ScaleArgs {
+    /// Driver name.
+    name: String,
+    /// New number of TaskManagers.
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_TASK_MANAGERS))]
+    task_managers: u32,
+    /// Maximum time to wait for a JobManager that is starting.
+    #[arg(long, default_value = "2mins", value_parser = parse_duration, value_name = "DURATION")]
+    wait: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Flags of `tepui flink stop`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui flink stop orders
+  tepui flink stop orders --savepoint-dir /shared/savepoints
+
+`tepui flink submit` with the same name resumes from the savepoint.")]
+pub(super) struct StopArgs {
+    /// Driver name.
+    name: String,
+    /// Shared directory or URI below which to write the savepoint [default: NAME/savepoints in the job's
+    /// --storage-dir].
+    #[arg(long, value_parser = parse_location, value_name = "DIR")]
+    savepoint_dir: Option<String>,
+    /// Fire all event-time timers and windows first. Only for a job that will not be resumed.
+    #[arg(long)]
+    drain: bool,
+    /// Maximum time to wait for the job to stop. An accepted request remains in effect afterwards.
+    #[arg(long, default_value = "15mins", value_parser = parse_duration, value_name = "DURATION")]
+    wait: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Default, Serialize)]
+struct JobStatus {
+    state: String,
+    task_managers: Option<u32>,
+    checkpoint: Option<String>,
+    web_ui_url: Option<String>,
+    warning: Option<String>,
+    cause: Option<String>,
+}
+
+impl JobStatus {
+    fn render(&self) -> String {
+        let rows = [
+            ("state", &Some(self.state.clone())),
+            ("TaskManagers", &self.task_managers.map(|count| count.to_string())),
+            ("checkpoint", &self.checkpoint),
+            ("web UI", &self.web_ui_url),
+            ("warning", &self.warning),
+            ("cause", &self.cause),
+        ];
+        let lines = rows.iter().filter_map(|(title, value)| Some(format!("{title:14}{}\n", value.as_ref()?)));
+        // A cause can quote the job's input.
+        lines.collect::<String>().replace(|character: char| character.is_control() && character != '\n', " ")
+    }
+}
+
+pub(super) async fn show_status(args: StatusArgs) -> anyhow::Result<ExitCode> {
+    let client = args.client.client()?;
+    let job = FlinkJob::find(&client, &args.name).await?;
+    let mut status = JobStatus {
+        state: job.state_name(),
+        web_ui_url: web_ui_url(&client, &job.driver).await?,
+        ..JobStatus::default()
+    };
+    let is_active = !job.has_ended();
+    if let Some(record) = job.record {
+        status.checkpoint = record.find_checkpoint(&client, &args.name).await?;
+        status.task_managers = is_active.then_some(record.task_managers);
+        (status.warning, status.cause) = (record.warning, record.cause);
+    }
+    if status.state == "FAILED" && status.cause.is_none() {
+        status.cause = Some(format!("{}; see `tepui logs {} --stderr`", job.driver.message(), args.name));
+    }
+    output::print(args.client.output, &status, || status.render())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn scale(args: ScaleArgs) -> anyhow::Result<ExitCode> {
+    let (client, name, count) = (args.client.client()?, args.name.as_str(), args.task_managers);
+    let job = deliver(&client, name, json!({ "task_managers": count }), args.wait).await;
+    let job = job.with_context(|| format!("scale {name}"))?;
+    anyhow::ensure!(!job.has_ended(), "{name} is {}; submit it again with --task-managers", job.state_name());
+    output::print_status(&format!(
+        "scaling {name} to {count} TaskManager{}",
+        if count == 1 { "" } else { "s" }
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
+    let (client, name, start) = (args.client.client()?, args.name.as_str(), Instant::now());
+    let mut request = json!({ "stop": { "drain": args.drain } });
+    if let Some(directory) = args.savepoint_dir {
+        request["stop"]["directory"] = directory.into();
+    }
+    deliver(&client, name, request, args.wait).await.with_context(|| format!("stop {name}"))?;
+    let job = loop {
+        let job = FlinkJob::find(&client, name).await?;
+        if job.has_ended() {
+            break job;
+        }
+        if job.record.as_ref().is_none_or(|record| record.stop.is_none()) {
+            let cause = job.record.and_then(|record| record.stop_error);
+            anyhow::bail!("{name} was not stopped: {}", cause.as_deref().unwrap_or("it was submitted again"));
+        }
+        anyhow::ensure!(
+            start.elapsed() < args.wait,
+            "{name} has not stopped yet, and will once all its tasks run and the savepoint completes; see `tepui flink \
+             status {name}`"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let state = job.state_name();
+    let stopped = job.record.filter(|record| record.state == RunState::Stopped);
+    let savepoint = stopped.and_then(|record| record.restore).with_context(|| {
+        format!("{name} is {state}, without a savepoint; see `tepui flink status {name}`")
+    })?;
+    output::print(args.client.output, &json!({ "savepoint": savepoint }), || format!("{savepoint}\n"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Repeats a request until a JobManager accepts it or the driver has ended. Returns the job as it was just before.
+async fn deliver(client: &Client, name: &str, request: Value, timeout: Duration) -> anyhow::Result<FlinkJob> {
+    let (start, mut is_reported) = (Instant::now(), false);
+    loop {
+        let job = FlinkJob::find(client, name).await?;
+        if job.has_ended() {
+            return Ok(job);
+        }
+        match job.send(request.clone()).await.map(|response| response.error) {
+            Ok(None) => return Ok(job),
+            Ok(Some(rejection)) => anyhow::bail!(rejection),
+            Err(error) if start.elapsed() >= timeout => return Err(error),
+            Err(error) if !is_reported => output::print_status(&format!("waiting: {error:#}")),
+            Err(_) => {}
+        }
+        is_reported = true;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

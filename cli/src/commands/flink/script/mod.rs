@@ -1,0 +1,192 @@
+//! Splits a Flink SQL script into statements for `SqlRunner.java`. Flink's API parses one statement at a time, and
+//! leaves `SET`, `RESET` and `BEGIN STATEMENT SET` to its client. All other text reaches Flink unchanged.
+
+mod lexer;
+#[cfg(test)]
+mod tests;
+
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use serde::Serialize;
+
+use super::settings::ensure_settable_in_script;
+use lexer::Token;
+
+const MAX_SCRIPT_BYTES: u64 = 4 << 20;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Statement {
+    line: usize,
+    #[serde(flatten)]
+    action: Action,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Action {
+    /// `SET`, or `RESET` if there is no value.
+    Set { key: String, value: Option<String> },
+    Execute {
+        sql: String,
+        /// Whether the next statement belongs to the same statement set.
+        continues_set: bool,
+    },
+}
+
+impl Statement {
+    pub(super) fn render(&self) -> String {
+        let quote = |text: &str| format!("'{}'", text.replace('\'', "''"));
+        let text = match &self.action {
+            Action::Set { key, value: Some(value) } => format!("SET {} = {};", quote(key), quote(value)),
+            Action::Set { key, value: None } => format!("RESET {};", quote(key)),
+            Action::Execute { sql, continues_set: true } => format!("{sql}; -- in a set with the next"),
+            Action::Execute { sql, continues_set: false } => format!("{sql};"),
+        };
+        format!("-- line {}\n{text}\n", self.line)
+    }
+}
+
+pub(super) fn read(path: &Path) -> anyhow::Result<Vec<Statement>> {
+    let mut bytes = Vec::new();
+    let length = std::fs::File::open(path)?.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut bytes)?;
+    ensure!(length as u64 <= MAX_SCRIPT_BYTES, "a script can have at most {} MiB", MAX_SCRIPT_BYTES >> 20);
+    split(&decode(&bytes)?)
+}
+
+/// Decodes UTF-8 or UTF-16, and normalizes line endings. A legacy code page cannot be identified, so it is rejected.
+fn decode(bytes: &[u8]) -> anyhow::Result<String> {
+    // Invalid input becomes NUL, which no script contains.
+    let utf16 = |to_unit: fn([u8; 2]) -> u16| -> String {
+        let units = bytes.chunks(2).map(|pair| pair.try_into().map_or(0, to_unit));
+        char::decode_utf16(units).map(|character| character.unwrap_or('\0')).collect()
+    };
+    let text = match bytes {
+        [0xfe, 0xff, ..] | [0, _, ..] => utf16(u16::from_be_bytes),
+        [0xff, 0xfe, ..] | [_, 0, ..] => utf16(u16::from_le_bytes),
+        _ => bytes
+            .utf8_chunks()
+            .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "\0" }])
+            .collect(),
+    };
+    let text =
+        text.trim_end_matches('\u{1a}').replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
+    if let Some(index) = text.lines().position(|line| line.contains('\0')) {
+        bail!("line {} is neither UTF-8 nor UTF-16 text; save the file as UTF-8", index + 1);
+    }
+    Ok(text)
+}
+
+fn split(script: &str) -> anyhow::Result<Vec<Statement>> {
+    let mut splitter = Splitter { script, statements: Vec::new(), open_set: None, starts_job: false };
+    let tokens = lexer::tokenize(script)?;
+    for terminated in tokens.split_inclusive(|token| token.text == ";") {
+        let (body, end) = match terminated {
+            [body @ .., last] if last.text == ";" => (body, last.offset),
+            body => (body, script.len()),
+        };
+        splitter.push(body, end).with_context(|| format!("line {}", terminated[0].line))?;
+    }
+    if let Some(line) = splitter.open_set {
+        bail!("line {line}: this statement set has no END, or the INSERT before it lacks a semicolon");
+    }
+    ensure!(
+        splitter.starts_job,
+        "no statement starts a job; add an INSERT, and end each statement with a semicolon"
+    );
+    Ok(splitter.statements)
+}
+
+struct Splitter<'a> {
+    script: &'a str,
+    statements: Vec<Statement>,
+    /// The line in which the current statement set begins.
+    open_set: Option<usize>,
+    starts_job: bool,
+}
+
+impl Splitter<'_> {
+    /// Adds the statement that ends at the offset `end`, which is past its last token if a hint follows that.
+    fn push(&mut self, tokens: &[Token<'_>], end: usize) -> anyhow::Result<()> {
+        let Some(first) = tokens.first() else { return Ok(()) };
+        let after = |keywords| strip_keywords(tokens, keywords);
+        if let Some(rest) = after("BEGIN STATEMENT SET").or_else(|| after("EXECUTE STATEMENT SET BEGIN")) {
+            ensure!(self.open_set.replace(first.line).is_none(), "statement sets cannot be nested");
+            return self.push(rest, end);
+        }
+        if let Some(rest) = after("END") {
+            ensure!(rest.is_empty(), "END must be followed by a semicolon");
+            ensure!(
+                self.open_set.take().is_some(),
+                "END without BEGIN STATEMENT SET or EXECUTE STATEMENT SET"
+            );
+            match self.statements.last_mut().map(|statement| &mut statement.action) {
+                Some(Action::Execute { continues_set, .. }) if *continues_set => *continues_set = false,
+                _ => bail!("this statement set is empty"),
+            }
+            return Ok(());
+        }
+        let keyword = first.text.to_ascii_uppercase();
+        let continues_set = self.open_set.is_some();
+        let has_query = tokens.iter().any(|token| token.text.eq_ignore_ascii_case("SELECT"));
+        let creates_table =
+            ["CREATE TABLE", "CREATE OR REPLACE TABLE"].into_iter().any(|words| after(words).is_some());
+        let writes =
+            matches!(keyword.as_str(), "INSERT" | "REPLACE" | "UPDATE" | "DELETE" | "EXECUTE" | "COMPILE")
+                || (creates_table && has_query);
+        ensure!(writes || !continues_set, "a statement set can contain only INSERTs; close it with END");
+        self.starts_job |= writes || keyword == "CALL";
+        let action = match keyword.as_str() {
+            "SELECT" | "WITH" | "VALUES" => bail!("a query's result has nowhere to go; use INSERT INTO"),
+            "RESET" => self.parse_setting(&tokens[1..], None).context("expected RESET 'key'")?,
+            "SET" => {
+                let equals = tokens.iter().position(|token| token.text == "=");
+                let action =
+                    equals.and_then(|at| self.parse_setting(&tokens[1..at], Some(&tokens[at + 1..])));
+                action.context("expected SET 'key' = 'value' and a semicolon")?
+            }
+            _ => Action::Execute { sql: self.script[first.offset..end].trim_end().to_owned(), continues_set },
+        };
+        if let Action::Set { key, .. } = &action {
+            ensure_settable_in_script(key)?;
+            ensure!(
+                key != "execution.runtime-mode" || !self.starts_job,
+                "{key} applies to the whole script; set it before the first INSERT"
+            );
+        }
+        self.statements.push(Statement { line: first.line, action });
+        Ok(())
+    }
+
+    fn parse_setting(&self, key: &[Token<'_>], value: Option<&[Token<'_>]>) -> Option<Action> {
+        let value = match value {
+            Some(tokens) => Some(self.parse_text(tokens)?),
+            None => None,
+        };
+        Some(Action::Set { key: self.parse_text(key)?.trim().to_owned(), value })
+    }
+
+    /// Parses a string literal, or the text without quotes or spaces that older scripts use.
+    fn parse_text(&self, tokens: &[Token<'_>]) -> Option<String> {
+        let (first, last) = (tokens.first()?, tokens.last()?);
+        let end = last.offset + last.text.len();
+        let text = &self.script[first.offset..end];
+        if tokens.len() == 1 && text.starts_with('\'') {
+            return Some(text[1..text.len() - 1].replace("''", "'"));
+        }
+        // In `a--b`, a comment would cut the value short.
+        let is_plain = !text
+            .contains(|character: char| character.is_whitespace() || "'\"`".contains(character))
+            && !self.script[end..].starts_with(['-', '/']);
+        is_plain.then(|| text.to_owned())
+    }
+}
+
+/// Returns the tokens after the given space-separated keywords, if the statement starts with them.
+fn strip_keywords<'a>(tokens: &'a [Token<'a>], keywords: &str) -> Option<&'a [Token<'a>]> {
+    keywords.split(' ').try_fold(tokens, |tokens, keyword| {
+        let (first, rest) = tokens.split_first()?;
+        first.text.eq_ignore_ascii_case(keyword).then_some(rest)
+    })
+}

@@ -1,0 +1,30 @@
+//! Support for engines that run on the JVM, shared by `tepui spark` and `tepui flink`.
+//!
+//! The plugins in `framework-sdk/jvm` use internal classes of their engines. So their sources are embedded in this
+//! binary and compiled on first use against the user's own installation.
+//!
+//! ```text
+//! installation   finding an engine and its version
+//! jdk            finding a Java compiler
+//! sources        the embedded sources
+//! plugin         compiling and caching a plugin's jar
+//! submission     the flags and the driver specification of the submit commands
+//! ```
+
+mod installation;
+mod jdk;
+mod plugin;
+mod sources;
+mod submission;
+
+use std::path::PathBuf;
+
+pub(crate) use crate::commands::drivers::web_ui::web_ui_url;
+pub(crate) use installation::{Engine, Installation};
+pub(crate) use jdk::Jdk;
+pub(crate) use submission::{DriverArgs, Submission, engine_of};
+
+/// Reads a path from an environment variable. An empty value counts as unset.
+fn path_from_env(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}

@@ -1,0 +1,320 @@
+//! Submission of an engine's driver: the shared flags, the upload of its files, and its specification.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use tepui_proto::resources::Resources;
+use tepui_proto::{final_exit, ids};
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::{Call, DriverSpec, Supervise, call};
+use tepui_sdk::v1::{self, command_info::Uri};
+
+use super::Installation;
+use crate::args::{ClientArgs, parse_duration};
+use crate::commands::submit::{self, Policy};
+use crate::commands::{drivers, run};
+use crate::files::{self, LocalFile};
+
+const ENGINE_LABEL: &str = "tepui.engine";
+const VERSION_LABEL: &str = "tepui.engine.version";
+/// The level that adds exclusive leases and the deletion of registers. Older masters would ignore the former.
+const MIN_FEATURE_LEVEL: u32 = 6;
+const FEATURE_LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A JVM cannot start and renew a shorter lease.
+const MIN_LEASE: Duration = Duration::from_secs(1);
+const MAX_DEFAULT_NAME_CHARS: usize = 100;
+
+/// Flags shared by the engines' submit commands.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Driver")]
+pub(crate) struct DriverArgs {
+    /// Driver name [default: derived from the application].
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// If a driver with this name is active, restart it with the new application and settings.
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// Role whose resources the driver and its tasks use [default: *].
+    #[arg(long)]
+    pub(crate) role: Option<String>,
+    /// Resources of the driver, with mem and disk in MiB [default: derived from the engine's settings].
+    #[arg(long, value_name = "RESOURCES")]
+    pub(crate) resources: Option<String>,
+    /// Set an environment variable for the driver. May be repeated.
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub(crate) env: Vec<String>,
+    /// Upload a local file into the sandboxes of the driver and its tasks. May be repeated.
+    #[arg(long, value_name = "PATH[#NAME]")]
+    pub(crate) file: Vec<String>,
+    /// Archive of the engine for the agents to fetch, if it is not installed on them. Must have the same version as the
+    /// local installation.
+    #[arg(long, value_name = "URI")]
+    pub(crate) engine_uri: Option<String>,
+    /// Restart the driver when it fails. The same as --policy on-failure, which is the default.
+    #[arg(long, conflicts_with = "policy")]
+    supervise: bool,
+    /// When to restart the driver [default: on-failure].
+    #[arg(long, value_enum)]
+    policy: Option<Policy>,
+    /// Maximum number of restarts per --within window, after which the driver fails.
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    max_restarts: u32,
+    /// Length of the sliding window for --max-restarts.
+    // An engine takes so long to start that the masters' default of a minute would never stop a crash loop.
+    #[arg(long, default_value = "30mins", value_parser = parse_duration, value_name = "DURATION")]
+    within: Duration,
+    /// Initial delay before a restart. It doubles with each restart.
+    #[arg(long, default_value = "200ms", value_parser = parse_duration, value_name = "DURATION")]
+    backoff: Duration,
+    /// Maximum delay before a restart.
+    #[arg(long, default_value = "1mins", value_parser = parse_duration, value_name = "DURATION")]
+    backoff_max: Duration,
+    /// Replace the driver if it does not renew its lease within this time. The driver halts itself after four fifths of
+    /// it [default: 30secs].
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    pub(crate) lease: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+/// The engine-specific part of a driver.
+#[derive(Debug, Default)]
+pub(crate) struct Submission {
+    /// Any text from which to derive the name if there is no `--name`.
+    pub(crate) default_name: String,
+    /// Program and arguments, run without a shell.
+    pub(crate) argv: Vec<String>,
+    pub(crate) env: Vec<(String, String)>,
+    pub(crate) cpus: f64,
+    pub(crate) mem_mib: u64,
+    /// Local files to upload, each with its name in the sandbox.
+    pub(crate) files: Vec<(PathBuf, String)>,
+    pub(crate) uris: Vec<Uri>,
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) default_lease: Duration,
+    /// Whether a successor must wait for this driver's exit or the expiry of its lease.
+    pub(crate) exclusive: bool,
+    pub(crate) final_exits: Vec<u8>,
+}
+
+/// Returns the name of the engine whose command submitted a driver.
+pub(crate) fn engine_of(spec: &DriverSpec) -> Option<&str> {
+    spec.labels.iter().find(|label| label.key() == ENGINE_LABEL).map(v1::Label::value)
+}
+
+impl DriverArgs {
+    /// Returns `--name`, or else a valid name derived from `default_name`.
+    pub(crate) fn driver_name(&self, default_name: &str) -> String {
+        let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+        let derived: String = default_name.chars().map(sanitize).take(MAX_DEFAULT_NAME_CHARS).collect();
+        self.name.clone().unwrap_or_else(|| derived.trim_matches('-').to_owned())
+    }
+
+    /// Uploads the driver's files and submits it.
+    pub(crate) async fn submit(
+        &self,
+        installation: &Installation,
+        submission: Submission,
+    ) -> anyhow::Result<ExitCode> {
+        self.send(self.prepare(installation, submission).await?).await
+    }
+
+    /// Builds the plugin, uploads it with the other files, and returns the driver's specification.
+    pub(crate) async fn prepare(
+        &self,
+        installation: &Installation,
+        submission: Submission,
+    ) -> anyhow::Result<DriverSpec> {
+        let mut spec = self.build_spec(installation, &submission)?;
+        let named = submission.files.iter().map(|(path, name)| LocalFile::named(path, name));
+        let flagged = self.file.iter().map(|flag| LocalFile::parse(flag));
+        let mut local = named.chain(flagged).collect::<Result<Vec<_>, _>>()?;
+        local.push(LocalFile::new(installation.build_plugin().await?)?);
+
+        let client = self.client.client()?;
+        self.wait_for_feature_level(&client).await?;
+        if self.replace {
+            ensure_same_engine(&client, &spec).await?;
+        }
+        let engine = self.engine_uri.clone().map(|uri| Uri {
+            value: Some(uri),
+            extract: Some(true),
+            cache: Some(true),
+            ..Uri::default()
+        });
+        let uploaded = files::upload(&client, &local).await?;
+        let command = spec.command.get_or_insert_default();
+        command.uris = engine.into_iter().chain(submission.uris).chain(uploaded).collect();
+        command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
+            name: Some("TEPUI_DRIVER_URIS".to_owned()),
+            value: Some(escape_non_ascii(&serde_json::to_string(&command.uris)?)),
+            ..Default::default()
+        });
+        Ok(spec)
+    }
+
+    /// Submits a prepared driver or, with `--replace`, updates it. Prints the result.
+    pub(crate) async fn send(&self, spec: DriverSpec) -> anyhow::Result<ExitCode> {
+        submit::send(&self.client.client()?, spec, self.replace, self.client.output).await
+    }
+
+    /// Validates the flags and builds the specification, except for its URIs.
+    fn build_spec(&self, installation: &Installation, submission: &Submission) -> anyhow::Result<DriverSpec> {
+        let name = self.driver_name(&submission.default_name);
+        ids::validate_id(&name)
+            .with_context(|| format!("{name:?} is not a valid driver name; set --name"))?;
+        let lease = self.lease.unwrap_or(submission.default_lease);
+        anyhow::ensure!(
+            !(submission.exclusive && lease.is_zero()),
+            "a {} driver needs a lease, which keeps two generations from writing the same checkpoint; use a longer \
+             --lease to tolerate longer outages",
+            installation.engine.title
+        );
+        anyhow::ensure!(lease.is_zero() || lease >= MIN_LEASE, "--lease must be at least {MIN_LEASE:?}");
+
+        let mut variables = self.env.clone();
+        variables.extend(submission.env.iter().map(|(name, value)| format!("{name}={value}")));
+        variables.extend(self.role.iter().map(|role| format!("TEPUI_DRIVER_ROLE={role}")));
+        let command = v1::CommandInfo {
+            shell: Some(false),
+            arguments: submission.argv.clone(),
+            ..run::command(&submission.argv, &variables)?
+        };
+        let derived = format!("cpus:{};mem:{}", submission.cpus, submission.mem_mib);
+        let resources = Resources::parse(self.resources.as_ref().unwrap_or(&derived));
+
+        let label =
+            |key: &str, value: &str| v1::Label { key: Some(key.to_owned()), value: Some(value.to_owned()) };
+        let mut labels =
+            vec![label(ENGINE_LABEL, installation.engine.name), label(VERSION_LABEL, &installation.version)];
+        labels.extend(submission.labels.iter().map(|(key, value)| label(key, value)));
+        if !submission.final_exits.is_empty() {
+            labels.push(final_exit::label(&submission.final_exits));
+        }
+        let milliseconds = |duration: Duration| Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+        Ok(DriverSpec {
+            name: Some(name),
+            role: self.role.clone(),
+            command: Some(command),
+            resources: resources.context("parse the driver's resources")?.to_proto(),
+            supervise: Some(Supervise {
+                policy: self.policy.or(self.supervise.then_some(Policy::OnFailure)).map(Policy::to_proto),
+                max_restarts: Some(self.max_restarts),
+                within_ms: milliseconds(self.within),
+                backoff_initial_ms: milliseconds(self.backoff),
+                backoff_max_ms: milliseconds(self.backoff_max),
+                ..Supervise::default()
+            }),
+            lease_ms: milliseconds(lease),
+            exclusive: submission.exclusive.then_some(true),
+            labels,
+            ..DriverSpec::default()
+        })
+    }
+
+    /// Waits because a new cluster raises its feature level only after the leader has heard from all masters.
+    async fn wait_for_feature_level(&self, client: &Client) -> anyhow::Result<()> {
+        let call = Call { r#type: Some(call::Type::GetRaft as i32), ..Call::default() };
+        let start = Instant::now();
+        loop {
+            let response = client.tepui(&call).await.context("get the cluster's feature level")?;
+            let level = response.get_raft.unwrap_or_default().cluster_feature_level();
+            if level >= MIN_FEATURE_LEVEL {
+                return Ok(());
+            }
+            anyhow::ensure!(
+                start.elapsed() < self.client.timeout,
+                "the cluster has feature level {level}, but this driver needs {MIN_FEATURE_LEVEL}; upgrade and start \
+                 all masters, and check them with `tepui raft status`"
+            );
+            tokio::time::sleep(FEATURE_LEVEL_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// A replacement inherits tasks and registers, which another kind of driver cannot interpret.
+async fn ensure_same_engine(client: &Client, spec: &DriverSpec) -> anyhow::Result<()> {
+    let name = spec.name();
+    let known = client.get_drivers(Some(name)).await.context("look up the driver")?;
+    let active =
+        known.iter().find(|driver| !drivers::is_terminal(driver)).and_then(|driver| driver.spec.as_ref());
+    anyhow::ensure!(
+        active.is_none_or(|active| engine_of(active) == engine_of(spec)),
+        "driver {name} does not run this engine; use another --name, or end it with `tepui kill-driver`"
+    );
+    Ok(())
+}
+
+/// Rewrites JSON as ASCII. The JVM decodes its environment with the locale's charset, which is often not UTF-8.
+fn escape_non_ascii(json: &str) -> String {
+    let escape = |unit: u16| match u8::try_from(unit) {
+        Ok(byte) if byte.is_ascii() => char::from(byte).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    };
+    json.encode_utf16().map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::jvm::installation::tests::locate;
+
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        driver: DriverArgs,
+    }
+
+    fn spec(flags: &[&str]) -> anyhow::Result<DriverSpec> {
+        let submission = Submission {
+            default_name: "My App/v2 (é)".to_owned(),
+            argv: vec!["run $HOME".to_owned()],
+            cpus: 0.5,
+            mem_mib: 1408,
+            default_lease: Duration::from_secs(30),
+            exclusive: true,
+            ..Submission::default()
+        };
+        let args = CommandLine::try_parse_from(["submit"].iter().chain(flags))?.driver;
+        args.build_spec(&locate(&["spark-core_2.13-4.0.0.jar"])?, &submission)
+    }
+
+    #[test]
+    fn flags_override_the_engines_defaults() {
+        let plain = spec(&[]).unwrap();
+        assert_eq!((plain.name(), plain.lease_ms(), plain.exclusive()), ("My-App-v2", 30_000, true));
+        assert_eq!(engine_of(&plain), Some("spark"));
+        assert_eq!(plain.resources, Resources::parse("cpus:0.5;mem:1408").unwrap().to_proto());
+        assert!(!plain.command.unwrap().shell());
+
+        let custom = spec(&["--name", "n", "--lease", "1m", "--role", "etl", "--env", "A=b=c"]).unwrap();
+        assert_eq!((custom.name(), custom.lease_ms(), custom.role()), ("n", 60_000, "etl"));
+        let variables = custom.command.unwrap().environment.unwrap().variables;
+        let pairs: Vec<_> = variables.iter().map(|variable| (variable.name(), variable.value())).collect();
+        assert_eq!(pairs, [("A", "b=c"), ("TEPUI_DRIVER_ROLE", "etl")]);
+    }
+
+    #[test]
+    fn invalid_flags_are_rejected() {
+        for (flags, expected) in [
+            (["--lease", "0s"], "a Spark driver needs a lease"),
+            (["--lease", "500us"], "--lease must be at least 1s"),
+            (["--name", "a/b"], "not a valid driver name"),
+            (["--env", "A"], "NAME=VALUE"),
+        ] {
+            let error = spec(&flags).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn escaped_json_is_ascii_and_has_the_same_value() {
+        let escaped = escape_non_ascii("\"é𝄞\\n\"");
+        assert!(escaped.is_ascii());
+        assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), "é𝄞\n");
+    }
+}

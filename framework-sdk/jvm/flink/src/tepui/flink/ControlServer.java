@@ -1,0 +1,100 @@
+package tepui.flink;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.nio.charset.StandardCharsets;
+import java.security.MessageDigest;
+import java.util.UUID;
+import java.util.concurrent.Executors;
+import java.util.concurrent.TimeUnit;
+import java.util.function.IntConsumer;
+import org.apache.flink.core.fs.Path;
+import org.apache.flink.util.concurrent.ExecutorThreadFactory;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+import tepui.client.Json;
+
+/**
+ * Receives {@code tepui flink scale} and {@code stop}, since only the driver can write its registers. A connection
+ * carries one JSON request and its response. A request is repeatable, is committed before the response, and must have
+ * the token from the job's record.
+ */
+final class ControlServer {
+    private static final Logger LOG = LoggerFactory.getLogger(ControlServer.class);
+    private static final int MAX_REQUEST_BYTES = 8192;
+    private static final int READ_TIMEOUT_MS = 5_000;
+    private static final int ACCEPT_DELAY_MS = 10;
+    private static final int MAX_TASK_MANAGERS = 10_000;
+
+    private final JobRecord record;
+    private final IntConsumer resize;
+    private final String savepointDirectory;
+    private final String token = UUID.randomUUID().toString();
+
+    ControlServer(JobRecord record, IntConsumer resize, String savepointDirectory) {
+        this.record = record;
+        this.resize = resize;
+        this.savepointDirectory = savepointDirectory;
+    }
+
+    /** Serves until the process exits. */
+    void start(String host, long generation) throws IOException {
+        ServerSocket listener = new ServerSocket(0, 0, InetAddress.getByName(host));
+        record.set("control",
+                Json.object("host", host, "port", listener.getLocalPort(), "token", token, "generation", generation));
+        Executors.newSingleThreadScheduledExecutor(new ExecutorThreadFactory("tepui-control"))
+                .scheduleWithFixedDelay(() -> serve(listener), 0, ACCEPT_DELAY_MS, TimeUnit.MILLISECONDS);
+    }
+
+    private void serve(ServerSocket listener) {
+        try (Socket socket = listener.accept()) {
+            socket.setSoTimeout(READ_TIMEOUT_MS);
+            Json request = Json.parse(socket.getInputStream().readNBytes(MAX_REQUEST_BYTES));
+            socket.getOutputStream().write(respond(request).toBytes());
+        } catch (IOException | RuntimeException e) {
+            LOG.warn("Dropped a control connection: {}", e.getClass().getSimpleName());
+        }
+    }
+
+    private Json respond(Json request) {
+        try {
+            byte[] presented = request.get("token").string("").getBytes(StandardCharsets.UTF_8);
+            if (!MessageDigest.isEqual(presented, token.getBytes(StandardCharsets.UTF_8))) {
+                throw new IOException("the request has the wrong token");
+            }
+            if (request.get("stop").exists()) {
+                requestStop(request.get("stop"));
+            } else {
+                scale(request.get("task_managers").integer());
+            }
+            return Json.object();
+        } catch (IOException | RuntimeException e) {
+            return Json.object("error", Exit.describe(e));
+        }
+    }
+
+    private void scale(long count) throws IOException {
+        if (count < 1 || count > MAX_TASK_MANAGERS) {
+            throw new IOException("the number of TaskManagers must be between 1 and " + MAX_TASK_MANAGERS);
+        }
+        record.set("task_managers", count);
+        resize.accept((int) count);
+    }
+
+    private void requestStop(Json stop) throws IOException {
+        Path directory = new Path(stop.get("directory").string(savepointDirectory));
+        Json pending = record.get("stop");
+        if (pending.exists()) {
+            if (!pending.get("directory").string().equals(directory.toString())
+                    || pending.get("drain").bool(false) != stop.get("drain").bool(false)) {
+                throw new IOException("the job is already being stopped, with other options");
+            }
+        } else if (!directory.getFileSystem().mkdirs(directory)) {
+            throw new IOException("failed to create " + directory);
+        } else {
+            record.set("stop", stop.with("directory", directory.toString()));
+        }
+    }
+}

@@ -1,0 +1,204 @@
+package tepui.flink;
+
+import java.io.IOException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import java.util.function.Predicate;
+import org.apache.flink.core.fs.FileStatus;
+import org.apache.flink.core.fs.FileSystem;
+import org.apache.flink.core.fs.Path;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+import tepui.client.Json;
+
+/**
+ * Durable life cycle of a job, in the register that {@code tepui flink} reads.
+ *
+ * <pre>
+ * new submission --> ACTIVE --> FINISHED | STOPPED | CANCELED | FAILED
+ * </pre>
+ *
+ * <p>The end is recorded before anything is deleted, and the record stays. So a JobManager that is killed during the
+ * cleanup has a successor that completes it instead of running the job again.
+ */
+final class JobRecord {
+    enum State { ACTIVE, FINISHED, STOPPED, CANCELED, FAILED }
+
+    static final String KEY = "flink.job";
+
+    private static final Logger LOG = LoggerFactory.getLogger(JobRecord.class);
+    private static final int FORMAT = 1;
+    /** Older directories are left to the operator. */
+    private static final int MAX_INHERITED_RUNS = 32;
+
+    private final MetadataStore store;
+
+    JobRecord(MetadataStore store) {
+        this.store = store;
+    }
+
+    Json get(String... path) {
+        return store.get(KEY).get(path);
+    }
+
+    void set(String field, Object value) {
+        store.update(KEY, record -> record.with(field, value));
+    }
+
+    void clear(String field) {
+        if (get(field).exists()) {
+            set(field, null);
+        }
+    }
+
+    State state() {
+        return State.valueOf(get("state").string());
+    }
+
+    JobRun run() {
+        return new JobRun(get("run"));
+    }
+
+    /** Continues the recorded run if it belongs to this submission, or else begins a new one. */
+    void open(Json submission, long generation) throws IOException {
+        if (get("format").integer(FORMAT) != FORMAT) {
+            throw new IOException("register " + KEY + " has format " + get("format") + "; use a newer tepui");
+        }
+        if (!get("submission").string("").equals(submission.get("id").string())) {
+            String savepoint = submission.get("savepoint").string(null);
+            boolean resumes = get("run").exists() && savepoint == null && !submission.get("fresh").bool(false);
+            Json fields = Json.object("task_managers", submission.get("task_managers"),
+                    "restore", resumes ? findResumePoint() : savepoint);
+            begin(submission, generation, resumes, fields);
+        } else if (state() == State.ACTIVE && findStopSavepoint() != null) {
+            // Sinks commit on a stop's savepoint, but Flink would recover from the checkpoint before it and repeat
+            // that output. Restoring the savepoint completes the commit; then the job is stopped again.
+            begin(submission, generation, true, Json.object(
+                    "task_managers", get("task_managers"), "restore", findStopSavepoint(), "stop", get("stop")));
+        }
+        removeRegisters(key -> !key.startsWith(run().key("")));
+        if (get("superseded").exists()) {
+            delete(new JobRun(get("superseded")).haDirectory());
+            clear("superseded");
+        }
+    }
+
+    /** Returns whether this host sees the files that earlier generations of the run wrote. */
+    boolean attachStorage() throws IOException {
+        if (!get("has_storage").bool(false)) {
+            run().createMarker();
+            set("has_storage", true);
+        }
+        return run().isVisible();
+    }
+
+    /** Returns the run's newest checkpoint, or else where it started from, or null. */
+    String findCheckpoint() {
+        String checkpoint = run().findCheckpoint(store);
+        return checkpoint != null ? checkpoint : get("restore").string(null);
+    }
+
+    /** Returns the directory that holds only the savepoint of this run's pending stop. */
+    Path stopDirectory() {
+        return new Path(get("stop", "directory").string(), "stop-" + run().id);
+    }
+
+    /** Returns the completed savepoint of the pending stop, or null. */
+    synchronized String findStopSavepoint() throws IOException {
+        if (!get("stop").exists()) {
+            return null;
+        }
+        Path directory = stopDirectory();
+        FileSystem files = directory.getFileSystem();
+        FileStatus[] savepoints = files.exists(directory) ? files.listStatus(directory) : new FileStatus[0];
+        if (savepoints == null) {
+            throw new IOException("failed to list " + directory);
+        }
+        for (FileStatus savepoint : savepoints) {
+            if (files.exists(new Path(savepoint.getPath(), "_metadata"))) {
+                return savepoint.getPath().toString();
+            }
+        }
+        return null;
+    }
+
+    synchronized void abandonStop(String cause) {
+        store.update(KEY, record -> record.with("stop", null).with("stop_error", cause));
+    }
+
+    /** Records that the application succeeded: it was stopped if there is a savepoint, or else finished. */
+    synchronized void succeed() throws IOException {
+        String savepoint = findStopSavepoint();
+        if (savepoint != null) {
+            set("restore", savepoint);
+        }
+        end(savepoint == null ? State.FINISHED : State.STOPPED, null);
+    }
+
+    /** Records how the run ended, unless it already has. The cause may be null. */
+    synchronized void end(State state, String cause) {
+        if (state() == State.ACTIVE) {
+            store.update(KEY, record -> record.with("state", state.name()).with("cause", cause).with("control", null));
+        }
+    }
+
+    /** Deletes what an ended run no longer needs. Repeatable. Flink must not be running. */
+    void cleanUp() throws IOException {
+        String resumePoint = findResumePoint();
+        set("restore", resumePoint);
+        removeRegisters(key -> true);
+        if (resumePoint == null || state() == State.STOPPED) {
+            get("inherited").list().forEach(directory -> delete(new Path(directory.string())));
+            clear("inherited");
+            delete(run().directory);
+        } else {
+            delete(run().haDirectory());
+        }
+    }
+
+    /** Returns the newest savepoint or checkpoint of an unfinished job, or null. */
+    private String findResumePoint() throws IOException {
+        if (state() == State.FINISHED) {
+            return null;
+        } else if (state() == State.STOPPED) {
+            return get("restore").string();
+        }
+        String savepoint = findStopSavepoint();
+        return savepoint != null ? savepoint : findCheckpoint();
+    }
+
+    private void begin(Json submission, long generation, boolean resumes, Json fields) {
+        List<Json> inherited = new ArrayList<>();
+        if (resumes) {
+            inherited.add(get("run", "directory"));
+            get("inherited").list().stream().limit(MAX_INHERITED_RUNS - 1).forEach(inherited::add);
+        }
+        String id = UUID.randomUUID().toString().replace("-", "");
+        Path directory = new Path(submission.get("storage_dir").string(), "run-" + id);
+        Json next = fields.with("format", FORMAT)
+                .with("submission", submission.get("id"))
+                .with("state", State.ACTIVE.name())
+                .with("run", Json.object("id", id, "directory", directory.toString()))
+                .with("first_generation", generation)
+                .with("inherited", inherited);
+        store.update(KEY, old -> next.with("superseded", old.get("run")));
+        LOG.info("Run {} starts from {}", id, get("restore").string("the beginning"));
+    }
+
+    private void removeRegisters(Predicate<String> isObsolete) {
+        store.listKeys(JobRun.KEY_PREFIX).stream().filter(isObsolete).forEach(store::remove);
+    }
+
+    /** Leftover files must not change the job's result. */
+    private static void delete(Path directory) {
+        try {
+            FileSystem files = directory.getFileSystem();
+            if (files.exists(directory) && !files.delete(directory, true)) {
+                throw new IOException("the file system refused");
+            }
+        } catch (IOException e) {
+            LOG.warn("Failed to delete {}, which is no longer needed", directory, e);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+package tepui.flink;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Paths;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.TreeMap;
+import java.util.stream.Collectors;
+import org.apache.flink.configuration.CheckpointingOptions;
+import org.apache.flink.configuration.ConfigOption;
+import org.apache.flink.configuration.Configuration;
+import org.apache.flink.configuration.CoreOptions;
+import org.apache.flink.configuration.ExternalizedCheckpointRetention;
+import org.apache.flink.configuration.GlobalConfiguration;
+import org.apache.flink.configuration.HeartbeatManagerOptions;
+import org.apache.flink.configuration.HighAvailabilityOptions;
+import org.apache.flink.configuration.JobManagerOptions;
+import org.apache.flink.configuration.MemorySize;
+import org.apache.flink.configuration.ResourceManagerOptions;
+import org.apache.flink.configuration.RestartStrategyOptions;
+import org.apache.flink.configuration.SchedulerExecutionMode;
+import org.apache.flink.configuration.StateRecoveryOptions;
+import org.apache.flink.configuration.TaskManagerOptions;
+import org.apache.flink.core.fs.Path;
+import org.apache.flink.runtime.clusterframework.TaskExecutorProcessUtils;
+import org.apache.flink.runtime.jobmanager.JobManagerProcessUtils;
+import org.apache.flink.runtime.util.config.memory.ProcessMemoryUtils;
+import tepui.client.Json;
+
+/**
+ * Computes the settings, JVM options and resources of a job's processes, in place of Flink's start scripts. It runs on
+ * the submitter, so that invalid settings are reported there and every generation gets the same ones.
+ */
+public final class LaunchPlanner {
+    /** Settings that default to the agent's address. */
+    static final List<String> HOST_KEYS = List.of("jobmanager.rpc.address", "jobmanager.bind-host",
+            "rest.address", "rest.bind-address", "taskmanager.host", "taskmanager.bind-host");
+
+    /** Settings that default to a free port, because several jobs can share an agent. */
+    private static final List<String> PORT_KEYS = List.of("jobmanager.rpc.port", "rest.port", "rest.bind-port");
+    /** Packages of java.base into which Flink's serializers and network stack reflect. */
+    private static final List<String> OPENED_PACKAGES = List.of("java.io", "java.lang", "java.lang.reflect",
+            "java.net", "java.nio", "java.text", "java.time", "java.util", "java.util.concurrent",
+            "java.util.concurrent.atomic", "java.util.concurrent.locks", "sun.nio.ch");
+    private static final double JOB_MANAGER_CPUS = 0.5;
+    private static final int MAX_JOB_RESTARTS = 20;
+
+    private LaunchPlanner() {}
+
+    /** Completes the submission in the given file. */
+    public static void main(String[] args) {
+        try {
+            var file = Paths.get(args[0]);
+            Files.write(file, plan(Json.parse(Files.readAllBytes(file))).toBytes());
+        } catch (IOException | RuntimeException e) {
+            System.out.println(Exit.describe(e));
+            System.exit(Exit.FAILED);
+        }
+    }
+
+    static Json plan(Json submission) {
+        Configuration configuration = load(submission);
+        applyDefaults(configuration);
+        applyMemoryDefaults(configuration);
+        if (configuration.get(TaskManagerOptions.NUM_TASK_SLOTS) < 1) {
+            throw new IllegalArgumentException(TaskManagerOptions.NUM_TASK_SLOTS.key() + " must be at least 1");
+        }
+        var jobManager = JobManagerProcessUtils.processSpecFromConfig(configuration);
+        var taskManager = TaskExecutorProcessUtils.processSpecFromConfig(configuration);
+        return submission.with("settings", configuration.toMap())
+                .with("storage_dir", findStorage(submission, configuration))
+                .with("jobmanager", Json.object(
+                        "cpus", JOB_MANAGER_CPUS,
+                        "mem_mib", jobManager.getTotalProcessMemorySize().getMebiBytes(),
+                        "settings", parseSettings(JobManagerProcessUtils.generateDynamicConfigsStr(jobManager)),
+                        "command", buildCommand(submission, configuration, "jobmanager", "JobManagerMain",
+                                JobManagerProcessUtils.generateJvmParametersStr(jobManager, configuration))))
+                .with("taskmanager", Json.object(
+                        "cpus", taskManager.getCpuCores().getValue().doubleValue(),
+                        "mem_mib", taskManager.getTotalProcessMemorySize().getMebiBytes(),
+                        "settings", parseSettings(TaskExecutorProcessUtils.generateDynamicConfigsStr(taskManager)),
+                        "command", buildCommand(submission, configuration, "taskmanager", "TaskManagerMain",
+                                ProcessMemoryUtils.generateJvmParametersStr(taskManager))));
+    }
+
+    /** Sets an option unless it has a value, also under a deprecated key. Throws if that value is invalid. */
+    static <T> void setDefault(Configuration configuration, ConfigOption<T> option, T value) {
+        if (configuration.getOptional(option).isEmpty()) {
+            configuration.set(option, value);
+        }
+    }
+
+    /** Splits at white space outside of quotes, and removes the quotes. Nothing is expanded. */
+    static List<String> splitWords(String text) {
+        List<String> words = new ArrayList<>();
+        StringBuilder word = new StringBuilder();
+        char quote = 0;
+        for (char character : (text + " ").toCharArray()) {
+            if (quote == 0 ? character == '"' || character == '\'' : character == quote) {
+                quote = quote == 0 ? character : 0;
+            } else if (quote != 0 || !Character.isWhitespace(character)) {
+                word.append(character);
+            } else if (word.length() > 0) {
+                words.add(word.toString());
+                word.setLength(0);
+            }
+        }
+        if (quote != 0) {
+            throw new IllegalArgumentException("an env.java.opts setting lacks a closing " + quote);
+        }
+        return words;
+    }
+
+    private static Configuration load(Json submission) {
+        Map<String, String> settings = new TreeMap<>();
+        if (submission.get("conf_dir").exists()) {
+            settings.putAll(GlobalConfiguration.loadConfiguration(submission.get("conf_dir").string()).toMap());
+            // These describe a standalone cluster; the file that Flink ships puts everything on localhost.
+            settings.keySet().removeIf(key -> HOST_KEYS.contains(key) || PORT_KEYS.contains(key));
+        }
+        settings.putAll(LaunchPlan.toSettings(submission.get("settings")));
+        settings.putIfAbsent("jobmanager.rpc.port", "0");
+        settings.putIfAbsent("rest.bind-port", settings.getOrDefault("rest.port", "0"));
+        Configuration configuration = Configuration.fromMap(settings);
+        if (configuration.contains(StateRecoveryOptions.SAVEPOINT_PATH)) {
+            throw new IllegalArgumentException("config.yaml names a savepoint; use --from-savepoint instead");
+        }
+        return configuration;
+    }
+
+    /** Returns the job's own directory in shared storage. */
+    private static String findStorage(Json submission, Configuration configuration) {
+        String root = Optional.ofNullable(submission.get("storage_dir").string(null))
+                .or(() -> configuration.getOptional(HighAvailabilityOptions.HA_STORAGE_PATH))
+                .or(() -> configuration.getOptional(CheckpointingOptions.CHECKPOINTS_DIRECTORY))
+                .orElseThrow(() -> new IllegalArgumentException(
+                        "the job needs a directory or bucket that all agents share; name it with --storage-dir"));
+        Path directory = new Path(root + "/" + submission.get("name").string());
+        if (directory.toUri().getScheme() == null) {
+            throw new IllegalArgumentException(root + " lacks a scheme such as file://; or use --storage-dir");
+        }
+        return directory.toString();
+    }
+
+    private static void applyDefaults(Configuration settings) {
+        if (settings.getOptional(JobManagerOptions.SCHEDULER).isEmpty()) {
+            setDefault(settings, JobManagerOptions.SCHEDULER_MODE, SchedulerExecutionMode.REACTIVE);
+        }
+        // TaskManagers are launched together, so there is little reason to wait for more.
+        Duration settle = Duration.ofSeconds(2);
+        setDefault(settings, JobManagerOptions.SCHEDULER_EXECUTING_COOLDOWN_AFTER_RESCALING, settle);
+        setDefault(settings, JobManagerOptions.SCHEDULER_EXECUTING_RESOURCE_STABILIZATION_TIMEOUT, settle);
+        setDefault(settings, JobManagerOptions.SCHEDULER_SUBMISSION_RESOURCE_STABILIZATION_TIMEOUT, settle);
+        // Flink notices a dead process after two undeliverable heartbeats.
+        setDefault(settings, HeartbeatManagerOptions.HEARTBEAT_INTERVAL, Duration.ofSeconds(1));
+        // A batch job must wait for TaskManagers that are still starting or queued.
+        setDefault(settings, ResourceManagerOptions.STANDALONE_CLUSTER_STARTUP_PERIOD_TIME, Duration.ofDays(30));
+        setDefault(settings, CheckpointingOptions.CHECKPOINTING_INTERVAL, Duration.ofSeconds(10));
+        setDefault(settings, CheckpointingOptions.EXTERNALIZED_CHECKPOINT_RETENTION,
+                ExternalizedCheckpointRetention.RETAIN_ON_CANCELLATION);
+        // By default, Flink restarts a streaming job forever and a batch job never.
+        setDefault(settings, RestartStrategyOptions.RESTART_STRATEGY, "exponential-delay");
+        setDefault(settings, RestartStrategyOptions.RESTART_STRATEGY_EXPONENTIAL_DELAY_ATTEMPTS, MAX_JOB_RESTARTS);
+        setDefault(settings, RestartStrategyOptions.RESTART_STRATEGY_EXPONENTIAL_DELAY_RESET_BACKOFF_THRESHOLD,
+                Duration.ofMinutes(5));
+    }
+
+    private static void applyMemoryDefaults(Configuration settings) {
+        if (!settings.contains(JobManagerOptions.TOTAL_FLINK_MEMORY)
+                && !settings.contains(JobManagerOptions.JVM_HEAP_MEMORY)) {
+            setDefault(settings, JobManagerOptions.TOTAL_PROCESS_MEMORY, MemorySize.ofMebiBytes(1600));
+        }
+        if (!settings.contains(TaskManagerOptions.TOTAL_FLINK_MEMORY)
+                && !settings.contains(TaskManagerOptions.TASK_HEAP_MEMORY)) {
+            setDefault(settings, TaskManagerOptions.TOTAL_PROCESS_MEMORY, MemorySize.ofMebiBytes(1728));
+        }
+    }
+
+    private static List<String> buildCommand(
+            Json submission, Configuration configuration, String process, String mainClass, String memoryOptions) {
+        List<String> command = new ArrayList<>(LaunchPlan.toStrings(submission.get("launcher")));
+        command.addAll(splitWords(memoryOptions));
+        OPENED_PACKAGES.forEach(name -> command.add("--add-opens=java.base/" + name + "=ALL-UNNAMED"));
+        command.add("--add-exports=java.rmi/sun.rmi.registry=ALL-UNNAMED");
+        command.add("--add-exports=java.security.jgss/sun.security.krb5=ALL-UNNAMED");
+        command.add("-Dfile.encoding=UTF-8");
+        command.add("-Dlog4j.configurationFile=classpath:tepui/flink/log4j2.properties");
+        command.add("-Dtepui.flink.log.level=" + configuration.getString("env.log.level", "INFO"));
+        command.addAll(splitWords(configuration.getString("env.java.default-opts.all", "")));
+        command.addAll(splitWords(configuration.get(CoreOptions.FLINK_JVM_OPTIONS)));
+        command.addAll(splitWords(configuration.getString("env.java.default-opts." + process, "")));
+        command.addAll(splitWords(configuration.getString("env.java.opts." + process, "")));
+        command.add("tepui.flink." + mainClass);
+        return command;
+    }
+
+    /** Parses {@code -D key=value -D key=value}. */
+    private static Map<String, String> parseSettings(String arguments) {
+        return splitWords(arguments).stream().filter(word -> !word.equals("-D")).map(word -> word.split("=", 2))
+                .collect(Collectors.toMap(pair -> pair[0], pair -> pair[1]));
+    }
+}

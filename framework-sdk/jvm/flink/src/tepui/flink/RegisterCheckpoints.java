@@ -1,0 +1,94 @@
+package tepui.flink;
+
+import java.util.Locale;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import org.apache.flink.api.common.JobID;
+import org.apache.flink.api.common.JobStatus;
+import org.apache.flink.core.execution.RecoveryClaimMode;
+import org.apache.flink.runtime.checkpoint.CheckpointIDCounter;
+import org.apache.flink.runtime.checkpoint.CheckpointRecoveryFactory;
+import org.apache.flink.runtime.checkpoint.CheckpointStoreUtil;
+import org.apache.flink.runtime.checkpoint.CompletedCheckpoint;
+import org.apache.flink.runtime.checkpoint.CompletedCheckpointStore;
+import org.apache.flink.runtime.checkpoint.DefaultCompletedCheckpointStore;
+import org.apache.flink.runtime.checkpoint.DefaultCompletedCheckpointStoreUtils;
+import org.apache.flink.runtime.state.SharedStateRegistryFactory;
+import tepui.client.Json;
+
+/** Completed checkpoints and checkpoint IDs in a register. A replaced JobManager can neither start nor complete one. */
+final class RegisterCheckpoints implements CheckpointRecoveryFactory, CheckpointStoreUtil {
+    static final String REGISTER = "checkpoints";
+
+    private final MetadataStore store;
+    private final JobRun run;
+
+    RegisterCheckpoints(MetadataStore store, JobRun run) {
+        this.store = store;
+        this.run = run;
+    }
+
+    @Override
+    public CompletedCheckpointStore createRecoveredCompletedCheckpointStore(JobID job, int maxRetained,
+            SharedStateRegistryFactory registries, Executor executor, RecoveryClaimMode claimMode) throws Exception {
+        var handles = new RegisterHandleStore<CompletedCheckpoint>(store, run, REGISTER, job.toHexString());
+        var recovered = DefaultCompletedCheckpointStoreUtils.retrieveCompletedCheckpoints(handles, this);
+        return new DefaultCompletedCheckpointStore<>(
+                maxRetained, handles, this, recovered, registries.create(executor, recovered, claimMode), executor);
+    }
+
+    @Override
+    public CheckpointIDCounter createCheckpointIDCounter(JobID job) {
+        return new Counter("next." + job.toHexString());
+    }
+
+    /** Pads the ID, because Flink orders recovered checkpoints by name. */
+    @Override
+    public String checkpointIDToName(long id) {
+        return String.format(Locale.ROOT, "%019d", id);
+    }
+
+    @Override
+    public long nameToCheckpointID(String name) {
+        return Long.parseLong(name);
+    }
+
+    private final class Counter implements CheckpointIDCounter {
+        private final String key = run.key(REGISTER);
+        private final String field;
+
+        Counter(String field) {
+            this.field = field;
+        }
+
+        @Override
+        public void start() {}
+
+        @Override
+        public CompletableFuture<Void> shutdown(JobStatus status) {
+            if (status.isGloballyTerminalState()) {
+                store.update(key, value -> value.with(field, null));
+            }
+            return CompletableFuture.completedFuture(null);
+        }
+
+        @Override
+        public long getAndIncrement() {
+            return read(store.update(key, value -> value.with(field, read(value) + 1))) - 1;
+        }
+
+        @Override
+        public long get() {
+            return read(store.get(key));
+        }
+
+        @Override
+        public void setCount(long next) {
+            store.update(key, value -> value.with(field, next));
+        }
+
+        private long read(Json value) {
+            return value.get(field).integer(INITIAL_CHECKPOINT_ID);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+package tepui.flink;
+
+import java.io.IOException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Base64;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.IdentityHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+import tepui.client.Allocation;
+import tepui.client.DriverEnvironment;
+import tepui.client.Framework;
+import tepui.client.InverseOffer;
+import tepui.client.Json;
+import tepui.client.Masters;
+import tepui.client.Offer;
+import tepui.client.Scheduler;
+import tepui.client.Task;
+import tepui.client.TaskStatus;
+
+/** The JobManager's framework: carries out the decisions of {@link TaskManagerPool}. */
+final class TaskManagerScheduler implements Scheduler.Listener {
+    private static final Logger LOG = LoggerFactory.getLogger(TaskManagerScheduler.class);
+    private static final double REFUSE_SECONDS = 2;
+    private static final Duration SHUTDOWN_TIMEOUT = Duration.ofSeconds(10);
+    private static final String ENVIRONMENT_PREFIX = "containerized.taskmanager.env.";
+
+    private final DriverEnvironment driver;
+    private final Json plan;
+    private final JobRecord record;
+    private final TaskManagerPool pool;
+    private final Scheduler scheduler;
+    private final Map<String, Double> resources;
+    private boolean isReconciled;
+
+    TaskManagerScheduler(Masters masters, DriverEnvironment driver, Json plan, JobRecord record) {
+        this.driver = driver;
+        this.plan = plan;
+        this.record = record;
+        resources = Map.of(
+                "cpus", plan.get("taskmanager", "cpus").number(), "mem", plan.get("taskmanager", "mem_mib").number());
+        int target = (int) record.get("task_managers").integer();
+        pool = new TaskManagerPool(record.get("first_generation").integer(), driver.generation(), target);
+        scheduler = new Scheduler(masters, new Framework(driver.name()).supervised(driver), this);
+    }
+
+    void start() {
+        LOG.info("Keeping {} TaskManagers with {} each", record.get("task_managers"), resources);
+        scheduler.start();
+    }
+
+    void setWebUiUrl(String url) {
+        scheduler.setWebUiUrl(url);
+    }
+
+    synchronized void resize(int count) {
+        pool.resize(record.state() == JobRecord.State.ACTIVE ? count : 0);
+        converge(true);
+    }
+
+    /** Kills all TaskManagers. The masters kill any that remain when the driver ends. */
+    void shutDown() {
+        resize(0);
+        scheduler.awaitTasksGone(SHUTDOWN_TIMEOUT);
+    }
+
+    @Override
+    public synchronized void reconciled() {
+        isReconciled = true;
+        converge(true);
+    }
+
+    /** Spreads the missing TaskManagers over the offered agents. */
+    @Override
+    public synchronized void offers(List<Offer> offers) {
+        Map<Offer, List<Task>> launches = new IdentityHashMap<>();
+        List<Offer> candidates = new ArrayList<>(offers);
+        candidates.removeIf(offer -> !pool.isUsable(offer.agentId(), nowMs()));
+        Comparator<Offer> preference = Comparator.comparing((Offer offer) -> offer.unavailableFrom().isPresent())
+                .thenComparingLong(offer -> pool.countOn(offer.agentId()));
+        while (pool.needsMore() && !candidates.isEmpty()) {
+            Offer offer = Collections.min(candidates, preference);
+            Optional<Allocation> allocation = offer.take(resources, 0);
+            if (allocation.isEmpty()) {
+                candidates.remove(offer);
+                continue;
+            }
+            String id = pool.launch(offer.agentId());
+            LOG.info("Launching {} on {}", id, offer.hostname());
+            launches.computeIfAbsent(offer, key -> new ArrayList<>()).add(buildTask(id, allocation.get()));
+        }
+        for (Offer offer : offers) {
+            if (launches.containsKey(offer)) {
+                scheduler.launch(offer, launches.get(offer), REFUSE_SECONDS);
+            } else {
+                scheduler.decline(offer, REFUSE_SECONDS);
+            }
+        }
+        converge(false);
+    }
+
+    @Override
+    public synchronized void update(TaskStatus status) {
+        String id = status.taskId();
+        LOG.info("{} is {} {}", id, status.state(), status.message());
+        boolean isWanted = !status.isGone() && pool.observeLive(id, status.agentId(), status.isRunning(), nowMs());
+        if (!isWanted && !status.isTerminal()) {
+            scheduler.kill(id);
+        }
+        pool.observeCheckpoint(record.findCheckpoint());
+        boolean hasFailed = Set.of("TASK_FAILED", "TASK_ERROR", "TASK_FINISHED").contains(status.state());
+        boolean isLost = status.isGone() && pool.observeGone(id, hasFailed, nowMs());
+        if (isLost && hasFailed) {
+            reportFailure(status);
+        }
+        converge(isLost);
+    }
+
+    /** Flink cannot move a task gracefully, so a TaskManager runs until its agent is drained, and is then replaced. */
+    @Override
+    public void inverseOffers(List<InverseOffer> offers) {
+        offers.forEach(scheduler::acceptInverseOffer);
+    }
+
+    @Override
+    public void error(String message) {
+        throw Exit.halt(Exit.RETRY, "the JobManager lost its framework: " + message);
+    }
+
+    private void converge(boolean hasNewDemand) {
+        if (!isReconciled) {
+            return;
+        }
+        pool.takeSurplus().forEach(scheduler::kill);
+        if (!pool.needsMore()) {
+            scheduler.suppress();
+        } else if (hasNewDemand) {
+            scheduler.revive();
+        }
+    }
+
+    private void reportFailure(TaskStatus status) {
+        String cause = status.taskId() + ": " + status.message() + "; see `tepui logs --stderr` of that task";
+        if (status.exitCode().orElse(0) == Exit.STORAGE_NOT_SHARED) {
+            cause = record.run().describeInvisible("agent " + status.agentId());
+            System.err.println("warning: " + cause);
+            record.set("warning", cause);
+        }
+        if (pool.isCrashLooping()) {
+            String message = Exit.describe(new IOException("TaskManagers keep failing", new IOException(cause)));
+            record.end(JobRecord.State.FAILED, message);
+            // Flink is still running, so the cleanup is left to the one generation that follows this exit code.
+            throw Exit.halt(Exit.FAILED, message);
+        }
+    }
+
+    private Task buildTask(String id, Allocation allocation) {
+        Task task = new Task(id, driver.name() + " TaskManager", allocation)
+                .command(LaunchPlan.toStrings(plan.get("taskmanager", "command")))
+                .uris(driver.uris());
+        LaunchPlan.toSettings(plan.get("settings")).forEach((key, value) -> {
+            if (key.startsWith(ENVIRONMENT_PREFIX)) {
+                task.env(key.substring(ENVIRONMENT_PREFIX.length()), value);
+            }
+        });
+        String run = Base64.getEncoder().encodeToString(record.run().toJson().toBytes());
+        return task.env(driver.taskEnvironment()).env(TaskManagerMain.RUN_VARIABLE, run);
+    }
+
+    private static long nowMs() {
+        return TimeUnit.NANOSECONDS.toMillis(System.nanoTime());
+    }
+}

@@ -1,0 +1,155 @@
+package tepui.flink;
+
+import java.io.File;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Paths;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.TreeMap;
+import java.util.function.UnaryOperator;
+import java.util.stream.Collectors;
+import org.apache.flink.core.fs.Path;
+import org.apache.flink.util.FileUtils;
+import tepui.client.Check;
+import tepui.client.Json;
+
+/** What a successor finds after a JobManager halts at any write, whether or not that write was applied. */
+public final class RecoveryTest {
+    private static final class Halt extends Error {
+        private static final long serialVersionUID = 1;
+    }
+
+    private static final class HaltingStore implements MetadataStore {
+        final Map<String, Json> registers = new TreeMap<>();
+        int stepsLeft = -1;
+
+        @Override
+        public Json get(String key) {
+            return registers.getOrDefault(key, Json.object());
+        }
+
+        @Override
+        public Json update(String key, UnaryOperator<Json> change) {
+            step();
+            registers.put(key, change.apply(get(key)));
+            step();
+            return get(key);
+        }
+
+        @Override
+        public void remove(String key) {
+            step();
+            registers.remove(key);
+            step();
+        }
+
+        @Override
+        public Set<String> listKeys(String prefix) {
+            return registers.keySet().stream().filter(key -> key.startsWith(prefix)).collect(Collectors.toSet());
+        }
+
+        private void step() {
+            if (stepsLeft-- == 0) {
+                throw new Halt();
+            }
+        }
+    }
+
+    private interface Phase {
+        void run(RecoveryTest job) throws Exception;
+    }
+
+    private final HaltingStore store = new HaltingStore();
+    private final JobRecord record = new JobRecord(store);
+    private final File directory = Files.createTempDirectory("recovery").toFile();
+
+    /** Creates a running job with a checkpoint. */
+    private RecoveryTest() throws IOException {
+        record.open(submission("first"), 1);
+        record.attachStorage();
+        String key = record.run().key(RegisterCheckpoints.REGISTER);
+        store.update(key, value -> value.with(RegisterHandleStore.LOCATION, "chk-7"));
+    }
+
+    public static void main(String[] args) {
+        Check.runAll(RecoveryTest.class);
+    }
+
+    private Json submission(String id) {
+        return Json.object("id", id, "storage_dir", directory.getPath(), "task_managers", 1);
+    }
+
+    private RegisterHandleStore<String> handles() {
+        return new RegisterHandleStore<>(store, record.run(), "plans", "jobs");
+    }
+
+    private static void haltAtEachWrite(Phase setUp, Phase interrupted, Phase successor) throws Exception {
+        for (int steps = 0; ; steps++) {
+            RecoveryTest job = new RecoveryTest();
+            setUp.run(job);
+            job.store.stepsLeft = steps;
+            try {
+                interrupted.run(job);
+                Check.that(steps > 0, "nothing was written");
+                return;
+            } catch (Halt e) {
+                successor.run(job);
+            } finally {
+                FileUtils.deleteDirectory(job.directory);
+            }
+        }
+    }
+
+    static void aRegisterNeverPointsToAMissingFile() throws Exception {
+        haltAtEachWrite(job -> job.handles().addAndLock("a", "0"), job -> {
+            job.handles().replace("a", job.handles().exists("a"), "1");
+            job.handles().addAndLock("b", "0");
+            job.handles().releaseAndTryRemove("a");
+        }, job -> {
+            Check.equal(false, job.handles().getAllHandles().isEmpty());
+            for (var entry : job.handles().getAllAndLock()) {
+                Check.equal("" + job.handles().exists(entry.f1).getValue(), entry.f0.retrieveState());
+            }
+        });
+    }
+
+    static void aFinishedJobStaysFinishedAndItsCleanupIsCompleted() throws Exception {
+        haltAtEachWrite(job -> job.record.succeed(), job -> job.record.cleanUp(), job -> {
+            job.record.open(job.submission("first"), 2);
+            Check.equal(JobRecord.State.FINISHED, job.record.state());
+            job.record.cleanUp();
+            Check.equal(Set.of(JobRecord.KEY), job.store.registers.keySet());
+            Check.equal(List.of(), List.of(job.directory.list()));
+        });
+    }
+
+    static void theCheckpointSurvivesFailuresAndResubmissionsUntilOneIsFresh() throws Exception {
+        haltAtEachWrite(job -> {}, job -> {
+            job.record.end(JobRecord.State.FAILED, "cause");
+            job.record.cleanUp();
+            job.record.open(job.submission("second"), 2);
+        }, job -> {
+            job.record.open(job.submission("third"), 3);
+            Check.equal("chk-7", job.record.get("restore").string());
+            job.record.open(job.submission("fourth").with("fresh", true), 4);
+            Check.equal(false, job.record.get("restore").exists());
+        });
+    }
+
+    static void anInterruptedStopContinuesFromItsSavepoint() throws Exception {
+        haltAtEachWrite(job -> {
+            job.record.set("task_managers", 5);
+            job.record.set("stop", Json.object("directory", job.directory.getPath()));
+            var savepoint = Files.createDirectories(Paths.get(job.record.stopDirectory().getPath(), "savepoint-1"));
+            Check.equal(null, job.record.findStopSavepoint());
+            Files.createFile(savepoint.resolve("_metadata"));
+        }, job -> job.record.open(job.submission("first"), 2), job -> {
+            job.record.open(job.submission("first"), 3);
+            Check.equal("savepoint-1", new Path(job.record.get("restore").string()).getName());
+            Check.equal(5L, job.record.get("task_managers").integer());
+            Check.equal(true, job.record.get("stop").exists());
+        });
+    }
+}

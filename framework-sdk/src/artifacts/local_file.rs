@@ -1,0 +1,132 @@
+//! Local files to upload, and the rules for their names in a sandbox.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use tepui_proto::artifact::{ArtifactHasher, ArtifactId};
+
+use super::ArtifactError;
+
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
+const MAX_NAME_BYTES: usize = 255;
+
+/// A readable regular file on this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LocalFile {
+    pub path: PathBuf,
+    /// Its path relative to the sandbox.
+    pub name: String,
+    pub executable: bool,
+}
+
+impl LocalFile {
+    /// Returns a file that keeps its name in the sandbox.
+    ///
+    /// # Errors
+    /// As [`Self::named`].
+    pub fn new(path: impl Into<PathBuf>) -> Result<Self, ArtifactError> {
+        let path = path.into();
+        Self::named(&path, &path.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    /// Returns a file that is `name` in the sandbox. The name may include directories.
+    ///
+    /// # Errors
+    /// If `path` is not a readable regular file, or the name is invalid.
+    pub fn named(path: impl Into<PathBuf>, name: &str) -> Result<Self, ArtifactError> {
+        let path = path.into();
+        let unreadable = |cause| ArtifactError::Read { path: path.clone(), cause };
+        let metadata = fs::metadata(&path).map_err(unreadable)?;
+        if metadata.is_dir() {
+            return Err(ArtifactError::Directory(path));
+        }
+        if !metadata.is_file() {
+            return Err(ArtifactError::NotRegularFile(path));
+        }
+        File::open(&path).map_err(unreadable)?;
+        check_names([name])?;
+        Ok(Self { path, name: name.to_owned(), executable: metadata.permissions().mode() & 0o111 != 0 })
+    }
+
+    /// Parses `PATH` or `PATH#NAME`. A path that exists is taken as it is, even if it contains `#`.
+    ///
+    /// # Errors
+    /// As [`Self::named`].
+    pub fn parse(text: &str) -> Result<Self, ArtifactError> {
+        match text.rsplit_once('#').filter(|_| !Path::new(text).exists()) {
+            Some((path, name)) => Self::named(path, name),
+            None => Self::new(text),
+        }
+    }
+
+    /// Reads the file, and returns its ID and size.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub async fn hash(&self) -> Result<(ArtifactId, u64), ArtifactError> {
+        let path = self.path.clone();
+        let hashed = tokio::task::spawn_blocking(move || hash_file(&path)).await;
+        hashed.map_err(io::Error::other).flatten().map_err(|cause| self.to_read_error(cause))
+    }
+
+    pub(super) fn to_read_error(&self, cause: io::Error) -> ArtifactError {
+        ArtifactError::Read { path: self.path.clone(), cause }
+    }
+}
+
+fn hash_file(path: &Path) -> io::Result<(ArtifactId, u64)> {
+    let (mut file, mut chunk) = (File::open(path)?, vec![0; CHUNK_BYTES]);
+    let (mut hasher, mut bytes) = (ArtifactHasher::default(), 0);
+    loop {
+        let length = file.read(&mut chunk)?;
+        if length == 0 {
+            return Ok((hasher.finish(), bytes));
+        }
+        hasher.update(&chunk[..length]);
+        bytes += length as u64;
+    }
+}
+
+/// Checks that files with these names can be in one sandbox.
+///
+/// # Errors
+/// Returns the first name that is invalid or conflicts with another.
+pub fn check_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<(), ArtifactError> {
+    let (mut files, mut dirs) = (BTreeSet::new(), BTreeSet::new());
+    for name in names {
+        let parents = name.match_indices('/').map(|(end, _)| &name[..end]);
+        let reason = if name.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            "it must be a relative path without `.` or `..`"
+        } else if name.len() > MAX_NAME_BYTES || name.contains(char::is_control) {
+            "it must have at most 255 bytes and no control characters"
+        } else if matches!(name.split('/').next(), Some("stdout" | "stderr")) {
+            "the task's output is written there"
+        } else if !files.insert(name) {
+            "another file has the same name"
+        } else if dirs.contains(name) || parents.clone().any(|parent| files.contains(parent)) {
+            "one name would be both a file and a directory"
+        } else {
+            dirs.extend(parents);
+            continue;
+        };
+        return Err(ArtifactError::Name { name: name.to_owned(), reason });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_in_the_sandbox_and_do_not_collide() {
+        check_names(["a", "a.b", "lib/a", "lib/stdout", "é #1"]).unwrap();
+        for names in ["", "/a", "../a", "a/./b", "a/", "a\n", "stdout", "a,a", "a,a/b", "a/b/c,a/b"] {
+            assert!(check_names(names.split(',')).is_err(), "{names:?}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Artifact store: users' files, addressed by their SHA-256 and replicated outside the Raft log.
+//!
+//! An artifact is immutable and verifies itself, so copies need no consensus. An upload is acknowledged once a majority
+//! of the voters has a durable copy and has restarted its grace period. After that, each master independently copies
+//! what the registry refers to and deletes the rest.
+//!
+//! ```text
+//! disk          this master's copies: limits, paced writes, verified reads
+//! transfer      HTTP bodies to and from the disk, with timeouts
+//! replication   the quorum of an upload, and copying from other masters
+//! retention     what the registry refers to, and what may be deleted
+//! maintenance   the loops that collect, repair and scrub
+//! ```
+
+mod disk;
+mod error;
+mod maintenance;
+mod replication;
+mod retention;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tepui_proto::artifact::ArtifactId;
+use tepui_raft_store::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+pub(crate) use self::disk::ArtifactDisk;
+pub(crate) use self::error::ArtifactError;
+pub(crate) use self::replication::Durability;
+use crate::config::Config;
+use crate::runtime::replica::Replica;
+use crate::secret::Secret;
+
+const MAX_UPLOADS: usize = 4;
+const MAX_DOWNLOADS: usize = 16;
+/// Maximum number of artifacts that are verified, or copied from other masters, at once.
+const MAX_COPIES: usize = 4;
+const MAX_QUORUM_CHECKS: usize = 256;
+
+/// Limits of one master's artifact store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArtifactLimits {
+    /// Maximum size of one artifact.
+    pub file_bytes: u64,
+    /// Maximum size of all artifacts.
+    pub total_bytes: u64,
+    /// Maximum number of artifacts.
+    pub count: usize,
+    /// How long an artifact is kept after its last upload, download or reference.
+    pub grace: Duration,
+}
+
+impl Default for ArtifactLimits {
+    fn default() -> Self {
+        Self { file_bytes: 1 << 30, total_bytes: 10 << 30, count: 10_000, grace: Duration::from_hours(24) }
+    }
+}
+
+/// The artifact store of one master.
+pub(crate) struct ArtifactStore {
+    pub(crate) disk: Arc<ArtifactDisk>,
+    /// Number of artifacts that the registry refers to and that this master lacks.
+    pub(crate) missing: AtomicUsize,
+    node_id: NodeId,
+    secret: Option<Secret>,
+    replica: Arc<dyn Replica>,
+    uploads: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
+    quorum_checks: Arc<Semaphore>,
+    copies: Mutex<BTreeMap<ArtifactId, replication::CopyOutcome>>,
+    tracker: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl ArtifactStore {
+    pub(crate) fn new(
+        config: &Config,
+        disk: Arc<ArtifactDisk>,
+        replica: Arc<dyn Replica>,
+        tracker: TaskTracker,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            disk,
+            missing: AtomicUsize::new(0),
+            node_id: config.node_id,
+            secret: config.secret.clone(),
+            replica,
+            uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
+            downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
+            quorum_checks: Arc::new(Semaphore::new(MAX_QUORUM_CHECKS)),
+            copies: Mutex::default(),
+            tracker,
+            stop,
+        })
+    }
+
+    /// Runs `work` in the background until it completes or the master stops.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.tracker.spawn(async move { stop.run_until_cancelled(Box::pin(work)).await });
+    }
+}
+
+fn acquire(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ArtifactError> {
+    permits.clone().try_acquire_owned().map_err(|_| ArtifactError::Busy)
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ArtifactError> + Send + 'static,
+) -> Result<T, ArtifactError> {
+    tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Nothing panics while one of these locks is held.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

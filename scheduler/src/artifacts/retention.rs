@@ -1,0 +1,156 @@
+//! Retention policy of artifacts: which ones the registry refers to, and which ones may be deleted. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use tepui_proto::artifact::{ArtifactId, FRAMEWORK_LABEL};
+use tepui_proto::v1;
+use tepui_scheduler_core::Registry;
+
+use super::ArtifactLimits;
+
+/// The grace period while space is short. It still covers the time from an upload to its submission.
+const SHORT_GRACE: Duration = Duration::from_mins(15);
+
+/// A copy on this master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StoredCopy {
+    pub(super) bytes: u64,
+    /// The last upload, download or reference, or else the start of this process.
+    pub(super) used_at: Instant,
+    /// When this process last found the content intact.
+    pub(super) verified_at: Option<Instant>,
+}
+
+/// The artifacts that one state of the registry refers to.
+pub(super) struct References {
+    pub(super) ids: BTreeSet<ArtifactId>,
+    /// That state includes everything that was committed before this time; `None` if it may lag.
+    pub(super) current_at: Option<Instant>,
+}
+
+/// Returns the artifacts of active drivers, executors, framework labels, and tasks that have not reached their agent.
+/// The registry drops a task's command once the agent has it.
+pub(super) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
+    let mut ids = BTreeSet::new();
+    let mut add = |command: &v1::CommandInfo| {
+        ids.extend(command.uris.iter().filter_map(|uri| ArtifactId::from_uri(uri.value())));
+    };
+    let drivers = registry.drivers.values().filter(|driver| !driver.has_ended());
+    drivers.filter_map(|driver| driver.spec.as_ref()?.command.as_ref()).for_each(&mut add);
+    let executors = registry.executors.values();
+    executors.filter_map(|executor| executor.info.as_ref()?.command.as_ref()).for_each(&mut add);
+    let launches = registry.undelivered.iter().filter_map(|(_, _, key)| registry.task(key)?.info?.command);
+    launches.for_each(|command| add(&command));
+    let labels =
+        registry.frameworks.values().filter_map(|framework| framework.info.as_ref()?.labels.as_ref());
+    let labels = labels.flat_map(|labels| &labels.labels).filter(|label| label.key() == FRAMEWORK_LABEL);
+    ids.extend(labels.filter_map(|label| ArtifactId::from_uri(label.value())));
+    ids
+}
+
+/// Returns the copies to delete, least recently used first, each with the last use that the decision rests on.
+///
+/// Idle time is measured up to `references.current_at`, not up to the present: a master that lags or pauses cannot know
+/// of later references.
+pub(super) fn select_garbage(
+    stored: &BTreeMap<ArtifactId, StoredCopy>,
+    references: &References,
+    limits: &ArtifactLimits,
+    is_disk_low: bool,
+) -> Vec<(ArtifactId, Instant)> {
+    let Some(current_at) = references.current_at else { return Vec::new() };
+    let mut unused: Vec<_> = stored.iter().filter(|(id, _)| !references.ids.contains(id)).collect();
+    unused.sort_by_key(|(_, copy)| copy.used_at);
+    let mut bytes: u64 = stored.values().map(|copy| copy.bytes).sum();
+    let mut garbage = Vec::new();
+    for (id, copy) in unused {
+        let count = stored.len() - garbage.len();
+        let is_short = is_disk_low || bytes > limits.total_bytes / 2 || count > limits.count / 2;
+        let grace = if is_short { limits.grace.min(SHORT_GRACE) } else { limits.grace };
+        if current_at.saturating_duration_since(copy.used_at) <= grace {
+            break;
+        }
+        bytes -= copy.bytes;
+        garbage.push((*id, copy.used_at));
+    }
+    garbage
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+    use tepui_scheduler_core::registry::{DriverRecord, ExecutorRecord, FrameworkRecord, TaskRecord};
+
+    use super::*;
+
+    const DAY: u64 = 24 * 60;
+
+    fn id(number: usize) -> ArtifactId {
+        ArtifactId::from_content(&number.to_le_bytes())
+    }
+
+    /// `copies` has the size and the minute of last use of each copy, in a store for 100 bytes and 10 files.
+    fn select(copies: &[(u64, u64)], referenced: &[usize], minute: Option<u64>, low: bool) -> Vec<usize> {
+        let start = Instant::now();
+        let at = |minute| start + Duration::from_mins(minute);
+        let copy = |&(bytes, used): &(u64, u64)| StoredCopy { bytes, used_at: at(used), verified_at: None };
+        let stored = (0..).map(id).zip(copies.iter().map(copy)).collect();
+        let ids = referenced.iter().copied().map(id).collect();
+        let limits = ArtifactLimits { total_bytes: 100, count: 10, ..ArtifactLimits::default() };
+        let garbage = select_garbage(&stored, &References { ids, current_at: minute.map(at) }, &limits, low);
+        garbage.iter().map(|(found, _)| (0..copies.len()).find(|n| id(*n) == *found).unwrap()).collect()
+    }
+
+    #[test]
+    fn only_unreferenced_copies_past_the_grace_period_are_garbage() {
+        assert_eq!(select(&[(1, 0), (1, 0), (1, 1)], &[0], Some(DAY + 1), false), [1]);
+        assert!(select(&[(100, 0)], &[0], Some(9 * DAY), true).is_empty());
+    }
+
+    #[test]
+    fn a_master_that_may_lag_deletes_nothing() {
+        assert!(select(&[(100, 0)], &[], None, true).is_empty());
+    }
+
+    #[test]
+    fn an_upload_after_the_registry_was_read_is_kept() {
+        assert_eq!(select(&[(1, 9 * DAY), (1, 0)], &[], Some(2 * DAY), true), [1]);
+    }
+
+    #[test]
+    fn a_shortage_shortens_the_grace_period_until_half_the_store_is_free() {
+        let copies = [(30, 2), (30, 0), (30, 1)];
+        assert_eq!(select(&copies, &[], Some(60), false), [1, 2]);
+        assert_eq!(select(&copies, &[], Some(60), true), [1, 2, 0]);
+        assert!(select(&copies, &[], Some(15), true).is_empty());
+        assert_eq!(select(&[(0, 0); 7], &[], Some(60), false).len(), 2);
+    }
+
+    #[test]
+    fn active_drivers_executors_launches_and_labels_are_references() {
+        let uri = |number| id(number).to_uri("f", false);
+        let command = |number| Some(v1::CommandInfo { uris: vec![uri(number)], ..Default::default() });
+        let mut registry = Registry::default();
+        for (number, state) in [(0, DriverState::DriverKilled), (1, DriverState::DriverBackoff)] {
+            let spec = Some(DriverSpec { command: command(number), ..Default::default() });
+            let driver = DriverRecord { spec, state: state as i32, ..Default::default() };
+            registry.drivers.insert(number.to_string().into(), Arc::new(driver));
+        }
+        let info = Some(v1::ExecutorInfo { command: command(2), ..Default::default() });
+        let executor = ExecutorRecord { info, ..Default::default() };
+        registry.executors.insert(executor.key(), Arc::new(executor));
+        let info = Some(Box::new(v1::TaskInfo { command: command(3), ..Default::default() }));
+        let task = TaskRecord { info, ..Default::default() };
+        registry.undelivered.insert((task.agent_id(), 1, task.key()));
+        registry.tasks.insert(task.key(), Arc::new(task.into()));
+        let label = |key: &str, number| v1::Label { key: Some(key.to_owned()), value: uri(number).value };
+        let labels = Some(v1::Labels { labels: vec![label(FRAMEWORK_LABEL, 4), label("other", 5)] });
+        let info = Some(v1::FrameworkInfo { labels, ..Default::default() });
+        let framework = FrameworkRecord { info, ..Default::default() };
+        registry.frameworks.insert(framework.id(), Arc::new(framework));
+        assert_eq!(find_references(&registry), (1..=4).map(id).collect());
+    }
+}

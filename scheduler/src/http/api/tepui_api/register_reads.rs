@@ -1,0 +1,151 @@
+//! Register reads: STATE_GET, STATE_LIST and STATE_WAIT. They use the published registry, never the event loop.
+
+use std::time::Duration;
+
+use axum::response::Response;
+use hyper::Uri;
+use tepui_http::HttpError;
+use tepui_proto::MediaType;
+use tepui_proto::ids::validate_id;
+use tepui_proto::tepui::operator::call::{StateGet, StateList, StateWait, Type};
+use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
+use tepui_proto::tepui::operator::{Call, ListedRegister, Response as Message};
+use tepui_scheduler_core::Registry;
+
+use super::{require_field, typed_response};
+use crate::http::App;
+use crate::http::app::unconfirmed_read;
+use crate::http::middleware::redirect;
+use crate::http::response::respond;
+use crate::runtime::role::Role;
+
+const DEFAULT_WAIT_MS: u64 = 30_000;
+const MAX_WAIT_MS: u64 = 60_000;
+
+#[derive(Clone, Copy)]
+pub(super) enum RegisterRead<'a> {
+    Get(&'a StateGet),
+    List(&'a StateList),
+    Wait(&'a StateWait),
+}
+
+impl<'a> RegisterRead<'a> {
+    /// Returns the read that a call asks for, or `None` for any other call.
+    pub(super) fn from_call(call: &'a Call) -> Result<Option<Self>, HttpError> {
+        Ok(Some(match call.r#type() {
+            Type::StateGet => Self::Get(require_field(call.state_get.as_ref(), "state_get")?),
+            Type::StateList => Self::List(require_field(call.state_list.as_ref(), "state_list")?),
+            Type::StateWait => {
+                let wait = require_field(call.state_wait.as_ref(), "state_wait")?;
+                for (field, name) in [("scope", wait.scope()), ("key", wait.key())] {
+                    validate_id(name).map_err(|error| {
+                        HttpError::bad_request(format!("'state_wait.{field}' is not valid: {error}"))
+                    })?;
+                }
+                Self::Wait(wait)
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    pub(super) fn scope(self) -> &'a str {
+        match self {
+            Self::Get(get) => get.scope(),
+            Self::List(list) => list.scope(),
+            Self::Wait(wait) => wait.scope(),
+        }
+    }
+
+    /// Serves the read on the leader, after a read barrier. With `any_replica`, a read that does not wait is served
+    /// from this replica as it is.
+    pub(super) async fn serve(
+        self,
+        app: &App,
+        uri: &Uri,
+        media: MediaType,
+        any_replica: bool,
+    ) -> Result<Response, HttpError> {
+        if !any_replica || matches!(self, Self::Wait(_)) {
+            let role = app.role.borrow().clone();
+            let Role::Serving { lead } = &role else { return redirect_to_leader(&role, uri) };
+            app.replica.read_barrier(lead).await.map_err(unconfirmed_read)?;
+            if let Self::Wait(wait) = self {
+                tokio::select! {
+                    waited = wait_for_change(app, wait) => waited?,
+                    () = wait_for_other_role(app, &role) => return redirect_to_leader(&app.role.borrow(), uri),
+                    () = app.stop.cancelled() => return Err(respond::unavailable()),
+                }
+            }
+            app.ensure_healthy()?;
+        }
+        let view = app.read_view();
+        let message = match self {
+            Self::Get(get) => read_register(&view.registry, get.scope(), get.key(), ResponseType::StateGet),
+            Self::Wait(wait) => {
+                read_register(&view.registry, wait.scope(), wait.key(), ResponseType::StateWait)
+            }
+            Self::List(list) => list_registers(&view.registry, list),
+        };
+        Ok(respond::with_freshness(respond::message(media, &message), &view))
+    }
+}
+
+fn redirect_to_leader(role: &Role, uri: &Uri) -> Result<Response, HttpError> {
+    match redirect::ensure_leader(role) {
+        Err(not_serving) => Ok(not_serving.response(uri)),
+        Ok(()) => Err(respond::unavailable()),
+    }
+}
+
+/// Waits until the register's version differs from the known one, or until the timeout.
+async fn wait_for_change(app: &App, wait: &StateWait) -> Result<(), HttpError> {
+    let (scope, key) = (wait.scope(), wait.key());
+    let is_known =
+        || app.applied_state.latest().registry.register_version(scope, key) == wait.known_version();
+    if !is_known() {
+        return Ok(());
+    }
+    let added = app.applied_state.register_waiters.add(scope, key, app.limits.connections);
+    let mut waiter = added.map_err(|error| HttpError::too_many_requests(error.to_string()))?;
+    let changed = async {
+        while is_known() {
+            waiter.changed().await;
+        }
+    };
+    let timeout = Duration::from_millis(wait.timeout_ms.unwrap_or(DEFAULT_WAIT_MS).min(MAX_WAIT_MS));
+    // A timeout is no error: the response has the unchanged register.
+    let _ = tokio::time::timeout(timeout, changed).await;
+    Ok(())
+}
+
+/// Waits until this master has another role, or its event loop has exited.
+async fn wait_for_other_role(app: &App, role: &Role) {
+    let _ = app.role.clone().wait_for(|current| current != role).await;
+}
+
+fn read_register(registry: &Registry, scope: &str, key: &str, kind: ResponseType) -> Message {
+    let record = registry.register(scope, key);
+    let state = response::StateGet {
+        version: Some(registry.register_version(scope, key)),
+        generation: record.map(|record| record.generation),
+        value: record.map(|record| record.value.clone()),
+    };
+    Message { state_get: Some(state), ..typed_response(kind) }
+}
+
+fn list_registers(registry: &Registry, list: &StateList) -> Message {
+    let registers = registry
+        .registers_of(list.scope())
+        .iter()
+        .filter_map(|key| registry.registers.get(key))
+        .filter(|record| record.key.starts_with(list.prefix()))
+        .map(|record| ListedRegister {
+            key: Some(record.key.clone()),
+            version: Some(record.version),
+            generation: Some(record.generation),
+            bytes: Some(record.value.len() as u64),
+            value: list.values().then(|| record.value.clone()),
+        })
+        .collect();
+    Message { state_list: Some(response::StateList { registers }), ..typed_response(ResponseType::StateList) }
+}

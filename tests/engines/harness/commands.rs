@@ -1,0 +1,83 @@
+//! Commands that a scenario runs as a user would, in the foreground or the background.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::process::{Output, Stdio};
+
+use anyhow::Context;
+use tepui::cluster::CLUSTER_VARIABLE;
+use tokio::process::Command;
+
+use super::waits::STEP_TIMEOUT;
+use super::{Cluster, ENVIRONMENT};
+
+impl Cluster {
+    /// Returns a command that finds the cluster and the engine, and is killed with the cluster.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        command.envs(ENVIRONMENT).envs(self.engine.environment());
+        command.env("TEPUI_MASTERS", self.masters()).env(CLUSTER_VARIABLE, self.servers.dir());
+        command.current_dir(&self.dir).stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    pub(crate) fn tepui_command(&self) -> Command {
+        self.command(self.servers.executable())
+    }
+
+    /// Runs a command that must succeed, and returns its standard output.
+    pub(crate) async fn output(&self, command: &mut Command) -> anyhow::Result<String> {
+        let Output { status, stdout, stderr } = run(command).await?;
+        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        anyhow::ensure!(status.success(), "{}: {status}\n{stdout}{stderr}", describe(command));
+        Ok(stdout.into_owned())
+    }
+
+    /// Runs `tepui`, which must succeed, and returns its standard output.
+    pub(crate) async fn tepui(&self, args: &[&str]) -> anyhow::Result<String> {
+        self.output(self.tepui_command().args(args)).await
+    }
+
+    /// Runs `tepui`, which must fail, and returns its standard error.
+    pub(crate) async fn tepui_error(&self, args: &[&str]) -> anyhow::Result<String> {
+        let output = run(self.tepui_command().args(args)).await?;
+        anyhow::ensure!(!output.status.success(), "tepui {args:?} must fail: {output:?}");
+        Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    /// Starts a command in the background. If it fails, so does the next wait.
+    pub(crate) fn spawn(&self, name: &str, command: &mut Command) -> anyhow::Result<()> {
+        let log = File::create(self.servers.dir().join(format!("logs/{name}.log")))?;
+        let child = command.stdout(log.try_clone()?).stderr(log).spawn();
+        let child = child.with_context(|| format!("start {}", describe(command)))?;
+        self.background.borrow_mut().insert(name.to_owned(), child);
+        Ok(())
+    }
+
+    /// Waits until a background command has exited, and returns its log.
+    pub(crate) async fn wait_for_exit(&self, name: &str) -> anyhow::Result<String> {
+        self.wait_until(&format!("{name} to exit"), async || {
+            let mut background = self.background.borrow_mut();
+            Ok(background.get_mut(name).context("it was never started")?.try_wait()?.is_some())
+        })
+        .await?;
+        Ok(self.log(name))
+    }
+
+    /// Returns the standard output and standard error of a background command.
+    pub(crate) fn log(&self, name: &str) -> String {
+        self.servers.log(name)
+    }
+}
+
+async fn run(command: &mut Command) -> anyhow::Result<Output> {
+    let what = describe(command);
+    let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await;
+    output.with_context(|| format!("{what} is still running after {STEP_TIMEOUT:?}"))?.context(what)
+}
+
+fn describe(command: &Command) -> String {
+    let command = command.as_std();
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+}
