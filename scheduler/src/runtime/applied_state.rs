@@ -132,15 +132,25 @@ impl AppliedState {
             for own in own {
                 outbox.push(own);
             }
+            self.notify_changes(changes.iter().cloned());
         }
         self.on_apply.notify_one();
         self.register_waiters.wake(changes);
-        for feed in &self.feeds {
-            feed.extend(changes.iter().cloned());
-        }
     }
 
-    /// Notifies the event streams of changes that are not in the registry.
+    /// Takes all keys of a feed together with the registry that they lead to.
+    ///
+    /// A consumer that compares registries needs both from the same instant. Otherwise a change could become part of
+    /// its baseline before the key arrives, and would never be reported.
+    pub(crate) fn take_changes(&self, feed: &ChangeFeed) -> (ChangeBatch, Registry) {
+        let (dirty, latest) = {
+            let _excludes_publishing = self.outbox();
+            (std::mem::take(&mut *feed.dirty.lock().unwrap_or_else(PoisonError::into_inner)), self.latest())
+        };
+        (ChangeBatch { reset: dirty.reset, keys: dirty.order.into() }, latest.registry.clone())
+    }
+
+    /// Notifies the event streams of changed keys.
     pub(crate) fn notify_changes(&self, changes: impl IntoIterator<Item = Change> + Clone) {
         for feed in &self.feeds {
             feed.extend(changes.clone());
@@ -149,6 +159,7 @@ impl AppliedState {
 
     /// Replaces the whole state after a snapshot was installed. Consumers of the change feeds must start over.
     pub(crate) fn reset(&self, published: PublishedRegistry) {
+        let _excludes_take_changes = self.outbox();
         self.latest.store(Arc::new(published));
         self.on_apply.notify_one();
         for feed in &self.feeds {
@@ -325,6 +336,26 @@ mod tests {
         applied_state.end_session();
         applied_state.publish(published(5), vec![outcome(4, None)], &[]);
         assert!(proposals(applied_state.take_batch()).is_empty());
+    }
+
+    #[test]
+    fn a_registry_is_never_taken_ahead_of_its_keys() {
+        const BATCHES: u64 = 20_000;
+        let feed = Arc::new(ChangeFeed::default());
+        let applied_state = AppliedState::new(vec![feed.clone()]);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for index in 1..=BATCHES {
+                    applied_state.publish(published(index), Vec::new(), &[Change::Driver(index.to_string())]);
+                }
+            });
+            let mut keys = 0;
+            while keys < BATCHES {
+                let (changes, registry) = applied_state.take_changes(&feed);
+                keys += changes.keys.len() as u64;
+                assert_eq!(registry.epoch, keys);
+            }
+        });
     }
 
     #[test]

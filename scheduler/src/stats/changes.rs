@@ -46,8 +46,7 @@ impl TransitionCounter {
     }
 
     fn on_changes(&mut self) {
-        let changes = self.feed.take(usize::MAX);
-        let latest = self.applied_state.latest().registry.clone();
+        let (changes, latest) = self.applied_state.take_changes(&self.feed);
         // Only the leader counts; entries replayed at startup or replicated from a leader did not happen here.
         if self.role.borrow().is_leader() {
             for key in &changes.keys {

@@ -113,8 +113,7 @@ impl OperatorEvents {
     }
 
     fn on_changes(&mut self) {
-        let changes = self.parts.feed.take(usize::MAX);
-        let latest = self.parts.applied_state.latest().registry.clone();
+        let (changes, latest) = self.parts.applied_state.take_changes(&self.parts.feed);
         if !self.subscribers.is_empty() {
             let events: Vec<Event> =
                 changes.keys.iter().flat_map(|key| diff::events(&self.last_sent, &latest, key)).collect();
