@@ -12,13 +12,13 @@ async fn an_application_that_cannot_get_executors_ends_with_the_cause(
     cluster.allow_failures("");
     // This job runs no Spark task, so only the plugin can end it.
     let job = Job::new(cluster, "failing")?;
-    job.submit(cluster, &["spark.executor.extraJavaOptions=-XX:+NoSuchOption"], BATCH_JOB, &[]).await?;
+    job.submit(cluster, &["spark.executor.extraJavaOptions=-javaagent:missing.jar"], BATCH_JOB, &[]).await?;
     let has_failed = async || Ok(cluster.driver(job.name).await?.state() == DriverState::DriverFailed);
     cluster.wait_until("the driver to fail", has_failed).await?;
     assert_eq!(cluster.driver(job.name).await?.generation(), 2);
     assert_contains(
         &cluster.tepui(&["logs", job.name, "--stderr"]).await?,
-        "Unrecognized VM option 'NoSuchOption'",
+        "JAR manifest missing : missing.jar",
     );
 
     for (name, setting, cause) in [
