@@ -34,6 +34,13 @@ async fn a_killed_replaced_or_failed_job_resumes_where_it_was() -> Result<()> {
         // A submission that never runs must not lose the position.
         job::submit_count(cluster, &["--class", "Misspelled"]).await?;
         job::expect_failure(cluster, &["Misspelled"]).await?;
+        let checkpoint = job::status(cluster, "checkpoint").await?;
+        job::submit_count(cluster, &["--from-savepoint", "mistyped"]).await?;
+        job::wait_for_state(cluster, DriverState::DriverFailed).await?;
+        let log = cluster.tepui_command().args(["logs", NAME, "--stderr"]).output().await?;
+        ensure!(String::from_utf8_lossy(&log.stdout).contains("mistyped"), "{log:?}");
+        ensure!(String::from_utf8_lossy(&log.stderr).contains("failed; add --generation"), "{log:?}");
+        assert_eq!(job::status(cluster, "checkpoint").await?, checkpoint);
 
         job::submit_count(cluster, &[]).await?;
         wait_for_progress(cluster, 1).await?;
@@ -119,8 +126,15 @@ async fn task_managers_that_cannot_start_and_unshared_storage_are_reported() -> 
         job::expect_failure(cluster, &["TaskManagers keep failing"]).await?;
         job::ensure_nothing_left(cluster).await?;
 
-        job::submit_count(cluster, &[]).await?;
+        job::submit_count(cluster, &["-Dtaskmanager.memory.process.size=8g"]).await?;
+        let is_waiting = async || Ok(job::status(cluster, "warning").await?.contains("mem:8192 free"));
+        cluster.wait_until("the shortage", is_waiting).await?;
+        ensure!(cluster.tepui(&["flink", "status", NAME]).await?.contains("0 of 1 running"));
+
+        job::submit_count(cluster, &["--replace"]).await?;
         wait_for_progress(cluster, 1).await?;
+        ensure!(cluster.tepui(&["flink", "status", NAME]).await?.contains("1 of 1 running"));
+        assert_eq!(job::status(cluster, "warning").await?, "");
         // From now on, a new process sees what it would on a host that does not share the directory.
         std::fs::rename(cluster.path(STORAGE), cluster.path("unmounted"))?;
         cluster.tepui(&["flink", "scale", NAME, "2"]).await?;

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
+use tepui_sdk::v1::{Task, TaskState};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -37,12 +38,19 @@ pub(super) struct JobRecord {
     control: Option<ControlAddress>,
     pub(super) state: RunState,
     pub(super) task_managers: u32,
+    task_manager_size: Option<TaskManagerSize>,
     /// Where the run started or, after its cleanup, where the next one starts.
     pub(super) restore: Option<String>,
     pub(super) stop: Option<StopRequest>,
     pub(super) stop_error: Option<String>,
     pub(super) cause: Option<String>,
     pub(super) warning: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct TaskManagerSize {
+    cpus: f64,
+    mem_mib: f64,
 }
 
 #[derive(Deserialize)]
@@ -78,6 +86,17 @@ impl JobRecord {
             "the record of {name} has format {format}; use a newer tepui"
         );
         serde_json::from_value(record).with_context(|| format!("parse register {RECORD_KEY} of {name}"))
+    }
+
+    /// Explains what the job is waiting for, if fewer TaskManagers were launched than it needs.
+    pub(super) fn describe_shortage(&self, launched: usize) -> Option<String> {
+        let TaskManagerSize { cpus, mem_mib } = self.task_manager_size.as_ref()?;
+        (self.state == RunState::Active && launched < self.task_managers as usize).then(|| {
+            format!(
+                "waiting for an agent with cpus:{cpus};mem:{mem_mib} free for a TaskManager; check `tepui agents`, or \
+                 lower taskmanager.memory.process.size"
+            )
+        })
     }
 
     /// Returns the path of the newest checkpoint or savepoint.
@@ -118,6 +137,15 @@ impl FlinkJob {
 
     pub(super) fn has_ended(&self) -> bool {
         drivers::is_terminal(&self.driver)
+    }
+
+    /// Returns the states of the TaskManagers that have not terminated.
+    pub(super) async fn list_task_managers(&self, client: &Client) -> anyhow::Result<Vec<TaskState>> {
+        let tasks = client.get_tasks().await.context("list the TaskManagers")?.tasks;
+        let own = tasks.iter().filter(|task| {
+            task.framework_id == self.driver.framework_id && task.task_id != self.driver.task_id
+        });
+        Ok(own.map(Task::state).filter(|state| !state.is_terminal()).collect())
     }
 
     /// Returns the driver's state, refined by what the JobManager has recorded.

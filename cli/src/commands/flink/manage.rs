@@ -8,8 +8,9 @@ use anyhow::Context;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tepui_sdk::operator::Client;
+use tepui_sdk::v1::TaskState;
 
-use super::job::{FlinkJob, RunState};
+use super::job::{FlinkJob, JobRecord, RunState};
 use super::settings::parse_location;
 use crate::args::{ClientArgs, parse_duration};
 use crate::jvm::web_ui_url;
@@ -76,6 +77,7 @@ pub(super) struct StopArgs {
 struct JobStatus {
     state: String,
     task_managers: Option<u32>,
+    running_task_managers: usize,
     checkpoint: Option<String>,
     web_ui_url: Option<String>,
     warning: Option<String>,
@@ -86,7 +88,10 @@ impl JobStatus {
     fn render(&self) -> String {
         let rows = [
             ("state", &Some(self.state.clone())),
-            ("TaskManagers", &self.task_managers.map(|count| count.to_string())),
+            (
+                "TaskManagers",
+                &self.task_managers.map(|count| format!("{} of {count} running", self.running_task_managers)),
+            ),
             ("checkpoint", &self.checkpoint),
             ("web UI", &self.web_ui_url),
             ("warning", &self.warning),
@@ -107,10 +112,17 @@ pub(super) async fn show_status(args: StatusArgs) -> anyhow::Result<ExitCode> {
         ..JobStatus::default()
     };
     let is_active = !job.has_ended();
+    let task_managers = if is_active { job.list_task_managers(&client).await? } else { Vec::new() };
+    status.running_task_managers =
+        task_managers.iter().filter(|state| **state == TaskState::TaskRunning).count();
     if let Some(record) = job.record {
         status.checkpoint = record.find_checkpoint(&client, &args.name).await?;
         status.task_managers = is_active.then_some(record.task_managers);
-        (status.warning, status.cause) = (record.warning, record.cause);
+        let shortage = record.describe_shortage(task_managers.len()).filter(|_| is_active);
+        (status.warning, status.cause) = (record.warning.or(shortage), record.cause);
+    } else if !is_active && let Some(earlier) = JobRecord::read(&client, &args.name).await? {
+        // This submission never started, so the next one resumes the one before.
+        status.checkpoint = earlier.find_checkpoint(&client, &args.name).await?;
     }
     if status.state == "FAILED" && status.cause.is_none() {
         status.cause = Some(format!("{}; see `tepui logs {} --stderr`", job.driver.message(), args.name));
@@ -137,7 +149,12 @@ pub(super) async fn stop(args: StopArgs) -> anyhow::Result<ExitCode> {
     if let Some(directory) = args.savepoint_dir {
         request["stop"]["directory"] = directory.into();
     }
-    deliver(&client, name, request, args.wait).await.with_context(|| format!("stop {name}"))?;
+    let job = deliver(&client, name, request, args.wait).await.with_context(|| format!("stop {name}"))?;
+    if !job.has_ended() {
+        output::print_status(&format!(
+            "waiting for the savepoint, which needs the job to be running; `tepui kill-driver {name}` stops without one"
+        ));
+    }
     let job = loop {
         let job = FlinkJob::find(&client, name).await?;
         if job.has_ended() {

@@ -41,6 +41,7 @@ pub struct FlinkArgs {
 #[derive(Clone, Debug, clap::Subcommand)]
 enum FlinkCommand {
     /// Run a jar or a SQL script, with a supervised JobManager that launches its TaskManagers.
+    #[command(alias = "run")]
     Submit(Box<submit::SubmitArgs>),
     /// Show a job's state, its latest checkpoint or savepoint, and why it failed.
     Status(manage::StatusArgs),

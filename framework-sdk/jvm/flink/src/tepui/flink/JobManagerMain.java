@@ -57,7 +57,11 @@ public final class JobManagerMain {
     }
 
     private int run() throws Exception {
-        record.open(plan, driver.generation());
+        try {
+            record.open(plan, driver.generation());
+        } catch (JobRecord.InvalidSavepointException e) {
+            throw Exit.halt(Exit.FAILED, Exit.describe(e));
+        }
         if (record.state() == JobRecord.State.ACTIVE) {
             try {
                 runApplication();

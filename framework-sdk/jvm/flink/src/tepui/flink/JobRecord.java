@@ -1,5 +1,6 @@
 package tepui.flink;
 
+import java.io.DataInputStream;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
@@ -8,6 +9,9 @@ import java.util.function.Predicate;
 import org.apache.flink.core.fs.FileStatus;
 import org.apache.flink.core.fs.FileSystem;
 import org.apache.flink.core.fs.Path;
+import org.apache.flink.runtime.checkpoint.Checkpoints;
+import org.apache.flink.runtime.state.StreamStateHandle;
+import org.apache.flink.runtime.state.filesystem.AbstractFsCheckpointStorageAccess;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import tepui.client.Json;
@@ -24,6 +28,15 @@ import tepui.client.Json;
  */
 final class JobRecord {
     enum State { ACTIVE, FINISHED, STOPPED, CANCELED, FAILED }
+
+    /** A submission names a savepoint that cannot be read. The record is unchanged. */
+    static final class InvalidSavepointException extends IOException {
+        private static final long serialVersionUID = 1;
+
+        InvalidSavepointException(IOException cause) {
+            super("cannot read --from-savepoint, so the job keeps its earlier state", cause);
+        }
+    }
 
     static final String KEY = "flink.job";
 
@@ -67,6 +80,9 @@ final class JobRecord {
         }
         if (!get("submission").string("").equals(submission.get("id").string())) {
             String savepoint = submission.get("savepoint").string(null);
+            if (savepoint != null) {
+                checkSavepoint(savepoint);
+            }
             boolean resumes = get("run").exists() && savepoint == null && !submission.get("fresh").bool(false);
             Json fields = Json.object("task_managers", submission.get("task_managers"),
                     "restore", resumes ? findResumePoint() : savepoint);
@@ -166,6 +182,20 @@ final class JobRecord {
         }
         String savepoint = findStopSavepoint();
         return savepoint != null ? savepoint : findCheckpoint();
+    }
+
+    private static void checkSavepoint(String location) throws InvalidSavepointException {
+        try {
+            StreamStateHandle metadata =
+                    AbstractFsCheckpointStorageAccess.resolveCheckpointPointer(location).getMetadataHandle();
+            try (DataInputStream input = new DataInputStream(metadata.openInputStream())) {
+                if (input.readInt() != Checkpoints.HEADER_MAGIC_NUMBER) {
+                    throw new IOException(location + " is neither a savepoint nor a checkpoint");
+                }
+            }
+        } catch (IOException e) {
+            throw new InvalidSavepointException(e);
+        }
     }
 
     private void begin(Json submission, long generation, boolean resumes, Json fields) {

@@ -53,6 +53,7 @@ final class TaskManagerScheduler implements Scheduler.Listener {
 
     void start() {
         LOG.info("Keeping {} TaskManagers with {} each", record.get("task_managers"), resources);
+        record.set("task_manager_size", Json.object("cpus", resources.get("cpus"), "mem_mib", resources.get("mem")));
         scheduler.start();
     }
 

@@ -138,6 +138,20 @@ public final class RecoveryTest {
         });
     }
 
+    static void aSavepointThatCannotBeReadDoesNotReplaceTheCheckpoint() throws Exception {
+        RecoveryTest job = new RecoveryTest();
+        Files.writeString(job.directory.toPath().resolve("text"), "not a savepoint");
+        for (String name : List.of("missing", ".", "text")) {
+            try {
+                job.record.open(job.submission(name).with("savepoint", job.directory + "/" + name), 2);
+                Check.that(false, name + " was accepted");
+            } catch (JobRecord.InvalidSavepointException e) {
+                Check.equal("chk-7", job.record.findCheckpoint());
+            }
+        }
+        FileUtils.deleteDirectory(job.directory);
+    }
+
     static void anInterruptedStopContinuesFromItsSavepoint() throws Exception {
         haltAtEachWrite(job -> {
             job.record.set("task_managers", 5);
