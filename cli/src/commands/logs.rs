@@ -67,6 +67,9 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     };
     let task_id = resolve_task_id(&client, wanted, args.generation).await?;
+    if args.generation.is_none() && task_id != *wanted {
+        report_earlier_failure(&client, wanted).await;
+    }
     let task = find_task(&client, &task_id, args.framework.as_deref()).await?;
     let sandbox = SandboxId::of(&task);
     let framework_id = sandbox.framework_id.clone();
@@ -101,6 +104,18 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
             let task = find_task(&client, &task_id, Some(&framework_id)).await;
             termination = task.ok().as_ref().and_then(termination_message);
         }
+    }
+}
+
+/// Points to the output of a driver's previous generation if that failed, because the latest does not show why.
+async fn report_earlier_failure(client: &Client, name: &str) {
+    let Some(driver) = client.get_drivers(Some(name)).await.unwrap_or_default().pop() else { return };
+    let previous = driver.attempts.iter().find(|attempt| attempt.generation() + 1 == driver.generation());
+    if let Some(failed) = previous.filter(|attempt| attempt.state() == v1::TaskState::TaskFailed) {
+        let generation = failed.generation();
+        print_status(&format!(
+            "generation {generation} failed; add --generation {generation} for its output"
+        ));
     }
 }
 

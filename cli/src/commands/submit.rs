@@ -8,7 +8,8 @@ use anyhow::Context;
 use tepui_proto::final_exit;
 use tepui_proto::resources::Resources;
 use tepui_proto::stream_status::{REGISTER_KEY, StreamStatus};
-use tepui_sdk::operator::Client;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
@@ -212,7 +213,14 @@ pub(crate) async fn send(
         output::print_status(&format!("driver {name} is restarting with the new specification"));
         return Ok(ExitCode::SUCCESS);
     }
-    let response = client.submit_driver(spec).await.context("submit the driver")?;
+    let response = match client.submit_driver(spec).await {
+        Err(error @ OperatorError::Call(CallError::Refused { status: 409, .. }))
+            if error.to_string().contains("another spec") =>
+        {
+            anyhow::bail!("submit the driver: {error}; add --replace, or use another name")
+        }
+        response => response.context("submit the driver")?,
+    };
     output::print(format, &response, || {
         let verb = if response.created() { "submitted" } else { "was already submitted" };
         format!("driver {} {verb}\n", response.name())

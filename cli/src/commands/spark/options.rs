@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use tepui_streaming::job::read_job_text;
 
 use super::properties::Properties;
 
@@ -75,8 +76,8 @@ pub(super) struct SparkOptions {
     /// The masters as a `spark+tepui://` URL, in place of --masters.
     #[arg(long, value_name = "URL", value_parser = parse_master)]
     pub(super) master: Option<String>,
-    /// Accepted for existing scripts. For client mode, see `tepui spark jar`.
-    #[arg(long = "deploy-mode", value_name = "MODE", value_parser = ["cluster"])]
+    /// `cluster` is accepted for existing scripts. For client mode, see `tepui spark jar`.
+    #[arg(long = "deploy-mode", value_name = "MODE", value_parser = parse_deploy_mode)]
     _deploy_mode: Option<String>,
     /// Print spark-submit's debug output in the driver's log.
     #[arg(long, short)]
@@ -91,7 +92,7 @@ impl SparkOptions {
         let mut settings = Properties::default();
         for file in defaults.iter().chain(&self.properties_file).chain(&self.extra_properties_file) {
             let context = || format!("read {}", file.display());
-            settings.load(&std::fs::read_to_string(file).with_context(context)?).with_context(context)?;
+            settings.load(&read_job_text(file).with_context(context)?).with_context(context)?;
         }
         for setting in &self.conf {
             let (key, value) =
@@ -127,4 +128,9 @@ impl SparkOptions {
 fn parse_master(url: &str) -> anyhow::Result<String> {
     let masters = url.strip_prefix("spark+").unwrap_or(url).strip_prefix("tepui://");
     Ok(masters.context("expected a URL such as spark+tepui://m1:5050,m2:5050,m3:5050")?.to_owned())
+}
+
+fn parse_deploy_mode(mode: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(mode == "cluster", "expected cluster; for client mode, see `tepui spark jar --help`");
+    Ok(mode.to_owned())
 }

@@ -20,7 +20,7 @@ fn translate(line: &str) -> anyhow::Result<(Submission, Properties, DriverArgs)>
         std::fs::write(dir.join(name), "")?;
     }
     std::fs::write(dir.join("spark-defaults.conf"), "spark.a defaults\nspark.b defaults")?;
-    std::fs::write(dir.join("own.conf"), "spark.b own")?;
+    std::fs::write(dir.join("own.conf"), "\u{feff}spark.b own\r\n")?;
     let line = format!("submit {line}");
     let words = line.split_whitespace().map(|word| word.replace('~', &dir.to_string_lossy()));
     let mut args = CommandLine::try_parse_from(words)?.args;
@@ -104,6 +104,8 @@ fn invalid_options_are_rejected_with_their_cause() {
         ("--files ~/a.jar#app.py", "are both named app.py"),
         ("--archives ~/env.tgz#..", "cannot use '..'"),
         ("--master mesos://m:5050", "spark+tepui://"),
+        ("--deploy-mode client", "for client mode, see"),
+        ("~/own.conf", "is neither a .py nor a .jar file"),
         ("--queue q", "unexpected argument"),
     ] {
         let error = format!("{:#}", translate(&format!("{flags} ~/app.py")).err().unwrap());

@@ -43,6 +43,10 @@ impl Uploads {
     pub(super) fn add_application(&mut self, item: &str) -> anyhow::Result<String> {
         let Some(path) = parse_local_path(item)? else { return Ok(item.to_owned()) };
         let name = self.add(&path, None)?;
+        ensure!(
+            [".py", ".jar", ".R", ".r"].iter().any(|extension| name.ends_with(extension)),
+            "{item} is neither a .py nor a .jar file; for SQL, use spark-sql in client mode (`tepui spark jar --help`)"
+        );
         // A script is in no setting, and needs a `__file__` that stays valid if it changes its directory.
         if name.ends_with(".py") { Ok(format!("./{name}")) } else { to_sandbox_uri(&name, None) }
     }
