@@ -9,6 +9,7 @@
 //! sources        the embedded sources
 //! plugin         compiling and caching a plugin's jar
 //! submission     the flags and the driver specification of the submit commands
+//! text_file      reading scripts and settings
 //! ```
 
 mod installation;
@@ -16,6 +17,7 @@ mod jdk;
 mod plugin;
 mod sources;
 mod submission;
+pub(crate) mod text_file;
 
 use std::path::PathBuf;
 

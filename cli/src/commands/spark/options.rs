@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use tepui_streaming::job::read_job_text;
 
 use super::properties::Properties;
+use crate::jvm::text_file;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Options of spark-submit")]
@@ -92,7 +92,7 @@ impl SparkOptions {
         let mut settings = Properties::default();
         for file in defaults.iter().chain(&self.properties_file).chain(&self.extra_properties_file) {
             let context = || format!("read {}", file.display());
-            settings.load(&read_job_text(file).with_context(context)?).with_context(context)?;
+            settings.load(&text_file::read(file).with_context(context)?).with_context(context)?;
         }
         for setting in &self.conf {
             let (key, value) =

@@ -119,6 +119,15 @@ impl SubmitArgs {
 /// Applies the plugin's rules now, so that the user need not find the error in the driver's log.
 fn check_settings(settings: &Properties) -> anyhow::Result<()> {
     for (key, value) in settings.iter() {
+        anyhow::ensure!(
+            !key.contains(['\u{a0}', '\u{202f}', '\u{200b}', '\u{feff}']),
+            "the name {key:?} has a no-break or zero-width space; remove it or use a plain space"
+        );
+        if !key.starts_with("spark.") {
+            output::print_status(&format!(
+                "warning: Spark ignores {key:?}, which does not start with `spark.`"
+            ));
+        }
         if !["spark.mesos.", "spark.tepui.", "spark.executor.resource."]
             .iter()
             .any(|prefix| key.starts_with(prefix))

@@ -106,6 +106,7 @@ fn invalid_options_are_rejected_with_their_cause() {
         ("--master mesos://m:5050", "spark+tepui://"),
         ("--deploy-mode client", "for client mode, see"),
         ("~/own.conf", "is neither a .py nor a .jar file"),
+        ("-c \u{200b}spark.a=1", "zero-width space"),
         ("--queue q", "unexpected argument"),
     ] {
         let error = format!("{:#}", translate(&format!("{flags} ~/app.py")).err().unwrap());

@@ -5,16 +5,14 @@ mod lexer;
 #[cfg(test)]
 mod tests;
 
-use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 
 use super::settings::ensure_settable_in_script;
+use crate::jvm::text_file;
 use lexer::Token;
-
-const MAX_SCRIPT_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Statement {
@@ -49,33 +47,7 @@ impl Statement {
 }
 
 pub(super) fn read(path: &Path) -> anyhow::Result<Vec<Statement>> {
-    let mut bytes = Vec::new();
-    let length = std::fs::File::open(path)?.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut bytes)?;
-    ensure!(length as u64 <= MAX_SCRIPT_BYTES, "a script can have at most {} MiB", MAX_SCRIPT_BYTES >> 20);
-    split(&decode(&bytes)?)
-}
-
-/// Decodes UTF-8 or UTF-16, and normalizes line endings. A legacy code page cannot be identified, so it is rejected.
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    // Invalid input becomes NUL, which no script contains.
-    let utf16 = |to_unit: fn([u8; 2]) -> u16| -> String {
-        let units = bytes.chunks(2).map(|pair| pair.try_into().map_or(0, to_unit));
-        char::decode_utf16(units).map(|character| character.unwrap_or('\0')).collect()
-    };
-    let text = match bytes {
-        [0xfe, 0xff, ..] | [0, _, ..] => utf16(u16::from_be_bytes),
-        [0xff, 0xfe, ..] | [_, 0, ..] => utf16(u16::from_le_bytes),
-        _ => bytes
-            .utf8_chunks()
-            .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "\0" }])
-            .collect(),
-    };
-    let text =
-        text.trim_end_matches('\u{1a}').replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n");
-    if let Some(index) = text.lines().position(|line| line.contains('\0')) {
-        bail!("line {} is neither UTF-8 nor UTF-16 text; save the file as UTF-8", index + 1);
-    }
-    Ok(text)
+    split(&text_file::read(path)?)
 }
 
 fn split(script: &str) -> anyhow::Result<Vec<Statement>> {

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{decode, split};
+use super::split;
+use crate::jvm::text_file::decode;
 
 fn parse(bytes: impl AsRef<[u8]>) -> Value {
     json!(split(&decode(bytes.as_ref()).unwrap()).unwrap())
