@@ -213,7 +213,11 @@ impl SubmittedJob {
     ) -> Option<reqwest::RequestBuilder> {
         let receivers = receiver_addresses(&self.job);
         let (_, address) = receivers.get(attempt.checked_rem(receivers.len())?)?;
-        let request = self.http.post(format!("http://{address}/records")).body(body.to_owned());
+        let request = self
+            .http
+            .post(format!("http://{address}/records"))
+            .header("tepui-job", &self.job.name)
+            .body(body.to_owned());
         Some(match number {
             Some(number) => request.header("tepui-sender", "test").header("tepui-number", number),
             None => request,

@@ -49,7 +49,10 @@ async fn send(job: Job, sender: u64, done: Arc<AtomicBool>) -> anyhow::Result<u6
             anyhow::ensure!(Instant::now() < deadline, "request {number} of sender {sender} timed out");
             let receivers = receiver_addresses(&job);
             if let Some((_, address)) = receivers.get(usize::try_from(attempt)? % receivers.len().max(1)) {
-                let request = http.post(format!("http://{address}/records")).body(body.clone());
+                let request = http
+                    .post(format!("http://{address}/records"))
+                    .header("tepui-job", &job.name)
+                    .body(body.clone());
                 let request =
                     request.header("tepui-sender", sender.to_string()).header("tepui-number", number);
                 if request.send().await.is_ok_and(|response| response.status().is_success()) {

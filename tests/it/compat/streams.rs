@@ -143,8 +143,10 @@ async fn send(test: &TestCluster, number: u64) -> anyhow::Result<()> {
     let http = reqwest::Client::builder().no_proxy().timeout(WAIT_TIMEOUT).build()?;
     eventually(&format!("acknowledgement of request {number}"), || async {
         for address in current_receivers(test, &job) {
-            let request =
-                http.post(format!("http://{address}/records")).body(format!("{{\"n\":{number}}}\n"));
+            let request = http
+                .post(format!("http://{address}/records"))
+                .header("tepui-job", &job.name)
+                .body(format!("{{\"n\":{number}}}\n"));
             let request = request.header("tepui-sender", "fixture").header("tepui-number", number);
             if request.send().await.is_ok_and(|response| response.status().is_success()) {
                 return Some(());

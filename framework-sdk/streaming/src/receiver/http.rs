@@ -35,6 +35,7 @@ const MAX_SENDER_BYTES: usize = 128;
 
 #[derive(Clone)]
 struct IngestState {
+    job_name: String,
     wal: WalHandle,
     checker: RecordChecker,
     format: MessageFormat,
@@ -46,12 +47,14 @@ struct IngestState {
 
 /// Builds the router.
 pub(super) fn router(
+    job_name: &str,
     wal: WalHandle,
     checker: RecordChecker,
     receiver: &Receiver,
     token: Option<String>,
 ) -> Router {
     let state = IngestState {
+        job_name: job_name.to_owned(),
         wal,
         checker,
         format: receiver.format,
@@ -62,12 +65,17 @@ pub(super) fn router(
     Router::new()
         .route("/records", post(post_records))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
-        .layer(middleware::from_fn_with_state(state.clone(), authenticate))
+        .layer(middleware::from_fn_with_state(state.clone(), admit))
         .route("/health", get(|| async { "ok\n" }))
         .with_state(state)
 }
 
-async fn authenticate(State(state): State<IngestState>, request: Request, next: Next) -> Response {
+async fn admit(State(state): State<IngestState>, request: Request, next: Next) -> Response {
+    // The port of a receiver that has exited can be reused by another job, which must not acknowledge its records.
+    if request.headers().get("tepui-job").is_some_and(|name| name.as_bytes() != state.job_name.as_bytes()) {
+        let reason = "this receiver belongs to another job than `Tepui-Job` names; nothing was stored\n";
+        return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
+    }
     if let Some(token) = &state.token {
         let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         if hex_sha256(presented.unwrap_or_default().as_bytes())

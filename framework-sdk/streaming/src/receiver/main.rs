@@ -25,6 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// State shared by the receiver's components.
 #[derive(Clone)]
 struct ReceiverContext {
+    job_name: String,
     receiver: Receiver,
     checker: RecordChecker,
     store: Arc<WalStore>,
@@ -59,6 +60,7 @@ pub(crate) async fn run_receiver(
         listens: None,
     };
     let context = ReceiverContext {
+        job_name: job.name.clone(),
         receiver: receiver.clone(),
         checker: RecordChecker::new(job, disk),
         store,
@@ -170,7 +172,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
     let served = async {
         match receiver.protocol {
             Protocol::Http => {
-                let router = http::router(wal, context.checker.clone(), receiver, token);
+                let router = http::router(&context.job_name, wal, context.checker.clone(), receiver, token);
                 match axum::serve(listener, router).await {
                     Ok(()) => ComponentError::Transient("the server stopped listening".to_owned()),
                     Err(error) => ComponentError::from_io("serve senders", &error),

@@ -43,8 +43,10 @@ impl Fixture {
     fn new(source: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().display();
+        // A unique name keeps out requests that another test sends to a reused port.
+        let name = uuid::Uuid::new_v4().simple();
         let text = format!(
-            "name = 'r'\nslots = 3\n[source]\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\n{source}\n\
+            "name = 'r{name}'\nslots = 3\n[source]\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\n{source}\n\
              columns = [{{ name = 'sender' }}, {{ name = 'n', type = 'int' }}]\n\
              [sink]\nkind = 'files'\npath = '{root}/out'\n[checkpoint]\npath = '{root}/state'\n\
              [batch]\ninterval_ms = 20\nmax_records = 50\n[backpressure]\nenabled = false\n"
@@ -80,7 +82,7 @@ impl Fixture {
     }
 
     fn wal_dir(&self, agent: &str) -> PathBuf {
-        self.dir.path().join(agent).join("r")
+        self.dir.path().join(agent).join(&self.job.name)
     }
 
     /// Runs one driver generation until it has processed `records` records or `timeout` has elapsed.
@@ -127,7 +129,8 @@ impl Fixture {
                 .find(|endpoint| endpoint.agent == agent)
                 .and_then(|endpoint| endpoint.listens)
             {
-                let request = self.http.post(format!("http://{address}/records"));
+                let request =
+                    self.http.post(format!("http://{address}/records")).header("tepui-job", &self.job.name);
                 let request = request.header("tepui-sender", agent).header("tepui-number", 1);
                 let response = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
                 if response.is_ok_and(|response| response.status().is_success()) {
@@ -196,7 +199,10 @@ async fn run_sender(
             assert!(Instant::now() < deadline, "request {number} of {name} was not acknowledged");
             let addresses = listen_addresses(&job);
             if let Some(address) = addresses.get(rng.random_range(0..addresses.len().max(1))) {
-                let request = http.post(format!("http://{address}/records")).body(body.clone());
+                let request = http
+                    .post(format!("http://{address}/records"))
+                    .header("tepui-job", &job.name)
+                    .body(body.clone());
                 let request = request.header("tepui-sender", &name).header("tepui-number", number);
                 // A sender that times out does not know whether its request was stored.
                 let wait = Duration::from_millis(rng.random_range(1..300));

@@ -26,6 +26,20 @@ async fn a_rejected_request_stores_nothing_and_uses_no_number() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_for_another_job_is_not_acknowledged() {
+    let mut fixture = Fixture::new("kind = 'http'\ncopies = 1");
+    fixture.start("a1");
+    let url = format!("http://{}/records", wait_for_address(&fixture.job).await);
+    for (job, body, status) in [("another", "{\"n\":9}", 421), (fixture.job.name.as_str(), "{\"n\":1}", 200)]
+    {
+        let request = fixture.http.post(&url).header("tepui-job", job).timeout(TIMEOUT);
+        assert_eq!(request.body(body).send().await.unwrap().status(), status);
+    }
+    assert_eq!(fixture.run_driver(1, TIMEOUT).await, 1);
+    assert_eq!(fixture.output().into_keys().collect::<Vec<_>>(), ["-1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_that_skips_bad_records_accepts_them() {
     let mut fixture = Fixture::new("kind = 'http'\ncopies = 1\non_bad_record = 'skip'");
     fixture.start("a1");
