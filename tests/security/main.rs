@@ -1,0 +1,1 @@
+//! Security tests on real processes.
