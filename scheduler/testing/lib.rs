@@ -5,5 +5,5 @@
 mod testing;
 
 // The harness refers to these as `crate::…`.
-use tepui_scheduler_core::{ids, master, registry, validation};
+use tepui_scheduler_core::{authorization, ids, master, registry, validation};
 pub use testing::*;

@@ -21,6 +21,7 @@ macro_rules! mutant {
 
 mod abridged;
 pub mod allocator;
+pub mod authorization;
 pub mod conversion;
 pub mod digest;
 pub mod ids;

@@ -1,8 +1,10 @@
 //! Configuration of the master core. Every timer and limit is a setting, so that tests can shorten it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::allocator::Options;
+use crate::authorization::Acls;
 
 /// Settings of the master core. All times are in milliseconds of cluster time.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,7 +42,9 @@ pub struct Config {
     pub masters: String,
     /// Allowed roles, or `None` to allow all. `*` is always allowed.
     pub roles: Option<BTreeSet<String>>,
-    /// Whether frameworks may run as `root`.
+    /// The rules of `--acls`.
+    pub acls: Option<Arc<Acls>>,
+    /// Whether frameworks, tasks and drivers may run as `root`.
     pub root_submissions: bool,
     /// Whether agents without a fault domain are rejected.
     pub require_agent_domain: bool,
@@ -78,6 +82,7 @@ impl Default for Config {
             driver_lease_ms: 10_000,
             masters: String::new(),
             roles: None,
+            acls: None,
             root_submissions: true,
             require_agent_domain: false,
             max_logged_task_bytes: 256 * 1024,

@@ -30,6 +30,7 @@ use super::tasks::reconcile::ReconcileQueue;
 use super::tasks::reports::ReportBatcher;
 use super::timers::{Timer, Timers};
 use crate::allocator::Allocator;
+use crate::authorization::AuditEvent;
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{OperationKey, Registry};
 use crate::validation::RejectionKind;
@@ -99,6 +100,8 @@ pub struct Master {
     pub(super) unregistering: BTreeSet<AgentId>,
     /// Whether the outcome of any proposal of this leadership is unknown.
     pub(super) has_unknown_outcome: bool,
+    /// The last audited denial, and the time until which repetitions of it are not audited.
+    pub(super) last_denial: Option<(AuditEvent, u64)>,
     wake_at_ms: Option<u64>,
     pub(super) effects: Vec<Effect>,
 }
@@ -145,6 +148,7 @@ impl Master {
             reports_armed: false,
             unregistering: BTreeSet::new(),
             has_unknown_outcome: false,
+            last_denial: None,
             wake_at_ms: None,
             effects: Vec::new(),
         }

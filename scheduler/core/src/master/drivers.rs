@@ -19,6 +19,7 @@
 mod calls;
 mod launch;
 mod lease;
+mod ownership;
 mod policy;
 mod reconcile;
 mod run_state;
@@ -285,7 +286,10 @@ impl Supervisor {
         _resources: &Resources,
     ) {
         let Some(record) = cx.registry.driver(driver).cloned() else { return };
-        if self.in_flight.contains(driver) || !launch::needs_resources(&record) {
+        if self.in_flight.contains(driver)
+            || !launch::needs_resources(&record)
+            || ownership::launch_denial(cx, &record).is_some()
+        {
             return;
         }
         let operation =

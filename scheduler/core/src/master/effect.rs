@@ -4,6 +4,7 @@ use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
 use super::input::{ConnectionId, ProposalId, RequestId};
+use crate::authorization::AuditEvent;
 use crate::ids::{AgentId, FrameworkId};
 use crate::registry::Envelope;
 use crate::validation::RejectionKind;
@@ -42,6 +43,8 @@ pub enum Effect {
     Changed(LocalChange),
     /// Writes a log line for operators.
     Log(LogEvent),
+    /// Writes an entry to the audit log.
+    Audit(Box<AuditEvent>),
 }
 
 #[expect(

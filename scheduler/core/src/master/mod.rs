@@ -8,6 +8,7 @@
 //! idle ──Elected──► taking the lead ──TakeLead applied──► serving ──Deposed, or a newer epoch──► idle
 //! ```
 
+mod access;
 mod agents;
 mod config;
 mod core;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1;
 
+use super::access::Subject;
 use super::core::Master;
 use super::drivers::ProposalTag;
 use super::effect::Effect;
@@ -76,6 +77,7 @@ pub(crate) struct Subscription {
     pub(super) stream_id: String,
     /// Checked again when the subscription is applied.
     pub(super) driver_token: Option<String>,
+    pub(super) subject: Subject,
 }
 
 /// A launch that is not applied yet. Its tasks are already known and charged, and can be killed.

@@ -51,7 +51,7 @@ impl Harness {
             connection,
             stream_id: stream_id.clone(),
             call,
-            principal: None,
+            principal: self.principal.clone(),
             driver_token: driver_token.map(str::to_owned),
         });
         let id = crate::ids::from_wire(info.id.as_ref());
@@ -68,7 +68,7 @@ impl Harness {
         call.framework_id = Some(peer.id.to_proto());
         let request = self.next_id();
         let stream_id = Some(peer.stream_id.clone());
-        self.input(Input::Call { request, stream_id, call, principal: None });
+        self.input(Input::Call { request, stream_id, call, principal: self.principal.clone() });
         self.reply(request)
     }
 

@@ -8,6 +8,7 @@ use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1;
 
 use super::display_state::DisplayTracker;
+use crate::authorization::AuditEvent;
 use crate::master::{
     Config, ConnectionId, Effect, Input, LogEvent, Master, MasterIdentity, Now, OperatorCall, ProposalId,
     Reply, RequestId,
@@ -35,6 +36,9 @@ pub struct Harness {
     pub held: bool,
     pub queue: VecDeque<(ProposalId, Envelope)>,
     pub log_events: Vec<LogEvent>,
+    pub audit_events: Vec<AuditEvent>,
+    /// The authenticated principal of the calls from now on.
+    pub principal: Option<String>,
     /// Region and zone of the masters elected from now on.
     pub domain: Option<v1::DomainInfo>,
     pub(super) to_frameworks: BTreeMap<ConnectionId, VecDeque<v1::scheduler::Event>>,
@@ -78,6 +82,8 @@ impl Harness {
             held: false,
             queue: VecDeque::new(),
             log_events: Vec::new(),
+            audit_events: Vec::new(),
+            principal: None,
             domain: None,
             to_frameworks: BTreeMap::new(),
             to_agents: BTreeMap::new(),
@@ -194,6 +200,7 @@ impl Harness {
             Effect::WakeAt { cluster_ms } => self.wake_ms = Some(cluster_ms),
             Effect::Changed(_) => {}
             Effect::Log(entry) => self.log_events.push(entry),
+            Effect::Audit(event) => self.audit_events.push(*event),
         }
     }
 
@@ -298,7 +305,7 @@ impl Harness {
     pub fn operator(&mut self, call: OperatorCall, driver_token: Option<&str>) -> Option<Reply> {
         let request = self.next_id();
         let driver_token = driver_token.map(str::to_owned);
-        self.input(Input::Operator { request, call, principal: None, driver_token });
+        self.input(Input::Operator { request, call, principal: self.principal.clone(), driver_token });
         self.reply(request)
     }
 

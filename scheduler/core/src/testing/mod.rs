@@ -10,6 +10,7 @@ mod display_state;
 mod frameworks;
 mod harness;
 mod operations;
+mod security;
 mod status_codes;
 
 pub use agents::AgentPeer;

@@ -30,6 +30,8 @@ pub(crate) fn validate_command_parts(field: &str, command: &CommandInfo) -> Resu
     for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
         let name = variable.name();
         if name.is_empty() || name.contains('=') || name.contains('\0') {
+            // What follows '=' is a value, which may be a secret.
+            let name = name.split_inclusive('=').next().unwrap_or_default();
             return Err(Rejection::new(format!("'{field}.environment' has a variable named {name:?}")));
         }
         let secret = variable.r#type() == v1::environment::variable::Type::Secret;

@@ -22,6 +22,9 @@ const MAX_ROLE_BYTES: usize = 1024;
 /// Maximum number of roles of one framework.
 const MAX_ROLES: usize = 10_000;
 
+/// Maximum number of roles in one call, including their ancestors.
+const MAX_ROLE_TREE_NODES: usize = 3 * MAX_ROLES;
+
 /// Maximum size of a `FrameworkInfo` plus its offer constraints, in bytes. Both are written to the log as one entry.
 const MAX_FRAMEWORK_BYTES: usize = 4 << 20;
 
@@ -120,7 +123,22 @@ fn roles_of(info: &FrameworkInfo) -> Result<Vec<String>, Rejection> {
             return Err(Rejection::new(format!("'framework_info.roles' names '{name}' twice")));
         }
     }
+    check_role_tree("framework_info.roles", info.roles.iter().map(String::as_str))?;
     Ok(info.roles.clone())
+}
+
+/// Limits the roles of one call together with their ancestors.
+pub(super) fn check_role_tree<'a>(
+    field: &str,
+    roles: impl IntoIterator<Item = &'a str>,
+) -> Result<(), Rejection> {
+    if role::tree_fits(roles, MAX_ROLE_TREE_NODES, MAX_FRAMEWORK_BYTES) {
+        return Ok(());
+    }
+    Err(Rejection::new(format!(
+        "the roles in '{field}' and their ancestors exceed {MAX_ROLE_TREE_NODES} roles or \
+         {MAX_FRAMEWORK_BYTES} bytes; use fewer or shallower roles"
+    )))
 }
 
 /// Checks the syntax of a role. The error names `field`.

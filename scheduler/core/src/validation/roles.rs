@@ -6,6 +6,7 @@ use tepui_proto::resources::{Resources, ValueKind};
 use tepui_proto::v1::{WeightInfo, quota, value};
 
 use super::Rejection;
+use super::framework::check_role_tree;
 use crate::registry::{QuotaRecord, WeightRecord};
 
 /// Maximum amount, in whole units. Larger amounts do not fit the fixed-point arithmetic.
@@ -27,6 +28,7 @@ pub fn validate_weights(infos: &[WeightInfo]) -> Result<Vec<WeightRecord>, Rejec
         }
         records.push(record);
     }
+    check_role_tree("weight_infos", seen.iter().map(String::as_str))?;
     Ok(records)
 }
 
@@ -54,6 +56,7 @@ pub fn validate_quotas(configs: &[quota::QuotaConfig]) -> Result<Vec<QuotaRecord
         }
         records.push(record);
     }
+    check_role_tree("quota_configs", seen.iter().map(String::as_str))?;
     Ok(records)
 }
 

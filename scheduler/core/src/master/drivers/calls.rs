@@ -31,15 +31,10 @@ pub(crate) enum AuthorizeError {
 }
 
 impl Supervisor {
+    /// Proposes a validated and authorized spec.
     pub(crate) fn submit(&mut self, cx: &mut Context<'_>, request: RequestId, spec: operator::DriverSpec) {
-        match validation::validate_driver(spec, cx.config.driver_lease_ms) {
-            Ok(spec) => {
-                let tag = ProposalTag::Submit { request, name: spec.name().to_owned() };
-                let operation = Operation::SubmitDriver(SubmitDriver { spec: Some(spec) });
-                propose_if_supported(cx, request, operation, tag);
-            }
-            Err(rejection) => reject(cx, request, rejection.kind, rejection.reason),
-        }
+        let tag = ProposalTag::Submit { request, name: spec.name().to_owned() };
+        propose_if_supported(cx, request, Operation::SubmitDriver(SubmitDriver { spec: Some(spec) }), tag);
     }
 
     pub(super) fn on_submit_applied(
@@ -119,19 +114,27 @@ impl Supervisor {
         }
     }
 
-    pub(crate) fn update(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::UpdateDriver) {
-        match validation::validate_driver(call.spec.unwrap_or_default(), cx.config.driver_lease_ms) {
-            Ok(spec) => {
-                let name = spec.name().to_owned();
-                let replace = ReplaceDriver { name, spec: Some(spec), grace_ms: call.grace_ms };
-                replace_driver(cx, request, replace, response::Type::UpdateDriver);
-            }
-            Err(rejection) => reject(cx, request, rejection.kind, rejection.reason),
-        }
+    /// Proposes a validated and authorized spec for an existing driver.
+    pub(crate) fn update(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        spec: operator::DriverSpec,
+        grace_ms: Option<u64>,
+    ) {
+        let replace = ReplaceDriver { name: spec.name().to_owned(), spec: Some(spec), grace_ms };
+        replace_driver(cx, request, replace, response::Type::UpdateDriver);
     }
 
-    pub(crate) fn restart(&mut self, cx: &mut Context<'_>, request: RequestId, call: call::RestartDriver) {
-        let replace = ReplaceDriver { name: call.name().to_owned(), spec: None, grace_ms: call.grace_ms };
+    /// Proposes a restart. `adopted` is the driver's spec with its first submitter, if it gets one.
+    pub(crate) fn restart(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        call: call::RestartDriver,
+        adopted: Option<operator::DriverSpec>,
+    ) {
+        let replace = ReplaceDriver { name: call.name().to_owned(), spec: adopted, grace_ms: call.grace_ms };
         replace_driver(cx, request, replace, response::Type::RestartDriver);
     }
 
@@ -389,7 +392,7 @@ fn renewal_response(driver: &DriverRecord, valid: bool) -> operator::Response {
 }
 
 /// Returns whether `token` belongs to the driver's current generation.
-fn holds_token(driver: &DriverRecord, token: Option<&str>) -> bool {
+pub(super) fn holds_token(driver: &DriverRecord, token: Option<&str>) -> bool {
     driver.generation > 0 && token.is_some_and(|token| sha256(token.as_bytes()) == driver.token_sha256)
 }
 

@@ -110,6 +110,7 @@ pub(super) fn operation(
         ..TaskInfo::default()
     };
     let task = task_view(&info, &FrameworkId::from(DRIVERS_FRAMEWORK).to_proto());
+    let secrets = registry.security.grants_for(&info);
     Some(LaunchDriver {
         name: name.to_owned(),
         generation,
@@ -118,7 +119,7 @@ pub(super) fn operation(
         register_token,
         exclusive_lease_ms: if spec.exclusive() { spec.lease_ms() } else { 0 },
         framework_id,
-        item: Some(LaunchItem { task: Some(task), info: Some(info), ..LaunchItem::default() }),
+        item: Some(LaunchItem { task: Some(task), info: Some(info), secrets, ..LaunchItem::default() }),
     })
 }
 

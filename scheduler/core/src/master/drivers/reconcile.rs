@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, TaskState};
 
+use super::ownership::launch_denial;
 use super::policy::{self, Decision, RunEnd};
 use super::run_state::{self, RunState};
 use super::{
@@ -78,7 +79,16 @@ impl Supervisor {
             DriverState::DriverFinished | DriverState::DriverFailed | DriverState::DriverKilled => {
                 remove_framework_of(cx, driver);
             }
-            DriverState::DriverBackoff | DriverState::DriverQueued | DriverState::DriverUnknown => {}
+            // The driver waits instead of failing, so that correcting a rule is enough to resume it.
+            DriverState::DriverQueued => {
+                if let Some(message) = launch_denial(cx, driver).filter(|message| *message != driver.message)
+                {
+                    let decision =
+                        Decision { state: DriverState::DriverQueued, message, ..running_decision(driver) };
+                    self.observe(cx, driver, decision, None);
+                }
+            }
+            DriverState::DriverBackoff | DriverState::DriverUnknown => {}
         }
     }
 
@@ -278,7 +288,7 @@ impl Supervisor {
             }
             if driver.holds_exclusive_lease(cx.now.cluster_ms) {
                 add_deadline(Some(driver.exclusive_until_ms));
-            } else if launch::needs_resources(driver) {
+            } else if launch::needs_resources(driver) && launch_denial(cx, driver).is_none() {
                 let avoided = self.agent_to_avoid(cx, driver);
                 add_deadline(avoided.as_ref().map(|(_, until_ms)| *until_ms));
                 demands.extend(launch::demand(driver, avoided.map(|(agent, _)| agent)));

@@ -1,5 +1,6 @@
 //! Derives the state of a driver's current task from the registry.
 
+use tepui_proto::redact::redact_text;
 use tepui_proto::v1::{TaskState, TaskStatus};
 
 use crate::ids::{DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
@@ -67,7 +68,7 @@ pub(super) fn can_declare_lost(registry: &Registry, driver: &DriverRecord) -> bo
 /// Returns the message of a status, or the name of its state if it has none.
 pub(super) fn message_of(status: &TaskStatus) -> String {
     match status.message.as_deref() {
-        Some(message) if !message.is_empty() => message.to_owned(),
+        Some(message) if !message.is_empty() => redact_text(message).into_owned(),
         _ => status.state().as_str_name().to_owned(),
     }
 }

@@ -15,6 +15,7 @@ use crate::testing::{AgentPeer, FrameworkPeer, Harness, driver_spec, framework_i
 mod calls;
 mod exclusive;
 mod failover;
+mod ownership;
 mod runs;
 
 const LEASE_MS: u64 = 10_000;

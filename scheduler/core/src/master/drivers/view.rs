@@ -1,17 +1,19 @@
 //! Operator API view of drivers. It is built from the registry alone, so that every master can serve it.
 
+use tepui_proto::redact::Redact;
 use tepui_proto::tepui::operator::{self, DriverState, response};
 use tepui_proto::v1;
 
 use super::launch;
 use crate::registry::{DriverRecord, GENERATION_MARGIN, Registry};
 
-/// Builds the GET_DRIVERS response for all drivers, or for the named one. Omits tokens and their hashes.
+/// Builds the GET_DRIVERS response for all drivers, or for the named one. Omits tokens and redacts passwords.
 pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDrivers {
-    let drivers = match name {
+    let mut drivers: Vec<_> = match name {
         Some(name) => registry.driver(name).into_iter().map(|driver| driver_view(registry, driver)).collect(),
         None => registry.drivers.values().map(|driver| driver_view(registry, driver)).collect(),
     };
+    drivers.redact();
     response::GetDrivers { drivers }
 }
 

@@ -137,6 +137,9 @@ impl Master {
 
     fn on_update_framework(&mut self, request: RequestId, id: &FrameworkId, update: call::UpdateFramework) {
         match self.validate_framework_update(id, &update) {
+            Err(UpdateError::Invalid(rejection)) if rejection.kind == RejectionKind::Forbidden => {
+                self.reject(request, rejection.kind, rejection.reason);
+            }
             Err(error) => self.reject(request, RejectionKind::Invalid, error.to_string()),
             Ok(operation) => {
                 let pending =
@@ -147,7 +150,7 @@ impl Master {
     }
 
     fn validate_framework_update(
-        &self,
+        &mut self,
         id: &FrameworkId,
         update: &call::UpdateFramework,
     ) -> Result<Operation, UpdateError> {
@@ -169,6 +172,7 @@ impl Master {
         let constraints = update.offer_constraints.as_ref();
         let checked = validation::validate_framework(new, &update.suppressed_roles, constraints, None)?;
         self.validate_listed_roles("framework_info.roles", checked.resolve_roles.iter().map(String::as_str))?;
+        self.authorize_roles(&self.framework_subject(id), new, &checked.resolve_roles)?;
         Ok(Operation::UpdateFramework(UpdateFramework {
             info: Some(checked.info),
             suppressed_roles: checked.suppressed_roles,

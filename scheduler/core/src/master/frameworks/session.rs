@@ -4,6 +4,7 @@ use tepui_proto::v1::scheduler::{Event, event};
 use tepui_proto::v1::{self, TaskState};
 
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::master::access::Subject;
 use crate::master::core::Master;
 use crate::master::effect::LocalChange;
 use crate::master::input::ConnectionId;
@@ -29,6 +30,7 @@ pub(crate) struct FrameworkSession {
 pub(crate) struct FrameworkStream {
     pub(crate) connection: ConnectionId,
     pub(crate) stream_id: String,
+    pub(crate) subject: Subject,
 }
 
 impl Master {
@@ -62,7 +64,8 @@ impl Master {
         let Some(crate::master::core::Peer::Framework(id)) = self.connections.get(&connection) else {
             return;
         };
-        if self.framework_stream(&id.clone()) == Some(connection) {
+        let id = id.clone();
+        if self.framework_stream(&id) == Some(connection) && !self.disconnect_if_revoked(&id) {
             self.send_heartbeat(connection);
         }
     }

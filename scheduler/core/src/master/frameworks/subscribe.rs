@@ -3,14 +3,16 @@
 use tepui_proto::v1;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 
-use crate::ids::{self, FrameworkId};
+use crate::authorization::{Action, Object};
+use crate::ids::{self, DRIVER_FRAMEWORK_PREFIX, FrameworkId};
+use crate::master::access::Subject;
 use crate::master::core::{Master, Peer};
 use crate::master::drivers::AuthorizeError;
 use crate::master::effect::{LocalChange, LogLevel};
 use crate::master::input::ConnectionId;
 use crate::master::proposals::{Pending, Subscription};
 use crate::master::timers::Timer;
-use crate::registry::{AdmitFramework, Operation, Outcome, UpdateFramework};
+use crate::registry::{AdmitFramework, Operation, Outcome, SecurityMode, UpdateFramework};
 use crate::validation::{self, Rejection};
 
 /// Error for a rejected SUBSCRIBE. The framework receives it as an ERROR event.
@@ -28,6 +30,8 @@ enum SubscribeError {
     Removed(FrameworkId),
     #[error("principal of framework {0} cannot be changed")]
     PrincipalChanged(FrameworkId),
+    #[error("framework {0} is being subscribed by another principal")]
+    Contended(FrameworkId),
 }
 
 impl Master {
@@ -43,7 +47,8 @@ impl Master {
             self.close(connection);
             return;
         }
-        match self.validate_subscription(&call, principal.as_deref(), driver_token) {
+        let subject = self.identify_subscriber(&call, principal.as_deref());
+        match self.validate_subscription(&call, &subject, principal.as_deref(), driver_token) {
             Err(error) => self.close_with_error(connection, error.to_string()),
             Ok((framework, operation)) => {
                 self.connections.insert(connection, Peer::Framework(framework.clone()));
@@ -55,15 +60,67 @@ impl Master {
                         connection,
                         stream_id,
                         driver_token: driver_token.map(str::to_owned),
+                        subject,
                     }),
                 );
             }
         }
     }
 
+    /// Returns the identity of a subscriber. That of a driver is valid only once its token has been checked.
+    fn identify_subscriber(&self, call: &Call, principal: Option<&str>) -> Subject {
+        let info = call.subscribe.as_ref().and_then(|subscribe| subscribe.framework_info.as_ref());
+        let id = info.and_then(|info| info.id.as_ref()).map_or("", v1::FrameworkId::value);
+        if id.starts_with(DRIVER_FRAMEWORK_PREFIX) {
+            let driver = self.registry.drivers.values().find(|driver| driver.framework_id == id);
+            return Subject::authenticated(driver.and_then(|driver| driver.principal()).or(principal));
+        }
+        Subject {
+            declared: info.and_then(|info| info.principal.clone()),
+            ..Subject::authenticated(principal)
+        }
+    }
+
+    /// Checks that a subscriber may continue the framework with this ID, and thereby control its tasks.
+    fn authorize_takeover(
+        &mut self,
+        id: &FrameworkId,
+        subject: &Subject,
+        info: &v1::FrameworkInfo,
+    ) -> Result<(), SubscribeError> {
+        let is_driver = id.as_str().starts_with(DRIVER_FRAMEWORK_PREFIX);
+        // The registry does not show the owner that a subscription in flight gives the framework.
+        let is_rival = |pending: &Pending| match pending {
+            Pending::Subscription(other) => {
+                other.framework == *id && other.subject.principal != subject.principal
+            }
+            _ => false,
+        };
+        let is_subscribing = self.frameworks.get(id).is_some_and(|session| session.subscribing > 0);
+        if is_subscribing && !is_driver && self.proposals.all().any(is_rival) {
+            return Err(SubscribeError::Contended(id.clone()));
+        }
+        let Some(record) = self.registry.frameworks.get(id).cloned() else { return Ok(()) };
+        let owner = record.info.as_ref().and_then(|info| info.principal.as_deref());
+        let mode = self.registry.security.mode();
+        // A framework that predates security gets a principal with its first credentials.
+        let is_adopted =
+            mode != SecurityMode::Off && subject.principal.is_some() && (owner.is_none() || is_driver);
+        if !record.recovered && !is_adopted && owner != info.principal.as_deref() {
+            return Err(SubscribeError::PrincipalChanged(id.clone()));
+        }
+        let claimant = if mode == SecurityMode::Strict { &subject.principal } else { &info.principal };
+        if !is_driver && owner != claimant.as_deref() {
+            let requirements = [(Action::TeardownFrameworks, Object { owner, ..Object::ANY })];
+            self.authorize(subject, ("the takeover of framework", id.as_str()), &requirements)?;
+        }
+        Ok(())
+    }
+
     fn validate_subscription(
         &mut self,
         call: &Call,
+        subject: &Subject,
         principal: Option<&str>,
         driver_token: Option<&str>,
     ) -> Result<(FrameworkId, Operation), SubscribeError> {
@@ -86,25 +143,22 @@ impl Master {
         }
         let offer_constraints = subscribe.offer_constraints.clone();
         let id: FrameworkId = ids::from_wire(info.id.as_ref());
+        self.supervisor.authorize(&self.registry, &id, driver_token)?;
+        self.authorize_roles(subject, &info, &checked.resolve_roles)?;
         if id.as_str().is_empty() {
             let id = self.generate_framework_id();
             info.id = Some(id.to_proto());
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
         }
-        self.supervisor.authorize(&self.registry, &id, driver_token)?;
-        let session = self.frameworks.get(&id);
         // A proposed removal does not count yet. The subscription follows it in the log, so the outcome of the removal
         // determines the response.
         if self.registry.completed_framework(&id).is_some() {
             return Err(SubscribeError::Removed(id));
         }
-        if let Some(record) = self.registry.frameworks.get(&id) {
-            let known = record.info.as_ref().and_then(|info| info.principal.as_deref());
-            if !record.recovered && known != info.principal.as_deref() {
-                return Err(SubscribeError::PrincipalChanged(id));
-            }
-        } else if session.is_none_or(|session| session.subscribing == 0) {
+        self.authorize_takeover(&id, subject, &info)?;
+        let is_subscribing = self.frameworks.get(&id).is_some_and(|session| session.subscribing > 0);
+        if !self.registry.frameworks.contains_key(&id) && !is_subscribing {
             // Any ID is accepted, even one that no master issued.
             let admit = AdmitFramework { info: Some(info), suppressed_roles, offer_constraints };
             return Ok((id, Operation::AdmitFramework(admit)));
@@ -121,7 +175,7 @@ impl Master {
     }
 
     pub(crate) fn on_subscription_applied(&mut self, subscription: Subscription, outcome: &Outcome) {
-        let Subscription { framework: id, connection, stream_id, driver_token } = subscription;
+        let Subscription { framework: id, connection, stream_id, driver_token, subject } = subscription;
         self.finish_subscription(&id);
         if let Outcome::Rejected(rejection) = outcome {
             let message = match rejection {
@@ -160,7 +214,7 @@ impl Master {
             return;
         }
         self.frameworks.entry(id.clone()).or_default().stream =
-            Some(super::session::FrameworkStream { connection, stream_id });
+            Some(super::session::FrameworkStream { connection, stream_id, subject });
         self.timers.cancel(&Timer::Framework(id.clone()));
         self.view.connected_frameworks.insert(id.clone());
         self.sync_allocator_framework(&id);

@@ -14,6 +14,7 @@ use super::lifecycle::OutstandingOffer;
 use super::operations::operation_event;
 use crate::abridged::abridged;
 use crate::ids::{self, AgentId, ExecutorId, FrameworkId, TaskKey};
+use crate::master::access::Subject;
 use crate::master::core::Master;
 use crate::master::proposals::{Pending, PendingLaunch, PendingOperation, PendingTask};
 use crate::master::tasks::launch_split;
@@ -29,6 +30,7 @@ const LAUNCH_WITH_ID_ERROR: &str = "'id' of an operation must not be set for LAU
 pub(crate) struct AcceptState {
     pub(crate) framework: FrameworkId,
     pub(crate) record: std::sync::Arc<FrameworkRecord>,
+    pub(crate) subject: Subject,
     pub(crate) agent: AgentId,
     pub(crate) role: std::sync::Arc<str>,
     /// Offered resources that no operation has used yet, allocated to the role.
@@ -72,6 +74,7 @@ impl Master {
         let mut state = AcceptState {
             framework: id.clone(),
             record,
+            subject: self.framework_subject(id),
             agent: first.agent.clone(),
             role: first.role.clone(),
             remaining: offered.allocate(&first.role),
@@ -162,6 +165,10 @@ impl Master {
     }
 
     fn process_task(&mut self, state: &mut AcceptState, task: &TaskInfo) {
+        if let Err(denial) = self.authorize_task(state, task) {
+            self.send_task_error(state, task, Reason::TaskUnauthorized, &denial.reason);
+            return;
+        }
         let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
         let id_in_use = self.proposals.has_task(&key)
             || self.registry.tasks.contains_key(&key)
@@ -201,11 +208,13 @@ impl Master {
         let info = checked.info;
         let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(info.task_id.as_ref()) };
         let mut view = task_view(&info, &state.framework.to_proto());
+        view.user = view.user.or_else(|| info.executor.as_ref()?.command.as_ref()?.user.clone());
         view.user = view.user.or_else(|| state.record.info.as_ref().and_then(|info| info.user.clone()));
         let mut item = LaunchItem {
             task: Some(view),
             executor: info.executor.clone().map(abridged),
             info: Some(info.clone()),
+            secrets: self.registry.security.grants_for(&info),
             group,
             ..Default::default()
         };

@@ -14,6 +14,7 @@ use tepui_proto::v1::{self, OperationState};
 
 use super::accept::AcceptState;
 use super::accept_split::AcceptStep;
+use crate::authorization::operation_requirements;
 use crate::conversion;
 use crate::ids::{AgentId, FrameworkId};
 use crate::master::core::Master;
@@ -78,6 +79,11 @@ impl Master {
         }
         let caller = Requester::Framework { record: &state.record, role: &state.role };
         let checked = validation::validate_operation(operation, caller)?;
+        self.authorize(
+            &state.subject,
+            ("agent", state.agent.as_str()),
+            &operation_requirements(operation, &checked),
+        )?;
         let consumed = Resources::from_proto(&checked.consumed)?;
         let converted = Resources::from_proto(&checked.converted)?;
         let required = consumed.allocate(&state.role);

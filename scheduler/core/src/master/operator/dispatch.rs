@@ -30,23 +30,18 @@ impl Master {
         principal: Option<&str>,
         token: Option<&str>,
     ) {
+        let mut result = Ok(());
         match call {
             OperatorCall::Teardown(id) => self.on_operator_teardown(request, &id),
             OperatorCall::Operate { agent, operation } => {
                 self.on_operate(request, &agent, &operation, principal);
             }
-            OperatorCall::SubmitDriver(spec) => {
-                self.with_supervisor(|supervisor, cx| supervisor.submit(cx, request, spec));
-            }
-            OperatorCall::KillDriver(call) => {
-                self.with_supervisor(|supervisor, cx| supervisor.kill(cx, request, call));
-            }
+            OperatorCall::SubmitDriver(spec) => result = self.on_submit_driver(request, spec, principal),
+            OperatorCall::KillDriver(call) => result = self.on_kill_driver(request, call, principal),
             OperatorCall::UpdateDriver(call) => {
-                self.with_supervisor(|supervisor, cx| supervisor.update(cx, request, call));
+                result = self.on_update_driver(request, call, principal, token)
             }
-            OperatorCall::RestartDriver(call) => {
-                self.with_supervisor(|supervisor, cx| supervisor.restart(cx, request, call));
-            }
+            OperatorCall::RestartDriver(call) => result = self.on_restart_driver(request, call, principal),
             OperatorCall::StateCas(call) => {
                 self.with_supervisor(|supervisor, cx| supervisor.state_cas(cx, request, call, token));
             }
@@ -62,6 +57,9 @@ impl Master {
             OperatorCall::RenewLease(call) => {
                 self.with_supervisor(|supervisor, cx| supervisor.renew_lease(cx, request, call, token));
             }
+        }
+        if let Err(rejection) = result {
+            self.reject(request, rejection.kind, rejection.reason);
         }
     }
 

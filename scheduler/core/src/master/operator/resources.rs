@@ -5,8 +5,10 @@ use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::offer::Operation;
 use tepui_proto::v1::offer::operation::Type;
 
+use crate::authorization::operation_requirements;
 use crate::conversion;
 use crate::ids::{AgentId, FrameworkId, OfferId};
+use crate::master::access::Subject;
 use crate::master::core::Master;
 use crate::master::effect::{LogLevel, Reply};
 use crate::master::input::RequestId;
@@ -84,7 +86,7 @@ impl Master {
     }
 
     fn validate_operate(
-        &self,
+        &mut self,
         agent: &AgentId,
         operation: &Operation,
         principal: Option<&str>,
@@ -92,7 +94,10 @@ impl Master {
         if self.agents.get(agent).is_none_or(|session| session.registered().is_none()) {
             return Err(Rejection::new(format!("'agent_id' names '{agent}', which is not registered")));
         }
-        validation::validate_operation(operation, Requester::Operator { principal })
+        let checked = validation::validate_operation(operation, Requester::Operator { principal })?;
+        let requirements = operation_requirements(operation, &checked);
+        self.authorize(&Subject::authenticated(principal), ("agent", agent.as_str()), &requirements)?;
+        Ok(checked)
     }
 
     /// Rescinds an agent's offers one at a time until `wanted` is free or no conflicting offer remains.

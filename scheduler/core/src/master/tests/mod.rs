@@ -1,6 +1,7 @@
 //! Tests of the leading master, driven through the test harness.
 
 mod accept;
+mod access;
 mod admission;
 mod agents;
 mod display_state;

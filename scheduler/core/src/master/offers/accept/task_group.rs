@@ -19,6 +19,12 @@ impl Master {
                 task.executor = launch.executor.clone();
             }
         }
+        if let Err(denial) = tasks.iter().try_for_each(|task| self.authorize_task(state, task)) {
+            for task in &tasks {
+                self.send_task_error(state, task, Reason::TaskGroupUnauthorized, &denial.reason);
+            }
+            return;
+        }
         let keys: Vec<TaskKey> = tasks
             .iter()
             .map(|task| TaskKey {

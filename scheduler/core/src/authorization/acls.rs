@@ -1,0 +1,208 @@
+//! Access control lists: the parser of Mesos' `--acls` format, and rule matching.
+//!
+//! Unlike Mesos, the parser rejects unknown and repeated keys, because a skipped rule could grant access.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::action::{Action, Attribute};
+use super::object::{Object, canonical_path, canonical_user};
+
+/// The paths that `get_endpoints` applies to.
+const AUTHORIZABLE_ENDPOINTS: [&str; 6] = [
+    "/containers",
+    "/containerizer/debug",
+    "/files/debug",
+    "/logging/toggle",
+    "/metrics/snapshot",
+    "/monitor/statistics",
+];
+
+/// A parsed ACL file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Acls {
+    pub(super) permissive: bool,
+    rules: BTreeMap<Action, Vec<Rule>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rule {
+    principals: Entity,
+    objects: Entity,
+}
+
+/// One side of a rule. Both `Any` and `None` match everything; `None` then denies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Entity {
+    Any,
+    None,
+    Values(Vec<String>),
+}
+
+/// An invalid ACL file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{location}: {problem}")]
+pub struct AclsError {
+    location: String,
+    problem: String,
+}
+
+fn invalid(location: &str, problem: impl Into<String>) -> AclsError {
+    AclsError { location: location.to_owned(), problem: problem.into() }
+}
+
+impl Acls {
+    /// Parses the JSON text of an ACL file.
+    ///
+    /// # Errors
+    /// Names the first invalid key or rule.
+    pub fn parse(text: &str) -> Result<Acls, AclsError> {
+        let document: &RawValue = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| invalid("invalid JSON", error.to_string()))?;
+        let mut acls = Acls { permissive: true, rules: BTreeMap::new() };
+        for (key, value) in parse_object("top level", document)? {
+            if key == "permissive" {
+                // Mesos also accepts a Boolean in quotes.
+                let permissive = value.get().trim_matches('"').parse();
+                acls.permissive = permissive.map_err(|_| invalid(&key, "expected true or false"))?;
+                continue;
+            }
+            let action = Action::from_name(&key).ok_or_else(|| {
+                invalid(&format!("{key:?}"), "unknown action; `tepui auth actions` lists the known ones")
+            })?;
+            let list: Vec<&RawValue> =
+                serde_json::from_str(value.get()).map_err(|_| invalid(&key, "expected a list of rules"))?;
+            for (index, rule) in list.into_iter().enumerate() {
+                let rule = parse_rule(&format!("rule {} of {key}", index + 1), action, rule)?;
+                acls.rules.entry(action).or_default().push(rule);
+            }
+        }
+        Ok(acls)
+    }
+
+    pub(super) fn has_rules(&self) -> bool {
+        !self.rules.is_empty()
+    }
+
+    /// Returns the position, from 1, of the first matching rule, and whether it allows the action.
+    pub(super) fn find_rule(
+        &self,
+        principal: Option<&str>,
+        action: Action,
+        object: &Object<'_>,
+    ) -> Option<(usize, bool)> {
+        let rules = self.rules.get(&action)?;
+        let value = object.value_for(action);
+        let is_hierarchical = matches!(action.attribute(), Attribute::Role | Attribute::Path);
+        let (index, rule) = rules.iter().enumerate().find(|(_, rule)| {
+            rule.principals.matches(principal, false) && rule.objects.matches(value, is_hierarchical)
+        })?;
+        Some((index + 1, rule.principals != Entity::None && rule.objects != Entity::None))
+    }
+}
+
+impl Entity {
+    fn matches(&self, value: Option<&str>, is_hierarchical: bool) -> bool {
+        let Entity::Values(patterns) = self else { return true };
+        let Some(value) = value else { return false };
+        patterns.iter().any(|pattern| if is_hierarchical { covers(pattern, value) } else { pattern == value })
+    }
+}
+
+/// Returns whether `pattern` equals `value`, or is `PARENT/%` for an ancestor of it.
+pub(super) fn covers(pattern: &str, value: &str) -> bool {
+    match pattern.strip_suffix('%').filter(|prefix| prefix.ends_with('/')) {
+        Some(prefix) => value.starts_with(prefix),
+        None => pattern == value,
+    }
+}
+
+fn parse_rule(location: &str, action: Action, json: &RawValue) -> Result<Rule, AclsError> {
+    let field = action.object_field();
+    let [principals, objects] = parse_fields(location, json, ["principals", field])?;
+    let principals = parse_entity(&format!("'principals' in {location}"), principals)?;
+    let location = format!("'{field}' in {location}");
+    let mut objects = parse_entity(&location, objects)?;
+    if let Entity::Values(values) = &mut objects {
+        if action.attribute() == Attribute::None {
+            return Err(invalid(&location, "this action takes no values; set 'type' to ANY or NONE"));
+        }
+        for value in values {
+            *value = parse_value(&location, action, value)?.to_owned();
+        }
+    }
+    Ok(Rule { principals, objects })
+}
+
+/// Returns the form of a rule's value that objects are compared with.
+fn parse_value<'a>(location: &str, action: Action, value: &'a str) -> Result<&'a str, AclsError> {
+    match action {
+        Action::GetEndpoints if !AUTHORIZABLE_ENDPOINTS.contains(&value) => {
+            Err(invalid(location, format!("{value:?} is not one of {}", AUTHORIZABLE_ENDPOINTS.join(", "))))
+        }
+        Action::AccessHostPaths => canonical_path(value).ok_or_else(|| {
+            invalid(location, format!("{value:?} is not an absolute path without '.', '..' and '//'"))
+        }),
+        _ if action.attribute() == Attribute::User && value.is_empty() => {
+            Err(invalid(location, "a user name is empty; a task without a user counts as \"root\""))
+        }
+        _ if action.attribute() == Attribute::User => Ok(canonical_user(value)),
+        _ => Ok(value),
+    }
+}
+
+fn parse_entity(location: &str, json: Option<&RawValue>) -> Result<Entity, AclsError> {
+    let json = json.ok_or_else(|| invalid(location, "the key is missing"))?;
+    let [kind, values] = parse_fields(location, json, ["type", "values"])?;
+    let values = serde_json::from_str(values.map_or("[]", RawValue::get))
+        .map_err(|_| invalid(location, "'values' must be a list of strings"))?;
+    match kind.map(RawValue::get) {
+        None | Some("\"SOME\"") => Ok(Entity::Values(values)),
+        Some("\"ANY\"") => Ok(Entity::Any),
+        Some("\"NONE\"") => Ok(Entity::None),
+        Some(_) => Err(invalid(location, "'type' must be \"SOME\", \"ANY\" or \"NONE\"")),
+    }
+}
+
+/// Returns the values of two keys of an object that has no others.
+fn parse_fields<'a>(
+    location: &str,
+    json: &'a RawValue,
+    [first, second]: [&str; 2],
+) -> Result<[Option<&'a RawValue>; 2], AclsError> {
+    let mut fields = parse_object(location, json)?;
+    let values = [fields.remove(first), fields.remove(second)];
+    match fields.keys().next() {
+        Some(key) => Err(invalid(location, format!("unknown key {key:?}; expected '{first}' or '{second}'"))),
+        None => Ok(values),
+    }
+}
+
+fn parse_object<'a>(location: &str, json: &'a RawValue) -> Result<BTreeMap<String, &'a RawValue>, AclsError> {
+    let entries = serde_json::Deserializer::from_str(json.get()).deserialize_map(EntriesVisitor);
+    let mut fields = BTreeMap::new();
+    for (key, value) in entries.map_err(|_| invalid(location, "expected a JSON object"))? {
+        if fields.insert(key.clone(), value).is_some() {
+            return Err(invalid(location, format!("the key {key:?} appears twice; merge the two")));
+        }
+    }
+    Ok(fields)
+}
+
+/// Collects the entries of a JSON object, including those with a repeated key.
+struct EntriesVisitor;
+
+impl<'de> Visitor<'de> for EntriesVisitor {
+    type Value = Vec<(String, &'de RawValue)>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect()
+    }
+}

@@ -1,0 +1,25 @@
+//! Authorization: decides whether a principal may perform an action on an object, and names the deciding rule.
+//!
+//! [`Authorizer::decide`] is a pure function of the `--acls` file, the security mode and the principal's preset. The
+//! first matching rule decides; else the preset; else the file's `permissive`. Rules have the syntax and semantics of
+//! Mesos' local authorizer.
+
+mod acls;
+mod action;
+mod authorizer;
+mod decision;
+mod object;
+mod presets;
+mod requirements;
+
+#[cfg(test)]
+mod tests;
+
+pub use acls::{Acls, AclsError};
+pub use action::Action;
+pub use authorizer::Authorizer;
+pub use decision::{AuditEvent, Decision, Verdict};
+pub(crate) use object::driver_base_name;
+pub use object::{Object, is_root};
+pub use requirements::{Requirement, command_requirements};
+pub(crate) use requirements::{driver_requirements, operation_requirements, task_requirements};

@@ -1,0 +1,141 @@
+//! Access control in the leader: authorizes what frameworks and drivers do, and emits audit events.
+//!
+//! A framework's identity is fixed when it subscribes. Its permissions are looked up again for every request.
+
+use tepui_proto::v1;
+
+use super::config::Config;
+use super::core::Master;
+use super::effect::Effect;
+use super::offers::accept::AcceptState;
+use crate::authorization::{
+    Action, AuditEvent, Authorizer, Decision, Object, Requirement, Verdict, is_root, task_requirements,
+};
+use crate::ids::FrameworkId;
+use crate::registry::{Registry, SecurityMode};
+use crate::validation::{Rejection, RejectionKind};
+
+/// A denial that repeats the previous one within this time is not audited again.
+const REPEATED_DENIAL_INTERVAL_MS: u64 = 1_000;
+
+/// The identity that a request is authorized with.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Subject {
+    /// The authenticated principal, or the submitter of a driver.
+    pub(super) principal: Option<String>,
+    /// The principal in the `FrameworkInfo`.
+    pub(super) declared: Option<String>,
+}
+
+impl Subject {
+    pub(super) fn authenticated(principal: Option<&str>) -> Self {
+        Self { principal: principal.map(str::to_owned), declared: None }
+    }
+
+    fn authorizer<'a>(&'a self, config: &'a Config, registry: &'a Registry) -> Authorizer<'a> {
+        Authorizer::new(config.acls.as_deref(), registry, self.principal.as_deref())
+            .with_declared(self.declared.as_deref())
+    }
+
+    /// Returns the first of the most restrictive decisions, unless it is more permissive than `threshold`.
+    pub(super) fn review(
+        &self,
+        config: &Config,
+        registry: &Registry,
+        requirements: &[Requirement<'_>],
+        threshold: Verdict,
+    ) -> Option<AuditEvent> {
+        let authorizer = self.authorizer(config, registry);
+        let decisions = requirements.iter().map(|(action, object)| {
+            let is_barred =
+                !config.root_submissions && *action == Action::RunTasks && object.user.is_none_or(is_root);
+            let decision =
+                if is_barred { Decision::NO_ROOT_SUBMISSIONS } else { authorizer.decide(*action, object) };
+            (*action, object, decision)
+        });
+        let (action, object, decision) = decisions.rev().max_by_key(|(_, _, decision)| decision.verdict)?;
+        (decision.verdict >= threshold).then(|| authorizer.audit_event(action, object, decision))
+    }
+}
+
+impl Master {
+    /// Returns whether there are rules or presets.
+    pub(super) fn has_access_policy(&self) -> bool {
+        self.config.acls.is_some() || self.registry.security.mode() != SecurityMode::Off
+    }
+
+    /// Returns the identity of a subscribed framework.
+    pub(super) fn framework_subject(&self, id: &FrameworkId) -> Subject {
+        let stream = self.frameworks.get(id).and_then(|session| session.stream.as_ref());
+        stream.map(|stream| stream.subject.clone()).unwrap_or_default()
+    }
+
+    /// Authorizes and audits a request about the `kind` of object with this `name`.
+    pub(super) fn authorize(
+        &mut self,
+        subject: &Subject,
+        (kind, name): (&str, &str),
+        requirements: &[Requirement<'_>],
+    ) -> Result<(), Rejection> {
+        let threshold = if self.has_access_policy() { Verdict::Allow } else { Verdict::Deny };
+        let event = subject.review(&self.config, &self.registry, requirements, threshold);
+        event.map_or(Ok(()), |event| self.enforce(event.about(kind, name)))
+    }
+
+    /// Authorizes a subscription to these roles.
+    pub(super) fn authorize_roles(
+        &mut self,
+        subject: &Subject,
+        info: &v1::FrameworkInfo,
+        roles: &[String],
+    ) -> Result<(), Rejection> {
+        let objects =
+            roles.iter().map(|role| Object::role(role)).chain(roles.is_empty().then_some(Object::ANY));
+        let requirements: Vec<_> = objects.map(|object| (Action::RegisterFrameworks, object)).collect();
+        self.authorize(subject, ("framework", info.name()), &requirements)
+    }
+
+    /// Authorizes the launch of a task and its executor. Allowed launches are too frequent to audit.
+    pub(super) fn authorize_task(
+        &mut self,
+        state: &AcceptState,
+        task: &v1::TaskInfo,
+    ) -> Result<(), Rejection> {
+        if self.config.root_submissions && !self.has_access_policy() {
+            return Ok(());
+        }
+        let user = state.record.info.as_ref().map_or("", v1::FrameworkInfo::user);
+        let requirements = task_requirements(task, Object { user: Some(user), ..Object::role(&state.role) });
+        let event = state.subject.review(&self.config, &self.registry, &requirements, Verdict::WouldDeny);
+        event.map_or(Ok(()), |event| self.enforce(event.about("framework", state.framework.as_str())))
+    }
+
+    /// Disconnects a framework whose user was revoked, so that it holds no offers. Returns whether it did.
+    pub(super) fn disconnect_if_revoked(&mut self, id: &FrameworkId) -> bool {
+        let Some(connection) = self.framework_stream(id) else { return false };
+        let is_revoked = self.framework_subject(id).authorizer(&self.config, &self.registry).is_revoked();
+        if is_revoked {
+            self.deactivate_framework(id);
+            self.close_with_error(connection, "the framework's user has been revoked");
+            self.disconnect_framework(id);
+        }
+        is_revoked
+    }
+
+    fn enforce(&mut self, event: AuditEvent) -> Result<(), Rejection> {
+        let result = match event.verdict {
+            Verdict::Deny => Err(Rejection::with_kind(RejectionKind::Forbidden, event.to_string())),
+            Verdict::Allow | Verdict::WouldDeny => Ok(()),
+        };
+        if event.verdict != Verdict::Allow {
+            let now_ms = self.now.cluster_ms;
+            if self.last_denial.as_ref().is_some_and(|(last, until_ms)| *last == event && now_ms < *until_ms)
+            {
+                return result;
+            }
+            self.last_denial = Some((event.clone(), now_ms + REPEATED_DENIAL_INTERVAL_MS));
+        }
+        self.effects.push(Effect::Audit(Box::new(event)));
+        result
+    }
+}
