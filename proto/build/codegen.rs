@@ -147,7 +147,7 @@ fn generate_write(out: &mut String, message: &Message) -> Result<(), Error> {
     writeln!(out, "        Ok(())\n    }}")
 }
 
-/// Generates the field table for transcoding protobuf bytes directly to JSON.
+/// Generates the field table for transcoding protobuf bytes directly to JSON, and for estimating decoded sizes.
 fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
     if message.fields.is_empty() {
         return Ok(());
@@ -165,7 +165,13 @@ fn generate_packed(out: &mut String, message: &Message) -> Result<(), Error> {
         let form = match &field.kind {
             Kind::Plain(name) => (*name).to_owned(),
             Kind::Enum(path) => format!("Name(<{path} as crate::json::Enumeration>::name)"),
-            Kind::Message(path) => format!("Message(<{path} as crate::json::Message>::packed)"),
+            Kind::Message(path) => {
+                let is_boxed = *path == message.path
+                    || crate::BOXED.contains(&format!(".{}.{}", message.name, field.name).as_str());
+                let size =
+                    if is_boxed || shape != "One" { format!("size_of::<{path}>()") } else { "0".to_owned() };
+                format!("Message(<{path} as crate::json::Message>::packed, {size})")
+            }
         };
         let unset = match (&field.default, field.shape) {
             (Some(default), Shape::One) => {

@@ -19,6 +19,7 @@ pub mod artifact;
 pub mod basic;
 #[cfg(feature = "connections")]
 pub mod connections;
+pub mod decoded_size;
 pub mod duration;
 pub mod final_exit;
 pub mod ids;
@@ -30,13 +31,16 @@ pub mod payload;
 pub mod plain;
 pub mod process;
 pub mod recordio;
+pub mod redact;
 pub mod resources;
 pub mod restarts;
 pub mod role;
 pub mod routes;
+pub mod secret;
 pub mod state_digest;
 pub mod stream_status;
 mod task_state;
+pub mod text;
 pub mod wire;
 
 pub use generated::{google, mesos, tepui};

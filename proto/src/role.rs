@@ -34,6 +34,17 @@ pub enum RoleError {
     },
 }
 
+/// Returns whether the roles and their ancestors, each counted once, are at most `max_roles` names with at most
+/// `max_bytes` in total. Every ancestor has its own allocator state and metrics, so a deep role multiplies its length.
+pub fn tree_fits<'a>(roles: impl IntoIterator<Item = &'a str>, max_roles: usize, max_bytes: usize) -> bool {
+    let (mut seen, mut bytes) = (std::collections::BTreeSet::new(), 0);
+    roles.into_iter().all(|role| {
+        let lineage = std::iter::successors(Some(role), |role| Some(role.rsplit_once('/')?.0));
+        bytes += lineage.take_while(|role| seen.insert(*role)).map(str::len).sum::<usize>();
+        seen.len() <= max_roles && bytes <= max_bytes
+    })
+}
+
 /// Validates the syntax of a role.
 ///
 /// # Errors

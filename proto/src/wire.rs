@@ -2,7 +2,7 @@
 //!
 //! Decoding never panics. The decoders limit the nesting depth (100 levels for protobuf, 128 for JSON). Container IDs
 //! have a lower limit, so that any accepted message can be wrapped in another and decoded again. The caller must limit
-//! the body size.
+//! the body size and, for untrusted input, the [decoded size](crate::decoded_size).
 
 use bytes::Bytes;
 use serde::Serialize;

@@ -1,6 +1,7 @@
 //! Post-decode validation for both encodings: required fields, unknown enum numbers, and the nesting depth of container
 //! IDs.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::{Enumeration, Message};
@@ -30,8 +31,13 @@ pub(crate) fn many<T: Message>(values: &[T]) -> Option<String> {
         .find_map(|(index, value)| value.missing_field().map(|path| format!("[{index}].{path}")))
 }
 
+/// Truncates a map key for an error, which is copied at each level of nesting.
+pub(crate) fn truncate_key(key: &str) -> Cow<'_, str> {
+    crate::text::truncate(key, 256)
+}
+
 pub(crate) fn entries<T: Message>(values: &BTreeMap<String, T>) -> Option<String> {
-    values.iter().find_map(|(key, value)| value.missing_field().map(|path| under(key, &path)))
+    values.iter().find_map(|(key, value)| value.missing_field().map(|path| under(&truncate_key(key), &path)))
 }
 
 pub(crate) fn is_known<T: Enumeration>(number: Option<i32>) -> bool {

@@ -128,7 +128,8 @@ pub(crate) enum Form {
     Uint32,
     Uint64,
     Name(fn(i32) -> Option<&'static str>),
-    Message(fn() -> &'static [Field]),
+    /// The message's fields, and its size on the heap: zero if it is stored inline in its parent.
+    Message(fn() -> &'static [Field], usize),
 }
 
 /// Transcodes an encoded message of type `M` to JSON.
@@ -226,7 +227,7 @@ impl Form {
             Form::Uint32 => text::<kinds::Uint32>(value.number as u32, out),
             Form::Uint64 => text::<kinds::Uint64>(value.number, out),
             Form::Name(name) => quoted(name(value.int()).unwrap_or_default().as_bytes(), out),
-            Form::Message(is_known) => message(is_known(), value.bytes, out),
+            Form::Message(is_known, _) => message(is_known(), value.bytes, out),
         }
     }
 }

@@ -232,7 +232,9 @@ impl<'de, K: Kind> Visitor<'de> for Entries<'_, K> {
     fn visit_map<A: MapAccess<'de>>(self, mut input: A) -> Result<(), A::Error> {
         while let Some(key) = input.next_key::<String>()? {
             let value = input.next_value_seed(One::<K>(PhantomData));
-            if let Some(value) = value.map_err(|error| prefix_error(&key, &error))? {
+            if let Some(value) =
+                value.map_err(|error| prefix_error(&super::check::truncate_key(&key), &error))?
+            {
                 self.0.insert(key, value);
             }
         }
