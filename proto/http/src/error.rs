@@ -4,9 +4,13 @@ use axum::http::StatusCode;
 use axum::http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 use tepui_proto::plain::FormError;
+use tepui_proto::text::truncate;
 use tepui_proto::wire::DecodeError;
 
 use crate::response;
+
+/// Reasons are truncated, because they may quote the request.
+const MAX_REASON_BYTES: usize = 16 << 10;
 
 /// An HTTP error response.
 #[derive(Clone, Debug)]
@@ -19,7 +23,7 @@ pub struct HttpError {
 impl HttpError {
     /// Creates an error with a status and a human-readable reason.
     pub fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self { status, reason: reason.into(), header: None }
+        Self { status, reason: truncate(&reason.into(), MAX_REASON_BYTES).into_owned(), header: None }
     }
 
     /// Returns 400.

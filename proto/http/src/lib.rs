@@ -3,14 +3,21 @@
 //! Route tables, authentication, body limits and the wording of most errors differ, and stay with each server. Helpers
 //! that need no I/O and no HTTP library are in `tepui-proto`.
 
+pub mod auth;
+pub mod budget;
+pub mod decode;
 mod error;
 pub mod files;
 pub mod gzip;
 pub mod host;
+pub mod join;
 pub mod listener;
+mod pool;
 pub mod process;
 pub mod prometheus;
 pub mod request;
 pub mod response;
+pub mod secrets;
+mod service;
 
 pub use error::HttpError;

@@ -1,4 +1,4 @@
-//! HTTP listener: the accept loop for cleartext HTTP/1.1 and HTTP/2 on one port.
+//! HTTP listener: the accept loop for HTTP/1.1 and HTTP/2, with and without TLS, on one port.
 //!
 //! Limits the number of connections, runs each as a tracked task with `TCP_NODELAY`, closes those that stay idle for
 //! too long, and closes all of them at shutdown.
@@ -15,10 +15,14 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use tepui_proto::connections::{Bounds, Watch};
 use tepui_proto::lines::Lines;
+use tepui_tls::Tls;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use crate::budget::ServerBudgets;
+use crate::service::{ConnectionService, ServerContext};
 
 /// Delay after a failed accept (usually out of file descriptors), so that the loop does not spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -28,6 +32,12 @@ const MAX_LOG_LINES_PER_SECOND: u32 = 1;
 /// and one that finds the queue full retries after a second at best. With the usual 128, 10,000 agents take 12 s or
 /// more.
 const BACKLOG: u32 = 65_535;
+/// Size of an HTTP/1 connection's buffers, which also limits the request head, and of an HTTP/2 stream's send buffer.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Receive window of an HTTP/2 connection. A stream gets half, so that one unread body does not block the others.
+const WINDOW_BYTES: u32 = 256 << 10;
+const MAX_STREAMS: u32 = 200;
+const MAX_HEADER_LIST_BYTES: u32 = 16 << 10;
 
 /// Binds a listener to `address`.
 ///
@@ -43,15 +53,23 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves `router` on `listener` until `stop` is cancelled. Open connections may finish their current requests.
 ///
+/// Every request has a [`tepui_tls::ConnectionInfo`] extension; the router decides whether to serve plain connections.
 /// `count_open` is called with 1 when a connection opens and with -1 when it has closed.
 pub async fn serve(
     listener: TcpListener,
     router: Router,
     limits: Bounds,
+    tls: Tls,
     count_open: impl Fn(i64) + Clone + Send + 'static,
     tracker: TaskTracker,
     stop: CancellationToken,
 ) {
+    let server = Arc::new(ServerContext {
+        router: TowerToHyperService::new(router),
+        budgets: ServerBudgets::new(),
+        tracker: tracker.clone(),
+        stop: stop.clone(),
+    });
     let permits = Arc::new(Semaphore::new(limits.connections));
     let (start, mut log_limiter) = (Instant::now(), Lines::new(MAX_LOG_LINES_PER_SECOND));
     loop {
@@ -75,32 +93,52 @@ pub async fn serve(
             }
             continue;
         };
-        let connection = serve_connection(stream, router.clone(), limits, stop.clone());
-        let count_open = count_open.clone();
+        let (server, tls, count_open) = (server.clone(), tls.clone(), count_open.clone());
         count_open(1);
         tracker.spawn(async move {
-            connection.await;
+            serve_connection(stream, server, tls, limits).await;
             count_open(-1);
             drop(permit);
         });
     }
 }
 
-async fn serve_connection(stream: TcpStream, router: Router, limits: Bounds, stop: CancellationToken) {
+async fn serve_connection(stream: TcpStream, server: Arc<ServerContext>, tls: Tls, limits: Bounds) {
     // Events are small and must not be delayed by Nagle's algorithm.
     if stream.set_nodelay(true).is_err() {
         return;
     }
+    let accept = Box::pin(tokio::time::timeout(limits.head, async {
+        // A client may connect ahead of its first request, so the handshake timeout starts with the first byte.
+        stream.readable().await?;
+        tls.accept(stream).await
+    }));
+    let (stream, info) = match server.stop.run_until_cancelled(accept).await {
+        Some(Ok(Ok(accepted))) => accepted,
+        Some(Ok(Err(error))) => return tracing::debug!(%error, "TLS handshake failed"),
+        Some(Err(_)) | None => return,
+    };
     let mut builder = Builder::new(TokioExecutor::new());
     // `Watch` distinguishes a stalled request head from an idle connection; hyper's timeout does not.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
-    builder.http2().timer(TokioTimer::new());
+    // Without `writev`, hyper may copy a whole response into a buffer that no budget covers.
+    builder.http1().max_buf_size(BUFFER_BYTES).writev(true);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_HEADER_LIST_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES / 2)
+        .max_send_buf_size(BUFFER_BYTES);
+    let eviction = CancellationToken::new();
     let watch = Watch::new(limits);
-    let service = watch.service(TowerToHyperService::new(router));
+    let service = watch.service(ConnectionService::new(server.clone(), info, eviction.clone()));
     let mut connection = pin!(builder.serve_connection(watch.stream(TokioIo::new(stream)), service));
     let result = tokio::select! {
         result = watch.over(connection.as_mut(), TokioTimer::new()) => result,
-        () = stop.cancelled() => {
+        () = eviction.cancelled() => return tracing::debug!("closed a connection with an unread response"),
+        () = server.stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
             Some(connection.await)
         }
@@ -142,7 +180,8 @@ mod tests {
                 counter.fetch_add(change, Ordering::SeqCst);
             };
             let router = Router::new().fallback(async || "ok");
-            let serving = serve(listener, router, limits, count_open, tracker.clone(), stop.clone());
+            let serving =
+                serve(listener, router, limits, Tls::new(), count_open, tracker.clone(), stop.clone());
             tracker.spawn(serving);
             Self { address, open, tracker, stop }
         }

@@ -5,6 +5,8 @@
 
 use std::fmt::Write;
 
+use tepui_proto::text::escape_control;
+
 /// The type of a metric family.
 #[derive(Clone, Copy, Debug)]
 pub enum MetricType {
@@ -39,9 +41,10 @@ pub fn write_sample(text: &mut String, name: &str, labels: &[(&str, String)], va
     let _ = writeln!(text, " {value}");
 }
 
-/// Escapes a label value.
+/// Escapes a label value. The format can escape no control character but the newline, so others are spelled out.
 pub fn escape_label(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    let escape = |line| escape_control(line).replace('\\', "\\\\").replace('"', "\\\"");
+    value.split('\n').map(escape).collect::<Vec<_>>().join("\\n")
 }
 
 #[cfg(test)]
@@ -55,6 +58,7 @@ mod tests {
         write_sample(&mut text, "a", &[], 3.0);
         write_header(&mut text, "b", MetricType::Unknown, None);
         write_sample(&mut text, "b", &[("x", "1".into()), ("y", "\"\\\n".into())], 0.5);
+        assert_eq!(escape_label("\r\x1b"), r"\\r\\u{1b}");
         let expected =
             ["# HELP a help", "# TYPE a counter", "a 3", "# TYPE b unknown", r#"b{x="1",y="\"\\\n"} 0.5"#];
         assert_eq!(text, expected.join("\n") + "\n");

@@ -1,15 +1,23 @@
 //! Helpers for reading a request's headers and body.
 
-use axum::body::Body;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use tokio::time::{Instant, timeout_at};
 
 use crate::HttpError;
+use crate::budget::{RequestAccount, receive_chunk};
 
 /// An oversized body is read and discarded up to this multiple of the limit, because a client that is still sending
 /// when the connection closes would miss the response.
 pub const MAX_DRAIN_FACTOR: usize = 4;
+/// A rejected body is drained for at most this long.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum transfer rate: the deadline of a body moves by one second per this many bytes.
+const BYTES_PER_SECOND: usize = 256 << 10;
 
 /// Returns a header's value, joining repeated headers with commas. A value that is not text becomes `?`, which matches
 /// no media type.
@@ -43,4 +51,50 @@ pub fn check_length(length: usize, limit: usize) -> Result<(), HttpError> {
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds {limit} bytes")));
     }
     Ok(())
+}
+
+/// Reads a whole body and charges it to the request. It may pause for `timeout`, and take `timeout` plus one second per
+/// 256 KiB in total.
+///
+/// # Errors
+/// 413 above `limit`, 408 if it arrives too slowly, 503 if the memory budget is exhausted, 400 if reading fails.
+pub async fn read_body(mut body: Body, limit: usize, timeout: Duration) -> Result<Bytes, HttpError> {
+    let result = buffer_body(&mut body, limit, timeout).await;
+    if let Err(error) = &result
+        && matches!(error.status(), StatusCode::PAYLOAD_TOO_LARGE | StatusCode::SERVICE_UNAVAILABLE)
+    {
+        RequestAccount::current().release_body();
+        let (deadline, mut drained) = (Instant::now() + DRAIN_TIMEOUT, 0);
+        while drained <= limit.saturating_mul(MAX_DRAIN_FACTOR)
+            && let Ok(Ok(Some(chunk))) = timeout_at(deadline, next_chunk(&mut body)).await
+        {
+            drained += chunk.len();
+        }
+    }
+    result
+}
+
+async fn buffer_body(body: &mut Body, limit: usize, timeout: Duration) -> Result<Bytes, HttpError> {
+    check_length(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX), limit)?;
+    let (start, mut bytes) = (Instant::now(), Vec::new());
+    loop {
+        let earned = Duration::from_secs((bytes.len() / BYTES_PER_SECOND) as u64);
+        let deadline = Instant::now().min(start + earned) + timeout;
+        let chunk = timeout_at(deadline, receive_chunk(body)).await.map_err(|_| timeout_error(timeout))??;
+        let Some(chunk) = chunk else { return Ok(bytes.into()) };
+        check_length(bytes.len() + chunk.len(), limit)?;
+        if bytes.capacity() - bytes.len() < chunk.len() {
+            // Doubling would allocate up to twice of what has been charged.
+            bytes.reserve_exact(chunk.len() + bytes.len() / 4);
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+}
+
+/// Returns the 408 for a body that arrives too slowly.
+pub fn timeout_error(timeout: Duration) -> HttpError {
+    let reason = format!(
+        "the body did not arrive within {timeout:?} plus one second per 256 KiB, or paused for {timeout:?}"
+    );
+    HttpError::new(StatusCode::REQUEST_TIMEOUT, reason)
 }

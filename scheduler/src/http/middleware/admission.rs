@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use hyper::header::{ACCEPT, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use tepui_http::HttpError;
-use tepui_http::request::{MAX_DRAIN_FACTOR, check_length, join_header, next_chunk};
+use tepui_http::request::{self, join_header};
 use tepui_proto::MediaType;
 
 use crate::http::response::error;
 
-/// An oversized body is drained for at most this long.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum pause in a body, and the time that it may take beyond the minimum transfer rate.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request that has passed admission.
 pub(crate) struct AdmittedRequest {
@@ -29,7 +29,7 @@ pub(crate) struct AdmittedRequest {
 /// Admits a POST with a supported `Content-Type` and a body of at most `limit` bytes.
 ///
 /// # Errors
-/// In this order: 405 (method), 400 or 415 (`Content-Type`), 413 (size), 400 (unreadable body).
+/// In this order: 405 (method), 400 or 415 (`Content-Type`), 413 (size), 400, 408 or 503 (reading the body).
 pub(crate) async fn admit_post(request: Request, limit: usize) -> Result<AdmittedRequest, HttpError> {
     if request.method() != Method::POST {
         return Err(error::method_not_allowed("POST", request.method()));
@@ -40,31 +40,9 @@ pub(crate) async fn admit_post(request: Request, limit: usize) -> Result<Admitte
     Ok(AdmittedRequest { parts, media, body })
 }
 
-/// Reads a whole body of at most `limit` bytes. Excess data is drained for a bounded time, because a client that is
-/// still sending when the connection closes would never see the response.
-pub(crate) async fn read_body(mut body: Body, limit: usize) -> Result<Bytes, HttpError> {
-    // Nearly every body arrives in a single frame, which need not be copied.
-    let (mut first, mut bytes) = (Bytes::new(), BytesMut::new());
-    let mut length = 0_usize;
-    let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
-    while length <= limit.saturating_mul(MAX_DRAIN_FACTOR) {
-        let chunk = match length <= limit {
-            true => next_chunk(&mut body).await?,
-            false => tokio::time::timeout_at(deadline, next_chunk(&mut body)).await.unwrap_or(Ok(None))?,
-        };
-        let Some(data) = chunk else { break };
-        length = length.saturating_add(data.len());
-        if length > limit {
-            (first, bytes) = (Bytes::new(), BytesMut::new());
-        } else if first.is_empty() && bytes.is_empty() {
-            first = data;
-        } else {
-            bytes.extend_from_slice(&std::mem::take(&mut first));
-            bytes.extend_from_slice(&data);
-        }
-    }
-    check_length(length, limit)?;
-    Ok(if bytes.is_empty() { first } else { bytes.freeze() })
+/// Reads a whole body of at most `limit` bytes, within the deadline and the memory budget.
+pub(crate) async fn read_body(body: Body, limit: usize) -> Result<Bytes, HttpError> {
+    request::read_body(body, limit, BODY_TIMEOUT).await
 }
 
 fn parse_content_type(headers: &HeaderMap) -> Result<MediaType, HttpError> {

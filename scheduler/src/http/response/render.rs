@@ -21,7 +21,7 @@ use crate::http::response::read_options::ReadOptions;
 use crate::http::response::respond;
 use crate::runtime::read_view::ReadView;
 
-/// States with up to this many agents and tasks are rendered inline, which is faster than switching threads.
+/// States with up to this many agents, tasks and roles are rendered inline, which is faster than switching threads.
 const MAX_INLINE_OBJECTS: usize = 1000;
 
 /// Content type and JSONP wrapping of a response.
@@ -125,7 +125,9 @@ where
 fn is_small(view: &ReadView) -> bool {
     let registry = &view.registry;
     let completed: usize = registry.history.values().map(|completed| completed.len()).sum();
-    registry.tasks.len() + completed + registry.agents.len() <= MAX_INLINE_OBJECTS
+    let infos = registry.frameworks.values().filter_map(|record| record.info.as_ref());
+    let roles: usize = infos.map(|info| info.roles.len()).sum();
+    registry.tasks.len() + completed + roles + registry.agents.len() <= MAX_INLINE_OBJECTS
 }
 
 /// Runs `render` on a view of the current state. Also returns the view, so that the response can report its freshness.
