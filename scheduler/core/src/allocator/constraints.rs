@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ParserBuilder;
-use regex_syntax::hir::{Class, Hir, HirKind};
+use regex_syntax::ast;
 use tepui_proto::v1::scheduler::OfferConstraints;
 use tepui_proto::v1::scheduler::attribute_constraint::selector::{PseudoattributeType, Selector as Wire};
 use tepui_proto::v1::scheduler::attribute_constraint::{self, predicate::Predicate as WirePredicate};
@@ -24,6 +24,7 @@ use tepui_proto::v1::scheduler::{
 };
 use tepui_proto::v1::{AgentInfo, Attribute, DomainInfo, value};
 
+use super::patterns;
 use crate::ids::{self, AgentId};
 
 /// Maximum number of constraints of one framework, across all its roles.
@@ -36,6 +37,12 @@ const MAX_PROGRAM_SIZE: usize = 100;
 /// Memory limit of one compiled expression, in bytes. Unicode classes need more than their instruction count suggests.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
 const MAX_NESTING: u32 = 32;
+/// Nesting limit after anchoring a pattern and replacing its classes.
+const MAX_REWRITTEN_NESTING: u32 = MAX_NESTING + 8;
+/// Memory limit of the matcher's lazy DFA for one expression.
+const MAX_CACHE_BYTES: usize = 16 << 10;
+/// Budget for all regular expressions of one framework, in the unit of [`patterns`].
+const MAX_TOTAL_COST: usize = 64_000;
 
 /// The agent properties that constraints can select.
 #[derive(Clone, Copy, Debug)]
@@ -104,6 +111,10 @@ enum SelectedValue<'a> {
 pub(crate) enum ConstraintsError {
     #[error("'offer_constraints' has more than {MAX_CONSTRAINTS} constraints")]
     TooMany,
+    #[error(
+        "the regular expressions in 'offer_constraints' are too complex together: more than {MAX_TOTAL_COST} steps; use fewer or simpler ones"
+    )]
+    OverBudget,
     #[error("'offer_constraints' of role '{role}' {problem}")]
     Role { role: String, problem: ConstraintProblem },
 }
@@ -133,8 +144,38 @@ pub(crate) enum ConstraintProblem {
     InvalidRegex { pattern: String, message: String },
 }
 
-/// Validates and compiles the constraints.
+/// Validates and compiles the constraints that a framework sends.
 pub(crate) fn compile(constraints: &OfferConstraints) -> Result<CompiledConstraints, ConstraintsError> {
+    check_budget(constraints)?;
+    compile_stored(constraints)
+}
+
+/// Checks the total cost of the regular expressions. It stops at one that compilation rejects with a better message.
+fn check_budget(constraints: &OfferConstraints) -> Result<(), ConstraintsError> {
+    let mut remaining = MAX_TOTAL_COST;
+    let groups = constraints.role_constraints.values().flat_map(|role| &role.groups);
+    for constraint in groups.flat_map(|group| &group.attribute_constraints).take(MAX_CONSTRAINTS) {
+        let pattern = match constraint.predicate.as_ref().and_then(|predicate| predicate.predicate.as_ref()) {
+            Some(WirePredicate::TextMatches(predicate)) => predicate.regex(),
+            Some(WirePredicate::TextNotMatches(predicate)) => predicate.regex(),
+            _ => continue,
+        };
+        if pattern.len() > MAX_REGEX_BYTES {
+            break;
+        }
+        remaining = remaining
+            .checked_sub(patterns::estimate_parse_cost(pattern))
+            .ok_or(ConstraintsError::OverBudget)?;
+        let Ok((_, cost)) = parse_regex(pattern) else { break };
+        remaining = remaining.checked_sub(cost).ok_or(ConstraintsError::OverBudget)?;
+    }
+    Ok(())
+}
+
+/// Compiles constraints from the registry. They are exempt from the budget, which earlier releases did not have.
+pub(super) fn compile_stored(
+    constraints: &OfferConstraints,
+) -> Result<CompiledConstraints, ConstraintsError> {
     let mut count = 0;
     let mut compiled = CompiledConstraints::new();
     for (role, wire) in &constraints.role_constraints {
@@ -208,25 +249,35 @@ fn validate_length(field: &'static str, text: &str) -> Result<String, Constraint
     Ok(text.to_owned())
 }
 
-/// Compiles a regular expression that must match the whole value.
-fn compile_regex(pattern: &str) -> Result<Regex, ConstraintProblem> {
+/// Validates a regular expression. Returns it with ASCII classes, and the cost of its program.
+fn parse_regex(pattern: &str) -> Result<(String, usize), ConstraintProblem> {
     if pattern.len() > MAX_REGEX_BYTES {
         return Err(ConstraintProblem::RegexTooLong { bytes: pattern.len() });
     }
+    let mut syntax = ast::parse::ParserBuilder::new().nest_limit(MAX_NESTING).build();
+    syntax.parse(pattern).map_err(|error| convert_regex_error(pattern, &error))?;
+    let rewritten = patterns::use_ascii_classes(pattern);
     let parse = |unicode: bool| {
         let mut parser = ParserBuilder::new();
-        let mut parser = parser.unicode(unicode).utf8(unicode).nest_limit(MAX_NESTING).build();
-        parser.parse(pattern).map_err(|error| convert_regex_error(pattern, &error))
+        let mut parser = parser.unicode(unicode).utf8(unicode).nest_limit(MAX_REWRITTEN_NESTING).build();
+        parser.parse(&rewritten).map_err(|error| convert_regex_error(pattern, &error))
     };
+    let tree = parse(true)?;
     // The limit applies to the byte-oriented program. A pattern that requires Unicode is measured in Unicode mode.
-    let tree = parse(false).or_else(|_| parse(true))?;
-    let steps = program_size(&tree);
+    let steps = patterns::program_size(parse(false).as_ref().unwrap_or(&tree), false);
     if steps > MAX_PROGRAM_SIZE {
         return Err(ConstraintProblem::RegexTooComplex { pattern: pattern.to_owned(), steps });
     }
-    RegexBuilder::new(&format!(r"\A(?:{pattern})\z"))
+    Ok((rewritten, patterns::estimate_program_cost(&tree)))
+}
+
+/// Compiles a regular expression that must match the whole value.
+fn compile_regex(pattern: &str) -> Result<Regex, ConstraintProblem> {
+    let (rewritten, _) = parse_regex(pattern)?;
+    RegexBuilder::new(&format!(r"\A(?:{rewritten})\z"))
         .size_limit(MAX_COMPILED_BYTES)
-        .nest_limit(MAX_NESTING + 1)
+        .dfa_size_limit(MAX_CACHE_BYTES)
+        .nest_limit(MAX_REWRITTEN_NESTING)
         .build()
         .map_err(|error| convert_regex_error(pattern, &error))
 }
@@ -238,25 +289,6 @@ fn convert_regex_error(pattern: &str, error: &dyn fmt::Display) -> ConstraintPro
     ConstraintProblem::InvalidRegex { pattern: pattern.to_owned(), message }
 }
 
-/// Estimates the number of instructions in the compiled expression.
-fn program_size(tree: &Hir) -> usize {
-    match tree.kind() {
-        HirKind::Empty | HirKind::Look(_) => 1,
-        HirKind::Literal(literal) => literal.0.len(),
-        HirKind::Class(Class::Bytes(_)) => 1,
-        HirKind::Class(Class::Unicode(class)) => class.ranges().len().max(1),
-        HirKind::Repetition(repetition) => {
-            let copies = repetition.max.unwrap_or(repetition.min).max(1) as usize;
-            program_size(&repetition.sub).saturating_add(1).saturating_mul(copies)
-        }
-        HirKind::Capture(capture) => program_size(&capture.sub).saturating_add(2),
-        HirKind::Concat(parts) => parts.iter().map(program_size).fold(0, usize::saturating_add),
-        HirKind::Alternation(parts) => {
-            parts.iter().map(program_size).fold(parts.len() - 1, usize::saturating_add)
-        }
-    }
-}
-
 /// Returns, for each of `roles`, the agents that a framework's constraints exclude. A role without constraints excludes
 /// none.
 pub fn excluded_agents<'a>(
@@ -265,7 +297,7 @@ pub fn excluded_agents<'a>(
     agents: impl Iterator<Item = &'a AgentInfo> + Clone,
 ) -> BTreeMap<String, Vec<AgentId>> {
     // The constraints were validated when the framework sent them.
-    let compiled = constraints.and_then(|constraints| compile(constraints).ok()).unwrap_or_default();
+    let compiled = constraints.and_then(|constraints| compile_stored(constraints).ok()).unwrap_or_default();
     let excluded = |role: &String| {
         let Some(for_role) = compiled.get(role.as_str()) else { return (role.clone(), Vec::new()) };
         let rejected = agents.clone().filter(|info| {

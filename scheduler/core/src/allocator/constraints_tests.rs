@@ -168,3 +168,31 @@ fn selectors_and_predicates_must_be_known() {
     assert!(compile(&from_groups(many)).unwrap_err().to_string().contains("more than 1000"));
     assert!(compile_error(constraint(attribute(&"x".repeat(5_000)), equals("y"))).contains("attribute_name"));
 }
+
+#[test]
+fn perl_classes_are_ascii_as_in_re2() {
+    for (pattern, accepted, rejected) in [
+        (r"\w+", "a_Z9", "é"),
+        (r"[\d.-]+", "1.-", "٣"),
+        (r"(?x) \s", " ", "\x0b"),
+        (r"\W\D\S", "é٣\u{a0}", "a1 "),
+        (r"[^\W\d]", "a", "1"),
+        (r"a\b.", "aé", "ab"),
+        (r"a\B.", "ab", "aé"),
+        (r"\\w", r"\w", r"\a"),
+    ] {
+        let regex = compile_regex(pattern).unwrap();
+        assert!(regex.is_match(accepted) && !regex.is_match(rejected), "{pattern}");
+    }
+}
+
+#[test]
+fn regular_expressions_share_a_budget_unless_they_are_stored() {
+    let repeat =
+        |pattern, count| from_groups(vec![vec![constraint(attribute("x"), matches(pattern))]; count]);
+    check_budget(&repeat(r"rack-\d+\.(east|west)\..*", 1_000)).unwrap();
+    for costly in [repeat(".{50}", 120), repeat(r"(?i)[\S-]", 30)] {
+        assert!(matches!(compile(&costly), Err(ConstraintsError::OverBudget)));
+    }
+    assert_eq!(compile_stored(&repeat(".{50}", 120)).unwrap()["r"].groups.len(), 120);
+}

@@ -136,7 +136,7 @@ impl Allocator {
             return;
         };
         framework.raw_constraints = raw.cloned();
-        framework.constraints = raw.and_then(|raw| constraints::compile(raw).ok()).unwrap_or_default();
+        framework.constraints = raw.and_then(|raw| constraints::compile_stored(raw).ok()).unwrap_or_default();
         let framework = framework.clone();
         for role in &framework.roles {
             self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants_offers(role));

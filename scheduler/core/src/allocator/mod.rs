@@ -23,6 +23,7 @@ mod frameworks;
 mod headroom;
 mod ledger;
 mod options;
+mod patterns;
 mod planner;
 mod quantities;
 mod quota;
