@@ -1,1 +1,35 @@
-//! TLS for Tepui.
+//! Public key infrastructure and TLS connections of a cluster: the CA, host certificates, join tokens and sealing.
+//!
+//! A certificate names a kind of host, and clients verify that kind instead of an address. So hosts can move, and no
+//! agent can pass for a master. Times are Unix seconds, and certificates are PEM text.
+
+mod accept;
+mod ca;
+mod certificate;
+mod connect;
+mod error;
+mod files;
+mod key;
+mod sealing;
+#[cfg(feature = "server")]
+pub mod server;
+mod settings;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod token;
+mod verify;
+
+pub use accept::{ConnectionInfo, HANDSHAKE_TIMEOUT};
+pub use ca::{CA_LIFETIME, CERTIFICATE_LIFETIME, Ca};
+pub use certificate::{AGENT_NAME, CertificateInfo, HostKind, Identity, MASTER_NAME, unix_now};
+pub use connect::{Alpn, Expect, is_certificate_error};
+pub use error::{Result, TlsError};
+pub use files::{create_private_dir, read_text, write_private};
+pub use key::{PrivateKey, PublicKey};
+pub use rustls;
+pub use sealing::SealingKey;
+pub use settings::{Mode, Tls};
+pub use stream::MaybeTls;
+pub use token::{Digest, JoinToken, constant_time_eq, digest, random_id, random_token};
+pub use verify::Host;

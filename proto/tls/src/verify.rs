@@ -1,0 +1,103 @@
+//! Verification of a host's certificate chain, against trusted CAs or the pin of one.
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use crate::ca::MAX_CHAIN_LENGTH;
+use crate::{CertificateInfo, Digest, Identity, PublicKey, Result, TlsError, digest};
+
+pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+
+/// A host whose certificate was verified.
+#[derive(Clone, Debug)]
+pub struct Host {
+    pub identity: Identity,
+    pub key: PublicKey,
+    pub not_after: u64,
+    /// Pin of the trusted CA that the chain leads to.
+    pub ca: Digest,
+    /// Pin of the CA that signed the certificate. It is a successor of `ca` if the verifier lags behind a rotation.
+    pub issuer: Digest,
+}
+
+/// Why a certificate is not accepted.
+#[derive(thiserror::Error)]
+pub(crate) enum CertificateRejection {
+    #[error("the server's CA does not match the token's pin; check the address, or create a new token")]
+    WrongPin,
+    #[error("the certificate is not from this cluster's CA; check the address and the CA certificate")]
+    UnknownCa,
+    #[error("the certificate has expired or is not valid yet; check the clocks of both hosts")]
+    Expired,
+    #[error("the certificate of {0} is revoked")]
+    Revoked(Identity),
+    #[error("the server is {0}, which is not the expected host; check the address")]
+    WrongHost(Identity),
+    #[error("the certificate is not that of a master or an agent")]
+    Malformed,
+}
+
+// Rustls shows a verifier's error with `Debug`.
+impl std::fmt::Debug for CertificateRejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+/// Trusted CAs, with their pins in the same order.
+#[derive(Clone, Default)]
+pub(crate) struct TrustStore {
+    anchors: Vec<TrustAnchor<'static>>,
+    pub(crate) pins: Vec<Digest>,
+}
+
+impl TrustStore {
+    pub(crate) fn new(certificates: &[CertificateDer<'_>]) -> Result<Self> {
+        let mut store = Self::default();
+        for der in certificates {
+            let anchor = webpki::anchor_from_trusted_cert(der);
+            store
+                .anchors
+                .push(anchor.map_err(|error| TlsError::invalid("CA certificate", error))?.to_owned());
+            store.pins.push(CertificateInfo::from_der(der)?.key.pin());
+        }
+        Ok(store)
+    }
+
+    /// Trusts the certificate in `chain` that has the pinned key. Any server can present it, so the leaf must still
+    /// be verified.
+    pub(crate) fn from_pin(pin: &Digest, chain: &[CertificateDer<'_>]) -> Option<Self> {
+        chain.chunks(1).filter_map(|one| Self::new(one).ok()).find(|store| store.pins.contains(pin))
+    }
+
+    pub(crate) fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        usage: KeyUsage,
+    ) -> Result<Host, CertificateRejection> {
+        let info = CertificateInfo::from_der(leaf).map_err(|_| CertificateRejection::Malformed)?;
+        let leaf = EndEntityCert::try_from(leaf).map_err(|_| CertificateRejection::Malformed)?;
+        let now = UnixTime::now();
+        if !(info.not_before..=info.not_after).contains(&now.as_secs()) {
+            return Err(CertificateRejection::Expired);
+        }
+        let algorithms = [webpki::ring::ECDSA_P256_SHA256, webpki::ring::ED25519];
+        let chain = &chain[..chain.len().min(MAX_CHAIN_LENGTH)];
+        let path = leaf
+            .verify_for_usage(&algorithms, &self.anchors, chain, now, usage, None, None)
+            .map_err(|_| CertificateRejection::UnknownCa)?;
+        let position = self.anchors.iter().position(|anchor| anchor == path.anchor());
+        Ok(Host {
+            identity: info.identity.ok_or(CertificateRejection::Malformed)?,
+            key: info.key,
+            not_after: info.not_after,
+            ca: self.pins[position.ok_or(CertificateRejection::UnknownCa)?],
+            issuer: digest(&path.issuer_spki()),
+        })
+    }
+}
