@@ -249,6 +249,12 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
     seal(id.index, &body)
 }
 
+/// Returns whether an encoded entry claims to hold a membership, without verifying it.
+pub(crate) fn is_membership_entry(bytes: &[u8]) -> bool {
+    decode_prefix::<EntryHeader>(bytes.get(5..).unwrap_or_default())
+        .is_ok_and(|(header, _)| matches!(header.kind, EntryKind::LegacyMembership | EntryKind::Membership))
+}
+
 /// Decodes the record that [`encode_entry`] wrote for `index`.
 pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<RaftEntry, CodecError> {
     let (header, rest) = decode_prefix::<EntryHeader>(unseal(index, bytes)?)?;

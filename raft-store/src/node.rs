@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
+use tepui_tls::Tls;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +35,7 @@ use crate::membership::cluster_identity::ClusterIdentity;
 use crate::membership::join::{self, JoinHandler};
 use crate::membership::reconciler::MembershipReconciler;
 use crate::membership::view::MembershipView;
+use crate::network::join::JoinClient;
 use crate::network::{Network, PeerServer, QueryClient, QueryHandler};
 use crate::propose::Proposer;
 use crate::read::StalenessTracker;
@@ -50,6 +52,7 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A running replica. Dropping it stops everything immediately, like a crash.
 pub(crate) struct Node {
     pub(crate) config: Config,
+    pub(crate) tls: Tls,
     pub(crate) raft: Raft,
     pub(crate) cluster: ClusterIdentity,
     pub(crate) view: MembershipView,
@@ -75,13 +78,15 @@ impl Node {
     pub(crate) fn open(
         config: Config,
         machine: Box<dyn DynStateMachine>,
+        tls: Tls,
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
-        Box::pin(Self::open_on_own_runtime(config, machine))
+        Box::pin(Self::open_on_own_runtime(config, machine, tls))
     }
 
     async fn open_on_own_runtime(
         config: Config,
         machine: Box<dyn DynStateMachine>,
+        tls: Tls,
     ) -> Result<Node, OpenError> {
         config.validate()?;
         let runtime = Builder::new_multi_thread()
@@ -92,7 +97,7 @@ impl Node {
             .build()
             .map_err(|source| OpenError::Io { what: "raft runtime".to_owned(), source })?;
         let handle = runtime.handle().clone();
-        let opening = handle.spawn(start(config, machine, &RealEnvironment));
+        let opening = handle.spawn(async move { start(config, machine, &RealEnvironment { tls }).await });
         let opened = opening.await.unwrap_or_else(|e| Err(OpenError::Raft(e.to_string())));
         match opened {
             Ok(mut node) => {
@@ -237,7 +242,7 @@ impl Node {
             let joining = join::join_until_member(
                 join,
                 me,
-                config.secret.clone(),
+                JoinClient::new(config.secret.clone(), self.tls.clone()),
                 self.view.clone(),
                 self.fatal.clone(),
             );
@@ -301,8 +306,7 @@ async fn start_with_log(
     )
     .await?;
     let query_handler = adapter.query_handler();
-    let query_client =
-        QueryClient::new(cluster.clone(), view.clone()).map_err(|e| OpenError::Raft(e.to_string()))?;
+    let query_client = QueryClient::new(cluster.clone(), view.clone(), env.tls());
     let gate = LeadershipGate::new(config.contact_timeout());
     let transport = env.transport(&config)?;
     let network = Network::new(&config, cluster.clone(), view.clone(), Arc::clone(&gate), transport);
@@ -320,6 +324,7 @@ async fn start_with_log(
         MembershipChanger::new(raft.clone(), view.clone(), config.node_id, config.liveness_timeout());
     let node = Node {
         config,
+        tls: env.tls(),
         raft,
         cluster,
         view,

@@ -1,5 +1,7 @@
 //! `RaftStore`, the public handle to a replica. Its methods delegate to the other modules.
 
+mod tls;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{LinearizerOption, ReadPolicy, ServerState};
+use tepui_tls::Tls;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -54,8 +57,7 @@ impl RaftStore {
     /// Fails if a file is corrupt, belongs to another replica or is in use, or if the listener cannot be bound. Files
     /// are never repaired.
     pub async fn open<S: StateMachine>(config: Config, state_machine: S) -> Result<RaftStore, OpenError> {
-        let node = Node::open(config, Box::new(state_machine)).await?;
-        Ok(RaftStore { node: Arc::new(node) })
+        Self::open_with_tls(config, state_machine, Tls::new()).await
     }
 
     /// Opens a replica on the caller's runtime, with a simulated disk and network.
@@ -88,8 +90,7 @@ impl RaftStore {
         membership::validate_initial_members(self.node.config.node_id, &members)?;
         let (cluster, raft) = (self.node.cluster.clone(), self.node.raft.clone());
         let (me, incarnation) = (self.node.config.node_id, self.node.view.incarnation());
-        let client = JoinClient::new(self.node.config.secret.clone());
-        let client = client.map_err(|e| BootstrapError::Failed(e.to_string()))?;
+        let client = JoinClient::new(self.node.config.secret.clone(), self.node.tls.clone());
         let work = async move {
             // Hello requests use real sockets, which a simulated replica does not have.
             if !crate::env::rng::is_simulated() {
@@ -351,7 +352,7 @@ impl RaftStore {
         secret: Option<String>,
         timeout: Duration,
     ) -> Result<NodeId, JoinError> {
-        join::claim_node_id(dir, me, contacts, secret, timeout).await
+        join::claim_node_id(dir, me, contacts, secret, timeout, Tls::new()).await
     }
 
     /// Adds a voter with the given node ID, which must never have been used. The replica catches up as a learner before

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures::future::BoxFuture;
+use tepui_tls::Tls;
 use tokio::net::TcpListener;
 
 use crate::config::Config;
@@ -32,6 +33,11 @@ pub(crate) trait Environment: Send + Sync + 'static {
         fatal: FatalReporter,
     ) -> BoxFuture<'static, Result<(LogStore, Incarnation), OpenError>>;
 
+    /// Returns the TLS settings of peer connections.
+    fn tls(&self) -> Tls {
+        Tls::new()
+    }
+
     /// Returns the peer transport.
     fn transport(&self, config: &Config) -> Result<Arc<dyn Transport>, OpenError>;
 
@@ -40,7 +46,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
 }
 
 /// Production environment: real files, sockets and threads.
-pub(crate) struct RealEnvironment;
+pub(crate) struct RealEnvironment {
+    pub(crate) tls: Tls,
+}
 
 impl Environment for RealEnvironment {
     fn open_log(
@@ -63,17 +71,20 @@ impl Environment for RealEnvironment {
     }
 
     fn transport(&self, config: &Config) -> Result<Arc<dyn Transport>, OpenError> {
-        let http = HttpTransport::new(&config.timing).map_err(|e| OpenError::Raft(e.to_string()))?;
-        Ok(Arc::new(http))
+        Ok(Arc::new(HttpTransport::new(&config.timing, self.tls())))
+    }
+
+    fn tls(&self) -> Tls {
+        self.tls.clone()
     }
 
     fn listen(&self, config: &Config) -> BoxFuture<'static, Result<(SocketAddr, ServeFn), OpenError>> {
-        let addr = config.peer_listen;
+        let (addr, tls, secret) = (config.peer_listen, self.tls(), config.secret.clone());
         Box::pin(async move {
             let failed = |source| OpenError::Listen { addr, source };
             let listener = TcpListener::bind(addr).await.map_err(failed)?;
             let bound = listener.local_addr().map_err(failed)?;
-            let serving: ServeFn = Box::new(move |router| Box::pin(serve(listener, router)));
+            let serving: ServeFn = Box::new(move |router| Box::pin(serve(listener, router, tls, secret)));
             Ok((bound, serving))
         })
     }

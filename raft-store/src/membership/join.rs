@@ -81,6 +81,7 @@ pub(crate) async fn claim_node_id(
     contacts: &[String],
     secret: Option<String>,
     timeout: Duration,
+    tls: tepui_tls::Tls,
 ) -> Result<NodeId, JoinError> {
     let owned_dir = dir.to_owned();
     let identity = crate::env::blocking::run(move || NodeIdentity::read_or_create(&owned_dir)).await;
@@ -88,7 +89,7 @@ pub(crate) async fn claim_node_id(
     if let Some(id) = identity.node_id {
         return Ok(id);
     }
-    let client = JoinClient::new(secret).map_err(|e| JoinError::Refused(e.to_string()))?;
+    let client = JoinClient::new(secret, tls);
     let request = JoinRequest { peer: me, incarnation: identity.incarnation, node_id: None, vote: false };
     let mut last = ContactError::NoneContacted.to_string();
     tracing::info!(?contacts, within_s = timeout.as_secs(), "requesting a node ID");
@@ -114,11 +115,10 @@ pub(crate) async fn claim_node_id(
 pub(crate) async fn join_until_member(
     join: Join,
     me: (NodeId, Peer),
-    secret: Option<String>,
+    client: JoinClient,
     view: MembershipView,
     fatal: FatalReporter,
 ) {
-    let Ok(client) = JoinClient::new(secret) else { return };
     let (node_id, peer) = me;
     let request =
         JoinRequest { peer, incarnation: view.incarnation(), node_id: Some(node_id), vote: join.vote };

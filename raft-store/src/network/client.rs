@@ -38,7 +38,7 @@ const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Rate limit of snapshot transfers in bytes per second, because entries share the network link.
 const SNAPSHOT_RATE: u64 = 100 << 20;
 /// Minimum assumed throughput for entries, in bytes per second. A large batch gets a proportionally longer deadline.
-const MIN_ENTRIES_RATE: u64 = 256 << 10;
+pub(super) const MIN_ENTRIES_RATE: u64 = 256 << 10;
 /// Timeout of the request that asks how much of a snapshot the peer already has.
 const PROGRESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -126,13 +126,6 @@ impl Network {
                 .await,
         );
     }
-}
-
-/// Returns an HTTP client builder with the settings common to all peer clients.
-pub(super) fn client_builder() -> reqwest::ClientBuilder {
-    // Fails if the process has already installed a provider; any provider will do.
-    drop(rustls::crypto::ring::default_provider().install_default());
-    reqwest::Client::builder().no_proxy().http2_prior_knowledge().tcp_nodelay(true).tls_certs_only([])
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tepui_tls::Tls;
 
-use super::client::client_builder;
+use super::dialer::Dialer;
 use super::wire::{Message, decode_versioned, encode_versioned};
 use super::{header, path};
 use crate::codec::CodecError;
@@ -90,13 +91,13 @@ pub(crate) enum JoinClientError {
 
 /// Client for hello and join requests, which need no membership.
 pub(crate) struct JoinClient {
-    client: reqwest::Client,
+    dialer: Dialer,
     secret: Option<String>,
 }
 
 impl JoinClient {
-    pub(crate) fn new(secret: Option<String>) -> Result<JoinClient, reqwest::Error> {
-        Ok(JoinClient { client: client_builder().connect_timeout(Duration::from_secs(1)).build()?, secret })
+    pub(crate) fn new(secret: Option<String>, tls: Tls) -> JoinClient {
+        JoinClient { dialer: Dialer::new(tls, Duration::from_secs(1)), secret }
     }
 
     pub(crate) async fn hello(
@@ -123,11 +124,12 @@ impl JoinClient {
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<A, JoinClientError> {
-        let mut request = self.client.post(format!("http://{addr}{path}")).timeout(timeout).body(body);
+        let mut request =
+            self.dialer.post(addr, path).map_err(JoinClientError::Http)?.timeout(timeout).body(body);
         if let Some(secret) = &self.secret {
             request = request.header(header::SECRET, secret);
         }
-        let response = request.send().await.map_err(JoinClientError::Http)?;
+        let response = self.dialer.send(request).await.map_err(JoinClientError::Http)?;
         let status = response.status();
         let bytes = response.bytes().await.map_err(JoinClientError::Http)?;
         let bytes = &bytes[..bytes.len().min(MAX_RESPONSE_BYTES)];

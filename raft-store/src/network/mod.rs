@@ -4,7 +4,9 @@
 //! votes, and snapshots use three separate connections, so that none delays another.
 
 mod client;
+mod dialer;
 pub(crate) mod join;
+mod listener;
 mod query;
 mod server;
 mod snapshot_receiver;
@@ -12,8 +14,9 @@ mod transport;
 pub(crate) mod wire;
 
 pub(crate) use self::client::Network;
+pub(crate) use self::listener::serve;
 pub(crate) use self::query::{QueryClient, QueryHandler};
-pub(crate) use self::server::{PeerServer, serve};
+pub(crate) use self::server::PeerServer;
 pub(crate) use self::transport::{HttpTransport, Transport};
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) use self::transport::{PeerRequest, RequestBody, TransportError};

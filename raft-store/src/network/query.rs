@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tepui_tls::Tls;
 
+use super::dialer::Dialer;
 use super::{header, path};
 use crate::config::{NodeId, Peer};
 use crate::error::AskError;
@@ -16,21 +18,18 @@ use crate::membership::view::MembershipView;
 
 /// Maximum size of a query and of its response, in bytes.
 pub(crate) const MAX_QUERY_BYTES: usize = 1 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Client for peer queries.
 pub(crate) struct QueryClient {
-    client: reqwest::Client,
+    dialer: Dialer,
     cluster: ClusterIdentity,
     view: MembershipView,
 }
 
 impl QueryClient {
-    pub(crate) fn new(cluster: ClusterIdentity, view: MembershipView) -> Result<QueryClient, reqwest::Error> {
-        // Fails if the process has already installed a provider; any provider will do.
-        drop(rustls::crypto::ring::default_provider().install_default());
-        let client =
-            reqwest::Client::builder().no_proxy().http2_prior_knowledge().tls_certs_only([]).build()?;
-        Ok(QueryClient { client, cluster, view })
+    pub(crate) fn new(cluster: ClusterIdentity, view: MembershipView, tls: Tls) -> QueryClient {
+        QueryClient { dialer: Dialer::new(tls, CONNECT_TIMEOUT), cluster, view }
     }
 
     pub(crate) async fn send(
@@ -49,8 +48,9 @@ impl QueryClient {
         let headers =
             headers.ok_or_else(|| AskError("this replica has not joined a cluster yet".to_owned()))?;
         let mut request = self
-            .client
-            .post(format!("http://{}{}", peer.peer_addr, path::QUERY))
+            .dialer
+            .post(&peer.peer_addr, path::QUERY)
+            .map_err(failed)?
             .header(header::CLUSTER, headers.cluster_id)
             .header(header::FROM, headers.from)
             .header(header::TO, headers.to)
@@ -66,7 +66,7 @@ impl QueryClient {
         if let Some(secret) = headers.secret {
             request = request.header(header::SECRET, secret);
         }
-        let response = request.body(query).send().await.map_err(failed)?;
+        let response = self.dialer.send(request.body(query)).await.map_err(failed)?;
         let status = response.status();
         if status != reqwest::StatusCode::OK {
             return Err(AskError(format!("replica {target} responded with {status}")));

@@ -10,19 +10,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Bytes, to_bytes};
+use axum::body::{Bytes, HttpBody};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use axum::serve::ListenerExt;
+use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use super::client::MIN_ENTRIES_RATE;
 use super::join::{self, HelloResponse, JoinRequest};
 use super::query::{MAX_QUERY_BYTES, QueryHandler};
 use super::snapshot_receiver::SnapshotReceiver;
@@ -63,6 +63,8 @@ struct Shared {
 
 /// Maximum number of distinct rejections that are logged.
 const MAX_LOGGED_REJECTIONS: usize = 64;
+/// Timeout for a small body. A large one gets more time, as it does from its sender.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PeerServer {
     pub(crate) fn new(
@@ -156,7 +158,7 @@ impl PeerServer {
     /// Authenticates a request and decodes its body.
     async fn receive<M: RequestMessage>(&self, request: Request) -> Result<M, ErrorResponse> {
         let from = self.authenticate(request.headers()).await?;
-        let body = to_bytes(request.into_body(), MAX_BODY_BYTES).await.map_err(bad_request)?;
+        let body = read_body(request, MAX_BODY_BYTES).await?;
         let message = M::decode(&body).map_err(bad_request)?;
         if message.sender() != from {
             return Err(bad_request(format!(
@@ -168,13 +170,23 @@ impl PeerServer {
     }
 }
 
-/// Serves until dropped.
-pub(crate) async fn serve(listener: TcpListener, router: Router) -> io::Result<()> {
-    let listener = listener.tap_io(|stream| {
-        // If this fails, heartbeats are delayed but still arrive.
-        drop(stream.set_nodelay(true));
-    });
-    axum::serve(listener, router).await
+/// Reads a body of up to `limit` bytes before its deadline.
+async fn read_body(request: Request, limit: usize) -> Result<Bytes, ErrorResponse> {
+    let length = request.body().size_hint().lower().min(limit as u64);
+    let (mut chunks, mut body) =
+        (request.into_body().into_data_stream(), Vec::with_capacity(length as usize));
+    let reading = async {
+        while let Some(chunk) = chunks.next().await.transpose().map_err(bad_request)? {
+            if body.len() + chunk.len() > limit {
+                return Err(bad_request(format!("the body exceeds {limit} bytes")));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(Bytes::from(body))
+    };
+    tokio::time::timeout(BODY_TIMEOUT + Duration::from_secs(length / MIN_ENTRIES_RATE), reading)
+        .await
+        .map_err(|_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))?
 }
 
 /// An error response.
@@ -304,7 +316,7 @@ async fn snapshot_progress(State(server): State<PeerServer>, request: Request) -
 
 async fn query(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     server.authenticate(request.headers()).await?;
-    let query = to_bytes(request.into_body(), MAX_QUERY_BYTES).await.map_err(bad_request)?;
+    let query = read_body(request, MAX_QUERY_BYTES).await?;
     server.shared.query_handler.handle(query).await.ok_or_else(|| unavailable("the state machine failed"))
 }
 
@@ -326,7 +338,7 @@ async fn join(State(server): State<PeerServer>, request: Request) -> HandlerResu
     if !server.shared.cluster.is_valid_secret(header_value(request.headers(), header::SECRET)) {
         return Err(ErrorResponse::new(StatusCode::FORBIDDEN, PeerRejection::WrongSecret));
     }
-    let body = to_bytes(request.into_body(), MAX_JOIN_BYTES).await.map_err(bad_request)?;
+    let body = read_body(request, MAX_JOIN_BYTES).await?;
     let join_request = JoinRequest::decode(&body).map_err(bad_request)?;
     Ok(server.shared.join_handler.handle(join_request).await.encode().into())
 }

@@ -4,17 +4,17 @@
 //! The transport does not interpret message bodies.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use tepui_tls::Tls;
 
-use super::client::client_builder;
+use super::dialer::Dialer;
 use crate::config::Timing;
-
-const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 
 /// Traffic class of a request. Requests in different lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,47 +61,36 @@ pub(crate) trait Transport: Send + Sync + 'static {
 
 /// HTTP/2 over TCP, one connection for each lane and peer.
 pub(crate) struct HttpTransport {
-    entries: reqwest::Client,
-    control: reqwest::Client,
-    snapshots: reqwest::Client,
+    entries: Arc<Dialer>,
+    control: Arc<Dialer>,
+    snapshots: Arc<Dialer>,
 }
 
 impl HttpTransport {
-    pub(crate) fn new(timing: &Timing) -> Result<HttpTransport, reqwest::Error> {
-        let connect = Duration::from_millis((timing.election_min_ms / 2).max(50));
-        let client = || {
-            client_builder()
-                .connect_timeout(connect)
-                .http2_initial_stream_window_size(HTTP2_WINDOW_BYTES)
-                .http2_initial_connection_window_size(HTTP2_WINDOW_BYTES)
-                .http2_keep_alive_interval(Duration::from_secs(1))
-                .http2_keep_alive_timeout(Duration::from_secs(2))
-                .http2_keep_alive_while_idle(true)
-                .build()
-        };
-        Ok(HttpTransport { entries: client()?, control: client()?, snapshots: client()? })
+    pub(crate) fn new(timing: &Timing, tls: Tls) -> HttpTransport {
+        let dialer = Dialer::new(tls, Duration::from_millis((timing.election_min_ms / 2).max(50)));
+        HttpTransport { entries: dialer.new_lane(), control: dialer.new_lane(), snapshots: dialer.new_lane() }
     }
 }
 
 impl Transport for HttpTransport {
     fn send(&self, peer_request: PeerRequest) -> BoxFuture<'static, Result<Response<Bytes>, TransportError>> {
-        let client = match peer_request.lane {
+        let dialer = Arc::clone(match peer_request.lane {
             Lane::Entries => &self.entries,
             Lane::Control => &self.control,
             Lane::Snapshots => &self.snapshots,
-        };
-        let mut request = client
-            .post(format!("http://{}{}", peer_request.to, peer_request.path))
-            .headers(peer_request.headers);
-        if let Some(timeout) = peer_request.timeout {
-            request = request.timeout(timeout);
-        }
-        let request = match peer_request.body {
-            RequestBody::Buffered(bytes) => request.body(bytes),
-            RequestBody::Streamed(chunks) => request.body(reqwest::Body::wrap_stream(chunks)),
-        };
+        });
         Box::pin(async move {
-            let response = request.send().await.map_err(|e| to_transport_error(&e))?;
+            let request = dialer.post(&peer_request.to, peer_request.path);
+            let mut request = request.map_err(|e| to_transport_error(&e))?.headers(peer_request.headers);
+            if let Some(timeout) = peer_request.timeout {
+                request = request.timeout(timeout);
+            }
+            let request = match peer_request.body {
+                RequestBody::Buffered(bytes) => request.body(bytes),
+                RequestBody::Streamed(chunks) => request.body(reqwest::Body::wrap_stream(chunks)),
+            };
+            let response = dialer.send(request).await.map_err(|e| to_transport_error(&e))?;
             let (status, headers) = (response.status(), response.headers().clone());
             let mut buffered = Response::new(response.bytes().await.map_err(|e| to_transport_error(&e))?);
             (*buffered.status_mut(), *buffered.headers_mut()) = (status, headers);

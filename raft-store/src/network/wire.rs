@@ -14,6 +14,11 @@ use crate::config::NodeId;
 use crate::snapshot::SnapshotFile;
 use crate::types::{LogId, RaftEntry, TypeConfig, Vote};
 
+/// Maximum number of entries in a request. A leader sends up to 2,048.
+const MAX_ENTRIES: u32 = 1 << 16;
+/// Maximum size of the membership entries in a request. Unlike commands, they grow when they are decoded.
+const MAX_MEMBERSHIP_BYTES: usize = 2 << 20;
+
 /// A message that is sent between replicas.
 pub(crate) trait Message: Sized {
     fn encode(&self) -> Vec<u8>;
@@ -98,11 +103,19 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let (head, mut rest) = codec::decode_prefix::<AppendHead>(strip_version(bytes)?)?;
         let mut entries: Vec<RaftEntry> = Vec::new();
+        if head.entries > MAX_ENTRIES {
+            return Err(CodecError::Malformed(format!("more than {MAX_ENTRIES} entries")));
+        }
+        let mut membership_bytes = 0;
         for _ in 0..head.entries {
             let (index, after) = rest.split_first_chunk::<8>().ok_or(CodecError::Truncated)?;
             let (length, after) = after.split_first_chunk::<4>().ok_or(CodecError::Truncated)?;
             let length = u32::from_le_bytes(*length) as usize;
             let (entry, after) = after.split_at_checked(length).ok_or(CodecError::Truncated)?;
+            membership_bytes += if codec::is_membership_entry(entry) { length } else { 0 };
+            if membership_bytes > MAX_MEMBERSHIP_BYTES {
+                return Err(CodecError::Malformed("the membership entries are too large".to_owned()));
+            }
             entries.push(codec::decode_entry(u64::from_le_bytes(*index), entry)?);
             rest = after;
         }

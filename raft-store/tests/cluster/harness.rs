@@ -85,6 +85,7 @@ pub(crate) struct Cluster {
     dir: TempDir,
     peers: BTreeMap<NodeId, Peer>,
     pub(crate) running: BTreeMap<NodeId, RunningReplica>,
+    pub(crate) tls: BTreeMap<NodeId, tepui_tls::Tls>,
     joins: BTreeMap<NodeId, Join>,
     adjust: fn(&mut Config),
 }
@@ -97,6 +98,7 @@ impl Cluster {
             dir: tempfile::tempdir().unwrap(),
             peers,
             running: BTreeMap::new(),
+            tls: BTreeMap::new(),
             joins: BTreeMap::new(),
             adjust,
         }
@@ -140,7 +142,8 @@ impl Cluster {
     pub(crate) async fn try_start(&mut self, id: NodeId) -> Result<(), OpenError> {
         let config = self.config(id);
         let applied = AppliedLog::default();
-        let store = RaftStore::open(config, Journal::new(&applied)).await?;
+        let tls = self.tls.entry(id).or_default().clone();
+        let store = RaftStore::open_with_tls(config, Journal::new(&applied), tls).await?;
         self.running.insert(id, RunningReplica { store, applied });
         Ok(())
     }

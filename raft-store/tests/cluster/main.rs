@@ -22,3 +22,5 @@ mod normal_operation;
 mod recovery;
 #[cfg(test)]
 mod snapshots;
+#[cfg(test)]
+mod tls;
