@@ -25,6 +25,14 @@ pub const REGISTER_TOKEN: &str = "TEPUI_REGISTER_TOKEN";
 pub const PRINCIPAL: &str = "TEPUI_PRINCIPAL";
 /// The principal's secret.
 pub const SECRET: &str = "TEPUI_SECRET";
+/// The cluster's CA certificates as PEM text. Switches TLS on. The agents of a secure cluster set it for every task.
+pub const CA_CERT: &str = "TEPUI_CA_CERT";
+/// A user's token. Switches TLS on.
+pub const TOKEN: &str = "TEPUI_TOKEN";
+/// Path of a client file.
+pub const CLIENT_FILE: &str = "TEPUI_CLIENT_FILE";
+/// Name of a context in the client file.
+pub const CONTEXT: &str = "TEPUI_CONTEXT";
 
 /// Parsed environment of a supervised driver.
 #[derive(Clone, PartialEq, Eq)]

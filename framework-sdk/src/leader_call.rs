@@ -10,7 +10,7 @@ use tracing::debug;
 
 use crate::backoff::Backoff;
 use crate::master_detector::{MasterDetector, NoLeader, redirect_target};
-use crate::transport::{Answer, Opened, Request, Transport, TransportError, masters_of};
+use crate::transport::{Answer, Opened, Request, TLS_MISMATCH, Transport, TransportError, masters_of};
 
 /// Maximum redirects per attempt. More than one occurs only during a leader change.
 const MAX_REDIRECTS: usize = 4;
@@ -38,7 +38,7 @@ pub enum CallError {
         reason: String,
     },
     /// No leading master was found before the deadline. The request had no effect.
-    #[error("no leading master responded in time: {0}")]
+    #[error("{}: {}", describe_unreachable(.0), .0)]
     Unreachable(String),
     /// The request may or may not have taken effect.
     #[error("outcome unknown: {0}")]
@@ -46,6 +46,10 @@ pub enum CallError {
     /// The response cannot be decoded.
     #[error("malformed response: {0}")]
     Malformed(String),
+}
+
+fn describe_unreachable(reason: &str) -> &'static str {
+    if reason.contains(TLS_MISMATCH) { "no trusted master" } else { "no leading master responded in time" }
 }
 
 /// Sends requests to the leading master. Clones share connections and the cached leader.
@@ -64,10 +68,23 @@ enum LocateError {
     TimedOut { masters: Vec<String> },
 }
 
+impl LocateError {
+    fn into_attempt<T>(self) -> Attempt<T> {
+        match self {
+            Self::NoLeader(error) if error.is_final() => {
+                Attempt::Untrusted(format!("{}: {}", error.asked, error.reason))
+            }
+            error => Attempt::Retry(error.to_string()),
+        }
+    }
+}
+
 /// Outcome of one attempt.
 enum Attempt<T> {
     Succeeded(T),
     Rejected(Answer),
+    /// Was not sent, because the client accepts none of the masters.
+    Untrusted(String),
     /// Had no effect.
     Retry(String),
     /// Had no effect, and must not be retried before this delay has passed.
@@ -160,7 +177,8 @@ impl LeaderCaller {
                 Attempt::Rejected(response) => {
                     return Err(CallError::Refused { status: response.status, reason: response.reason() });
                 }
-                Attempt::Retry(error) => error,
+                Attempt::Untrusted(error) if !uncertain => return Err(CallError::Unreachable(error)),
+                Attempt::Retry(error) | Attempt::Untrusted(error) => error,
                 Attempt::RetryAfter(error, after) => {
                     min_delay = after;
                     error
@@ -192,7 +210,7 @@ impl LeaderCaller {
         let request = request.clone().answer_within(request.timeout().min(remaining));
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(error) => return Attempt::Retry(error.to_string()),
+            Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
             let response = match self.transport.send(&address, &request).await {
@@ -222,7 +240,7 @@ impl LeaderCaller {
     ) -> Attempt<(String, reqwest::Response)> {
         let mut address = match self.locate(deadline).await {
             Ok(address) => address,
-            Err(error) => return Attempt::Retry(error.to_string()),
+            Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
             let response = match self.transport.open(&address, request).await {
@@ -243,6 +261,7 @@ impl LeaderCaller {
                 ResponseKind::Done(Attempt::RetryAfter(error, after)) => {
                     return Attempt::RetryAfter(error, after);
                 }
+                ResponseKind::Done(Attempt::Untrusted(error)) => return Attempt::Untrusted(error),
                 ResponseKind::Done(Attempt::Retry(error)) => return Attempt::Retry(error),
                 ResponseKind::Done(Attempt::Unknown(error)) => return Attempt::Unknown(error),
             }

@@ -32,7 +32,7 @@ pub(crate) enum WatchEvent {
     Update(News),
     /// The stream failed or could not be opened.
     Disconnected,
-    /// The master does not support the endpoint.
+    /// The master does not support the endpoint, or denies it to this client.
     Unsupported,
 }
 
@@ -103,7 +103,7 @@ impl MasterStream {
                 Ok(Opened::Stream(response)) => {
                     self.stream = Some(Box::new(EventStream::new(response, media)));
                 }
-                Ok(Opened::Answer(rejection)) if matches!(rejection.status, 404 | 405) => {
+                Ok(Opened::Answer(rejection)) if matches!(rejection.status, 401 | 403 | 404 | 405) => {
                     self.next_delay = UNSUPPORTED_RETRY_DELAY;
                     return WatchEvent::Unsupported;
                 }

@@ -8,6 +8,7 @@
 //! scheduler::Driver        a framework's subscription to the leading master
 //! executor::Driver         a custom executor's subscription to its agent
 //! operator::Client         the Mesos operator API and Tepui's extensions
+//! ClientConfig             TLS and a user's token, from the environment or a client file
 //! artifacts                uploads of files that agents fetch into sandboxes
 //! state_store              a driver's registers: compare-and-set, fenced by generation
 //! lease                    lease renewal for a supervised driver
@@ -17,6 +18,7 @@
 
 pub mod artifacts;
 pub mod backoff;
+mod client_config;
 pub mod environment;
 pub mod event_stream;
 pub mod executor;
@@ -33,6 +35,7 @@ pub mod testing;
 pub mod transport;
 mod url_cache;
 
+pub use client_config::{ClientConfig, ClientConfigError, ClientContext, ClientFile, ContextSelector};
 pub use master_detector::MasterDetector;
 pub use state_store as state;
 pub use tepui_proto::{MediaType, tepui, v1};

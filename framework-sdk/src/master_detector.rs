@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::leader_watch::{LeaderWatcher, WatchEvent};
-use crate::transport::{Request, Transport, TransportError};
+use crate::transport::{Request, TLS_MISMATCH, Transport, TransportError};
 
 /// Delay after which the next master is queried in parallel to one that has not responded.
 const STAGGER_DELAY: Duration = Duration::from_millis(100);
@@ -35,6 +35,13 @@ pub struct NoLeader {
     pub asked: String,
     /// The last failure.
     pub reason: String,
+}
+
+impl NoLeader {
+    /// Returns whether the client's TLS settings fit none of the masters, so that retrying does not help.
+    pub(crate) fn is_final(&self) -> bool {
+        self.reason.starts_with(TLS_MISMATCH)
+    }
 }
 
 /// Cheaply cloneable leader detector. Clones share the cached state.
@@ -158,6 +165,7 @@ impl MasterDetector {
         let mut waiting = round_robin(&masters, first);
         let mut queries = FuturesUnordered::new();
         let mut reason = String::from("the list of masters is empty");
+        let mut mismatches = Vec::new();
         loop {
             if queries.is_empty() {
                 let Some(master) = waiting.next() else { break };
@@ -176,9 +184,23 @@ impl MasterDetector {
                     self.state(|state| state.leader = Some(leader.clone()));
                     return Ok(leader);
                 }
+                // The caller's own request is then rejected or redirected.
+                Some((master, Err(QueryError::Status { status: 401 | 403, .. }))) => {
+                    return Ok(master.to_owned());
+                }
+                Some((master, Err(QueryError::Transport(TransportError::NotSent { reason, .. }))))
+                    if reason.starts_with(TLS_MISMATCH) =>
+                {
+                    mismatches.push((master, reason))
+                }
                 Some((master, Err(error))) => reason = format!("{master}: {error}"),
                 None => {}
             }
+        }
+        // A client that has found a leader before is configured correctly, and keeps retrying.
+        let is_final = mismatches.len() == masters.len() && self.state(|state| state.failed.is_none());
+        if let Some((master, mismatch)) = mismatches.pop() {
+            reason = if is_final { mismatch } else { format!("{master}: {mismatch}") };
         }
         Err(NoLeader { asked: masters.join(","), reason })
     }
@@ -286,7 +308,7 @@ pub fn redirect_target(location: &str) -> Option<&str> {
     (!host.is_empty() && port.parse::<u16>().is_ok()).then_some(target)
 }
 
-fn authority(address: &str) -> &str {
+pub(crate) fn authority(address: &str) -> &str {
     let rest = address.trim();
     let rest = rest.strip_prefix("http:").unwrap_or(rest);
     let rest = rest.strip_prefix("//").unwrap_or(rest);

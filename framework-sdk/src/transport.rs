@@ -14,7 +14,9 @@ use reqwest::header::{
 use thiserror::Error;
 
 use tepui_proto::{MediaType, basic};
+use tepui_tls::{Alpn, Expect};
 
+use crate::client_config::ClientConfig;
 use crate::environment::{PRINCIPAL, SECRET};
 use crate::url_cache::UrlCache;
 
@@ -22,12 +24,18 @@ use crate::url_cache::UrlCache;
 pub const STREAM_ID: &str = "mesos-stream-id";
 /// Header with a supervised driver's token.
 pub const DRIVER_TOKEN: &str = "tepui-driver-token";
+/// Header with the token of a supervised driver's tasks.
+pub(crate) const REGISTER_TOKEN: &str = "tepui-register-token";
 /// Header of a 202 response that explains which part of the call has no effect.
 pub const WARNING: &str = "tepui-warning";
 /// Header with the list of masters, set on the leader's responses.
 pub const MASTERS: &str = "tepui-masters";
 /// Header that asks a standby to serve a read itself instead of redirecting.
 pub const LOCAL_READ: &str = "tepui-read";
+
+/// Starts the reason of an error if the server has no TLS or the wrong certificate. The released error types have no
+/// field for that.
+pub(crate) const TLS_MISMATCH: &str = "the TLS handshake failed";
 
 /// A connect timeout is treated like a refused connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +75,8 @@ impl Request {
 
     /// Adds a header. An invalid value is skipped, and the server then reports the header as missing.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
-        if let Ok(value) = HeaderValue::from_str(value) {
+        if let Ok(mut value) = HeaderValue::from_str(value) {
+            value.set_sensitive(matches!(name, DRIVER_TOKEN | REGISTER_TOKEN | "authorization"));
             self.headers.insert(HeaderName::from_static(name), value);
         }
         self
@@ -146,6 +155,7 @@ impl TransportError {
 #[derive(Debug, Clone)]
 pub struct Transport {
     client: reqwest::Client,
+    config: Arc<ClientConfig>,
     /// Sent with every request.
     authorization: Option<HeaderValue>,
     /// Cache of parsed URLs.
@@ -165,16 +175,25 @@ pub fn install_crypto() {
 /// The HTTP client could not be created.
 #[derive(Debug, Error)]
 #[error("set up the HTTP client")]
-pub struct SetupError(#[source] reqwest::Error);
+pub struct SetupError(#[source] Box<dyn std::error::Error + Send + Sync>);
 
 impl Transport {
-    /// Creates a client. If `TEPUI_PRINCIPAL` and `TEPUI_SECRET` are set, it sends them as basic authentication with
-    /// every request.
+    /// Creates a client with [`ClientConfig::current`].
     pub fn new() -> Result<Self, SetupError> {
+        Self::with_config(&ClientConfig::current().map_err(|error| SetupError(error.into()))?)
+    }
+
+    /// Creates a client. If `config` has no token, and `TEPUI_PRINCIPAL` and `TEPUI_SECRET` are set, it sends them as
+    /// basic authentication with every request.
+    pub fn with_config(config: &ClientConfig) -> Result<Self, SetupError> {
         install_crypto();
-        let client = reqwest::Client::builder()
-            // The client does not use TLS. Without this, creating it would fail on a host without CA certificates.
-            .tls_certs_only([])
+        let client = reqwest::Client::builder();
+        let client = match config.tls() {
+            Some(tls) => client.tls_backend_preconfigured(tls.client_config(Expect::Master, Alpn::Http1)),
+            // Without this, creating the client would fail on a host without CA certificates.
+            None => client.tls_certs_only([]),
+        };
+        let client = client
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
@@ -184,11 +203,19 @@ impl Transport {
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(Duration::from_secs(30))
             .build()
-            .map_err(SetupError)?;
+            .map_err(|error| SetupError(error.into()))?;
         let principal = std::env::var(PRINCIPAL).ok().filter(|principal| !principal.is_empty());
-        let authorization = principal
-            .and_then(|principal| authorization(&principal, &std::env::var(SECRET).unwrap_or_default()));
-        Ok(Transport { client, authorization, urls: Arc::default() })
+        let authorization = match (config.token(), principal) {
+            (Some(token), _) => to_sensitive(&format!("Bearer {token}")),
+            (None, Some(principal)) => authorization(&principal, &std::env::var(SECRET).unwrap_or_default()),
+            (None, None) => None,
+        };
+        Ok(Transport { client, config: Arc::new(config.clone()), authorization, urls: Arc::default() })
+    }
+
+    /// Returns the configuration that this client was created with.
+    pub fn config(&self) -> &ClientConfig {
+        &self.config
     }
 
     /// Sends these credentials with every request, overriding the environment.
@@ -227,11 +254,9 @@ impl Transport {
         bytes: u64,
         body: reqwest::Body,
     ) -> Result<Answer, TransportError> {
-        let mut builder = self.client.put(format!("http://{address}{path}")).header(CONTENT_LENGTH, bytes);
-        if let Some(value) = &self.authorization {
-            builder = builder.header(AUTHORIZATION, value.clone());
-        }
-        let response = builder.body(body).send().await.map_err(|error| classify(address, &error))?;
+        let builder = self.client.put(format!("{}://{address}{path}", self.scheme()));
+        let builder = self.authenticate(builder, true).header(CONTENT_LENGTH, bytes);
+        let response = builder.body(body).send().await.map_err(|error| self.classify(address, &error))?;
         read_response(address, response).await
     }
 
@@ -239,26 +264,66 @@ impl Transport {
         let path = &request.path;
         let builder = match &request.body {
             Some(body) => {
-                let url = self.urls.get(address, path).map_err(|error| TransportError::NotSent {
-                    address: address.to_owned(),
-                    reason: error.to_string(),
+                let url = self.urls.get(self.scheme(), address, path).map_err(|error| {
+                    TransportError::NotSent { address: address.to_owned(), reason: error.to_string() }
                 })?;
                 self.client.post(url).body(body.clone())
             }
             // GET URLs are not cached: they are rarer, and their queries vary.
-            None => self.client.get(format!("http://{address}{path}")),
+            None => self.client.get(format!("{}://{address}{path}", self.scheme())),
         };
-        let builder = match &self.authorization {
-            Some(value) => builder.header(AUTHORIZATION, value.clone()),
-            None => builder,
+        // In a scheduler call, a driver's token also claims its framework, so only the caller may add it.
+        let has_token = [DRIVER_TOKEN, REGISTER_TOKEN].iter().any(|name| request.headers.contains_key(*name));
+        let builder = self.authenticate(builder, !has_token && !path.ends_with("/scheduler"));
+        builder.headers(request.headers.clone()).send().await.map_err(|error| self.classify(address, &error))
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.config.is_tls() { "https" } else { "http" }
+    }
+
+    fn authenticate(&self, builder: reqwest::RequestBuilder, as_workload: bool) -> reqwest::RequestBuilder {
+        match (&self.authorization, &self.config.workload_token) {
+            (Some(value), _) => builder.header(AUTHORIZATION, value.clone()),
+            (None, Some((name, token))) if as_workload => builder.header(*name, token),
+            _ => builder,
+        }
+    }
+
+    fn classify(&self, address: &str, error: &reqwest::Error) -> TransportError {
+        use rustls::{CertificateError, Error};
+        let problem = match find_tls_error(error).filter(|_| error.is_connect()) {
+            Some(Error::InvalidCertificate(CertificateError::Other(rejection))) => rejection.to_string(),
+            Some(error @ Error::InvalidCertificate(_)) => error.to_string(),
+            Some(Error::InvalidMessage(_)) => {
+                "the server does not use TLS; a plain cluster takes no context, token or CA".to_owned()
+            }
+            _ => return classify(address, error),
         };
-        builder.headers(request.headers.clone()).send().await.map_err(|error| classify(address, &error))
+        let origin =
+            self.config.origin.as_ref().map(|origin| format!(" (using {origin})")).unwrap_or_default();
+        TransportError::NotSent {
+            address: address.to_owned(),
+            reason: format!("{TLS_MISMATCH}{origin}: {problem}"),
+        }
     }
 }
 
-/// Builds the `Authorization` header, marked as sensitive so that it never appears in a log.
+fn find_tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(inner) => find_tls_error(inner),
+        None => error.downcast_ref().or_else(|| find_tls_error(error.source()?)),
+    }
+}
+
 fn authorization(principal: &str, secret: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(&basic::authorization(principal, secret)).ok()?;
+    to_sensitive(&basic::authorization(principal, secret))
+}
+
+/// Builds a header value that never appears in a log.
+fn to_sensitive(text: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

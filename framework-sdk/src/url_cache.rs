@@ -22,16 +22,16 @@ struct CachedUrl {
 }
 
 impl UrlCache {
-    /// Returns the URL of `path` at `address` (`host:port`).
+    /// Returns the URL of `path` at `address` (`host:port`). The scheme must be the same in every call.
     ///
     /// # Errors
     /// Returns the parse error if the URL is invalid.
-    pub(crate) fn get(&self, address: &str, path: &str) -> Result<Url, <Url as FromStr>::Err> {
+    pub(crate) fn get(&self, scheme: &str, address: &str, path: &str) -> Result<Url, <Url as FromStr>::Err> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = entries.iter().find(|entry| entry.path == path && entry.address == address) {
             return Ok(entry.url.clone());
         }
-        let url = Url::parse(&format!("http://{address}{path}"))?;
+        let url = Url::parse(&format!("{scheme}://{address}{path}"))?;
         if entries.len() == CAPACITY {
             entries.clear();
         }
@@ -51,11 +51,14 @@ mod tests {
             for port in 0..CAPACITY + 5 {
                 let address = format!("127.0.0.1:{}", 5050 + port);
                 for path in ["/api/v1/scheduler", "/api/v1?a=b"] {
-                    assert_eq!(urls.get(&address, path).unwrap().as_str(), format!("http://{address}{path}"));
+                    assert_eq!(
+                        urls.get("http", &address, path).unwrap().as_str(),
+                        format!("http://{address}{path}")
+                    );
                 }
             }
         }
         assert!(urls.0.lock().unwrap().len() <= CAPACITY);
-        assert!(urls.get("no address", "/").is_err());
+        assert!(urls.get("http", "no address", "/").is_err());
     }
 }

@@ -49,8 +49,8 @@ pub(super) async fn store(
         for master in &masters {
             match store_at(transport, master, id, content).await? {
                 Ok(response) if response.status == 200 => return Ok(()),
-                Ok(response) if response.status == 401 => {
-                    let refused = CallError::Refused { status: 401, reason: response.reason() };
+                Ok(response) if matches!(response.status, 401 | 403) => {
+                    let refused = CallError::Refused { status: response.status, reason: response.reason() };
                     return Err(OperatorError::Call(refused).into());
                 }
                 Ok(response) if matches!(response.status, 202 | 429) => {

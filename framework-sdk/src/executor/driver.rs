@@ -81,7 +81,8 @@ impl Driver {
         let (command_sender, commands) = mpsc::channel(CHANNEL_CAPACITY);
         let (event_sender, events) = mpsc::channel(CHANNEL_CAPACITY);
         let link = Link {
-            transport: Transport::new()?,
+            // The executor API is local to the host, and stays plain in a secure cluster.
+            transport: Transport::with_config(&crate::ClientConfig::plain())?,
             agent: environment.agent.clone(),
             authorization: environment.token.as_ref().map(|token| format!("Bearer {token}")),
         };

@@ -7,6 +7,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 
 use super::subscription::Subscription;
+use crate::client_config::ClientConfig;
 use crate::event_stream::EventStream;
 use crate::leader_call::{CallError, LeaderCaller, Repeat};
 use crate::master_detector::MasterDetector;
@@ -41,6 +42,14 @@ impl Client {
     /// Creates a client for the masters at `host:port`.
     pub fn new<S: Into<String>>(masters: impl IntoIterator<Item = S>) -> Result<Self, SetupError> {
         Ok(Self::with(LeaderCaller::new(Transport::new()?, MasterDetector::new(masters))))
+    }
+
+    /// Like [`Self::new`], with a CA and a token that do not come from the environment.
+    pub fn with_config<S: Into<String>>(
+        masters: impl IntoIterator<Item = S>,
+        config: &ClientConfig,
+    ) -> Result<Self, SetupError> {
+        Ok(Self::with(LeaderCaller::new(Transport::with_config(config)?, MasterDetector::new(masters))))
     }
 
     /// Creates a client that shares the connections of `caller`.
@@ -137,7 +146,8 @@ impl Client {
         self.call(&Call { r#type: Some(kind as i32), ..Call::default() }).await
     }
 
-    pub(crate) fn deadline(&self) -> Instant {
+    /// Returns the deadline of a call that starts now.
+    pub fn deadline(&self) -> Instant {
         Instant::now() + self.retry_timeout
     }
 

@@ -66,7 +66,7 @@ impl Link {
         let failed = |reason: String| OpenResult::Failed { reason, fatal: false };
         let mut address = match self.detector.locate(&self.transport).await {
             Ok(address) => address,
-            Err(error) => return failed(error.to_string()),
+            Err(error) => return OpenResult::Failed { reason: error.to_string(), fatal: error.is_final() },
         };
         for _ in 0..=MAX_REDIRECTS {
             let response = match self.transport.open(&address, &request).await {

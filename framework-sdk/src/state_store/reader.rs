@@ -11,7 +11,6 @@ use crate::operator::tepui_client::{new_call, state_get};
 use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::{Call, Response, call};
 
-const REGISTER_TOKEN_HEADER: &str = "tepui-register-token";
 /// Longest wait of one request. A frozen leader sends nothing, so this bounds the time until the client leaves it.
 const MAX_REQUEST_WAIT: Duration = Duration::from_secs(5);
 
@@ -48,7 +47,7 @@ impl RegisterReader {
 
     /// Authenticates with the driver's [register token](crate::environment::REGISTER_TOKEN).
     pub fn token(self, token: &str) -> Self {
-        self.with_header(REGISTER_TOKEN_HEADER, token)
+        self.with_header(crate::transport::REGISTER_TOKEN, token)
     }
 
     pub(super) fn with_header(mut self, name: &'static str, token: &str) -> Self {
