@@ -167,6 +167,10 @@ pub struct Config {
     pub reconfiguration: ReconfigurationPolicy,
     /// Cluster secret, sent to the masters.
     pub secret: Option<Secret>,
+    /// File with the token for joining a secure cluster. Not needed once the agent has joined.
+    pub token_file: Option<PathBuf>,
+    /// Environment variables that tasks inherit in mode `strict` although they look like credentials.
+    pub shared_variables: Vec<String>,
     /// File with the key that signs executor tokens. If set, each executor gets a token at launch.
     pub jwt_secret_key: Option<PathBuf>,
     /// Reject executor calls without a valid token. Requires `jwt_secret_key`.
@@ -213,6 +217,8 @@ impl Config {
             domain: None,
             reconfiguration: ReconfigurationPolicy::default(),
             secret: None,
+            token_file: None,
+            shared_variables: Vec::new(),
             jwt_secret_key: None,
             authenticate_http_executors: false,
             executable: None,

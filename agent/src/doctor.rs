@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::Uid;
@@ -13,6 +14,7 @@ use tepui_proto::resources::Resources;
 
 use crate::containerizer::{CgroupOptions, Cgroups};
 use crate::resources;
+use crate::security::STATE_FILE;
 use crate::shim::namespaces;
 
 /// Identifies the check of the work directory in JSON output.
@@ -71,6 +73,49 @@ pub fn check_host(work_dir: &Path) -> Vec<Finding> {
     findings.extend(check_cgroups(work_dir));
     findings.push(check_mounts());
     findings
+}
+
+/// Checks whether the agent or master that last ran in a work directory is unprotected beyond loopback. Returns `None`
+/// if no server has run there. Blocking.
+#[must_use]
+pub fn check_exposure(work_dir: &Path) -> Option<Finding> {
+    let read = |name: &str| -> io::Result<serde_json::Value> {
+        Ok(serde_json::from_slice(&fs::read(work_dir.join(name))?)?)
+    };
+    let unknown = |name, error: io::Error| {
+        Finding::degraded(
+            name,
+            format!("{}: {error}", work_dir.display()),
+            "run this check as the server's user",
+        )
+    };
+    let endpoint = match read("endpoint.json") {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Some(unknown("security", error));
+        }
+        endpoint => endpoint.ok()?,
+    };
+    let name = if endpoint.get("peer").is_some() { "master security" } else { "agent security" };
+    let address = endpoint.get("listen").or(endpoint.get("api"))?.as_str()?;
+    if address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
+        return Some(Finding::passed(name, format!("{address} is reachable only from this host")));
+    }
+    let state = match read(STATE_FILE) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Some(unknown(name, error)),
+        state => state.unwrap_or_default(),
+    };
+    let mode = state["mode"].as_str().unwrap_or("off");
+    let detail = format!("mode {mode} on {address}");
+    let step = match mode {
+        "strict" => return Some(Finding::passed(name, detail)),
+        "mixed" => "strict",
+        _ => "enable",
+    };
+    Some(Finding::degraded(
+        name,
+        detail,
+        format!("it accepts plain HTTP beyond loopback; see `tepui security {step} --help`"),
+    ))
 }
 
 fn check_user() -> Finding {
@@ -194,6 +239,33 @@ fn check_cgroups(work_dir: &Path) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_beyond_loopback_passes_only_in_mode_strict() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(check_exposure(dir.path()), None);
+        for (file, text, name, status) in [
+            ("endpoint.json", r#"{"api":"127.0.0.1:1"}"#, "agent security", FindingStatus::Passed),
+            (
+                "endpoint.json",
+                r#"{"api":"127.0.0.1:1","listen":"0.0.0.0:1"}"#,
+                "agent security",
+                FindingStatus::Degraded,
+            ),
+            (
+                "endpoint.json",
+                r#"{"api":"192.0.2.1:1","peer":""}"#,
+                "master security",
+                FindingStatus::Degraded,
+            ),
+            (STATE_FILE, r#"{"mode":"mixed"}"#, "master security", FindingStatus::Degraded),
+            (STATE_FILE, r#"{"mode":"strict"}"#, "master security", FindingStatus::Passed),
+        ] {
+            tepui_tls::write_private(&dir.path().join(file), text.as_bytes()).unwrap();
+            let finding = check_exposure(dir.path()).unwrap();
+            assert_eq!((finding.name, finding.status), (name, status), "{text}");
+        }
+    }
 
     #[test]
     fn the_checks_leave_the_host_unchanged() {

@@ -86,7 +86,7 @@ impl TokenSigner {
         Ok(Self::new(&key))
     }
 
-    fn new(key: &[u8]) -> Self {
+    pub(crate) fn new(key: &[u8]) -> Self {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, key) }
     }
 

@@ -7,6 +7,7 @@
 //!     format  lock  boot_id           format version of meta/; lock against a second agent; the host's boot ID
 //!     journal                         the checkpoint
 //!     containers/<container>/         runtime directory shared with the shim: spec, lock, started, kill, exit, next
+//!   security/state.json               the masters' policy, the agent's keys and its certificate
 //!   slaves/<agent>/frameworks/<framework>/executors/<executor>/runs/
 //!     <container>/                    a sandbox: stdout, stderr and the task's files
 //!     latest                          symlink to the newest sandbox

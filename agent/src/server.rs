@@ -24,7 +24,6 @@ use crate::config::{Config, Timers};
 use crate::containerizer::{
     self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, RecoveredContainers,
 };
-use crate::executor_tokens::TokenSigner;
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
@@ -33,6 +32,8 @@ use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full, write_atomically};
 use crate::master_link::MasterLink;
 use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
+use crate::secrets::SecretResolver;
+use crate::security::Security;
 use crate::shim::namespaces;
 use crate::{Error, PRODUCT_VERSION, fail_point, flags, gc, http, resources, volumes};
 
@@ -64,7 +65,6 @@ impl Server {
         fail_point::validate()?;
         let resources = offered_resources(&config)?;
         let attributes = resources::attributes(config.attributes.as_deref())?;
-        let tokens = read_token_key(&config)?;
         let (layout, lock) = Layout::open(&config.work_dir)?;
         check_isolation(&config, &layout)?;
         let file = JournalFile::open(&layout.journal())?;
@@ -72,7 +72,10 @@ impl Server {
         let info = agent_info(&config, host, resources, attributes);
         let rebooted = containerizer::has_rebooted(&layout);
         config.reconfiguration.check(file.state(), &info, rebooted).map_err(Error::Reconfigured)?;
+        let masters = watch::Sender::new(file.state().masters.clone());
+        let security = Security::open(&config, masters.subscribe())?;
         let (listener, address) = listen(&config).await?;
+        security.log_warnings();
 
         let (handle, receivers) = LoopHandle::new();
         let startup = Startup {
@@ -80,9 +83,9 @@ impl Server {
             images: config.image_dir.clone().map(|dir| ImageStore::new(dir, layout.clone())),
             config,
             layout,
-            tokens,
+            security,
             handle,
-            masters: watch::Sender::new(file.state().masters.clone()),
+            masters,
             stats: AgentStats::new(),
             tracker: TaskTracker::new(),
             stop_external: CancellationToken::new(),
@@ -92,7 +95,7 @@ impl Server {
         let guards = (startup.stop_external.clone().drop_guard(), startup.stop.clone().drop_guard());
         // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
         let app = startup.serve_http(listener, address);
-        write_endpoint(&startup.layout, startup.advertised)?;
+        write_endpoint(&startup.layout, startup.advertised, address)?;
         let RecoveredContainers { processes, executors, adopted } =
             startup.recover(file.state().clone()).await?;
         let containers = startup.start_containerizer(&app)?;
@@ -165,7 +168,7 @@ struct Startup {
     config: Config,
     layout: Layout,
     advertised: SocketAddr,
-    tokens: Option<TokenSigner>,
+    security: Arc<Security>,
     images: Option<ImageStore>,
     /// Master addresses as last reported by a master.
     masters: watch::Sender<Vec<String>>,
@@ -194,7 +197,8 @@ impl Startup {
             log_level: config.log_level.clone(),
             gc_delay: config.timers.gc_delay,
             body_timeout: config.timers.body_timeout,
-            executor_tokens: self.tokens.clone().filter(|_| config.authenticate_http_executors),
+            security: self.security.clone(),
+            requires_executor_tokens: config.authenticate_http_executors,
         };
         let app =
             http::App::new(settings, handle.clone(), stats.clone(), tracker.clone(), stop_external.clone());
@@ -221,7 +225,13 @@ impl Startup {
     /// Starts the containerizer and enables the nested container calls of the operator API.
     fn start_containerizer(&self, app: &http::App) -> Result<Containerizer, Error> {
         let Self { config, layout, images, handle, tracker, stop, .. } = self;
-        let settings = containerizer_settings(config, layout.clone(), self.advertised, self.tokens.clone())?;
+        let secrets = SecretResolver::new(
+            self.security.tls().clone(),
+            config.masters.clone(),
+            self.masters.subscribe(),
+        );
+        let settings =
+            containerizer_settings(config, layout.clone(), self.advertised, self.security.clone(), secrets)?;
         let cgroups = open_cgroups(config, layout)?;
         let has_cpu_cgroup = cgroups.as_ref().is_some_and(|opened| opened.controllers().contains(&"cpu"));
         if config.oversubscribed_cpus.is_some() && !has_cpu_cgroup {
@@ -231,6 +241,7 @@ impl Startup {
             configured: config.masters.clone(),
             reported: self.masters.subscribe(),
             secret: config.secret.clone(),
+            security: self.security.clone(),
         };
         let fetcher = open_fetcher(config, layout, artifacts.clone())?;
         let nested = NestedContainers::new(
@@ -267,9 +278,18 @@ impl Startup {
         let Self { config, advertised, handle, stats, tracker, stop_external, .. } = self;
         let state = file.state().clone();
         let info = v1::AgentInfo { port: Some(advertised.port().into()), ..info };
+        let enrollment =
+            self.security.clone().maintain(handle.clone(), self.layout.clone(), info.hostname().to_owned());
         let core = core_config(config, advertised.ip(), info);
         let (masters, reported) = (self.masters.clone(), self.masters.subscribe());
-        let link = MasterLink::new(config, core.max_tasks, handle.clone(), stats.clone(), reported)?;
+        let link = MasterLink::new(
+            config,
+            self.security.clone(),
+            core.max_tasks,
+            handle.clone(),
+            stats.clone(),
+            reported,
+        )?;
         let (journal, durable, write) = Journal::new(file);
         let journal_task = tokio::task::spawn_blocking(write);
 
@@ -289,6 +309,7 @@ impl Startup {
         };
         let event_loop = tracker.spawn(EventLoop::new(parts).run(initial));
         tracker.spawn(streams.watch(receivers.ended_streams, handle.clone(), stop_external.clone()));
+        tracker.spawn(stop_external.clone().run_until_cancelled_owned(Box::pin(enrollment)));
         tracker.spawn(link.run(stop_external.clone()));
         Ok(CoreTasks { event_loop, journal: journal_task })
     }
@@ -320,15 +341,6 @@ fn offered_resources(config: &Config) -> Result<Vec<v1::Resource>, Error> {
     Ok(resources)
 }
 
-fn read_token_key(config: &Config) -> Result<Option<TokenSigner>, Error> {
-    let tokens = config.jwt_secret_key.as_deref().map(TokenSigner::read).transpose()?;
-    if config.authenticate_http_executors && tokens.is_none() {
-        let reason = "authenticate_http_executors requires jwt_secret_key to sign the tokens";
-        return Err(Error::Config(reason.to_owned()));
-    }
-    Ok(tokens)
-}
-
 /// Checks that the configured isolation is possible on this host and with this work directory.
 fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
     if (config.isolation.private_tmp || config.isolation.pid_namespace) && !namespaces::can_unshare() {
@@ -343,8 +355,9 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
 }
 
 /// Writes the agent's address and PID to the work directory.
-fn write_endpoint(layout: &Layout, advertised: SocketAddr) -> Result<(), Error> {
-    let endpoint = format!("{{\"api\":\"{advertised}\",\"pid\":{}}}\n", std::process::id());
+fn write_endpoint(layout: &Layout, advertised: SocketAddr, bound: SocketAddr) -> Result<(), Error> {
+    let endpoint =
+        format!("{{\"api\":\"{advertised}\",\"listen\":\"{bound}\",\"pid\":{}}}\n", std::process::id());
     write_atomically(&layout.endpoint(), endpoint.as_bytes())
         .or_else(|error| match is_disk_full(&error) {
             // Overwriting the old file in place needs no free space.
@@ -381,7 +394,8 @@ fn containerizer_settings(
     config: &Config,
     layout: Layout,
     advertised: SocketAddr,
-    tokens: Option<TokenSigner>,
+    security: Arc<Security>,
+    secrets: SecretResolver,
 ) -> Result<ContainerizerSettings, Error> {
     let executable = match &config.executable {
         Some(path) => path.clone(),
@@ -397,7 +411,8 @@ fn containerizer_settings(
         executable: executable.display().to_string(),
         shim_command,
         timers: config.timers.clone(),
-        tokens,
+        security,
+        secrets,
     })
 }
 

@@ -60,7 +60,7 @@ pub(crate) fn remove_unrecorded(layout: &Layout, known: &BTreeSet<VolumeName>) {
 }
 
 /// Returns the subdirectories of a directory, excluding symlinks.
-fn subdirs(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn subdirs(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }

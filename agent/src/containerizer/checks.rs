@@ -105,6 +105,8 @@ pub(super) async fn run_command(
 ) -> io::Result<ExitStatus> {
     let (program, name, arguments) = command_line(command);
     let variables = command.environment.iter().flat_map(|environment| &environment.variables);
+    // A check inherits the secrets of its task and has none of its own.
+    let variables = variables.filter(|variable| !crate::secrets::is_secret(variable));
     let environment =
         variables.map(|variable| (variable.name().to_owned(), variable.value().to_owned())).collect();
     let request = serde_json::to_vec(&EnterRequest { program, name, arguments, environment })?;

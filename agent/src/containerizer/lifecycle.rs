@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use tepui_agent_core::{
     CheckResult, ExecutorKey, Exit, ExposeVolumes, Input, Probe, ResourceLimits, VolumeName,
 };
+use tepui_proto::redact::redact_text;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -29,7 +30,6 @@ use super::running::RunningContainer;
 use super::{Cgroups, checks, cleanup};
 use crate::Error;
 use crate::config::Timers;
-use crate::executor_tokens::TokenSigner;
 use crate::fail_point;
 use crate::fetcher::Fetcher;
 use crate::images::{ImageError, ImageStore};
@@ -38,6 +38,9 @@ use crate::layout::Layout;
 use crate::runtime::LoopHandle;
 use crate::runtime_dir::records::{self, ExceededLimitRecord, KillRecord, StartRecord};
 use crate::runtime_dir::spec::ContainerSpec;
+use crate::secrets::store::ResolvedSecrets;
+use crate::secrets::{self, SecretError, SecretResolver};
+use crate::security::Security;
 use crate::shim::processes;
 use crate::volumes;
 
@@ -56,8 +59,8 @@ pub(crate) struct ContainerizerSettings {
     pub(crate) executable: String,
     pub(crate) shim_command: Vec<OsString>,
     pub(crate) timers: Timers,
-    /// Signs executor authentication tokens, if they are enabled.
-    pub(crate) tokens: Option<TokenSigner>,
+    pub(crate) secrets: SecretResolver,
+    pub(crate) security: Arc<Security>,
 }
 
 /// Launches and kills containers.
@@ -104,8 +107,8 @@ impl Containerizer {
         tracker.spawn(work);
         let shared = Shared {
             zygote,
+            isolators: isolators::create_all(isolation, cgroups, &settings.security)?,
             settings,
-            isolators: isolators::create_all(isolation, cgroups)?,
             handle,
             tracker,
             stop,
@@ -373,7 +376,9 @@ impl Shared {
             Ok(shim) => shim,
             Err(LaunchError::AgentStopping) => return,
             Err(error) => {
-                self.handle.send_input(owner.launch_failed(error.to_string())).await;
+                self.handle
+                    .send_input(owner.launch_failed(redact_text(&error.to_string()).into_owned()))
+                    .await;
                 return;
             }
         };
@@ -418,6 +423,7 @@ impl Shared {
                 () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
             };
         }
+        let secrets = self.resolve_secrets(&mut request, &cancel).await?;
         let container_id = request.container_id.clone();
         let uris = request.command.uris.clone();
         let mut permit = self.acquire_permit().await?;
@@ -430,8 +436,9 @@ impl Shared {
             let Shared { settings, isolators, .. } = &*shared;
             let pooled = pooled
                 .filter(|entry| launcher::reuse(settings, isolators, &entry.container_id, &mut request));
-            launcher::prepare(settings, isolators, &request)
-                .map(|spec| (spec, pooled.map(|entry| entry.shim)))
+            let spec = launcher::prepare(settings, isolators, &request)?;
+            let stored = secrets.store(&settings.layout.container(&request.container_id), &spec);
+            stored.map(|()| (spec, pooled.map(|entry| entry.shim)))
         });
         let (spec, idle) = match tokio::time::timeout(timeout, preparing).await {
             Ok(Some(Ok(prepared))) => {
@@ -480,6 +487,22 @@ impl Shared {
         let reason = cause.to_string();
         self.run_blocking(move || cleanup::abort_launch(&dir, &container_id, &reason)).await;
         Err(LaunchError::Shim(cause))
+    }
+
+    async fn resolve_secrets(
+        &self,
+        request: &mut LaunchRequest,
+        cancel: &CancellationToken,
+    ) -> Result<ResolvedSecrets, LaunchError> {
+        if !secrets::normalize(&mut request.command, request.container.as_mut()) {
+            return Ok(ResolvedSecrets::default());
+        }
+        let owner = [&request.agent_id, &request.framework_id, &request.executor_id].map(String::clone);
+        tokio::select! {
+            resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),
+            () = cancel.cancelled() => Err(SecretError::Killed.into()),
+            () = self.stop.cancelled() => Err(LaunchError::AgentStopping),
+        }
     }
 
     async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, LaunchError> {

@@ -25,7 +25,7 @@ pub use cgroups::{CgroupOptions, remove_cgroups};
 pub(crate) use checks::Checker;
 pub(crate) use cleanup::finalize;
 pub(crate) use isolators::{look_up_user, rlimits};
-pub(crate) use launch::environment::TOKEN_VARIABLE;
+pub(crate) use launch::environment::{TOKEN_VARIABLE, inherited};
 pub(crate) use launch::launcher::{ShimError, command_line, spawn_shim};
 pub(crate) use launch::request::ContainerOwner;
 pub(crate) use lifecycle::{Containerizer, ContainerizerSettings};

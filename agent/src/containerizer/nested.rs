@@ -41,6 +41,8 @@ use crate::images::{Image, ImageError, ImageStore};
 use crate::runtime_dir::nested::child_dirs;
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
+use crate::secrets::{self, store::ResolvedSecrets};
+use crate::security::sandboxes;
 use crate::shim::namespaces;
 use crate::shim::processes;
 
@@ -322,6 +324,25 @@ impl NestedContainers {
         }
     }
 
+    /// The masters release only those secrets that a task of the top-level container references.
+    async fn resolve_secrets(
+        &self,
+        request: &mut NestedLaunch,
+        claim: &LaunchClaim<'_>,
+    ) -> Result<ResolvedSecrets, NestedError> {
+        if !secrets::normalize(&mut request.command, request.container.as_mut()) {
+            return Ok(ResolvedSecrets::default());
+        }
+        let top_dir = self.settings.layout.container(request.id.top_level());
+        let owner = self.run_blocking(move || secrets::read_owner(&top_dir)).await;
+        let owner = owner.ok_or(NestedError::AgentStopping)?.map_err(NestedError::Prepare)?;
+        tokio::select! {
+            resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),
+            () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
+            () = self.stop.cancelled() => Err(NestedError::AgentStopping),
+        }
+    }
+
     /// Creates the runtime directory and the sandbox. Returns `None` if a container with this ID already exists.
     async fn prepare(
         &self,
@@ -337,11 +358,16 @@ impl NestedContainers {
         }
         let image = self.get_image(request, &claim).await?;
         let in_sandbox = !streams.as_ref().is_some_and(StdioMode::is_session);
-        let (settings, cgroups, launch) = (self.settings.clone(), self.cgroups.clone(), request.clone());
+        let (settings, cgroups, mut launch) = (self.settings.clone(), self.cgroups.clone(), request.clone());
+        let secrets = self.resolve_secrets(&mut launch, &claim).await?;
         let work = move || create_runtime_dir(&settings, cgroups.as_ref(), &launch, image.as_ref(), streams);
         let prepared = self.run_blocking(work).await;
         let prepared = prepared.ok_or(NestedError::AgentStopping)?.map_err(NestedError::Prepare)?;
         let Some(NestedLayout { spec, needs_chown, dirs, links }) = prepared else { return Ok(None) };
+        if let Err(error) = secrets.store(&claim.dir, &spec) {
+            self.discard(&request.id, "failed to store its secrets").await;
+            return Err(NestedError::Prepare(error));
+        }
         if in_sandbox {
             let argv: Vec<&str> =
                 ["mkdir", "-p", "--"].into_iter().chain(dirs.iter().map(String::as_str)).collect();
@@ -353,6 +379,10 @@ impl NestedContainers {
             }
             let created = created.and_then(|()| match needs_chown {
                 true => spec.confinement.chown(Path::new(&spec.sandbox)).map_err(SandboxError::Chown),
+                false => Ok(()),
+            });
+            let created = created.and_then(|()| match needs_chown || spec.confinement.user.is_none() {
+                true => sandboxes::restrict_nested(Path::new(&spec.sandbox)).map_err(SandboxError::Chown),
                 false => Ok(()),
             });
             if let Err(error) = created {

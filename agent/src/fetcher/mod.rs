@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::unistd::Uid;
 use tepui_proto::artifact::ArtifactId;
+use tepui_proto::redact::redact_text;
 use tepui_proto::v1::command_info::Uri;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
@@ -22,6 +23,7 @@ use tokio::process::Command;
 use self::artifacts::ArtifactResolver;
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
 use crate::runtime_dir::spec::{Confinement, ContainerSpec};
+use crate::security::SecurityError;
 use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
 
 /// Maximum length of the error message read from the fetch helper.
@@ -35,10 +37,12 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Why a command's files were not fetched.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
-    #[error("failed to fetch {uri}: {cause}")]
+    #[error("failed to fetch {}: {cause}", redact_text(.uri))]
     InvalidUri { uri: String, cause: InvalidUri },
-    #[error("failed to create a cache entry for {uri}: {cause}")]
+    #[error("failed to create a cache entry for {}: {cause}", redact_text(.uri))]
     Cache { uri: String, cause: io::Error },
+    #[error("failed to get access to an uploaded file: {0}")]
+    ArtifactToken(#[from] SecurityError),
     #[error("failed to encode the fetch job: {0}")]
     Encode(serde_json::Error),
     #[error("failed to run the fetcher: {0}")]
@@ -117,6 +121,11 @@ impl Fetcher {
             let mut item = self
                 .build_item(uri)
                 .map_err(|cause| FetchError::InvalidUri { uri: uri.value().to_owned(), cause })?;
+            if let (Some(resolver), Some(source), Some(sha256)) =
+                (&self.artifacts, &mut item.artifact, &item.sha256)
+            {
+                Box::pin(resolver.authorize(source, sha256, self.stall_timeout)).await?;
+            }
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {
                 // One entry serves an artifact under all its names.
                 let id = ArtifactId::from_uri(uri.value());

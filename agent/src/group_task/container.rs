@@ -12,6 +12,8 @@ use tepui_proto::{MediaType, v1, wire};
 use tokio::time::Instant;
 use v1::agent::{Call, Response, call};
 
+use crate::containerizer::TOKEN_VARIABLE;
+
 const MEDIA_TYPE: MediaType = MediaType::Protobuf;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying an unreachable agent, or before killing a container again.
@@ -190,7 +192,10 @@ impl ContainerClient {
     }
 
     async fn send(&self, call: &Call) -> Result<reqwest::Response, CallError> {
-        let request = self.client.post(&self.url).body(wire::encode(MEDIA_TYPE, call));
+        let mut request = self.client.post(&self.url).body(wire::encode(MEDIA_TYPE, call));
+        if let Ok(token) = std::env::var(TOKEN_VARIABLE) {
+            request = request.bearer_auth(token);
+        }
         let request =
             request.header("content-type", MEDIA_TYPE.as_str()).header("accept", MEDIA_TYPE.as_str());
         let response = request.send().await.map_err(|_| CallError::Unavailable)?;

@@ -40,6 +40,7 @@ use crate::containerizer::{
 use crate::fetcher::{FetchError, Fetcher};
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{Confinement, ContainerSpec, StdioMode};
+use crate::security::sandboxes;
 
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,10 +108,11 @@ impl GroupTask {
     /// Runs the task to completion and sends its status updates to `updates`; the last one is terminal. Each message on
     /// `kills` requests a kill with the given grace period, or else the task's own. The earliest deadline wins.
     pub async fn run(
-        self,
+        mut self,
         mut kills: mpsc::Receiver<Option<Duration>>,
         updates: mpsc::Sender<v1::TaskStatus>,
     ) {
+        crate::secrets::normalize(self.info.command.get_or_insert_default(), self.info.container.as_mut());
         let mut checks = CheckState::new(&self.info, None);
         let send_update = async |checks: &CheckState, mut status: v1::TaskStatus| {
             status.task_id.clone_from(&self.info.task_id);
@@ -244,15 +246,16 @@ impl GroupTask {
     }
 
     /// Returns the container that the agent must launch, or `None` if the task shares its executor's file system and
-    /// limits and needs no artifact, which only the agent can fetch.
+    /// limits and needs no artifact or secret, which only the agent can fetch.
     ///
     /// # Errors
     /// The task requests an unsupported feature.
     fn agent_container(&self) -> Result<Option<ContainerClient>, TaskLaunchError> {
         let container = self.info.container.as_ref();
-        validate_features(&self.info.command.clone().unwrap_or_default(), container)?;
+        validate_features(container)?;
         let mut uris = self.info.command.iter().flat_map(|command| &command.uris);
         let by_agent = uris.any(|uri| uri.value().starts_with(URI_PREFIX))
+            || self.info.command.as_ref().is_some_and(crate::secrets::has_secrets)
             || self.has_image()
             || has_own_limits(container)
             || self.volumes().iter().any(is_read_only);
@@ -304,6 +307,7 @@ impl GroupTask {
         };
         fs::create_dir_all(&self.sandbox)?;
         confinement.chown(&self.sandbox)?;
+        sandboxes::restrict_nested(&self.sandbox)?;
         Ok(confinement)
     }
 

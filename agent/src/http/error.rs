@@ -14,11 +14,6 @@ pub(super) fn recovering() -> HttpError {
     HttpError::unavailable("the agent is recovering the tasks of its earlier run")
 }
 
-/// 503: the memory budget for request bodies is exhausted.
-pub(super) fn overloaded() -> HttpError {
-    HttpError::unavailable("too many large request bodies are in progress; retry later")
-}
-
 /// 405 with an `Allow` header.
 pub(super) fn method_not_allowed(allowed: &'static str) -> HttpError {
     HttpError::new(StatusCode::METHOD_NOT_ALLOWED, format!("expecting {allowed}"))

@@ -17,15 +17,17 @@ use tepui_http::HttpError;
 use tepui_http::files::{self, FileRange, MAX_READ_BYTES, format_mode};
 
 use self::sandbox_fs::{DirListing, FileKind};
+use super::access::Caller;
+use super::access::views::{self, ViewKind};
 use super::query::Query;
-use super::{AppState, error, json, snapshot};
+use super::{AppState, error, json};
 
 pub(super) use self::sandbox_fs::DirEntry;
 
 /// Virtual path of the agent's log.
 pub(super) const LOG_PATH: &str = "/slave/log";
 
-pub(super) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+pub(super) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) -> Result<Response, HttpError> {
     let path = query.required("path")?;
     let offset: i64 = query.number("offset")?.unwrap_or(-1);
     let length: i64 = query.number("length")?.unwrap_or(-1);
@@ -37,13 +39,17 @@ pub(super) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response,
     let start = u64::try_from(offset).ok();
     let length = u64::try_from(length).unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
     let length = if start.is_some() { length } else { 0 };
-    let range = read_range(app, path, start.unwrap_or(0), length).await?;
+    let range = read_range(app, caller, path, start.unwrap_or(0), length).await?;
     Ok(json(&range.to_json(start), query))
 }
 
-pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+pub(super) async fn browse(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
     let path = query.required("path")?;
-    let DirListing { entries, is_complete } = list_dir(app, path).await?;
+    let DirListing { entries, is_complete } = list_dir(app, caller, path).await?;
     let list: Vec<Value> = entries
         .into_iter()
         .map(|DirEntry { path, metadata }| {
@@ -66,16 +72,24 @@ pub(super) async fn browse(app: &Arc<AppState>, query: &Query) -> Result<Respons
     Ok(response)
 }
 
-pub(super) async fn download(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let target = virtual_path::resolve(app, query.required("path")?).await?;
+pub(super) async fn download(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
+    let target = virtual_path::resolve(app, caller, query.required("path")?).await?;
     let opened = run_blocking(move || sandbox_fs::open(&target, FileKind::File)).await?;
     let name = opened.path.file_name().and_then(|name| name.to_str()).unwrap_or("file");
     Ok(files::download(opened.file, name, Some(opened.metadata.len())))
 }
 
 /// Handles `/files/debug`: the map of virtual paths to real paths.
-pub(super) async fn debug(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let snapshot = snapshot::take(app).await?;
+pub(super) async fn debug(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
+    let snapshot = views::take(app, caller, ViewKind::State).await?;
     let mut paths = Map::new();
     if let Some(path) = &app.settings.log_file {
         paths.insert(LOG_PATH.to_owned(), json!(path.display().to_string()));
@@ -94,21 +108,26 @@ pub(super) async fn debug(app: &Arc<AppState>, query: &Query) -> Result<Response
 /// Reads a range of a file. The result is shorter or empty past the end.
 pub(super) async fn read_range(
     app: &Arc<AppState>,
+    caller: &Caller,
     path: &str,
     offset: u64,
     length: u64,
 ) -> Result<FileRange, HttpError> {
-    let target = virtual_path::resolve(app, path).await?;
+    let target = virtual_path::resolve(app, caller, path).await?;
     run_blocking(move || sandbox_fs::read(&target, offset, length)).await
 }
 
 /// Lists a directory. Entry paths start with the path that the client gave.
-pub(super) async fn list(app: &Arc<AppState>, path: &str) -> Result<Vec<DirEntry>, HttpError> {
-    list_dir(app, path).await.map(|listing| listing.entries)
+pub(super) async fn list(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    path: &str,
+) -> Result<Vec<DirEntry>, HttpError> {
+    list_dir(app, caller, path).await.map(|listing| listing.entries)
 }
 
-async fn list_dir(app: &Arc<AppState>, path: &str) -> Result<DirListing, HttpError> {
-    let target = virtual_path::resolve(app, path).await?;
+async fn list_dir(app: &Arc<AppState>, caller: &Caller, path: &str) -> Result<DirListing, HttpError> {
+    let target = virtual_path::resolve(app, caller, path).await?;
     let name = path.to_owned();
     run_blocking(move || sandbox_fs::list(&target, &name)).await
 }

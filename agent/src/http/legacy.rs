@@ -8,11 +8,13 @@ use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
 use tepui_proto::v1;
 
+use super::access::views::{self, ViewKind};
+use super::access::{Caller, actions};
 use super::query::Query;
 use super::snapshot::legacy_json::{
     add_field, allocation_role, attributes, resources, split_by_reservation, task,
 };
-use super::snapshot::{self, AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot, TaskStage};
+use super::snapshot::{AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot, TaskStage};
 use super::{AppState, json};
 use crate::{MESOS_VERSION, PRODUCT_VERSION};
 
@@ -42,9 +44,16 @@ fn flag_object(app: &AppState) -> Map<String, Value> {
     app.settings.flags.iter().map(|(name, value)| (name.clone(), json!(value))).collect()
 }
 
-pub(super) async fn state(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let snapshot = snapshot::take(app).await?;
-    Ok(json(&render(app, &snapshot), query))
+pub(super) async fn state(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
+    let snapshot = views::take(app, caller, ViewKind::State).await?;
+    let shows_flags = caller.filter(app, &[actions::check("view_flags")]).await? == [true];
+    let mut state = render(app, &snapshot);
+    add_field(&mut state, "flags", shows_flags.then(|| flag_object(app).into()));
+    Ok(json(&state, query))
 }
 
 fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
@@ -60,7 +69,6 @@ fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
         "capabilities": tepui_proto::origin::AGENT_CAPABILITIES.map(|item| item.as_str_name()),
         "resources": resources(&snapshot.resources),
         "attributes": attributes(&info.attributes),
-        "flags": flag_object(app),
         "frameworks": snapshot.frameworks.iter().map(framework).collect::<Vec<_>>(),
         "completed_frameworks": snapshot.completed_frameworks.iter().map(framework).collect::<Vec<_>>(),
     });

@@ -13,6 +13,7 @@
 //! This module dispatches requests, rejects most of them during recovery, and applies compression. It makes no
 //! decisions about tasks.
 
+mod access;
 mod api;
 mod body_reader;
 mod error;
@@ -39,6 +40,7 @@ use axum::response::{IntoResponse, Response};
 use tepui_http::{HttpError, gzip, response};
 use tepui_proto::origin::Origin;
 use tepui_proto::plain;
+use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -47,11 +49,12 @@ use self::logging::LogLevelControl;
 use self::route::Route;
 use crate::LogLevelSetter;
 use crate::containerizer::{NestedContainers, UsageSampler};
-use crate::executor_tokens::TokenSigner;
 use crate::layout::Layout;
 use crate::runtime::{AgentStats, LoopHandle};
+use crate::security::Security;
 
 pub(crate) use self::listener::serve;
+pub use self::route::route_paths;
 
 /// Shared state of the handlers.
 #[derive(Clone)]
@@ -71,8 +74,9 @@ pub(crate) struct HttpSettings {
     pub(crate) gc_delay: Duration,
     /// Timeout for the first bytes of a request body.
     pub(crate) body_timeout: Duration,
-    /// Verifies executor tokens, if authentication is enabled.
-    pub(crate) executor_tokens: Option<TokenSigner>,
+    pub(crate) security: Arc<Security>,
+    /// Whether the executor API accepts nothing but a token, in every mode.
+    pub(crate) requires_executor_tokens: bool,
 }
 
 struct AppState {
@@ -82,6 +86,9 @@ struct AppState {
     sampler: UsageSampler,
     logging: LogLevelControl,
     body_reader: BodyReader,
+    review_permits: Semaphore,
+    /// Held while `/proc` is searched for the owner of a connection.
+    peer_lookup: Arc<Mutex<()>>,
     /// Set once recovery has finished.
     nested: OnceLock<Arc<NestedContainers>>,
     started_at: SystemTime,
@@ -108,6 +115,8 @@ impl App {
             sampler: UsageSampler::default(),
             logging,
             body_reader,
+            review_permits: Semaphore::new(access::MAX_CONCURRENT_REVIEWS),
+            peer_lookup: Arc::default(),
             nested: OnceLock::new(),
             started_at: SystemTime::now(),
             tracker,
@@ -155,14 +164,10 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     let path = query::decoded_path(request.uri().path());
     let query = query::Query::new(request.uri().query());
     let route = route::find(&path).ok_or_else(|| HttpError::not_found("no such endpoint"))?;
-    // As in Mesos, authenticate first, so that unauthenticated clients do not even learn whether the agent is
-    // recovering.
-    let claims = match route {
-        Route::Executor => {
-            api::executor_auth::authenticate(app.settings.executor_tokens.as_ref(), request.headers())?
-        }
-        _ => None,
-    };
+    // As in Mesos, authenticate first.
+    let (head, body) = request.into_parts();
+    let caller = Box::pin(access::admit(app, route, &head)).await?;
+    let request = Request::from_parts(head, body);
     match route {
         Route::Health => return Ok(response::empty(StatusCode::OK)),
         Route::Version => return Ok(legacy::version(app, &query)),
@@ -171,21 +176,21 @@ async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpE
     }
     match route {
         Route::Health | Route::Version => Err(error::stopping()),
-        Route::Operator => Box::pin(api::operator::handle(app, request)).await,
-        Route::Executor => Box::pin(api::executor::handle(app, request, claims)).await,
-        Route::State => legacy::state(app, &query).await,
+        Route::Operator => Box::pin(api::operator::handle(app, &caller, request)).await,
+        Route::Executor => Box::pin(api::executor::handle(app, request, caller.executor)).await,
+        Route::State => legacy::state(app, &caller, &query).await,
         Route::Flags => Ok(legacy::flags(app, &query)),
-        Route::Containers => api::containers::list(app, &query).await,
-        Route::Statistics => api::containers::monitor(app, &query).await,
+        Route::Containers => api::containers::list(app, &caller, &query).await,
+        Route::Statistics => api::containers::monitor(app, &caller, &query).await,
         Route::Metrics => metrics::prometheus(app).await,
         Route::Snapshot => metrics::snapshot(app, &query).await,
-        Route::Browse => files::browse(app, &query).await,
-        Route::Read => files::read(app, &query).await,
-        Route::Download => files::download(app, &query).await,
-        Route::Debug => files::debug(app, &query).await,
-        Route::Sandbox => files::sandbox_api::read(app, &query).await,
+        Route::Browse => files::browse(app, &caller, &query).await,
+        Route::Read => files::read(app, &caller, &query).await,
+        Route::Download => files::download(app, &caller, &query).await,
+        Route::Debug => files::debug(app, &caller, &query).await,
+        Route::Sandbox => files::sandbox_api::read(app, &caller, &query).await,
         Route::System => Ok(process::system(&query)),
-        Route::Toggle => process::toggle(app, &query),
+        Route::Toggle => process::toggle(app, &caller, &query).await,
         Route::Help => process::help(&path),
     }
 }

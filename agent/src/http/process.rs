@@ -8,6 +8,7 @@ use tepui_proto::process::Page;
 use tepui_proto::v1::DurationInfo;
 use tepui_proto::v1::agent::call::SetLoggingLevel;
 
+use super::access::{Caller, actions};
 use super::query::Query;
 use super::{AppState, json, logging};
 
@@ -38,7 +39,14 @@ pub(super) fn system(query: &Query) -> Response {
 }
 
 /// Handles `/logging/toggle`: returns the log level, or changes it temporarily if `level` and `duration` are given.
-pub(super) fn toggle(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+pub(super) async fn toggle(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
+    if query.get("level").is_some() {
+        caller.require(app, vec![actions::check("set_log_level")]).await?;
+    }
     process::toggle_logging(
         query.get("level"),
         query.get("duration"),

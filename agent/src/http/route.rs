@@ -1,6 +1,8 @@
 //! Routing table. As in Mesos, routes match by the longest prefix of whole path segments, which existing clients rely
 //! on (`/api/v1/operator` reaches `/api/v1`). Only the path is considered.
 
+use std::sync::LazyLock;
+
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
 /// The handler for a path.
@@ -46,6 +48,13 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/sandbox", Tail::None, Route::Sandbox),
     ("version", Tail::Any, Route::Version),
 ];
+
+/// Returns the path of every route of an agent.
+pub fn route_paths() -> Vec<&'static str> {
+    static PATHS: LazyLock<Vec<String>> =
+        LazyLock::new(|| TABLE.iter().map(|(path, ..)| format!("/{path}")).collect());
+    PATHS.iter().map(String::as_str).collect()
+}
 
 /// Returns the route for `path`; `None` means 404. A process name prefix (`/slave(1)/state`) and a `.json` suffix,
 /// which old tools send, are ignored.

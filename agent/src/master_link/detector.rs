@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use reqwest::header::ACCEPT;
-use reqwest::{Client, StatusCode};
+use reqwest::{Method, StatusCode};
 use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::masters::News;
@@ -22,6 +22,8 @@ use tepui_proto::wire;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+use crate::security::MasterClient;
 
 const PATH: &str = "/tepui/v1/masters";
 /// Initial and maximum backoff for an unresponsive master. The wait ends early if another master names it as the
@@ -60,7 +62,7 @@ type MasterUpdate = (String, Option<News>);
 
 /// Watches all masters for leader updates.
 pub(crate) struct LeaderDetector {
-    client: Client,
+    client: watch::Receiver<MasterClient>,
     updates: mpsc::Sender<MasterUpdate>,
     inbox: mpsc::Receiver<MasterUpdate>,
     view: watch::Sender<LeaderView>,
@@ -79,7 +81,7 @@ struct MasterWatcher {
 
 impl LeaderDetector {
     pub(crate) fn new(
-        client: Client,
+        client: watch::Receiver<MasterClient>,
         addresses: watch::Receiver<Vec<String>>,
     ) -> (Self, watch::Receiver<LeaderView>) {
         let (updates, inbox) = mpsc::channel(64);
@@ -167,14 +169,19 @@ impl LeaderDetector {
 
 /// Watches one master, reconnecting with backoff.
 async fn watch_master(
-    client: Client,
+    mut client: watch::Receiver<MasterClient>,
     address: String,
     updates: mpsc::Sender<MasterUpdate>,
     wake: Arc<Notify>,
 ) {
     let mut backoff = MIN_BACKOFF;
     loop {
-        let is_supported = read_stream(&client, &address, &updates, &mut backoff).await;
+        let current = client.borrow_and_update().clone();
+        let is_supported = tokio::select! {
+            is_supported = read_stream(&current, &address, &updates, &mut backoff) => is_supported,
+            // Connect with the new certificate now, so that a failover needs no handshake.
+            Ok(()) = client.changed() => continue,
+        };
         if updates.send((address.clone(), None)).await.is_err() {
             return;
         }
@@ -190,12 +197,13 @@ async fn watch_master(
 
 /// Reads one stream until it ends. Returns `false` only if the master does not have the endpoint.
 async fn read_stream(
-    client: &Client,
+    client: &MasterClient,
     address: &str,
     updates: &mpsc::Sender<MasterUpdate>,
     backoff: &mut Duration,
 ) -> bool {
-    let request = client.get(format!("http://{address}{PATH}")).header(ACCEPT, MediaType::Protobuf.as_str());
+    let request =
+        client.request(Method::GET, address, PATH, None).header(ACCEPT, MediaType::Protobuf.as_str());
     let Ok(Ok(mut response)) = tokio::time::timeout(RESPONSE_TIMEOUT, request.send()).await else {
         return true;
     };
@@ -230,11 +238,10 @@ mod tests {
     fn new_detector(
         addresses: &[&str],
     ) -> (LeaderDetector, watch::Receiver<LeaderView>, watch::Sender<Vec<String>>) {
-        // Another test may have installed it already.
-        drop(rustls::crypto::ring::default_provider().install_default());
+        let (_, client) = watch::channel(MasterClient::new(&tepui_tls::Tls::new(), false).unwrap());
         let list = addresses.iter().map(|address| (*address).to_owned()).collect();
         let (sender, receiver) = watch::channel(list);
-        let (mut detector, view) = LeaderDetector::new(Client::new(), receiver);
+        let (mut detector, view) = LeaderDetector::new(client, receiver);
         detector.sync_addresses();
         (detector, view, sender)
     }

@@ -7,6 +7,7 @@ use tepui_proto::recordio::RecordError;
 use tepui_proto::wire::DecodeError;
 
 use crate::error::format_error_chain;
+use crate::security::SecurityError;
 
 /// Why a session did not open, or why it ended.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +40,10 @@ pub(super) enum LinkError {
     Decode(DecodeError),
     #[error("{0} before any event; if it rejected this agent, see the master's log")]
     BeforeFirstEvent(Box<LinkError>),
+    #[error("failed to get the security policy: {0}")]
+    Policy(SecurityError),
+    #[error("the agent has received a certificate and reconnects with TLS")]
+    SwitchingToTls,
     #[error("the agent left the master")]
     AgentLeft,
     #[error("the agent is stopping")]

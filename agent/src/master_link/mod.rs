@@ -22,20 +22,19 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::candidates::MasterCandidates;
+pub(crate) use self::candidates::address_of;
 use self::detector::{Leader, LeaderDetector, LeaderView};
 use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
 use crate::runtime::{AgentStats, LoopHandle};
+use crate::security::Security;
 use crate::{Error, Secret};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// HTTP/2 flow control window. A launch can be large and would need many round trips with the default window.
-const WINDOW_BYTES: u32 = 4 << 20;
 /// Retry interval while masters are reachable but none is the leader.
 const LEADERLESS_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(crate) struct MasterLink {
-    client: reqwest::Client,
+    security: Arc<Security>,
     /// Master addresses from the configuration.
     configured: Vec<String>,
     /// Master addresses as last reported by a master.
@@ -53,9 +52,10 @@ impl MasterLink {
     /// addresses that masters report.
     ///
     /// # Errors
-    /// The HTTP client cannot be created, or no masters are configured.
+    /// No masters are configured.
     pub(crate) fn new(
         config: &Config,
+        security: Arc<Security>,
         max_tasks: usize,
         handle: LoopHandle,
         stats: Arc<AgentStats>,
@@ -64,22 +64,9 @@ impl MasterLink {
         if config.masters.is_empty() {
             return Err(Error::Config("no masters are configured".to_owned()));
         }
-        // Another part of the process may have installed it already.
-        drop(rustls::crypto::ring::default_provider().install_default());
-        let client = reqwest::Client::builder()
-            .tls_certs_only([])
-            .no_proxy()
-            // A single connection to each master carries everything and is already open when it is needed.
-            .http2_prior_knowledge()
-            .http2_initial_stream_window_size(WINDOW_BYTES)
-            .http2_initial_connection_window_size(2 * WINDOW_BYTES)
-            .tcp_nodelay(true)
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .build()?;
         let candidates = MasterCandidates::new(merge_addresses(&config.masters, &reported.borrow()));
         Ok(Self {
-            client,
+            security,
             configured: config.masters.clone(),
             reported,
             candidates,
@@ -93,8 +80,14 @@ impl MasterLink {
 
     /// Maintains the link until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
+        let mut client = self.security.watch_client();
+        while self.security.is_joining() {
+            if stop.run_until_cancelled(client.changed()).await.is_none() {
+                return;
+            }
+        }
         let (addresses, list) = watch::channel(merge_addresses(&self.configured, &self.reported.borrow()));
-        let (detector, view) = LeaderDetector::new(self.client.clone(), list);
+        let (detector, view) = LeaderDetector::new(client, list);
         let (mut reported, configured) = (self.reported.clone(), self.configured.clone());
         let follow = async {
             while reported.changed().await.is_ok() {
@@ -122,7 +115,7 @@ impl MasterLink {
             }
             attempt += 1;
             let session = Session {
-                client: &self.client,
+                security: &self.security,
                 secret: self.secret.as_ref(),
                 timers: &self.timers,
                 handle: &self.handle,

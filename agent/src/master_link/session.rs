@@ -1,12 +1,14 @@
 //! One session with one master, from REGISTER until the event stream ends. Implements the wire protocol.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
 use reqwest::header::{CONTENT_TYPE, LOCATION};
-use reqwest::{Response, StatusCode};
+use reqwest::{Method, Response, StatusCode};
+use tepui_http::join::POLICY_HEADER;
 use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 use tepui_proto::tepui::agent_link::{Call, Event, call};
@@ -19,10 +21,10 @@ use super::error::LinkError;
 use crate::Secret;
 use crate::config::Timers;
 use crate::runtime::{AgentStats, LinkEvent, LoopHandle, OutgoingCall};
+use crate::security::{Security, SecurityError};
 
 const PATH: &str = "/tepui/v1/agent";
 const STREAM_ID_HEADER: &str = "tepui-agent-stream-id";
-const SECRET_HEADER: &str = "tepui-cluster-secret";
 /// Queue capacity for calls other than status updates, mostly responses to pings and launches.
 const OTHER_CALLS_CAPACITY: usize = 4096;
 /// Queue capacity for status updates, per task that the agent may hold: the task's own update and a response about
@@ -39,7 +41,7 @@ const OPEN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 300;
 
 pub(super) struct Session<'a> {
-    pub(super) client: &'a reqwest::Client,
+    pub(super) security: &'a Arc<Security>,
     pub(super) secret: Option<&'a Secret>,
     pub(super) timers: &'a Timers,
     pub(super) handle: &'a LoopHandle,
@@ -70,7 +72,7 @@ pub(super) enum SessionOutcome {
 }
 
 struct EventStream {
-    url: String,
+    address: String,
     id: String,
     response: Response,
 }
@@ -83,6 +85,7 @@ impl Session<'_> {
             return SessionOutcome::AgentStopping;
         }
         let address = candidates.current().to_owned();
+        let is_plain = !self.security.client().is_tls;
         let opened = tokio::select! {
             opened = self.open(candidates, &mut calls) => opened,
             leader = self.wait_for_new_leader_delayed(&address) => Err(LinkError::NewLeader { address: leader }),
@@ -93,6 +96,7 @@ impl Session<'_> {
                 self.stats.set_master(Some(address.clone()));
                 let error = tokio::select! {
                     error = self.serve(stream, &mut calls) => error,
+                    () = self.wait_for_certificate(), if is_plain => LinkError::SwitchingToTls,
                     leader = self.wait_for_new_leader(&address) => LinkError::NewLeader { address: leader },
                 };
                 self.stats.set_master(None);
@@ -106,6 +110,10 @@ impl Session<'_> {
         };
         self.handle.send_link_event(self.attempt, LinkEvent::Closed).await;
         outcome
+    }
+
+    async fn wait_for_certificate(&self) {
+        drop(self.security.watch_client().wait_for(|client| client.is_tls).await);
     }
 
     /// Like `wait_for_new_leader`, after a delay: the registration may be about to succeed, possibly at a redirect
@@ -141,13 +149,12 @@ impl Session<'_> {
         let body = Bytes::from(register.call.encode_to_vec());
         for _ in 0..MAX_REDIRECTS {
             let address = candidates.current().to_owned();
-            let url = format!("http://{address}{PATH}");
-            let response = self.post(&url, None, body.clone(), self.timers.register_timeout).await?;
+            let response = self.post(&address, None, body.clone(), self.timers.register_timeout).await?;
             match response.status() {
                 StatusCode::OK => {
                     let id = response.headers().get(STREAM_ID_HEADER).and_then(|value| value.to_str().ok());
                     let id = id.ok_or(LinkError::NoStreamId)?.to_owned();
-                    return Ok(EventStream { url, id, response });
+                    return Ok(EventStream { address, id, response });
                 }
                 StatusCode::TEMPORARY_REDIRECT => {
                     let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
@@ -169,10 +176,10 @@ impl Session<'_> {
 
     /// Receives events and sends calls until either direction ends. Returns the reason.
     async fn serve(&self, stream: EventStream, calls: &mut mpsc::Receiver<OutgoingCall>) -> LinkError {
-        let EventStream { url, id, mut response } = stream;
+        let EventStream { address, id, mut response } = stream;
         tokio::select! {
             error = self.read_events(&mut response) => error,
-            error = self.write_calls(&url, &id, calls) => error,
+            error = self.write_calls(&address, &id, calls) => error,
         }
     }
 
@@ -209,7 +216,7 @@ impl Session<'_> {
     /// into the request.
     async fn write_calls(
         &self,
-        url: &str,
+        address: &str,
         stream_id: &str,
         calls: &mut mpsc::Receiver<OutgoingCall>,
     ) -> LinkError {
@@ -238,7 +245,7 @@ impl Session<'_> {
                 permits.push(next._permit);
             }
             let body = Bytes::from(call.encode_to_vec());
-            match self.post(url, Some(stream_id), body, self.timers.call_timeout).await {
+            match self.post(address, Some(stream_id), body, self.timers.call_timeout).await {
                 Ok(response) if response.status() == StatusCode::ACCEPTED => {
                     if !self
                         .handle
@@ -256,23 +263,31 @@ impl Session<'_> {
 
     async fn post(
         &self,
-        url: &str,
+        address: &str,
         stream_id: Option<&str>,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Response, LinkError> {
-        let mut request = self.client.post(url).header(CONTENT_TYPE, MediaType::Protobuf.as_str());
-        if let Some(secret) = self.secret {
-            request = request.header(SECRET_HEADER, secret.expose());
-        }
+        let client = self.security.client();
+        let mut request = client
+            .request(Method::POST, address, PATH, self.secret.filter(|_| !client.is_tls))
+            .header(CONTENT_TYPE, MediaType::Protobuf.as_str())
+            .header(POLICY_HEADER, self.security.applied_version().as_str());
         if let Some(stream_id) = stream_id {
             request = request.header(STREAM_ID_HEADER, stream_id);
         }
-        match tokio::time::timeout(timeout, request.body(body).send()).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(LinkError::Request(error)),
-            Err(_) => Err(LinkError::Timeout(timeout)),
+        let sent = tokio::time::timeout(timeout, request.body(body).send()).await;
+        let sent = sent.map_err(|_| LinkError::Timeout(timeout))?;
+        let response =
+            sent.inspect_err(|error| self.security.observe_error(error)).map_err(LinkError::Request)?;
+        // No task may start before the leader's policy is in effect. Later changes are applied in the background.
+        if self.security.observe(address, &response) && stream_id.is_none() {
+            match Box::pin(self.security.refresh_policy()).await {
+                Ok(()) | Err(SecurityError::Store(_)) => {}
+                Err(error) => return Err(LinkError::Policy(error)),
+            }
         }
+        Ok(response)
     }
 }
 

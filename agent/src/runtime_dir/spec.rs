@@ -95,6 +95,12 @@ pub(crate) struct Confinement {
     /// Directories to make read-only, as paths seen by the parent container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) read_only: Vec<String>,
+    /// Variables of the shim's environment that the command does not inherit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) hidden_variables: Vec<String>,
+    /// Whether setuid programs run without their privileges.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) no_new_privileges: bool,
 }
 
 /// The user that a command runs as.
@@ -138,6 +144,9 @@ pub(crate) struct NamespaceSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "around")]
     pub(crate) top_sandbox: Option<String>,
+    /// Private directory in which mounts with a `subpath` are staged. Defaults to the overlay directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) staging_dir: Option<String>,
 }
 
 /// An overlay root file system: an image and the container's changes to it.
@@ -161,7 +170,7 @@ impl OverlayRoot {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
     pub(crate) from: String,
-    /// A path under `from` that containers control; it is resolved without following symlinks. Only used with an image.
+    /// A path under `from` that containers control; it is resolved without following symlinks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "below")]
     pub(crate) subpath: Option<String>,

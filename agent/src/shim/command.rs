@@ -99,6 +99,9 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
     if let Some(name) = &spec.name {
         command.arg0(name);
     }
+    for name in &spec.confinement.hidden_variables {
+        command.env_remove(name);
+    }
     command
         .args(&spec.arguments)
         .envs(spec.environment.iter().map(|(name, value)| (name, value)))

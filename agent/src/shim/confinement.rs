@@ -11,7 +11,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{
     Gid, Uid, getegid, geteuid, getgroups, setegid, seteuid, setgid, setgroups, setuid, write,
 };
-use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_new_privs};
 
 use super::namespaces;
 use crate::runtime_dir::spec::{Confinement, Rlimit};
@@ -23,6 +23,7 @@ pub(super) struct PreparedConfinement {
     rlimits: Vec<(Resource, u64, u64)>,
     dropped_capabilities: u64,
     read_only: Vec<CString>,
+    no_new_privileges: bool,
     user: Option<(Uid, Gid, Vec<Gid>)>,
 }
 
@@ -49,6 +50,7 @@ impl Confinement {
             cgroups: self.cgroups.enter.iter().map(open).collect::<io::Result<_>>()?,
             rlimits: self.rlimits.iter().map(rlimit).collect::<io::Result<_>>()?,
             dropped_capabilities: self.dropped_capabilities,
+            no_new_privileges: self.no_new_privileges,
             read_only: self
                 .read_only
                 .iter()
@@ -104,6 +106,9 @@ impl PreparedConfinement {
             if self.dropped_capabilities & (1 << number) != 0 {
                 remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << number))?;
             }
+        }
+        if self.no_new_privileges {
+            set_no_new_privs(true)?;
         }
         if let Some((uid, gid, groups)) = &self.user {
             setgroups(groups)?;

@@ -33,7 +33,8 @@ pub(super) fn run(dir: &Path) -> i32 {
 }
 
 fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
-    let spec = records::read_spec(dir)?;
+    let mut spec = records::read_spec(dir)?;
+    crate::secrets::store::expose(dir, &mut spec)?;
     let mut text = Vec::new();
     io::stdin().lock().read_to_end(&mut text)?;
     let request: EnterRequest = serde_json::from_slice(&text)?;

@@ -16,6 +16,8 @@ use reqwest::StatusCode;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tepui_proto::artifact::TOKEN_HEADER;
+use tepui_proto::redact::redact_text;
+use tepui_tls::{Expect, Tls};
 
 use super::unpack::{ArchiveFormat, unpack};
 use crate::error::format_error_chain;
@@ -79,6 +81,9 @@ pub(crate) struct ArtifactSource {
     pub(crate) path: String,
     /// Valid for this artifact only. The helper runs as the task's user and must not see the cluster secret.
     pub(crate) token: Option<String>,
+    /// The cluster's CAs, if the masters are reached over TLS.
+    #[serde(default)]
+    pub(crate) ca_certs: Option<String>,
 }
 
 /// Why a job failed. The helper prints it for the agent.
@@ -90,7 +95,7 @@ enum JobError {
     EnterSandbox { sandbox: String, cause: io::Error },
     #[error("failed to confine the fetcher: {0}")]
     Confine(io::Error),
-    #[error("failed to fetch {uri}: {cause}")]
+    #[error("failed to fetch {}: {cause}", redact_text(.uri))]
     Item { uri: String, cause: ItemError },
 }
 
@@ -101,7 +106,7 @@ enum ItemError {
     Io(#[from] io::Error),
     #[error("not a regular file")]
     NotRegularFile,
-    #[error("{}", format_error_chain(.0))]
+    #[error("{}", redact_text(&format_error_chain(.0)))]
     Download(reqwest::Error),
     #[error("the server responded with {0}")]
     Status(StatusCode),
@@ -209,11 +214,14 @@ fn fetch_artifact(
     if item.cached && fetch_from(&item.source).is_ok() {
         return Ok(());
     }
+    let scheme = if artifact.ca_certs.is_some() { "https" } else { "http" };
     let mut failing_since = None;
     loop {
         let (mut failures, mut is_missing) = (Vec::new(), true);
         for master in &artifact.masters {
-            let Err(error) = fetch_from(&format!("http://{master}{}", artifact.path)) else { return Ok(()) };
+            let Err(error) = fetch_from(&format!("{scheme}://{master}{}", artifact.path)) else {
+                return Ok(());
+            };
             is_missing &= matches!(error, ItemError::Status(StatusCode::GONE | StatusCode::NOT_FOUND));
             match error {
                 ItemError::TooLarge | ItemError::Write { .. } => return Err(error),
@@ -282,6 +290,10 @@ fn download(
         let builder =
             || reqwest::Client::builder().connect_timeout(stall_timeout).read_timeout(stall_timeout);
         let client = match artifact {
+            Some(ArtifactSource { ca_certs: Some(pem), .. }) => {
+                let builder = Tls::trusting(pem).map_err(io::Error::other)?.client_builder(Expect::Master);
+                builder.connect_timeout(MASTER_CONNECT_TIMEOUT).read_timeout(stall_timeout).build()
+            }
             // Like the agent's link, this goes to the masters directly.
             Some(_) => {
                 builder().no_proxy().tls_certs_only([]).connect_timeout(MASTER_CONNECT_TIMEOUT).build()

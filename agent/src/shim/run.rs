@@ -130,7 +130,8 @@ fn run_command(
     id: Option<u64>,
     state: &mut Option<ShimState>,
 ) -> io::Result<(ExitRecord, bool)> {
-    let spec = records::read_spec(dir)?;
+    let mut spec = records::read_spec(dir)?;
+    let secret_links = crate::secrets::store::expose(dir, &mut spec)?;
     records::reserve_exit(lock)?;
     let ShimState { started, signals } = match state {
         Some(state) => state,
@@ -139,6 +140,7 @@ fn run_command(
     records::write_started(dir, *started)?;
     // Must happen before other threads exist.
     let mut stdio = streams::open(dir, &spec)?;
+    secret_links.iter().try_for_each(|link| spec.confinement.as_user(|| link.create()))?;
     let drain = stdio.master.take().map(TerminalMaster::serve).transpose()?;
     if let Some(parent_dir) = &spec.parent_dir {
         exit_with_parent(started.pid, dir, parent_dir)?;

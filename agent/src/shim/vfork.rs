@@ -52,6 +52,8 @@ pub(super) fn start(spec: &ContainerSpec, streams: &StdioFiles) -> io::Result<Pi
     let variables =
         requested.iter().map(|(name, value)| variable(name, value)).collect::<io::Result<Vec<_>>>()?;
     let inherited = INHERITED_ENVIRONMENT.iter().filter(|(name, _)| !requested.contains_key(name.as_bytes()));
+    let hidden = &spec.confinement.hidden_variables;
+    let inherited = inherited.filter(|(name, _)| !hidden.iter().any(|other| name == other.as_str()));
     let environment = pointers(inherited.map(|(_, entry)| entry).chain(&variables));
     let arguments = pointers(arguments.iter());
     let failure = AtomicI32::new(0);

@@ -26,6 +26,7 @@ mod no_checkpointing;
 mod operator;
 mod restarts;
 mod sdk_executor;
+mod secrets;
 mod task_groups;
 mod tokens;
 mod warm_pool;

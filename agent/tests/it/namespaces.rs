@@ -7,6 +7,7 @@ use std::path::Path;
 
 use sha2::{Digest, Sha256};
 use tepui_proto::v1;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use v1::TaskState as State;
 use v1::volume::Mode;
 
@@ -113,6 +114,42 @@ async fn a_task_has_its_own_volumes_tmp_and_pid_namespace() {
     master.run(task, 4).await;
     let rejected = master.update("wrong", State::TaskFailed).await;
     assert!(rejected.message().contains("/no/such/directory"), "{rejected:?}");
+}
+
+#[tokio::test]
+async fn a_protected_agent_does_not_mount_a_sandbox_volume_through_a_symlink() {
+    if !is_root() {
+        return;
+    }
+    let master = Master::start().await;
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+        let state = br#"{"format":1,"mode":"off","policy":{"acls":true},"executor_key":"key"}"#;
+        tepui_tls::write_private(&config.work_dir.join("security/state.json"), state).unwrap();
+    })
+    .await;
+    master.registration(1).await;
+    let with_volume = |name, line| v1::TaskInfo {
+        container: Some(container(vec![volume(Path::new("a/source"), "target", Mode::Rw)])),
+        ..shell(name, line)
+    };
+    master.run(with_volume("plain", "echo text > target/file; cat a/source/file"), 1).await;
+    master.update("plain", State::TaskFinished).await;
+    assert_eq!(read_stdout(&agent, "plain").await, ["text"]);
+
+    // The download holds the launch between the creation of the source and its mount.
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let value = Some(format!("http://{}/file", server.local_addr().unwrap()));
+    let mut task = with_volume("swapped", "true");
+    task.command.as_mut().unwrap().uris.push(v1::command_info::Uri { value, ..Default::default() });
+    master.run(task, 2).await;
+    let (mut download, _) = tokio::time::timeout(TEST_TIMEOUT, server.accept()).await.unwrap().unwrap();
+    download.read_u8().await.unwrap();
+    let source = agent.sandbox("swapped").join("a/source");
+    fs::remove_dir(&source).unwrap();
+    std::os::unix::fs::symlink(agent.work_dir().join("meta/containers"), source).unwrap();
+    download.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+    let failed = master.update("swapped", State::TaskFailed).await;
+    assert!(failed.message().contains("failed to find ./a/source"), "{failed:?}");
 }
 
 /// Writes a `docker save` archive with two layers. Each adds one file, and the second deletes a third.

@@ -20,7 +20,7 @@ use crate::signals::interrupted;
 #[command(after_help = "Examples:
   tepui agent --masters 127.0.0.1:5050 --work-dir /var/lib/tepui/agent
   tepui agent --masters m1:5050,m2:5050,m3:5050 --ip 10.0.0.7 --work-dir /var/lib/tepui/agent \\
-    --resources 'cpus:8;mem:16384;ports:[31000-32000]' --attributes 'rack:a' --secret-file /etc/tepui/secret
+    --resources 'cpus:8;mem:16384;ports:[31000-32000]' --attributes 'rack:a' --token-file /etc/tepui/token
 
 Every flag can also be set as TEPUI_AGENT_<FLAG> or in the [agent] table of a settings file.")]
 pub struct AgentArgs {
@@ -64,6 +64,14 @@ pub struct AgentArgs {
     /// File with the secret shared by the masters and agents of the cluster.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// File with a token from `tepui token create --agent`, for joining a secure cluster. It can be deleted once the
+    /// agent has joined.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Comma-separated variables of the agent's environment that all tasks inherit in security mode `strict`, although
+    /// they look like credentials.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    share_env: Vec<String>,
     /// File with the key that signs executor authentication tokens: at least 32 bytes, used verbatim.
     #[arg(long, value_name = "FILE")]
     jwt_secret_key: Option<PathBuf>,
@@ -196,6 +204,8 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
         }
         None => None,
     };
+    config.token_file.clone_from(&args.token_file);
+    config.shared_variables.clone_from(&args.share_env);
     config.jwt_secret_key.clone_from(&args.jwt_secret_key);
     config.authenticate_http_executors = args.authenticate_http_executors;
     config.isolation = build_isolation(&args.isolation)?;

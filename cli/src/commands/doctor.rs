@@ -1,9 +1,9 @@
-//! `tepui doctor`: checks the host features that an agent depends on.
+//! `tepui doctor`: checks the host features that an agent depends on, and the exposure of this host's servers.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use tepui_agent::{FindingStatus, WORK_DIR_CHECK, check_host};
+use tepui_agent::{FindingStatus, WORK_DIR_CHECK, check_exposure, check_host};
 
 use crate::exit;
 use crate::output::{self, Format, Table};
@@ -15,6 +15,9 @@ pub struct DoctorArgs {
     /// Work directory that the agent would use.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tepui/agent")]
     work_dir: PathBuf,
+    /// Work directory of the master on this host, if there is one.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/tepui/master")]
+    master_work_dir: PathBuf,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -25,7 +28,9 @@ pub struct DoctorArgs {
 /// # Errors
 /// Fails if standard output cannot be written.
 pub fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
-    let findings = check_host(&args.work_dir);
+    let mut findings = check_host(&args.work_dir);
+    findings.extend(check_exposure(&args.work_dir));
+    findings.extend(check_exposure(&args.master_work_dir));
     output::print(args.output, &findings, || {
         let mut table = Table::new(["CHECK", "STATUS", "DETAILS", "ADVICE"], "no checks");
         for finding in &findings {

@@ -86,12 +86,13 @@ fn validate_command(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Rejection::error("command is empty"));
     }
-    validate_features(command, container).map_err(|error| Rejection::failed(error.to_string()))?;
+    validate_features(container).map_err(|error| Rejection::failed(error.to_string()))?;
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
         return Err(Rejection::failed("sharing the agent's PID namespace is not supported yet"));
     }
-    if !has_namespaces && (image.is_some() || !container.volumes.is_empty() || container.hostname.is_some()) {
+    let has_mounts = !container.volumes.iter().all(tepui_proto::secret::is_secret_volume);
+    if !has_namespaces && (image.is_some() || has_mounts || container.hostname.is_some()) {
         let reason = "container images, volumes and hostnames need an agent that runs as root and can mount";
         return Err(Rejection::failed(reason));
     }
@@ -101,8 +102,6 @@ fn validate_command(
 /// A feature that agents do not support.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedFeature {
-    #[error("variable {variable}: secrets are not supported by this agent yet")]
-    Secret { variable: String },
     #[error("docker containers are not supported by this agent yet")]
     DockerContainer,
     #[error("container images other than those of type DOCKER are not supported by this agent yet")]
@@ -117,15 +116,7 @@ pub enum UnsupportedFeature {
 ///
 /// # Errors
 /// Returns the first unsupported feature.
-pub fn validate_features(
-    command: &v1::CommandInfo,
-    container: Option<&v1::ContainerInfo>,
-) -> Result<(), UnsupportedFeature> {
-    let secret = v1::environment::variable::Type::Secret;
-    let mut variables = command.environment.iter().flat_map(|environment| &environment.variables);
-    if let Some(variable) = variables.find(|variable| variable.r#type() == secret) {
-        return Err(UnsupportedFeature::Secret { variable: variable.name().to_owned() });
-    }
+pub fn validate_features(container: Option<&v1::ContainerInfo>) -> Result<(), UnsupportedFeature> {
     container.and_then(unsupported_feature).map_or(Ok(()), Err)
 }
 
@@ -205,11 +196,8 @@ mod tests {
         let network =
             |name: Option<&str>| v1::NetworkInfo { name: name.map(str::to_owned), ..Default::default() };
         let on = |name| v1::ContainerInfo { network_infos: vec![network(name)], ..linux(shared.clone()) };
-        let rejection_of = |container| {
-            validate_features(&v1::CommandInfo::default(), Some(&container))
-                .err()
-                .map(|error| error.to_string())
-        };
+        let rejection_of =
+            |container| validate_features(Some(&container)).err().map(|error| error.to_string());
         assert_eq!(rejection_of(on(None)), None);
         assert!(rejection_of(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };

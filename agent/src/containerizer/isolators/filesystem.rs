@@ -3,11 +3,15 @@
 //! host's namespaces.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Component, Path};
+use std::sync::Arc;
 
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::{Mode, mkdirat};
 use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1;
 use v1::volume::source::{Type as SourceType, sandbox_path::Type as PathType};
@@ -17,7 +21,9 @@ use crate::containerizer::launch::request::{ContainerOwner, LaunchRequest};
 use crate::images::Image;
 use crate::layout::Layout;
 use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec, OverlayRoot};
+use crate::security::Security;
 use crate::shim::namespaces::SANDBOX_MOUNT_POINT;
+use crate::volumes;
 
 /// Subdirectory of a container's runtime directory that holds its changes to its image. Not needed after the container
 /// has terminated.
@@ -29,6 +35,7 @@ pub(super) struct FilesystemIsolator {
     pub(super) pid_namespace: bool,
     /// Whether this agent is allowed to mount.
     pub(super) can_mount: bool,
+    pub(super) security: Arc<Security>,
 }
 
 impl Isolator for FilesystemIsolator {
@@ -41,22 +48,21 @@ impl Isolator for FilesystemIsolator {
             working_dir: spec.sandbox.clone(),
             ..NamespaceSpec::default()
         };
+        let dirs = SandboxDirs { layout, request, spec, follows_symlinks: !self.security.is_protected() };
+        if !dirs.follows_symlinks {
+            let staging_dir = layout.container(&request.container_id).join(ROOTFS_DIR);
+            namespaces.staging_dir = Some(staging_dir.display().to_string());
+        }
         for volume in container.iter().flat_map(|container| &container.volumes) {
-            namespaces.mounts.push(prepare_mount(volume, spec, request.image.is_some())?);
+            namespaces.mounts.push(prepare_mount(volume, &dirs, request.image.is_some())?);
         }
         if let Some(image) = &request.image {
             let (root, dir) = rootfs_for(image, &layout.container(&request.container_id))?;
             (namespaces.root, namespaces.working_dir) = (Some(root), dir);
         } else if self.private_tmp {
-            let tmp = format!("{}/tmp", spec.sandbox);
-            fs::create_dir_all(&tmp)?;
-            fs::set_permissions(&tmp, Permissions::from_mode(0o1777))?;
-            namespaces.mounts.push(Mount {
-                from: tmp,
-                subpath: None,
-                at: "/tmp".to_owned(),
-                read_only: false,
-            });
+            let (from, subpath, tmp) = dirs.create("tmp")?;
+            tmp.set_permissions(Permissions::from_mode(0o1777))?;
+            namespaces.mounts.push(Mount { from, subpath, at: "/tmp".to_owned(), read_only: false });
         }
         // The sandbox has symlinks to the persistent volumes. Read-only mode is not enforced for executors, because a
         // later task of the executor may be allowed to write.
@@ -169,21 +175,17 @@ pub(in crate::containerizer) fn volume_source(volume: &v1::Volume) -> io::Result
 }
 
 /// Returns the mount for a volume. Creates its mount point if that is in the sandbox.
-fn prepare_mount(volume: &v1::Volume, spec: &ContainerSpec, has_root: bool) -> io::Result<Mount> {
+fn prepare_mount(volume: &v1::Volume, dirs: &SandboxDirs<'_>, has_root: bool) -> io::Result<Mount> {
     let at = volume.container_path();
-    let from = match volume_source(volume)? {
-        VolumeSource::Host(path) => path,
-        VolumeSource::Sandbox(path) => {
-            let source_dir = format!("{}/{path}", spec.sandbox);
-            create_sandbox_dir(spec, &source_dir)?;
-            source_dir
-        }
+    let (from, subpath) = match volume_source(volume)? {
+        VolumeSource::Host(path) => (path, None),
+        VolumeSource::Sandbox(path) => dirs.create_for_user(&path)?,
         VolumeSource::ParentSandbox(_) => {
             return reject_volume(volume, "only a nested container has a parent sandbox");
         }
     };
     if !at.starts_with('/') {
-        create_sandbox_dir(spec, &format!("{}/{at}", spec.sandbox))?;
+        dirs.create_for_user(at)?;
     } else if !has_root && !Path::new(at).exists() {
         return reject_volume(
             volume,
@@ -191,11 +193,52 @@ fn prepare_mount(volume: &v1::Volume, spec: &ContainerSpec, has_root: bool) -> i
         );
     }
     let read_only = volume.mode() == v1::volume::Mode::Ro;
-    Ok(Mount { from, subpath: None, at: at.to_owned(), read_only })
+    Ok(Mount { from, subpath, at: at.to_owned(), read_only })
 }
 
-/// Creates a directory in a sandbox that only the agent has written to so far.
-fn create_sandbox_dir(spec: &ContainerSpec, dir: &str) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    spec.confinement.chown(Path::new(dir))
+/// Creates the sources and mount points of volumes in a sandbox.
+struct SandboxDirs<'a> {
+    layout: &'a Layout,
+    request: &'a LaunchRequest,
+    spec: &'a ContainerSpec,
+    /// Unsafe with untrusted users: persistent volumes and fetched archives can contain symlinks to any host path.
+    follows_symlinks: bool,
+}
+
+impl SandboxDirs<'_> {
+    /// Creates and opens a directory. Also returns it as the `from` and `subpath` of a [`Mount`].
+    fn create(&self, path: &str) -> io::Result<(String, Option<String>, File)> {
+        if self.follows_symlinks {
+            let from = format!("{}/{path}", self.spec.sandbox);
+            fs::create_dir_all(&from)?;
+            return File::open(&from).map(|dir| (from, None, dir));
+        }
+        let mut mounts =
+            self.request.resources.iter().filter_map(|item| volumes::mount_of(item).ok().flatten());
+        let in_volume = mounts.find_map(|mount| {
+            Some((self.layout.volume(&mount.name), Path::new(path).strip_prefix(&mount.path).ok()?))
+        });
+        let (base, rest) = in_volume.unwrap_or_else(|| (self.spec.sandbox.clone().into(), Path::new(path)));
+        let mut dir = File::open(&base)?;
+        for name in rest {
+            let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+            let opened = match mkdirat(&dir, name, Mode::from_bits_truncate(0o777)) {
+                Ok(()) | Err(Errno::EEXIST) => openat(&dir, name, flags, Mode::empty()),
+                Err(error) => Err(error),
+            };
+            let describe = |error| format!("failed to create '{path}' without following symlinks: {error}");
+            dir = opened.map_err(|error| io::Error::other(describe(error)))?.into();
+        }
+        Ok((base.display().to_string(), Some(format!("./{}", rest.display())), dir))
+    }
+
+    fn create_for_user(&self, path: &str) -> io::Result<(String, Option<String>)> {
+        let (from, subpath, dir) = self.create(path)?;
+        let full_path = Path::new(&self.spec.sandbox).join(path);
+        // A persistent volume itself keeps its owner, since it may be shared.
+        if let Some(user) = self.spec.confinement.user.as_ref().filter(|_| !full_path.is_symlink()) {
+            fchown(dir, Some(user.uid), Some(user.gid))?;
+        }
+        Ok((from, subpath))
+    }
 }

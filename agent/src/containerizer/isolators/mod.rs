@@ -8,6 +8,7 @@ mod privileges;
 mod volumes;
 
 use std::io;
+use std::sync::Arc;
 
 pub(super) use filesystem::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
 pub(crate) use privileges::{look_up_user, rlimits};
@@ -19,6 +20,7 @@ use crate::containerizer::launch::request::LaunchRequest;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::runtime_dir::spec::ContainerSpec;
+use crate::security::Security;
 use crate::shim::namespaces;
 
 /// One kind of confinement.
@@ -55,14 +57,20 @@ pub(crate) trait Isolator: Send + Sync {
 pub(crate) fn create_all(
     isolation: &Isolation,
     cgroups: Option<Cgroups>,
+    security: &Arc<Security>,
 ) -> Result<Vec<Box<dyn Isolator>>, Error> {
     let privileges = privileges::PrivilegesIsolator {
+        security: security.clone(),
         switch_user: isolation.switch_user,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
     let (private_tmp, pid_namespace) = (isolation.private_tmp, isolation.pid_namespace);
-    let namespaces =
-        filesystem::FilesystemIsolator { private_tmp, pid_namespace, can_mount: namespaces::can_unshare() };
+    let namespaces = filesystem::FilesystemIsolator {
+        private_tmp,
+        pid_namespace,
+        can_mount: namespaces::can_unshare(),
+        security: security.clone(),
+    };
     let mut isolators: Vec<Box<dyn Isolator>> = vec![
         Box::new(posix::PosixIsolator),
         Box::new(volumes::VolumesIsolator),

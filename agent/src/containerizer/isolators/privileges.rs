@@ -3,18 +3,22 @@
 use std::ffi::CString;
 use std::io;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use nix::unistd::{Uid, getgrouplist};
 use tepui_agent_core::volume_of;
 use tepui_proto::v1;
+use tepui_tls::Mode;
 
 use super::Isolator;
+use crate::containerizer::launch::environment::allocation_role;
 use crate::containerizer::launch::request::LaunchRequest;
 use crate::layout::Layout;
 use crate::runtime_dir::spec::{ContainerSpec, Rlimit, User};
+use crate::security::{Security, sandboxes};
 
 pub(super) struct PrivilegesIsolator {
+    pub(super) security: Arc<Security>,
     pub(super) switch_user: bool,
     pub(super) forbidden_capabilities: u64,
 }
@@ -25,11 +29,24 @@ impl Isolator for PrivilegesIsolator {
         confinement.dropped_capabilities = self.forbidden_capabilities;
         confinement.rlimits = rlimits(request.container.as_ref());
         confinement.user = if self.switch_user { look_up_user(request.user())? } else { None };
-        confinement.chown(Path::new(&spec.sandbox))?;
+        if confinement.user.is_none() {
+            self.security.check_unswitched_user(request.user())?;
+        }
+        confinement.hidden_variables = self.security.hidden_variables().to_vec();
+        let assign = |dir: &Path| {
+            if self.security.mode() != Mode::Off {
+                sandboxes::make_private(dir)?;
+            }
+            confinement.chown(dir)
+        };
+        if let Some(role) = allocation_role(&request.resources).filter(|_| self.security.is_protected()) {
+            sandboxes::record_role(Path::new(&spec.sandbox), role);
+        }
+        assign(Path::new(&spec.sandbox))?;
         for volume in
             request.resources.iter().filter(|resource| resource.shared.is_none()).filter_map(volume_of)
         {
-            confinement.chown(&layout.volume(&volume))?;
+            assign(&layout.volume(&volume))?;
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use tepui_proto::{duration, v1};
 use super::request::{ContainerOwner, LaunchRequest};
 use crate::containerizer::ContainerizerSettings;
 use crate::executor_tokens::Claims;
+use crate::security::CA_VARIABLE;
 use crate::shim::processes::CONTAINER_VARIABLE;
 
 /// Maximum backoff between an executor's attempts to subscribe. Only passed to executors; the agent does not use it.
@@ -69,7 +70,7 @@ pub(crate) fn variables(
     match &request.owner {
         ContainerOwner::Task(task) => add("MESOS_TASK_ID", task.task_id.clone()),
         ContainerOwner::Executor(executor) => {
-            if let Some(tokens) = &settings.tokens {
+            if let Some(tokens) = settings.security.signer() {
                 let claims =
                     Claims::new(&executor.framework_id, &executor.executor_id, &request.container_id);
                 add(TOKEN_VARIABLE, tokens.sign(&claims));
@@ -80,11 +81,17 @@ pub(crate) fn variables(
     if let Some(role) = allocation_role(&request.resources).filter(|_| request.is_built_in) {
         add("MESOS_ALLOCATION_ROLE", role.to_owned());
     }
+    variables.extend(ca_variable(settings));
     let requested = request.command.environment.iter().flat_map(|environment| &environment.variables);
     variables.extend(requested.map(|variable| (variable.name().to_owned(), variable.value().to_owned())));
     // These come last so that they cannot be overridden: they identify the container's processes.
     variables.extend(marker_variables(settings, &request.container_id));
     variables
+}
+
+/// Returns the variable with the cluster's CAs, if it has any.
+pub(crate) fn ca_variable(settings: &ContainerizerSettings) -> Option<(String, String)> {
+    settings.security.tls().trusted_pem().map(|pem| (CA_VARIABLE.to_owned(), pem))
 }
 
 /// Returns the marker variables that identify the processes of a container.
@@ -98,7 +105,7 @@ pub(crate) fn marker_variables(
     ]
 }
 
-fn allocation_role(resources: &[v1::Resource]) -> Option<&str> {
+pub(crate) fn allocation_role(resources: &[v1::Resource]) -> Option<&str> {
     resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.as_deref())
 }
 
@@ -107,10 +114,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use tepui_agent_core::{ExecutorKey, TaskKey};
+    use tokio::sync::watch;
 
     use super::*;
-    use crate::config::Timers;
+    use crate::config::{Config, Timers};
     use crate::layout::Layout;
+    use crate::security::Security;
 
     fn settings(dir: &std::path::Path, endpoint: &str) -> ContainerizerSettings {
         let (layout, _lock) = Layout::open(dir).unwrap();
@@ -120,7 +129,8 @@ mod tests {
             executable: "/bin/tepui".to_owned(),
             shim_command: Vec::new(),
             timers: Timers::default(),
-            tokens: None,
+            secrets: Default::default(),
+            security: Security::open(&Config::new(Vec::new(), dir), watch::channel(Vec::new()).1).unwrap(),
         }
     }
 

@@ -6,12 +6,15 @@ use std::time::Duration;
 use super::launcher::ShimError;
 use crate::fetcher::FetchError;
 use crate::images::ImageError;
+use crate::secrets::SecretError;
 
 /// Why a container was not launched.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LaunchError {
     #[error(transparent)]
     Image(#[from] ImageError),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
     #[error("killed while its image was being unpacked")]
     KilledWhileUnpacking,
     #[error("failed to prepare the container: {0}")]

@@ -208,5 +208,8 @@ pub(crate) fn helper_command(settings: &ContainerizerSettings, container_id: &st
         .envs(inherited(std::env::vars_os()))
         .envs(marker_variables(settings, container_id))
         .current_dir(settings.layout.work_dir());
+    for name in settings.security.hidden_variables() {
+        command.env_remove(name);
+    }
     command
 }

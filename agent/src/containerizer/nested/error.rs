@@ -8,6 +8,7 @@ use super::id_path::ContainerIdPath;
 use crate::containerizer::ShimError;
 use crate::fetcher::FetchError;
 use crate::images::ImageError;
+use crate::secrets::SecretError;
 
 /// Why a nested container was not launched or removed.
 #[derive(Debug, thiserror::Error)]
@@ -20,6 +21,8 @@ pub(crate) enum NestedError {
     CannotMount,
     #[error(transparent)]
     Image(#[from] ImageError),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
     #[error("failed to create the sandbox: {0}")]
     Sandbox(SandboxError),
     #[error(transparent)]

@@ -14,7 +14,7 @@ use super::rootfs;
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::cgroups::{self, Cgroups};
 use crate::containerizer::isolators::{VolumeSource, look_up_user, reject_volume, rlimits, volume_source};
-use crate::containerizer::launch::environment::{TOKEN_VARIABLE, marker_variables};
+use crate::containerizer::launch::environment::{TOKEN_VARIABLE, ca_variable, marker_variables};
 use crate::containerizer::launch::launcher::{command_line, image_command_line};
 use crate::containerizer::session::SessionStreams;
 use crate::images::Image;
@@ -180,6 +180,11 @@ fn build_spec(
         }
         (confinement.user, needs_chown) = (Some(user), true);
     }
+    if confinement.user.is_none() {
+        settings.security.check_unswitched_user(request.command.user())?;
+    }
+    // No master has authorized these mount points, and files mounted at `/etc` would control a setuid program.
+    confinement.no_new_privileges |= image.is_some() && settings.security.is_protected();
     let inherited =
         parent_spec.environment.into_iter().filter(|(name, _)| in_session && name != TOKEN_VARIABLE);
     let image_variables = image.into_iter().flat_map(|image| image.runtime.variables());
@@ -199,6 +204,7 @@ fn build_spec(
         environment: inherited
             .chain(image_variables)
             .chain(sandbox_variables)
+            .chain(ca_variable(settings))
             .chain(variables)
             .chain(markers)
             .collect(),

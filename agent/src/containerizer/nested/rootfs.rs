@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use tepui_proto::v1;
@@ -16,6 +17,7 @@ use crate::images::Image;
 use crate::layout::Layout;
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec};
+use crate::security::sandboxes;
 use crate::volumes;
 
 /// Returns the container's namespace configuration and the directories to create for it, as paths seen by the parent
@@ -42,6 +44,13 @@ pub(crate) fn plan_mounts(
                 let namespaces = parent.namespaces.as_ref();
                 let (from, subpath) =
                     split_trusted_base(layout, &top_sandbox, &parent.sandbox, namespaces, Path::new(&path))?;
+                // The shim resolves the rest as root, past the permissions of the base.
+                if let Some(user) = &parent.confinement.user
+                    && sandboxes::is_private(&from)
+                    && fs::metadata(&from)?.uid() != user.uid
+                {
+                    return reject_volume(volume, "its source belongs to another user");
+                }
                 (from.display().to_string(), Some(subpath.display().to_string()))
             }
             VolumeSource::Sandbox(_) => {
@@ -63,6 +72,7 @@ pub(crate) fn plan_mounts(
         sandbox: sandbox.to_owned(),
         working_dir: dir,
         top_sandbox: Some(top_sandbox),
+        staging_dir: None,
     };
     Ok((namespaces, dirs))
 }

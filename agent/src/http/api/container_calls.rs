@@ -77,8 +77,7 @@ async fn validate_launch(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(HttpError::bad_request("expecting 'command.value' to be present"));
     }
-    validate_features(&command, container.as_ref())
-        .map_err(|error| HttpError::bad_request(error.to_string()))?;
+    validate_features(container.as_ref()).map_err(|error| HttpError::bad_request(error.to_string()))?;
     if has_own_limits(container.as_ref()) && limits.is_none() {
         let reason = "'container.linux_info.share_cgroups' can be false for LAUNCH_CONTAINER only";
         return Err(HttpError::bad_request(reason));
@@ -319,7 +318,7 @@ pub(crate) async fn attach_input(
         while let Some(record) =
             tokio::time::timeout(idle_limit, records.next()).await.map_err(timed_out)??
         {
-            let call = operator::decode_call(media, &record)?;
+            let call = operator::decode_call(media, &record).await?;
             let input = call.attach_container_input.unwrap_or_default();
             let is_io = input.r#type() == InputType::ProcessIo;
             let io = input.process_io.filter(|_| is_io);

@@ -19,17 +19,23 @@ use v1::agent::response::{GetContainers, WaitContainer, get_containers};
 use crate::containerizer::{
     ContainerIdPath, NestedContainers, NetworkTraffic, ProcessSample, signal_container,
 };
+use crate::http::access::Caller;
+use crate::http::access::views::{self, ViewKind};
 use crate::http::files::run_blocking;
 use crate::http::query::Query;
-use crate::http::snapshot::{self, AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot};
+use crate::http::snapshot::{AgentSnapshot, ExecutorSnapshot, FrameworkSnapshot};
 use crate::http::{AppState, error, json};
 use crate::runtime_dir::records::{self, ExitRecord, PriorUsage};
 
 const MEGABYTE: f64 = 1024.0 * 1024.0;
 
 /// Returns all containers that have a process, including nested ones if `show_nested` is set.
-pub(crate) async fn get(app: &Arc<AppState>, show_nested: bool) -> Result<GetContainers, HttpError> {
-    let snapshot = snapshot::take(app).await?;
+pub(crate) async fn get(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    show_nested: bool,
+) -> Result<GetContainers, HttpError> {
+    let snapshot = views::take(app, caller, ViewKind::Containers).await?;
     let usage = sample_usage(app, &snapshot).await?;
     let live = snapshot.executors().filter(|(_, executor)| executor.is_live());
     let mut containers: Vec<_> =
@@ -155,24 +161,31 @@ fn statistics(executor: &ExecutorSnapshot, sampled: &UsageSnapshot) -> Option<v1
 }
 
 /// Handles `/monitor/statistics`.
-pub(crate) async fn monitor(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
-    let all: Vec<Value> = legacy_entries(app).await?.into_iter().map(|(entry, _)| entry).collect();
+pub(crate) async fn monitor(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    query: &Query,
+) -> Result<Response, HttpError> {
+    let all: Vec<Value> = legacy_entries(app, caller).await?.into_iter().map(|(entry, _)| entry).collect();
     Ok(json(&all.into(), query))
 }
 
 /// Handles `/containers`: the same statistics plus each container's ID and status.
-pub(crate) async fn list(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+pub(crate) async fn list(app: &Arc<AppState>, caller: &Caller, query: &Query) -> Result<Response, HttpError> {
     let full = |(mut entry, container): (Value, get_containers::Container)| {
         entry["container_id"] = json!(container.container_id.and_then(|id| id.value));
         entry["status"] = json!(container.container_status);
         entry
     };
-    let all: Vec<Value> = legacy_entries(app).await?.into_iter().map(full).collect();
+    let all: Vec<Value> = legacy_entries(app, caller).await?.into_iter().map(full).collect();
     Ok(json(&all.into(), query))
 }
 
-async fn legacy_entries(app: &Arc<AppState>) -> Result<Vec<(Value, get_containers::Container)>, HttpError> {
-    let snapshot = snapshot::take(app).await?;
+async fn legacy_entries(
+    app: &Arc<AppState>,
+    caller: &Caller,
+) -> Result<Vec<(Value, get_containers::Container)>, HttpError> {
+    let snapshot = views::take(app, caller, ViewKind::Containers).await?;
     let usage = sample_usage(app, &snapshot).await?;
     let live = snapshot.executors().filter(|(_, executor)| executor.is_live());
     let entry = live.map(|(framework, executor)| {

@@ -9,7 +9,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tepui_agent_core::{ExecutorKey, Input, SubscriptionState, validate_call};
-use tepui_http::HttpError;
+use tepui_http::{HttpError, budget, decode};
 use tepui_proto::v1::executor::{Call, call::Type};
 use tepui_proto::{MediaType, wire};
 
@@ -19,8 +19,6 @@ use crate::runtime::Counter;
 
 /// SUBSCRIBE carries tasks with the executor's `data`, which can be 50 MB or more.
 const MAX_BODY_BYTES: usize = 128 << 20;
-/// Size from which a call keeps its memory budget until the event loop has processed it.
-const LARGE_CALL_BYTES: usize = 64 << 10;
 
 /// Handles one call. `claims` are those of the caller's token, if authentication is enabled.
 pub(crate) async fn handle(
@@ -42,14 +40,11 @@ pub(crate) async fn handle(
         let reason = format!("expecting 'Content-Type' of {} or {}", MediaType::Json, MediaType::Protobuf);
         HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason)
     })?;
+    budget::use_reserved();
     // The body holds its memory budget until the call is handed over.
     let body = app.body_reader.read(body, MAX_BODY_BYTES).await?;
-    let call: Call = wire::decode(media, &body.bytes)?;
-    if call.r#type.is_none()
-        && let Some(reason) = wire::unknown_type(media, &body.bytes)
-    {
-        return Err(HttpError::bad_request(reason));
-    }
+    let call =
+        decode::message_with::<Call, _>(media, &body.bytes, move |body| parse_call(media, body)).await?;
     let kind = call.r#type();
     let checked = validate_call(&call).map_err(|error| HttpError::bad_request(error.to_string()));
     checked.inspect_err(|_| count_rejected(app, kind))?;
@@ -68,11 +63,19 @@ pub(crate) async fn handle(
         .ok_or_else(|| HttpError::bad_request("expecting 'framework_id' and 'executor_id'"))?;
     admit(app, &key, &call, claims).await.inspect_err(|_| count_rejected(app, kind))?;
     let response = dispatch(app, key, call, accept).await;
-    if body.bytes.len() >= LARGE_CALL_BYTES {
+    if budget::check_may_wait().is_err() {
         // The call is still queued for the event loop. Release its memory budget only once it has been processed.
         app.handle.query(|_| ()).await;
     }
     response
+}
+
+fn parse_call(media: MediaType, body: &[u8]) -> Result<Call, HttpError> {
+    let call: Call = wire::decode(media, body)?;
+    match call.r#type.is_none().then(|| wire::unknown_type(media, body)).flatten() {
+        Some(reason) => Err(HttpError::bad_request(reason)),
+        None => Ok(call),
+    }
 }
 
 fn count_rejected(app: &AppState, kind: Type) {

@@ -9,7 +9,8 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
 use tepui_http::HttpError;
-use tepui_http::request::{join_header, next_chunk};
+use tepui_http::budget::receive_chunk;
+use tepui_http::request::join_header;
 use tepui_proto::MediaType;
 use tepui_proto::recordio::Decoder;
 
@@ -138,7 +139,7 @@ impl RecordReader {
             if let Some(record) = self.decoder.next_record().map_err(invalid)? {
                 return Ok(Some(record));
             }
-            match next_chunk(&mut self.body).await? {
+            match receive_chunk(&mut self.body).await? {
                 Some(data) => self.decoder.push(&data),
                 None => {
                     self.decoder.finish().map_err(invalid)?;

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use tepui_http::HttpError;
+use bytes::Bytes;
 use tepui_http::files::MAX_READ_BYTES;
+use tepui_http::{HttpError, budget, decode};
 use tepui_proto::{MediaType, v1, wire};
 use v1::agent::{Call, Response as AgentResponse, call, response};
 
 use super::negotiation::{self, BodyFraming, NegotiatedRequest, RecordReader};
 use super::{container_calls, containers};
+use crate::http::access::views::{self, ViewKind};
+use crate::http::access::{Caller, actions};
 use crate::http::files::{self, DirEntry};
-use crate::http::snapshot::AgentSnapshot;
-use crate::http::snapshot::{self, responses};
+use crate::http::snapshot::{AgentSnapshot, responses};
 use crate::http::{AppState, logging, metrics};
 use crate::{MESOS_VERSION, PRODUCT_VERSION};
 
@@ -27,19 +29,24 @@ enum Reply {
     Plain(Response),
 }
 
-pub(crate) async fn handle(app: &Arc<AppState>, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn handle(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    request: Request,
+) -> Result<Response, HttpError> {
     let NegotiatedRequest { content, accept: framing, body } = negotiation::negotiate(request)?;
     let (call, rest) = match content {
         BodyFraming::Single(media) => {
             let body = app.body_reader.read(body, negotiation::MAX_BODY_BYTES).await?;
-            (decode_call(media, &body.bytes)?, None)
+            (decode_call(media, &body.bytes).await?, None)
         }
         BodyFraming::RecordReader(media) => {
             let mut records = RecordReader::new(body);
-            (decode_call(media, &records.first(&app.body_reader).await?)?, Some((media, records)))
+            (decode_call(media, &records.first(&app.body_reader).await?).await?, Some((media, records)))
         }
     };
     validate_framing(&call, content, framing)?;
+    Box::pin(actions::authorize_call(app, caller, &call)).await?;
     if let Some((media, records)) = rest {
         let input = call.attach_container_input.unwrap_or_default();
         return container_calls::attach_input(app, input, media, records).await;
@@ -47,14 +54,18 @@ pub(crate) async fn handle(app: &Arc<AppState>, request: Request) -> Result<Resp
     let media = match framing {
         BodyFraming::Single(media) | BodyFraming::RecordReader(media) => media,
     };
-    match Box::pin(dispatch(app, call, framing)).await? {
+    match Box::pin(dispatch(app, caller, call, framing)).await? {
         Reply::Message(message) => Ok(encode_response(media, &message)),
         Reply::Plain(response) => Ok(response),
     }
 }
 
 /// Decodes one call.
-pub(crate) fn decode_call(media: MediaType, body: &[u8]) -> Result<Call, HttpError> {
+pub(crate) async fn decode_call(media: MediaType, body: &Bytes) -> Result<Call, HttpError> {
+    decode::message_with::<Call, _>(media, body, move |body| parse_call(media, body)).await
+}
+
+fn parse_call(media: MediaType, body: &[u8]) -> Result<Call, HttpError> {
     let call: Call = wire::decode(media, body)?;
     match call.r#type.is_none().then(|| wire::unknown_type(media, body)).flatten() {
         Some(reason) => Err(HttpError::bad_request(reason)),
@@ -94,7 +105,12 @@ fn validate_framing(call: &Call, content: BodyFraming, accept: BodyFraming) -> R
     }
 }
 
-async fn dispatch(app: &Arc<AppState>, call: Call, framing: BodyFraming) -> Result<Reply, HttpError> {
+async fn dispatch(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    call: Call,
+    framing: BodyFraming,
+) -> Result<Reply, HttpError> {
     use call::Type;
     match call.r#type() {
         Type::GetHealth => message(response::Type::GetHealth, |reply| {
@@ -131,13 +147,13 @@ async fn dispatch(app: &Arc<AppState>, call: Call, framing: BodyFraming) -> Resu
             reply.get_logging_level = Some(response::GetLoggingLevel { level: Some(app.logging.level()) });
         }),
         Type::SetLoggingLevel => logging::set(app, call.set_logging_level).map(Reply::Plain),
-        Type::ListFiles => list_files(app, call.list_files).await,
-        Type::ReadFile => read_file(app, call.read_file).await,
+        Type::ListFiles => list_files(app, caller, call.list_files).await,
+        Type::ReadFile => read_file(app, caller, call.read_file).await,
         Type::GetTasks | Type::GetExecutors | Type::GetFrameworks | Type::GetState | Type::GetAgent => {
-            read_state(app, call.r#type()).await
+            read_state(app, caller, call.r#type()).await
         }
         Type::GetOperations => {
-            let operations = snapshot::operations(app).await?;
+            let operations = views::list_operations(app, caller).await?;
             message(response::Type::GetOperations, |reply| {
                 reply.get_operations = Some(response::GetOperations { operations });
             })
@@ -147,13 +163,14 @@ async fn dispatch(app: &Arc<AppState>, call: Call, framing: BodyFraming) -> Resu
         }),
         Type::GetContainers => {
             let show_nested = call.get_containers.is_some_and(|get| get.show_nested());
-            let containers = containers::get(app, show_nested).await?;
+            let containers = containers::get(app, caller, show_nested).await?;
             message(response::Type::GetContainers, |reply| reply.get_containers = Some(containers))
         }
         Type::WaitContainer => {
             let wait = call.wait_container;
             let wait =
                 wait.ok_or_else(|| HttpError::bad_request("expecting 'wait_container' to be present"))?;
+            budget::check_may_wait()?;
             let waited = container_calls::wait(app, wait.container_id.as_ref()).await?;
             message(response::Type::WaitContainer, |reply| reply.wait_container = Some(waited))
         }
@@ -161,6 +178,7 @@ async fn dispatch(app: &Arc<AppState>, call: Call, framing: BodyFraming) -> Resu
             let wait = call
                 .wait_nested_container
                 .ok_or_else(|| HttpError::bad_request("expecting 'wait_nested_container' to be present"))?;
+            budget::check_may_wait()?;
             let waited = container_calls::wait(app, wait.container_id.as_ref()).await?;
             message(response::Type::WaitNestedContainer, |reply| {
                 reply.wait_nested_container = Some(response::WaitNestedContainer {
@@ -176,8 +194,8 @@ async fn dispatch(app: &Arc<AppState>, call: Call, framing: BodyFraming) -> Resu
     }
 }
 
-async fn read_state(app: &Arc<AppState>, kind: call::Type) -> Result<Reply, HttpError> {
-    let snapshot = snapshot::take(app).await?;
+async fn read_state(app: &Arc<AppState>, caller: &Caller, kind: call::Type) -> Result<Reply, HttpError> {
+    let snapshot = views::take(app, caller, ViewKind::State).await?;
     match kind {
         call::Type::GetTasks => message(response::Type::GetTasks, |reply| {
             reply.get_tasks = Some(responses::get_tasks(&snapshot));
@@ -205,9 +223,13 @@ fn get_agent(snapshot: AgentSnapshot) -> response::GetAgent {
     }
 }
 
-async fn list_files(app: &Arc<AppState>, call: Option<call::ListFiles>) -> Result<Reply, HttpError> {
+async fn list_files(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    call: Option<call::ListFiles>,
+) -> Result<Reply, HttpError> {
     let call = call.ok_or_else(|| HttpError::bad_request("expecting 'list_files' to be present"))?;
-    let entries = files::list(app, call.path()).await?;
+    let entries = files::list(app, caller, call.path()).await?;
     let file_infos =
         entries.into_iter().map(|DirEntry { path, metadata }| file_info(path, &metadata)).collect();
     message(response::Type::ListFiles, |reply| {
@@ -215,10 +237,14 @@ async fn list_files(app: &Arc<AppState>, call: Option<call::ListFiles>) -> Resul
     })
 }
 
-async fn read_file(app: &Arc<AppState>, call: Option<call::ReadFile>) -> Result<Reply, HttpError> {
+async fn read_file(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    call: Option<call::ReadFile>,
+) -> Result<Reply, HttpError> {
     let call = call.ok_or_else(|| HttpError::bad_request("expecting 'read_file' to be present"))?;
     let length = call.length.unwrap_or(MAX_READ_BYTES).min(MAX_READ_BYTES);
-    let range = files::read_range(app, call.path(), call.offset(), length).await?;
+    let range = files::read_range(app, caller, call.path(), call.offset(), length).await?;
     let read = response::ReadFile { size: Some(range.size), data: Some(range.data.into()) };
     message(response::Type::ReadFile, |reply| reply.read_file = Some(read))
 }

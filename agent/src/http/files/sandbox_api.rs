@@ -19,6 +19,7 @@ use super::run_blocking;
 use super::sandbox_fs::{self, ConfinedPath};
 use super::virtual_path;
 use crate::GroupTask;
+use crate::http::access::{Caller, objects};
 use crate::http::query::Query;
 use crate::http::{AppState, error};
 
@@ -40,7 +41,7 @@ struct TaskLocation {
     ended: bool,
 }
 
-pub(crate) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response, HttpError> {
+pub(crate) async fn read(app: &Arc<AppState>, caller: &Caller, query: &Query) -> Result<Response, HttpError> {
     let key = TaskKey::new(query.required("framework_id")?, query.required("task_id")?);
     let path = PathBuf::from(query.get("path").filter(|path| !path.is_empty()).unwrap_or("stdout"));
     if path.is_absolute() {
@@ -60,6 +61,7 @@ pub(crate) async fn read(app: &Arc<AppState>, query: &Query) -> Result<Response,
     let executor_id = if is_forgotten { executor_id } else { location.executor_id };
     let runs = app.settings.layout.runs(&location.agent_id, &key.framework_id, &executor_id);
     let sandbox = runs.join(location.container_id.as_deref().unwrap_or("latest"));
+    let sandbox = objects::authorize_sandbox(app, caller, sandbox).await?;
     let volumes = virtual_path::linked_volumes(app, sandbox.clone()).await?;
     let (offset, range) = run_blocking(move || {
         let group_task_dir = sandbox.join(GroupTask::SANDBOXES_DIR).join(&key.task_id);

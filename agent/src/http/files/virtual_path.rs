@@ -11,6 +11,7 @@ use tepui_proto::v1::Resource;
 
 use super::sandbox_fs::{ConfinedPath, LinkedVolume};
 use super::{LOG_PATH, run_blocking};
+use crate::http::access::{Caller, actions, objects};
 use crate::http::{AppState, error};
 use crate::layout::Layout;
 use crate::volumes;
@@ -20,15 +21,20 @@ use crate::volumes;
 const SANDBOX_SEGMENTS: usize = 7;
 const LATEST: &str = "latest";
 
-/// Resolves a virtual path.
+/// Resolves a virtual path and authorizes reading it.
 ///
 /// # Errors
-/// 400 if it is empty, 404 if it does not resolve.
-pub(crate) async fn resolve(app: &Arc<AppState>, path: &str) -> Result<ConfinedPath, HttpError> {
+/// 400 if it is empty, 403 if access is denied, 404 if it does not resolve.
+pub(crate) async fn resolve(
+    app: &Arc<AppState>,
+    caller: &Caller,
+    path: &str,
+) -> Result<ConfinedPath, HttpError> {
     if path.is_empty() {
         return Err(HttpError::bad_request("expecting 'path' not to be empty"));
     }
     if path.trim_end_matches('/') == LOG_PATH {
+        caller.require(app, vec![actions::check("access_mesos_logs")]).await?;
         let log = app.settings.log_file.as_ref();
         let log = log.ok_or_else(|| HttpError::not_found("this agent does not log to a file"))?;
         return Ok(ConfinedPath { root: log.clone(), requested: log.clone(), volumes: Vec::new() });
@@ -46,6 +52,15 @@ pub(crate) async fn resolve(app: &Arc<AppState>, path: &str) -> Result<ConfinedP
     let volumes = match sandbox_of(&root, &path_on_host) {
         Some(sandbox) => linked_volumes(app, sandbox).await?,
         None => Vec::new(),
+    };
+    // The extra component makes a sandbox count as inside itself.
+    let root = match sandbox_of(&root, &path_on_host.join(LATEST)) {
+        Some(sandbox) if caller.is_reviewed() && path_on_host.starts_with(&sandbox) => {
+            objects::authorize_sandbox(app, caller, sandbox).await?
+        }
+        // Any other path can lead into every sandbox.
+        _ if caller.require(app, vec![actions::check("access_sandboxes")]).await? => root,
+        _ => return Err(HttpError::not_found(format!("not in a sandbox: {path}"))),
     };
     Ok(ConfinedPath { root, requested: path_on_host, volumes })
 }

@@ -64,7 +64,7 @@ pub(crate) fn split_by_reservation(list: &[v1::Resource]) -> [(&'static str, Val
 }
 
 /// Returns the role that a resource is reserved for, or `*` if it is unreserved.
-fn reserved_role(resource: &v1::Resource) -> &str {
+pub(crate) fn reserved_role(resource: &v1::Resource) -> &str {
     let refined = resource.reservations.last().and_then(|reservation| reservation.role.as_deref());
     refined.or(resource.role.as_deref()).unwrap_or("*")
 }

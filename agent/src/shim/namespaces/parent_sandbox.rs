@@ -1,4 +1,4 @@
-//! Bind mounts from the parent's sandbox into a nested container. Paths are resolved without following symlinks, so
+//! Bind mounts from a container's own sandbox or its parent's. Paths are resolved without following symlinks, so
 //! that a task cannot redirect the privileged shim elsewhere. That the container's own sandbox is inside the parent's
 //! was checked when the shim entered it.
 
@@ -18,10 +18,11 @@ impl NamespaceSpec {
     /// `setup` first.
     pub(super) fn resolve_mounts(&self, setup: &mut NamespaceSetup) -> io::Result<Vec<Mount>> {
         let mut mounts = self.mounts.clone();
-        let (Some(_), Some(root)) = (&self.top_sandbox, &self.root) else { return Ok(mounts) };
+        let overlay_dir = self.root.as_ref().map(|root| &root.overlay_dir);
+        let Some(staging_dir) = self.staging_dir.as_ref().or(overlay_dir) else { return Ok(mounts) };
         for (index, mount) in mounts.iter_mut().enumerate() {
             let Some(subpath) = mount.subpath.take() else { continue };
-            let at = format!("{}/from/{index}", root.overlay_dir);
+            let at = format!("{staging_dir}/from/{index}");
             fs::create_dir_all(&at)?;
             let step = SetupStep::BindFrom {
                 from: c_path(&mount.from)?,
