@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tepui_sdk::environment::{CA_CERT, REGISTER_TOKEN};
 use tepui_sdk::v1;
 use tracing::warn;
 
@@ -18,6 +19,31 @@ pub(crate) const JOB: &str = "TEPUI_JOB";
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
 /// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
+/// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
+/// have started before the cluster was secured.
+const STREAM_TLS: &str = "TEPUI_STREAM_TLS";
+
+/// Returns the cluster's CA if this process was launched in a secure cluster.
+pub(crate) fn cluster_ca() -> Option<String> {
+    std::env::var(CA_CERT).ok().filter(|pem| !pem.is_empty())
+}
+
+/// Lets an executor read the job's register. Makes it use TLS if this driver does, even on an agent that has not yet
+/// learned of the CA.
+pub(crate) fn forward_access(command: &mut v1::CommandInfo) {
+    if let Ok(token) = std::env::var(REGISTER_TOKEN) {
+        set(command, REGISTER_TOKEN, token);
+    }
+    if let Some(pem) = cluster_ca() {
+        set(command, CA_CERT, pem);
+        set(command, STREAM_TLS, "1".to_owned());
+    }
+}
+
+/// Returns whether this executor must use TLS with the job's other processes.
+pub(crate) fn executor_uses_tls() -> bool {
+    std::env::var_os(STREAM_TLS).is_some()
+}
 
 /// Start options of a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -48,7 +48,7 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
     v1::FrameworkInfo {
         id: Some(environment.framework_id()),
         name: Some(environment.name.clone()),
-        user: Some(user()),
+        user: Some(job.user.clone().unwrap_or_else(user)),
         roles: vec![job.role.clone()],
         checkpoint: Some(true),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
@@ -348,6 +348,7 @@ impl FrameworkScheduler {
             (environment::JOB, environment::encode(&self.job)),
         ];
         let mut command = environment::command("stream-executor", variables);
+        environment::forward_access(&mut command);
         fail_point::forward_to_executor(self.environment.generation, &mut command);
         v1::TaskInfo {
             name: Some(format!("{} executor", self.job.name)),

@@ -1,11 +1,16 @@
 //! Driver discovery: reads the driver's address from the job's register at the leading master.
 
 use std::future::Future;
+use std::time::Duration;
 
 use serde::Deserialize;
-use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::environment::REGISTER_TOKEN;
+use tepui_sdk::operator::Client;
+use tepui_sdk::state_store::{RegisterError, RegisterReader};
 
 use crate::register::REGISTER_KEY;
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The driver's location according to the register.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +31,7 @@ pub(crate) enum DriverLocation {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocateError {
     #[error(transparent)]
-    Masters(#[from] OperatorError),
+    Masters(#[from] RegisterError),
     #[error("failed to parse the register: {0}")]
     Parse(serde_json::Error),
 }
@@ -39,23 +44,23 @@ pub(crate) trait DriverLocator: Send + Sync {
 
 /// Reads the job's register at the masters.
 pub(crate) struct MastersLocator {
-    client: Client,
-    job: String,
+    reader: RegisterReader,
 }
 
 impl MastersLocator {
     pub(crate) fn new(client: Client, job: &str) -> Self {
-        Self { client, job: job.to_owned() }
+        let mut reader = RegisterReader::new(client, job).retry_timeout(LOOKUP_TIMEOUT);
+        if let Ok(token) = std::env::var(REGISTER_TOKEN) {
+            reader = reader.token(&token);
+        }
+        Self { reader }
     }
 }
 
 impl DriverLocator for MastersLocator {
     async fn locate(&self) -> Result<DriverLocation, LocateError> {
-        let found = self.client.state_get(&self.job, REGISTER_KEY).await?;
-        if found.version.unwrap_or(0) == 0 {
-            return Ok(DriverLocation::Unknown);
-        }
-        parse_location(&found.value.unwrap_or_default())
+        let found = self.reader.lookup(REGISTER_KEY).await?;
+        found.value.map_or(Ok(DriverLocation::Unknown), |value| parse_location(&value))
     }
 }
 

@@ -66,16 +66,15 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let masters = parse_masters(&variable(MASTERS)?);
     let name = variable("MESOS_TASK_ID")?;
     let sandbox = PathBuf::from(variable("MESOS_SANDBOX")?);
-    let client =
-        Client::new(masters).context("create the master client")?.retry_timeout(Duration::from_secs(3));
+    let client = Client::new(masters).context("create the master client")?;
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
     info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
     let locator = MastersLocator::new(client, &scope);
     let receiving = async {
         let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
         let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
-        let reason =
-            run_receiver(&job, receiver, &agent, environment::own_address().await, Disk::DURABLE).await;
+        let (own_ip, uses_tls) = (environment::own_address().await, environment::executor_uses_tls());
+        let reason = run_receiver(&job, receiver, &agent, own_ip, uses_tls, Disk::DURABLE).await;
         // Delay the exit: the driver relaunches immediately, and the problem may persist.
         tokio::time::sleep(RECEIVER_FAILURE_DELAY).await;
         reason

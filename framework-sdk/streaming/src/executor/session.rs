@@ -4,8 +4,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,11 +15,13 @@ use tracing::{debug, info, warn};
 use super::HighestGeneration;
 use crate::batch::slot::SlotRunner;
 use crate::batch::{SlotFailure, SlotTask};
+use crate::environment;
 use crate::files::Disk;
 use crate::job::Job;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{
-    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame, write_frame,
+    FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame,
+    read_handshake_frame, write_frame,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,13 +43,15 @@ pub(super) struct Worker {
     name: String,
     capacity: u32,
     disk: Disk,
+    pub(super) uses_tls: bool,
     /// Idle slot runners, kept because they hold input files open.
     idle: Arc<Mutex<Vec<SlotRunner>>>,
 }
 
 impl Worker {
     pub(super) fn new(job: &Job, name: &str, capacity: u32, disk: Disk) -> Self {
-        Self { job: job.clone(), name: name.to_owned(), capacity, disk, idle: Arc::default() }
+        let uses_tls = environment::executor_uses_tls();
+        Self { job: job.clone(), name: name.to_owned(), capacity, disk, uses_tls, idle: Arc::default() }
     }
 
     /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` after the handshake.
@@ -75,10 +80,17 @@ impl Worker {
 
     async fn handshake(
         &self,
-        mut stream: TcpStream,
+        stream: TcpStream,
         highest: &mut HighestGeneration,
-    ) -> Result<(TcpStream, u64), HandshakeError> {
+    ) -> Result<(MaybeTls, u64), HandshakeError> {
         let key = self.job.checkpoint.location().run_blocking(JobKey::load).await?;
+        let mut stream = if self.uses_tls {
+            let tls = Tls::new();
+            key.configure_tls(&tls);
+            tls.connect(stream, Expect::AnyHost, Alpn::Both).await.map_err(HandshakeError::Tls)?
+        } else {
+            MaybeTls::Plain(stream)
+        };
         let own_nonce = auth::nonce();
         let hello = FromExecutor::Hello {
             job: self.job.name.clone(),
@@ -91,7 +103,7 @@ impl Worker {
             nonce: own_nonce.clone(),
         };
         write_frame(&mut stream, &hello).await?;
-        let welcome = read_frame(&mut stream).await?;
+        let welcome = read_handshake_frame(&mut stream).await?;
         let ToExecutor::Welcome { generation, nonce: peer_nonce, mac } = welcome else {
             return Err(HandshakeError::ExpectedWelcome);
         };
@@ -107,8 +119,8 @@ impl Worker {
         Ok((stream, generation))
     }
 
-    async fn run_session(&self, stream: TcpStream, generation: u64) -> SessionEnd {
-        let (reader, writer) = stream.into_split();
+    async fn run_session(&self, stream: MaybeTls, generation: u64) -> SessionEnd {
+        let (reader, writer) = tokio::io::split(stream);
         let (responses, outbox) = mpsc::channel(OUTBOX_CAPACITY);
         tokio::select! {
             end = self.receive(reader, generation, responses) => end,
@@ -118,7 +130,7 @@ impl Worker {
 
     async fn receive(
         &self,
-        mut reader: OwnedReadHalf,
+        mut reader: ReadHalf<MaybeTls>,
         generation: u64,
         responses: mpsc::Sender<FromExecutor>,
     ) -> SessionEnd {
@@ -191,7 +203,7 @@ fn lock(idle: &Mutex<Vec<SlotRunner>>) -> std::sync::MutexGuard<'_, Vec<SlotRunn
     idle.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn send(mut writer: OwnedWriteHalf, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
+async fn send(mut writer: WriteHalf<MaybeTls>, mut outbox: mpsc::Receiver<FromExecutor>) -> String {
     while let Some(message) = outbox.recv().await {
         if let Err(error) = write_frame(&mut writer, &message).await {
             return error.to_string();

@@ -389,6 +389,36 @@ async fn a_driver_of_a_lower_generation_is_rejected() {
     assert!(format!("{result:?}").contains("is stale"), "{result:?}");
 }
 
+#[tokio::test]
+async fn a_secure_driver_admits_only_tls_with_the_job_key_despite_stalled_peers() {
+    let (fixture, other) = (Fixture::new(), Fixture::new());
+    JobKey::load_or_create(&other.job.checkpoint.location()).unwrap();
+    let key = JobKey::load_or_create(&fixture.job.checkpoint.location()).unwrap();
+    for (requires_tls, uses_tls, job, expected) in [
+        (true, true, &fixture.job, "joined"),
+        (false, true, &fixture.job, "joined"),
+        (true, false, &fixture.job, "Dismissed(\"the executor does not use TLS"),
+        (true, true, &other.job, "Lost(\"TLS handshake"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let _stalled = TcpStream::connect(&address).await.unwrap();
+        let (events, mut inbox) = pool::event_channel();
+        let mut admission = Admission::new(&fixture.job, 1, key.clone());
+        admission.requires_tls = requires_tls;
+        let mut worker = super::session::Worker::new(job, "x", 1, Disk::VOLATILE);
+        worker.uses_tls = uses_tls;
+        let mut highest = HighestGeneration::load(fixture.dir.path()).unwrap();
+        let listener = Listener::new(listener, admission, ConnectedExecutors::default(), events);
+        let outcome = tokio::select! {
+            end = worker.serve(&address, &mut highest, || ()) => format!("{end:?}"),
+            _ = inbox.recv() => "joined".to_owned(),
+            () = listener.run() => unreachable!("it runs until it is dropped"),
+        };
+        assert!(outcome.starts_with(expected), "{outcome}");
+    }
+}
+
 /// Locates an unreachable driver that has written this sentinel file.
 struct SentinelLocator(String);
 

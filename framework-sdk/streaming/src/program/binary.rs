@@ -37,6 +37,7 @@ fn has_checksum(uri: &str) -> bool {
 /// Changes `command` to fetch the job's files, and to run its program, if it has one, instead of the agent's
 /// executable.
 pub(crate) fn attach_program(job: &Job, mut command: v1::CommandInfo) -> v1::CommandInfo {
+    job.apply_identity(&mut command);
     command.uris.extend(job.artifacts.iter().map(JobArtifact::to_uri));
     let Some(address) = &job.binary else { return command };
     command.uris.push(v1::command_info::Uri {

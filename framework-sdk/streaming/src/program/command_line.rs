@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use tepui_proto::artifact::URI_PREFIX;
+use tepui_sdk::ClientConfig;
 use tepui_sdk::artifacts::LocalFile;
-use tepui_sdk::environment::{MASTERS, parse_masters};
+use tepui_sdk::environment::MASTERS;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Driver, DriverState};
 use tracing_subscriber::EnvFilter;
@@ -76,9 +77,15 @@ struct SubmitArgs {
     /// position yet.
     #[arg(long, conflicts_with = "replace", value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Master addresses; any of them may be contacted.
-    #[arg(long, env = MASTERS, default_value = "127.0.0.1:5050", value_name = "HOST:PORT,…")]
-    masters: String,
+    /// User to run the driver and executors as, on agents that run as root. Overrides the job's `user`.
+    #[arg(long)]
+    user: Option<String>,
+    /// Give a secret of the job's role to the driver and executors, as a variable or a file. May be repeated.
+    #[arg(long, value_name = "NAME[,env=VAR|,file=PATH]")]
+    secret: Vec<String>,
+    /// Master addresses; any of them may be contacted [default: from the client file, or 127.0.0.1:5050].
+    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…")]
+    masters: Option<String>,
 }
 
 pub(super) fn main(program: &Program) -> ExitCode {
@@ -120,14 +127,16 @@ fn run(command: Command, program: &Program) -> anyhow::Result<u8> {
 
 async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     use DriverState::{DriverFailed, DriverFinished, DriverKilled};
-    let job = read_job(args, program)?;
+    let job = read_job(args, program)?.with_identity(args.user.as_deref(), &args.secret)?;
     let given = args.binary.as_deref().or(job.binary.as_deref());
     let (names_binary, binary) = (given.is_some(), binary::program_uri(given)?);
     let job = program.job(&edit(job.as_toml(), &[("binary", binary.into())])?)?;
     let files = args.file.iter().map(|flag| LocalFile::parse(flag)).collect::<Result<Vec<_>, _>>()?;
     let (name, mut spec) = (&job.name, driver_spec(&job)?);
-    let client =
-        || Ok::<_, anyhow::Error>(Client::new(parse_masters(&args.masters))?.retry_timeout(LEADER_TIMEOUT));
+    let client = || {
+        let config = ClientConfig::discover(args.masters.as_deref())?;
+        anyhow::Ok(Client::with_config(config.masters(), &config)?.retry_timeout(LEADER_TIMEOUT))
+    };
     if let Some(dir) = &args.from {
         // --check does not contact the cluster.
         if !args.check {
@@ -144,6 +153,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
         return Ok(());
     }
     let client = client()?;
+    crate::submit::apply_defaults(&client, &mut spec).await?;
     ensure_resumable(&client, &spec).await?;
     let previous = find_previous(&client, name).await?.and_then(|job| job.binary);
     if args.upload_binary || (!names_binary && previous.is_some_and(|uri| uri.starts_with(URI_PREFIX))) {

@@ -7,19 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::body::Body;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde_json::json;
+use tepui_tls::server::ServerLimits;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::MAX_REQUEST_BYTES;
 use super::block;
 use super::body::decode_body;
+use super::budget::{BODY_BUDGET_BYTES, BodyCharge, ReadBodyError};
 use super::check::RecordChecker;
 use super::wal_server::json_response;
 use super::wal_writer::WalHandle;
@@ -28,6 +29,12 @@ use crate::fail_point;
 use crate::files::hex_sha256;
 use crate::job::{MessageFormat, Receiver};
 
+pub(super) const LIMITS: ServerLimits = ServerLimits {
+    connections: 512,
+    streams: 64,
+    window_bytes: 256 << 10,
+    idle_timeout: Duration::from_secs(3600),
+};
 /// Maximum number of concurrent requests. Further ones get 503 with `Retry-After`.
 const MAX_REQUESTS: usize = 64;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,6 +50,7 @@ struct IngestState {
     numbered: bool,
     token: Option<String>,
     permits: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
 }
 
 /// Builds the router.
@@ -61,10 +69,10 @@ pub(super) fn router(
         numbered: receiver.numbered,
         token,
         permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+        budget: Arc::new(Semaphore::new(BODY_BUDGET_BYTES)),
     };
     Router::new()
         .route("/records", post(post_records))
-        .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .layer(middleware::from_fn_with_state(state.clone(), admit))
         .route("/health", get(|| async { "ok\n" }))
         .with_state(state)
@@ -95,8 +103,17 @@ fn unavailable(reason: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], format!("{reason}\n")).into_response()
 }
 
-async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body: Bytes) -> Response {
+async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body: Body) -> Response {
     let reject = |reason: &str| (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response();
+    let mut charge = BodyCharge::new(&state.budget);
+    let body = match charge.read(body).await {
+        Ok(body) => body,
+        Err(error @ ReadBodyError::TooLarge) => {
+            return (StatusCode::PAYLOAD_TOO_LARGE, format!("{error}\n")).into_response();
+        }
+        Err(error @ ReadBodyError::Busy) => return unavailable(&error.to_string()),
+        Err(error @ ReadBodyError::Incomplete) => return reject(&error.to_string()),
+    };
     let sender = match parse_sender(&headers) {
         Ok(None) if state.numbered => {
             return reject(
@@ -111,6 +128,9 @@ async fn post_records(State(state): State<IngestState>, headers: HeaderMap, body
         Ok(lines) => lines,
         Err(error) => return (error.status(), format!("{error}\n")).into_response(),
     };
+    if let Err(error) = charge.grow_to(body.len()) {
+        return unavailable(&error.to_string());
+    }
     let (block, count) = match block::encode(sender.clone(), &body) {
         Ok(encoded) => encoded,
         Err(reason) => return reject(reason),

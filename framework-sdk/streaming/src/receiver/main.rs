@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tepui_tls::{Tls, server};
 use tokio::net::TcpListener;
 use tracing::{debug, info};
 
@@ -33,6 +34,7 @@ struct ReceiverContext {
     current: CurrentWal,
     endpoint: Arc<Mutex<WalEndpoint>>,
     own_ip: IpAddr,
+    uses_tls: bool,
 }
 
 /// Runs the receiver while polled. Returns the reason why the executor must exit.
@@ -41,6 +43,7 @@ pub(crate) async fn run_receiver(
     receiver: &Receiver,
     agent: &str,
     own_ip: IpAddr,
+    uses_tls: bool,
     disk: Disk,
 ) -> String {
     let dir = receiver.wal_dir(agent).join(&job.name);
@@ -58,6 +61,7 @@ pub(crate) async fn run_receiver(
         address: String::new(),
         agent: agent.to_owned(),
         listens: None,
+        tls: uses_tls,
     };
     let context = ReceiverContext {
         job_name: job.name.clone(),
@@ -68,6 +72,7 @@ pub(crate) async fn run_receiver(
         current: CurrentWal::default(),
         endpoint: Arc::new(Mutex::new(endpoint)),
         own_ip,
+        uses_tls,
     };
     let component =
         |run: fn(ReceiverContext) -> futures::future::BoxFuture<'static, ComponentError>| -> Component {
@@ -118,6 +123,10 @@ impl ReceiverContext {
 }
 
 async fn serve_wals(context: ReceiverContext) -> ComponentError {
+    let tls = match context.uses_tls.then(|| context.client.load_tls()).transpose() {
+        Ok(tls) => tls.unwrap_or_default(),
+        Err(error) => return ComponentError::Transient(error.to_string()),
+    };
     let listener = match TcpListener::bind(SocketAddr::new(context.own_ip, 0)).await {
         Ok(listener) => listener,
         Err(error) => return ComponentError::from_io("listen for other agents", &error),
@@ -130,11 +139,8 @@ async fn serve_wals(context: ReceiverContext) -> ComponentError {
         return error;
     }
     let ReceiverContext { store, client, current, receiver, .. } = &context;
-    let router = wal_server::router(store, client, current, address, receiver.max_backlog);
-    match axum::serve(listener, router).await {
-        Ok(()) => ComponentError::Transient("the server stopped listening".to_owned()),
-        Err(error) => ComponentError::from_io("serve other agents", &error),
-    }
+    let router = wal_server::router(store, client, current, address, receiver.max_backlog, context.uses_tls);
+    match server::serve(listener, router, tls, wal_server::LIMITS).await {}
 }
 
 async fn serve_senders(context: ReceiverContext) -> ComponentError {
@@ -173,10 +179,7 @@ async fn serve_senders(context: ReceiverContext) -> ComponentError {
         match receiver.protocol {
             Protocol::Http => {
                 let router = http::router(&context.job_name, wal, context.checker.clone(), receiver, token);
-                match axum::serve(listener, router).await {
-                    Ok(()) => ComponentError::Transient("the server stopped listening".to_owned()),
-                    Err(error) => ComponentError::from_io("serve senders", &error),
-                }
+                match server::serve(listener, router, Tls::new(), http::LIMITS).await {}
             }
             Protocol::Tcp => ComponentError::from_io(
                 "accept senders",

@@ -17,6 +17,7 @@
 //! wal_client.rs  discovery of WAL servers, and their client
 //! http.rs tcp.rs ingestion protocols
 //! body.rs        HTTP bodies → lines: gzip, JSON arrays and pretty-printed JSON
+//! budget.rs      memory budget of HTTP bodies
 //! check.rs       rejects records that would stop the job
 //! supervision.rs restarts of failed components
 //! ```
@@ -26,6 +27,7 @@
 
 mod block;
 mod body;
+mod budget;
 mod check;
 mod http;
 mod main;

@@ -6,14 +6,16 @@
 //! A record that would stop the job ends the connection with `error: record N: <reason>`. The records before it are
 //! stored and acknowledged first, so the outcome does not depend on how the stream was split into packets.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_sdk::backoff::Backoff;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::MAX_REQUEST_BYTES;
@@ -26,6 +28,12 @@ use crate::batch::messages::CheckError;
 const MAX_SENDERS: usize = 64;
 /// Idle timeout of a sender's connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Size of one read. A sender needs a permit to continue a longer record.
+const READ_BYTES: usize = 32 << 10;
+/// Maximum number of long records in progress. The senders of further ones wait.
+const MAX_LONG_RECORDS: usize = 8;
+/// Timeout for the rest of a long record.
+const LONG_RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a rejected sender has to read the error.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,13 +44,14 @@ pub(super) async fn serve(
     checker: &RecordChecker,
 ) -> std::io::Error {
     let mut senders = JoinSet::new();
+    let permits = Arc::new(Semaphore::new(MAX_LONG_RECORDS));
     loop {
         tokio::select! {
             accepted = listener.accept(), if senders.len() < MAX_SENDERS => match accepted {
                 Ok((stream, peer)) => {
-                    let (wal, checker) = (wal.clone(), checker.clone());
+                    let (wal, checker, permits) = (wal.clone(), checker.clone(), Arc::clone(&permits));
                     senders.spawn(async move {
-                        let result = serve_connection(stream, &wal, &checker).await;
+                        let result = serve_connection(stream, &wal, &checker, &permits).await;
                         info!(%peer, ?result, "sender disconnected");
                     });
                 }
@@ -59,11 +68,26 @@ async fn serve_connection(
     mut stream: TcpStream,
     wal: &WalHandle,
     checker: &RecordChecker,
+    permits: &Semaphore,
 ) -> std::io::Result<u64> {
     let (mut buffer, mut written) = (Vec::new(), 0u64);
+    let mut long_record = None;
     loop {
+        if buffer.len() <= READ_BYTES {
+            long_record = None;
+        } else if long_record.is_none() {
+            long_record = Some((permits.acquire().await, Instant::now() + LONG_RECORD_TIMEOUT));
+        }
         // A sender whose host died never closes the connection.
-        let Ok(read) = timeout(IDLE_TIMEOUT, stream.read_buf(&mut buffer)).await else { return Ok(written) };
+        let deadline = long_record.as_ref().map_or(Instant::now() + IDLE_TIMEOUT, |(_, deadline)| *deadline);
+        let Ok(read) =
+            timeout_at(deadline, (&mut stream).take(READ_BYTES as u64).read_buf(&mut buffer)).await
+        else {
+            if long_record.is_none() {
+                return Ok(written);
+            }
+            return close_with_error(stream, "a long record did not arrive in time", written).await;
+        };
         let at_eof = read? == 0;
         // A last line without a newline may be an incomplete record.
         let complete_len = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |result| result + 1);
@@ -78,7 +102,7 @@ async fn serve_connection(
                 write_with_retries(wal, block).await;
             }
             written += u64::from(records);
-            stream.write_all(format!("{written}\n").as_bytes()).await?;
+            timeout(IDLE_TIMEOUT, stream.write_all(format!("{written}\n").as_bytes())).await??;
             if let Some(reason) = rejection {
                 return close_with_error(stream, &format!("record {}: {reason}", written + 1), written).await;
             }
@@ -116,7 +140,8 @@ async fn check_lines(checker: &RecordChecker, lines: Bytes) -> (Bytes, Option<St
 async fn close_with_error(mut stream: TcpStream, reason: &str, written: u64) -> std::io::Result<u64> {
     // Many senders never read the replies.
     warn!(reason, "closing a sender's connection");
-    stream.write_all(format!("error: {}\n", reason.replace(['\r', '\n'], " ")).as_bytes()).await?;
+    let line = format!("error: {}\n", reason.replace(['\r', '\n'], " "));
+    timeout(LINGER_TIMEOUT, stream.write_all(line.as_bytes())).await??;
     stream.shutdown().await?;
     // Closing a socket with unread input resets the connection, which can discard the reply.
     drop(timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);

@@ -72,7 +72,12 @@ impl Fixture {
                 unreachable!("the job has a receiver source")
             };
             let own_ip = std::net::Ipv4Addr::LOCALHOST.into();
-            panic!("{agent}: {}", run_receiver(&job, receiver, agent, own_ip, Disk::VOLATILE).await);
+            // As during a migration, receivers with and without TLS replicate to each other.
+            let uses_tls = agent == "a3";
+            panic!(
+                "{agent}: {}",
+                run_receiver(&job, receiver, agent, own_ip, uses_tls, Disk::VOLATILE).await
+            );
         });
         self.agents.insert(agent, runtime);
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tepui_sdk::transport::install_crypto;
+use tepui_tls::{Alpn, Expect, Tls};
 
 use crate::files::{FileFault, hex_sha256, remove_if_present};
 use crate::job::Job;
@@ -22,6 +22,8 @@ const ENDPOINTS_DIR: &str = "receivers";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than the idle timeout of the server.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The endpoint of a WAL server, as stored in its endpoint file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub(crate) struct WalEndpoint {
     /// The address on which it accepts senders, if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) listens: Option<String>,
+    /// Whether the server requires mutual TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) tls: bool,
 }
 
 /// Status of one WAL, as listed by a WAL server.
@@ -62,6 +67,7 @@ pub(crate) struct WalClient {
     checkpoint: PathBuf,
     job: String,
     http: reqwest::Client,
+    tls: Tls,
 }
 
 impl WalClient {
@@ -70,17 +76,25 @@ impl WalClient {
     /// # Errors
     /// If the HTTP client cannot be built.
     pub(crate) fn new(job: &Job) -> Result<Self, reqwest::Error> {
-        install_crypto();
+        let tls = Tls::new();
         let http = reqwest::Client::builder()
-            // The client uses no TLS. Without this, building it fails on a host that has no CA certificates.
-            .tls_certs_only([])
+            .tls_backend_preconfigured(tls.client_config(Expect::AnyHost, Alpn::Http1))
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .no_proxy()
             .retry(reqwest::retry::never())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
-        Ok(Self { checkpoint: job.checkpoint.path.clone(), job: job.name.clone(), http })
+        Ok(Self { checkpoint: job.checkpoint.path.clone(), job: job.name.clone(), http, tls })
+    }
+
+    /// Returns the job's TLS settings. The job key is read at the first call, since it may not exist earlier.
+    pub(super) fn load_tls(&self) -> Result<Tls, FileFault> {
+        if !self.tls.has_certificate() {
+            JobKey::load(&StorageLocation::local(&self.checkpoint))?.configure_tls(&self.tls);
+        }
+        Ok(self.tls.clone())
     }
 
     /// Returns the bearer token for one WAL server. It is valid only for this disk ID at this address.
@@ -191,7 +205,8 @@ impl WalClient {
     }
 
     fn url(&self, endpoint: &WalEndpoint, log: &str) -> String {
-        let base = format!("http://{}/{}/logs", endpoint.address, endpoint.id);
+        let scheme = if endpoint.tls { "https" } else { "http" };
+        let base = format!("{scheme}://{}/{}/logs", endpoint.address, endpoint.id);
         if log.is_empty() { base } else { format!("{base}/{log}") }
     }
 
@@ -200,6 +215,9 @@ impl WalClient {
         endpoint: &WalEndpoint,
         request: reqwest::RequestBuilder,
     ) -> Result<Bytes, WalClientError> {
+        if endpoint.tls {
+            self.load_tls().map_err(|error| unreachable_error(endpoint, &error))?;
+        }
         let token = self
             .token(&endpoint.id, &endpoint.address)
             .map_err(|error| unreachable_error(endpoint, &error))?;

@@ -4,20 +4,36 @@
 //! access.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
+use axum::body::{Bytes, HttpBody};
 use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde::Deserialize;
+use tepui_tls::ConnectionInfo;
+use tepui_tls::server::ServerLimits;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::wal_client::{WalClient, WalInfo};
 use super::wal_store::{WalStore, WalStoreError};
 use super::{MAX_APPEND_BYTES, MAX_READ_BYTES};
 use crate::files::hex_sha256;
+
+pub(super) const LIMITS: ServerLimits = ServerLimits {
+    connections: 256,
+    streams: 4,
+    window_bytes: 64 << 10,
+    idle_timeout: Duration::from_secs(30),
+};
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Total size of the reads that are not yet sent. Further reads wait.
+const READ_BUDGET_BYTES: usize = 32 << 20;
+/// Total size of the appends in progress. They have their own budget, so that slow readers do not delay senders.
+const APPEND_BUDGET_BYTES: usize = 16 << 20;
 
 /// Name of the WAL that this process is appending to, if any.
 pub(super) type CurrentWal = Arc<Mutex<Option<String>>>;
@@ -30,6 +46,25 @@ struct WalServer {
     address: String,
     /// Replica appends are rejected once the disk holds this many bytes.
     max_backlog: u64,
+    requires_tls: bool,
+    read_budget: Arc<Semaphore>,
+    append_budget: Arc<Semaphore>,
+}
+
+/// A response body that holds its share of the budget until it is sent.
+struct ChargedBytes {
+    bytes: Vec<u8>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+async fn reserve(budget: &Arc<Semaphore>, bytes: u64) -> Option<OwnedSemaphorePermit> {
+    Arc::clone(budget).acquire_many_owned(u32::try_from(bytes).ok()?).await.ok()
 }
 
 /// Builds the router. Every path contains the disk ID, which detects an address that now belongs to another server.
@@ -39,9 +74,19 @@ pub(super) fn router(
     current: &CurrentWal,
     address: String,
     max_backlog: u64,
+    requires_tls: bool,
 ) -> Router {
     let (store, client, current) = (Arc::clone(store), client.clone(), Arc::clone(current));
-    let server = WalServer { store, client, current, address, max_backlog };
+    let server = WalServer {
+        store,
+        client,
+        current,
+        address,
+        max_backlog,
+        requires_tls,
+        read_budget: Arc::new(Semaphore::new(READ_BUDGET_BYTES)),
+        append_budget: Arc::new(Semaphore::new(APPEND_BUDGET_BYTES)),
+    };
     Router::new()
         .route("/{id}/logs", get(list))
         .route("/{id}/logs/{log}", get(read).post(append).delete(delete))
@@ -52,6 +97,11 @@ pub(super) fn router(
 }
 
 async fn authenticate(State(server): State<WalServer>, request: Request, next: Next) -> Response {
+    if server.requires_tls
+        && request.extensions().get::<ConnectionInfo>().is_none_or(|info| info.host.is_none())
+    {
+        return (StatusCode::FORBIDDEN, "this server requires TLS with the job key").into_response();
+    }
     let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = match server.client.token(server.store.id(), &server.address) {
         Ok(token) => format!("Bearer {token}"),
@@ -64,7 +114,15 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
     if request.uri().path().split('/').nth(1) != Some(server.store.id()) {
         return (StatusCode::MISDIRECTED_REQUEST, "this server has a different disk ID").into_response();
     }
-    next.run(request).await
+    let length = request.body().size_hint().upper().unwrap_or(u64::MAX).min(MAX_APPEND_BYTES);
+    let handling = async {
+        let _permit = reserve(&server.append_budget, length).await;
+        next.run(request).await
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, handling)
+        .await
+        .map_err(|_| StatusCode::REQUEST_TIMEOUT)
+        .into_response()
 }
 
 async fn list(State(server): State<WalServer>) -> Response {
@@ -88,7 +146,12 @@ async fn read(
     Query(query): Query<ReadQuery>,
 ) -> Response {
     let to = query.to.min(query.from.saturating_add(MAX_READ_BYTES));
-    blocking(move || server.store.read(&log, query.from, to)).await
+    let permit = reserve(&server.read_budget, to.saturating_sub(query.from)).await;
+    blocking(move || {
+        let bytes = server.store.read(&log, query.from, to)?;
+        Ok(Bytes::from_owner(ChargedBytes { bytes, _permit: permit }))
+    })
+    .await
 }
 
 #[derive(Deserialize)]
@@ -120,20 +183,20 @@ async fn append(
             None if server.store.bytes() >= server.max_backlog => Err(WalStoreError::BacklogFull),
             None => server.store.append(&log, at, &blocks),
         };
-        added.map(|()| Vec::new())
+        added.map(|()| Bytes::new())
     })
     .await
 }
 
 async fn close(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
-    blocking(move || server.store.close(&log).map(|size| size.to_string().into_bytes())).await
+    blocking(move || server.store.close(&log).map(|size| size.to_string().into())).await
 }
 
 async fn delete(State(server): State<WalServer>, Path((_, log)): Path<(String, String)>) -> Response {
-    blocking(move || server.store.delete(&log).map(|()| Vec::new())).await
+    blocking(move || server.store.delete(&log).map(|()| Bytes::new())).await
 }
 
-async fn blocking(work: impl FnOnce() -> Result<Vec<u8>, WalStoreError> + Send + 'static) -> Response {
+async fn blocking(work: impl FnOnce() -> Result<Bytes, WalStoreError> + Send + 'static) -> Response {
     let status = |error: &WalStoreError| match error {
         WalStoreError::NotFound(_) => StatusCode::NOT_FOUND,
         WalStoreError::Closed(_) | WalStoreError::SizeMismatch { .. } => StatusCode::CONFLICT,

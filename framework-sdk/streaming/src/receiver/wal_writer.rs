@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::MAX_REQUEST_BYTES;
@@ -20,6 +20,8 @@ use super::wal_store::WalStore;
 
 /// Capacity of the queue of requests waiting to be written.
 const QUEUE_CAPACITY: usize = 256;
+/// Total size of that queue. A request stays in it even if its sender disconnects.
+const QUEUE_BYTES: u32 = 4 << 20;
 /// Size in bytes at which a new WAL is started. Only whole WALs can be deleted.
 const MAX_WAL_BYTES: u64 = 64 << 20;
 
@@ -38,6 +40,7 @@ pub(super) enum WriteError {
 
 struct PendingWrite {
     block: Vec<u8>,
+    _space: OwnedSemaphorePermit,
     written: oneshot::Sender<Result<(), WriteError>>,
 }
 
@@ -45,13 +48,20 @@ struct PendingWrite {
 #[derive(Clone)]
 pub(super) struct WalHandle {
     entries: mpsc::Sender<PendingWrite>,
+    space: Arc<Semaphore>,
 }
 
 impl WalHandle {
     /// Returns once the block is durable on the required number of disks.
     pub(super) async fn write(&self, block: Vec<u8>) -> Result<(), WriteError> {
         let (written, wait) = oneshot::channel();
-        self.entries.send(PendingWrite { block, written }).await.map_err(|_| WriteError::ShuttingDown)?;
+        let bytes = u32::try_from(block.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
+        let space =
+            Arc::clone(&self.space).acquire_many_owned(bytes).await.map_err(|_| WriteError::ShuttingDown)?;
+        self.entries
+            .send(PendingWrite { block, _space: space, written })
+            .await
+            .map_err(|_| WriteError::ShuttingDown)?;
         wait.await.map_err(|_| WriteError::ShuttingDown)?
     }
 }
@@ -95,7 +105,7 @@ impl WalWriter {
             log: None,
             last_ms: 0,
         };
-        (writer, WalHandle { entries: sender })
+        (writer, WalHandle { entries: sender, space: Arc::new(Semaphore::new(QUEUE_BYTES as usize)) })
     }
 
     /// Writes requests until every handle has been dropped.

@@ -6,6 +6,7 @@
 use std::io;
 
 use sha2::{Digest, Sha256};
+use tepui_tls::Tls;
 
 use crate::files::{Disk, FileFault};
 use crate::storage::StorageLocation;
@@ -55,6 +56,11 @@ impl JobKey {
         let mut outer = Sha256::new_with_prefix(block.map(|b| b ^ 0x5c));
         outer.update(inner.finalize());
         hex::encode(outer.finalize())
+    }
+
+    /// Makes `tls` accept exactly the processes that have this key.
+    pub(crate) fn configure_tls(&self, tls: &Tls) {
+        tls.set_shared_secret(self.mac(&["tls"]).as_bytes()).expect("every secret yields a certificate");
     }
 
     /// Verifies `mac` against `parts` in constant time.

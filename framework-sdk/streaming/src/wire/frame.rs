@@ -11,6 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 const FORMAT: u8 = 1;
 /// Maximum frame size. A slot's ranges are far smaller.
 const MAX_FRAME_BYTES: u32 = 1 << 20;
+/// Maximum frame size before the peer is authenticated.
+const MAX_HANDSHAKE_FRAME_BYTES: u32 = 16 << 10;
 
 /// An error reading or writing a frame. The connection is unusable afterward.
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +21,9 @@ pub(crate) enum FrameError {
     Io(#[from] io::Error),
     #[error("the peer uses unsupported frame format {0}, expected format {FORMAT}")]
     UnknownFormat(u8),
-    #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
+    #[error(
+        "frame of {0} bytes exceeds the limit of {MAX_FRAME_BYTES}, or {MAX_HANDSHAKE_FRAME_BYTES} in a handshake"
+    )]
     TooLarge(usize),
     #[error("empty frame")]
     Empty,
@@ -31,8 +35,22 @@ pub(crate) enum FrameError {
 pub(crate) async fn read_frame<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<T, FrameError> {
+    read_limited(stream, MAX_FRAME_BYTES).await
+}
+
+/// Reads one frame from a peer that is not authenticated yet.
+pub(crate) async fn read_handshake_frame<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<T, FrameError> {
+    read_limited(stream, MAX_HANDSHAKE_FRAME_BYTES).await
+}
+
+async fn read_limited<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+    limit: u32,
+) -> Result<T, FrameError> {
     let length = stream.read_u32().await?;
-    if length > MAX_FRAME_BYTES {
+    if length > limit {
         return Err(FrameError::TooLarge(length as usize));
     }
     let mut content = vec![0; length as usize];
@@ -77,6 +95,8 @@ mod tests {
         assert!(matches!(error(vec![255, 0, 0, 0]).await, FrameError::TooLarge(_)));
         assert!(matches!(error(vec![0, 0, 0, 2, 1, b'x']).await, FrameError::Unreadable(_)));
         assert!(matches!(error(vec![0, 0, 0, 9, 1]).await, FrameError::Io(_)));
+        let early = read_handshake_frame::<u8>(&mut [0, 1, 0, 0].as_slice()).await;
+        assert!(matches!(early, Err(FrameError::TooLarge(65_536))));
         let huge = "x".repeat(2 << 20);
         assert!(matches!(write_frame(&mut Vec::new(), &huge).await, Err(FrameError::TooLarge(_))));
     }

@@ -8,6 +8,8 @@ use crate::files::FileFault;
 pub(crate) enum HandshakeError {
     #[error(transparent)]
     Frame(#[from] FrameError),
+    #[error("TLS handshake: {0}")]
+    Tls(std::io::Error),
     /// The executor cannot read the job key or record the generation.
     #[error(transparent)]
     File(#[from] FileFault),

@@ -9,14 +9,14 @@
 //! ```
 //!
 //! A frame is the length of the rest (u32, big endian), the format version (u8), and JSON. Frames carry only
-//! references, never record data.
+//! references, never record data. In a secure cluster they are sent over mutual TLS, whose CA is derived from the key.
 
 pub(crate) mod auth;
 mod frame;
 mod handshake;
 mod message;
 
-pub(crate) use frame::{FrameError, read_frame, write_frame};
+pub(crate) use frame::{FrameError, read_frame, read_handshake_frame, write_frame};
 pub(crate) use handshake::HandshakeError;
 pub(crate) use message::{FromExecutor, ToExecutor};
 

@@ -1,7 +1,7 @@
 //! Connection to one executor: forwards frames in both directions until either side closes or times out.
 
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tepui_tls::MaybeTls;
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
 
@@ -10,7 +10,7 @@ use crate::wire::{FromExecutor, IDLE_TIMEOUT, PING_INTERVAL, ToExecutor, read_fr
 
 pub(super) struct Connection {
     id: ConnectionId,
-    stream: TcpStream,
+    stream: MaybeTls,
     frames: mpsc::Receiver<ToExecutor>,
     events: mpsc::Sender<PoolEvent>,
 }
@@ -18,7 +18,7 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(
         id: ConnectionId,
-        stream: TcpStream,
+        stream: MaybeTls,
         frames: mpsc::Receiver<ToExecutor>,
         events: mpsc::Sender<PoolEvent>,
     ) -> Self {
@@ -27,7 +27,7 @@ impl Connection {
 
     /// Runs until the connection ends, and returns the reason.
     pub(super) async fn run(self) -> String {
-        let (reader, writer) = self.stream.into_split();
+        let (reader, writer) = tokio::io::split(self.stream);
         // Reading and writing are separate futures, so that a send never cancels a partly read frame.
         tokio::select! {
             reason = receive(self.id, reader, self.events) => reason,
@@ -36,7 +36,11 @@ impl Connection {
     }
 }
 
-async fn receive(id: ConnectionId, mut reader: OwnedReadHalf, events: mpsc::Sender<PoolEvent>) -> String {
+async fn receive(
+    id: ConnectionId,
+    mut reader: ReadHalf<MaybeTls>,
+    events: mpsc::Sender<PoolEvent>,
+) -> String {
     loop {
         let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
             Err(_) => return format!("no message for {IDLE_TIMEOUT:?}"),
@@ -59,7 +63,7 @@ async fn receive(id: ConnectionId, mut reader: OwnedReadHalf, events: mpsc::Send
     }
 }
 
-async fn send(mut writer: OwnedWriteHalf, mut frames: mpsc::Receiver<ToExecutor>) -> String {
+async fn send(mut writer: WriteHalf<MaybeTls>, mut frames: mpsc::Receiver<ToExecutor>) -> String {
     let mut pings = interval(PING_INTERVAL);
     loop {
         let frame = tokio::select! {

@@ -66,6 +66,23 @@ async fn tcp_stores_exactly_the_records_before_a_bad_one() {
     assert_eq!(fixture.output().into_keys().collect::<Vec<_>>(), ["x-1", "x-2", "x-3"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tcp_sender_holds_no_permit_after_a_long_record() {
+    let mut fixture = Fixture::new("kind = 'tcp'\ncopies = 1\nformat = 'csv'");
+    fixture.start("a1");
+    let mut senders = Vec::new();
+    for _ in 0..12 {
+        let mut stream = TcpStream::connect(wait_for_address(&fixture.job).await).await.unwrap();
+        stream.write_all(format!("{},1\n", "x".repeat(100_000)).as_bytes()).await.unwrap();
+        assert_eq!(timeout(TIMEOUT, stream.read_u16()).await.unwrap().unwrap().to_be_bytes(), *b"1\n");
+        senders.push(stream);
+    }
+    for mut stream in senders {
+        stream.write_all(b"x,2\n").await.unwrap();
+        assert_eq!(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap(), b'2');
+    }
+}
+
 #[tokio::test]
 async fn the_check_covers_operators_event_times_and_the_sink() {
     let map = "sink.kind = 'stdout'\noperators = [{ map = '1 / n', as = 'x' }]";
