@@ -5,13 +5,15 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::{Args, Parser, Subcommand};
 use tepui_proto::duration::{self, DurationError};
-use tepui_sdk::environment::parse_masters;
+use tepui_sdk::environment::MASTERS;
 use tepui_sdk::operator::Client;
+use tepui_sdk::{ClientConfig, ContextSelector};
 
 use crate::commands;
 use crate::demo::DemoArgs;
@@ -88,6 +90,18 @@ pub(crate) enum Command {
     Attach(commands::attach::AttachArgs),
     /// Inspect and manage the masters' Raft cluster: membership, leadership, backup and recovery.
     Raft(commands::raft::RaftArgs),
+    /// Manage the client file's contexts: the secure clusters that you use, and your tokens for them.
+    Context(commands::context::ContextArgs),
+    /// Create, list and revoke the tokens of hosts and users.
+    Token(Box<commands::token::Args>),
+    /// Show your identity and check your permissions.
+    Auth(commands::auth::Args),
+    /// Set, list and delete the secrets that tasks can receive.
+    Secret(commands::secret::Args),
+    /// Show the security mode, or secure a running cluster.
+    Security(commands::security::Args),
+    /// Show or rotate the cluster's certificate authority.
+    Ca(commands::ca::Args),
     /// Check whether this host can run an agent, and report missing features.
     Doctor(commands::doctor::DoctorArgs),
     /// Inspect the settings of a master or an agent.
@@ -110,26 +124,53 @@ pub(crate) enum Command {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]
 pub struct ClientArgs {
-    /// Comma-separated API addresses of the masters. The leader is discovered through any of them.
-    #[arg(long, env = "TEPUI_MASTERS", default_value = "127.0.0.1:5050", value_name = "HOST:PORT,…")]
-    pub masters: String,
+    /// Comma-separated API addresses of the masters. The leader is discovered through any of them [default: those of
+    /// the context, or 127.0.0.1:5050].
+    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…")]
+    pub masters: Option<String>,
+    /// Context of the client file to use, or `none` [default: $TEPUI_CONTEXT, or the current one].
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Client file for secure clusters [default: $TEPUI_CLIENT_FILE, or ~/.config/tepui/client.toml].
+    #[arg(long, value_name = "FILE")]
+    pub client_file: Option<PathBuf>,
     /// How long to wait for a leading master.
     #[arg(long, default_value = "10secs", value_parser = parse_duration, value_name = "DURATION")]
     pub timeout: Duration,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     pub output: Format,
+    /// The value of `masters` and what it resolved to, so that `tepui context use` cannot redirect a running command.
+    #[arg(skip)]
+    resolved: OnceLock<Box<(Option<String>, ClientConfig)>>,
 }
 
 impl ClientArgs {
-    /// Returns the masters as a list.
+    /// Resolves the flags, the environment and the client file.
+    pub(crate) fn config(&self) -> anyhow::Result<ClientConfig> {
+        if let Some(resolved) = self.resolved.get().filter(|resolved| resolved.0 == self.masters) {
+            return Ok(resolved.1.clone());
+        }
+        let mut selector = ContextSelector::default();
+        // The selector reads the variable itself, and ranks it below --context.
+        let inherited = std::env::var(MASTERS).ok().filter(|masters| !masters.is_empty());
+        selector.masters = self.masters.as_deref().filter(|_| self.masters != inherited);
+        selector.context = self.context.as_deref();
+        selector.client_file = self.client_file.as_deref();
+        let config = selector.resolve()?;
+        self.resolved.get_or_init(|| Box::new((self.masters.clone(), config.clone())));
+        Ok(config)
+    }
+
+    /// Returns the masters as a list. It is empty if [`Self::client`] fails.
     pub(crate) fn masters(&self) -> Vec<String> {
-        parse_masters(&self.masters)
+        self.config().map(|config| config.masters()).unwrap_or_default()
     }
 
     /// Creates a client that retries for up to `--timeout` to find a leader.
     pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::new(self.masters())?.retry_timeout(self.timeout))
+        let config = self.config()?;
+        Ok(Client::with_config(config.masters(), &config)?.retry_timeout(self.timeout))
     }
 }
 
@@ -228,6 +269,12 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Exec(args) => Box::pin(commands::exec::run(args)).await,
         Command::Attach(args) => Box::pin(commands::attach::run(args)).await,
         Command::Raft(args) => Box::pin(commands::raft::run(args)).await,
+        Command::Context(args) => Box::pin(commands::context::run(args)).await,
+        Command::Token(args) => Box::pin(commands::token::run(*args)).await,
+        Command::Auth(args) => Box::pin(commands::auth::run(args)).await,
+        Command::Secret(args) => Box::pin(commands::secret::run(args)).await,
+        Command::Security(args) => Box::pin(commands::security::run(args)).await,
+        Command::Ca(args) => Box::pin(commands::ca::run(args)).await,
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Config(args) => commands::config::run(args, config),
         Command::Supervise(args) => Ok(commands::shim::run(args)),

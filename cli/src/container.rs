@@ -9,12 +9,13 @@ use futures::Stream;
 use tepui_proto::recordio::{self, Decoder};
 use tepui_proto::v1::agent::{Call, ProcessIo, Response, call};
 use tepui_proto::{MediaType, wire};
+use tepui_sdk::leader_call::CallError;
 use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
+use crate::agent_client::AgentClient;
 use crate::commands::logs;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a just-launched task to get a container ID from its agent and report it to the masters.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,10 +24,9 @@ const RECORDIO_MEDIA_TYPE: &str = "application/recordio";
 const MAX_RECORD_BYTES: usize = 1 << 20;
 
 /// A task's container and the agent that runs it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct ContainerClient {
-    client: reqwest::Client,
-    agent: String,
+    agent: AgentClient,
     pub(crate) id: v1::ContainerId,
     /// Whether the task has a terminal.
     pub(crate) has_terminal: bool,
@@ -52,23 +52,15 @@ impl ContainerClient {
             tokio::time::sleep(POLL_INTERVAL).await;
         };
         let agent_id = task.agent_id.as_ref().map(|id| id.value()).unwrap_or_default();
-        let agent = logs::agent_address(client, agent_id).await?;
+        let agent =
+            AgentClient::new(client.caller(), agent_id, &logs::agent_address(client, agent_id).await?);
         let has_terminal = task.container.as_ref().is_some_and(|container| container.tty_info.is_some());
-        Self::new(agent, id, has_terminal)
+        Ok(Self::new(agent, id, has_terminal))
     }
 
-    /// Creates a client for container `id` on the agent at `host:port`.
-    ///
-    /// # Errors
-    /// Fails if the HTTP client cannot be created.
-    pub(crate) fn new(agent: String, id: v1::ContainerId, has_terminal: bool) -> anyhow::Result<Self> {
-        let client = reqwest::Client::builder()
-            .tls_certs_only([])
-            .no_proxy()
-            .http1_only()
-            .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT);
-        Ok(Self { client: client.build().context("set up the HTTP client")?, agent, id, has_terminal })
+    /// Creates a client for container `id` on an agent.
+    pub(crate) fn new(agent: AgentClient, id: v1::ContainerId, has_terminal: bool) -> Self {
+        Self { agent, id, has_terminal }
     }
 
     /// Sends a call. An empty body is returned as the default response.
@@ -76,7 +68,7 @@ impl ContainerClient {
     /// # Errors
     /// Fails if the agent does not respond or rejects the call.
     pub(crate) async fn call(&self, call: &Call) -> anyhow::Result<Response> {
-        let request = self.post(MEDIA.as_str()).header("accept", MEDIA.as_str());
+        let request = self.post(MEDIA.as_str()).await?.header("accept", MEDIA.as_str());
         let response = self.send(request.body(wire::encode(MEDIA, call))).await?;
         let body = response.bytes().await.context("read the agent's response")?;
         if body.is_empty() {
@@ -92,6 +84,7 @@ impl ContainerClient {
     pub(crate) async fn open_output(&self, call: &Call) -> anyhow::Result<OutputStream> {
         let request = self
             .post(MEDIA.as_str())
+            .await?
             .header("accept", RECORDIO_MEDIA_TYPE)
             .header("message-accept", MEDIA.as_str());
         let response = self.send(request.body(wire::encode(MEDIA, call))).await?;
@@ -127,23 +120,29 @@ impl ContainerClient {
             ..Default::default()
         });
         let records = futures::stream::once(std::future::ready(first)).chain(rest).map(record);
-        let request = self.post(RECORDIO_MEDIA_TYPE).header("message-content-type", MEDIA.as_str());
+        let request = self.post(RECORDIO_MEDIA_TYPE).await?.header("message-content-type", MEDIA.as_str());
         self.send(request.body(reqwest::Body::wrap_stream(records))).await.map(drop)
     }
 
-    fn post(&self, content_type: &str) -> reqwest::RequestBuilder {
-        self.client.post(format!("http://{}/api/v1", self.agent)).header("content-type", content_type)
+    async fn post(&self, content_type: &str) -> anyhow::Result<reqwest::RequestBuilder> {
+        Ok(Box::pin(self.agent.post()).await?.header("content-type", content_type))
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<reqwest::Response> {
-        let response =
-            request.send().await.with_context(|| format!("send a request to agent {}", self.agent))?;
+        let response = request
+            .send()
+            .await
+            .with_context(|| format!("send a request to agent {}", self.agent.address))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let reason = response.text().await.unwrap_or_default();
-        anyhow::bail!("agent {} returned {}: {}", self.agent, status.as_u16(), reason.trim())
+        if status == reqwest::StatusCode::UNAUTHORIZED {
+            let refused = CallError::Refused { status: 401, reason: reason.trim().to_owned() };
+            return Err(refused).context(format!("call agent {}", self.agent.address));
+        }
+        anyhow::bail!("agent {} returned {}: {}", self.agent.address, status.as_u16(), reason.trim())
     }
 }
 

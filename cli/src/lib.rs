@@ -11,6 +11,8 @@
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
 
+mod agent_client;
+mod api;
 pub mod args;
 pub mod cluster;
 pub mod commands;

@@ -1,0 +1,92 @@
+//! Authenticated requests to one agent's API.
+//!
+//! A client with TLS sends a short-lived ticket for that agent, never its token, and accepts only that agent's
+//! certificate. A plain client sends its Basic credentials.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use tepui_http::auth::{TICKET_PATH, Ticket, TicketRequest, UserInfo, WHOAMI_PATH};
+use tepui_sdk::environment::{PRINCIPAL, SECRET};
+use tepui_sdk::leader_call::LeaderCaller;
+use tepui_tls::{Alpn, Expect, HostKind, Mode};
+use tokio::sync::Mutex;
+
+use crate::api;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const TICKET_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Clones share the ticket.
+#[derive(Clone)]
+pub(crate) struct AgentClient {
+    masters: LeaderCaller,
+    agent_id: String,
+    /// `host:port` of the agent.
+    pub(crate) address: String,
+    /// The ticket and when to replace it. Unlike `Instant`, the wall clock advances while the host is suspended.
+    ticket: Arc<Mutex<Option<(Ticket, SystemTime)>>>,
+}
+
+impl AgentClient {
+    pub(crate) fn new(masters: &LeaderCaller, agent_id: &str, address: &str) -> Self {
+        let (agent_id, address) = (agent_id.to_owned(), address.to_owned());
+        Self { masters: masters.clone(), agent_id, address, ticket: Arc::default() }
+    }
+
+    /// Starts a request to `/api/v1`, on a connection of its own.
+    pub(crate) async fn post(&self) -> anyhow::Result<reqwest::RequestBuilder> {
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .http1_only()
+            .tcp_nodelay(true)
+            .connect_timeout(CONNECT_TIMEOUT);
+        let tls = self.masters.transport().config().tls();
+        let (ticket, host_id) = match tls {
+            Some(_) => {
+                let ticket = self.get_ticket().await;
+                let ticket = ticket.with_context(|| format!("get a ticket for agent {}", self.address))?;
+                (ticket.ticket, ticket.host_id)
+            }
+            None => (None, None),
+        };
+        let (client, scheme) = match tls.zip(host_id) {
+            Some((tls, host_id)) => {
+                let config = tls.client_config(Expect::Host(HostKind::Agent, host_id), Alpn::Http1);
+                (client.tls_backend_preconfigured(config), "https")
+            }
+            None => (client.tls_certs_only([]), "http"),
+        };
+        let client = client.build().context("set up the HTTP client")?;
+        let request = client.post(format!("{scheme}://{}/api/v1", self.address));
+        let principal = std::env::var(PRINCIPAL).ok().filter(|name| !name.is_empty() && tls.is_none());
+        Ok(match (ticket, principal) {
+            (Some(ticket), _) => request.bearer_auth(ticket),
+            (None, Some(principal)) => request.basic_auth(principal, std::env::var(SECRET).ok()),
+            (None, None) => request,
+        })
+    }
+
+    async fn get_ticket(&self) -> anyhow::Result<Ticket> {
+        let mut cached = self.ticket.lock().await;
+        let now = SystemTime::now();
+        if let Some((ticket, _)) = cached.as_ref().filter(|(_, renew_at)| now < *renew_at) {
+            return Ok(ticket.clone());
+        }
+        let body = serde_json::to_vec(&TicketRequest { agent_id: self.agent_id.clone() })?;
+        let ticket: Ticket =
+            api::decode(&api::send(&self.masters, TICKET_PATH, Some(body), TICKET_TIMEOUT).await?)?;
+        if ticket.host_id.is_none() {
+            let user: UserInfo =
+                api::decode(&api::send(&self.masters, WHOAMI_PATH, None, TICKET_TIMEOUT).await?)?;
+            anyhow::ensure!(
+                user.mode == Mode::Mixed.as_str(),
+                "the agent has no valid certificate; restart it with --token-file"
+            );
+        }
+        *cached = Some((ticket.clone(), now + Duration::from_millis(ticket.expires_in_ms / 2)));
+        Ok(ticket)
+    }
+}
