@@ -20,6 +20,7 @@ use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
 use crate::artifacts::ArtifactLimits;
 use crate::secret::Secret;
+use crate::security::SecurityConfig;
 
 /// One entry of the list of masters: `1=host:peer_port/api_port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -276,6 +277,7 @@ pub struct Config {
     /// Cluster secret that agents and other masters must present.
     pub secret: Option<Secret>,
     pub authentication: Authentication,
+    pub security: SecurityConfig,
     /// Rate limits for framework calls.
     pub rate_limits: RateLimits,
     /// Whether frameworks may run as `root`.
@@ -358,6 +360,7 @@ impl Config {
             vote: true,
             secret: None,
             authentication: Authentication::default(),
+            security: SecurityConfig::default(),
             rate_limits: RateLimits::default(),
             root_submissions: true,
             log: LogConfig::default(),
@@ -405,7 +408,7 @@ impl Config {
             return Err(ConfigError::Hostname(hostname.clone()));
         }
         let Authentication { readonly, readwrite, frameworks, credentials } = &self.authentication;
-        if (*readonly || *readwrite || *frameworks) && credentials.is_empty() {
+        if (*readonly || *readwrite || *frameworks) && credentials.is_empty() && !self.security.secure {
             return Err(ConfigError::NoCredentials);
         }
         for role in self.offers.roles.iter().flatten() {

@@ -20,6 +20,7 @@ mod priority;
 mod rate_limits;
 mod runtime;
 mod secret;
+pub mod security;
 mod server;
 mod settings;
 mod stats;
@@ -29,8 +30,10 @@ pub use artifacts::ArtifactLimits;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,
 };
+pub use http::route_paths;
 pub use rate_limits::{RateLimitsError, parse_rate_limits};
 pub use secret::Secret;
 pub use server::{Addresses, Server, ServerError};
 pub use tepui_scheduler_core::allocator::Sorter;
+pub use tepui_scheduler_core::authorization::Action;
 pub use tepui_scheduler_core::rate_limits::RateLimits;

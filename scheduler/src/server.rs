@@ -1,7 +1,7 @@
 //! The master server: assembles the components, owns their tasks, and shuts them down in order.
 //!
 //! ```text
-//!   start   listen → open the log → bootstrap if requested → endpoint.json → tasks
+//!   start   listen → security → open the log → bootstrap if requested → endpoint.json → tasks
 //!   stop    reject new work (503) → transfer leadership → close streams, drain connections → shut down Raft
 //! ```
 
@@ -18,6 +18,7 @@ use tepui_raft_store::{
     BootstrapError, Expelled, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
 };
 use tepui_scheduler_core::{Master, MasterIdentity};
+use tepui_tls::{Mode, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -26,6 +27,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::config::{Config, ConfigError, ProcessInfo};
+use crate::http::access::AuditLog;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{self, App};
 use crate::runtime::announcer::{EncodedLeaderUpdate, LeaderAnnouncer};
@@ -41,6 +43,7 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::runtime::{events, feature_level, regions, timers, whitelist};
+use crate::security::{self, Security, SecurityError};
 use crate::settings;
 use crate::stats::{Metrics, Stats, TransitionCounter};
 use crate::view::master::MESOS_VERSION;
@@ -72,6 +75,10 @@ pub enum ServerError {
          or `tepui raft restore`"
     )]
     Corrupt(OpenError),
+    #[error(transparent)]
+    Security(#[from] SecurityError),
+    #[error("{0}")]
+    AuditLog(std::io::Error),
     #[error("--join: {0}")]
     Join(#[from] JoinError),
     #[error("failed to bootstrap the cluster: {0}")]
@@ -127,7 +134,6 @@ impl Server {
 
     async fn open(mut config: Config) -> Result<Self, ServerError> {
         config.validate()?;
-        warn_if_exposed(&config);
         prepare_work_dir(&config)?;
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {
@@ -136,6 +142,11 @@ impl Server {
         })?;
         let host = config.advertised_host();
         let advertised = format!("{host}:{}", api.port());
+        let security = Security::open(&config, &advertised).await?;
+        let tls = security.tls().clone();
+        if !config.join.is_empty() && !security.peers().is_empty() {
+            config.join = security.peers();
+        }
 
         let event_feed = Arc::new(ChangeFeed::default());
         let operator_feed = Arc::new(ChangeFeed::default());
@@ -144,7 +155,7 @@ impl Server {
             AppliedState::new(vec![event_feed.clone(), operator_feed.clone(), stats_feed.clone()]);
         let me = Peer { peer_addr: peer_address(&config, config.peer_port), api_addr: advertised.clone() };
         if !config.join.is_empty() {
-            config.node_id = claim_node_id(&config, me.clone()).await?;
+            config.node_id = claim_node_id(&config, me.clone(), tls.clone()).await?;
         }
         let registrar = Registrar::new(
             config.node_id,
@@ -153,13 +164,16 @@ impl Server {
             config.inject_divergence.clone(),
         );
         let check_results = registrar.check_results();
-        let store = RaftStore::open(settings::store_config(&config, me), registrar).await?;
+        let store = RaftStore::open_with_tls(settings::store_config(&config, me), registrar, tls).await?;
+        security.refresh(&applied_state.latest().registry)?;
+        warn_if_exposed(&config, security.tls().mode());
         // Only now is it certain that no other master uses this directory.
         let artifact_disk = ArtifactDisk::open(&config).map_err(|source| ServerError::File {
             what: "read the artifacts in",
             path: config.work_dir.clone(),
             source,
         })?;
+        let audit = AuditLog::open(&config, security.clone()).map_err(ServerError::AuditLog)?;
         let addresses = Addresses { api, peer: store.peer_listen_addr(), advertised };
         let members = members(&config, &addresses);
         bootstrap(&config, &store, members.clone()).await?;
@@ -187,6 +201,8 @@ impl Server {
             stats_feed,
             masters,
             whitelist,
+            security,
+            audit,
         };
         let server = assemble(config, addresses, store, artifact_disk, listener, parts);
         tracing::info!(api = %server.addresses.api, peer = %server.addresses.peer, "master started");
@@ -275,6 +291,8 @@ struct Assembly {
     stats_feed: Arc<ChangeFeed>,
     masters: String,
     whitelist: Option<BTreeSet<String>>,
+    security: Arc<Security>,
+    audit: Arc<AuditLog>,
 }
 
 fn assemble(
@@ -285,8 +303,17 @@ fn assemble(
     listener: TcpListener,
     parts: Assembly,
 ) -> Server {
-    let Assembly { applied_state, check_results, event_feed, operator_feed, stats_feed, masters, whitelist } =
-        parts;
+    let Assembly {
+        applied_state,
+        check_results,
+        event_feed,
+        operator_feed,
+        stats_feed,
+        masters,
+        whitelist,
+        security,
+        audit,
+    } = parts;
     let (stop, tracker, metrics) = (CancellationToken::new(), TaskTracker::new(), Arc::new(Metrics::new()));
     let stats = Arc::new(Stats::new(config.per_framework_metrics));
     let verbosity = Verbosity::new(config.log.set_verbosity.clone());
@@ -305,7 +332,8 @@ fn assemble(
         node_id: config.node_id,
         replica: replica.clone(),
         applied_state: applied_state.clone(),
-        runner: EffectRunner::new(replica.clone(), applied_state.clone(), streams, stats.clone()),
+        runner: EffectRunner::new(replica.clone(), applied_state.clone(), streams, stats.clone())
+            .with_audit(audit.clone()),
         messages,
         closed,
         role: role_sender,
@@ -336,11 +364,20 @@ fn assemble(
         subscribers: limits.event_subscribers,
         tasks: limits.event_tasks,
     }));
-    let artifacts =
-        ArtifactStore::new(&config, artifact_disk, replica.clone(), tracker.clone(), stop.clone());
+    let tls = security.tls().clone();
+    let artifacts = ArtifactStore::new(
+        &config,
+        artifact_disk,
+        replica.clone(),
+        tls.clone(),
+        tracker.clone(),
+        stop.clone(),
+    );
     artifacts.start_maintenance(applied_state.clone());
     let app = Arc::new(App {
         artifacts,
+        security,
+        audit,
         info,
         handle: handle.clone(),
         role: role.clone(),
@@ -406,10 +443,18 @@ fn assemble(
     tracker.spawn(verbosity.run(stop.clone()));
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });
+    tracker.spawn(security::maintain(app.clone()));
     let router = http::router::router(app);
     let connection_bounds = connections::Bounds::new(limits.connections);
-    let serving =
-        http::listener::serve(listener, router, connection_bounds, metrics, tracker.clone(), stop.clone());
+    let serving = http::listener::serve(
+        listener,
+        router,
+        connection_bounds,
+        tls,
+        metrics,
+        tracker.clone(),
+        stop.clone(),
+    );
     tracker.spawn(serving);
     Server { config, addresses, store, handle, role, applied_state, event_loop, tracker, stop }
 }
@@ -467,10 +512,10 @@ fn members(config: &Config, addresses: &Addresses) -> BTreeMap<NodeId, Peer> {
 }
 
 /// Returns a joining master's node ID, from its working directory or else from the cluster.
-async fn claim_node_id(config: &Config, me: Peer) -> Result<NodeId, ServerError> {
+async fn claim_node_id(config: &Config, me: Peer, tls: Tls) -> Result<NodeId, ServerError> {
     let dir = config.work_dir.join("raft");
     let secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
-    Ok(RaftStore::claim(&dir, me, &config.join, secret, JOIN_TIMEOUT).await?)
+    Ok(RaftStore::claim_with_tls(&dir, me, &config.join, secret, JOIN_TIMEOUT, tls).await?)
 }
 
 /// Bootstraps the cluster if that was requested and has not been done yet.
@@ -493,11 +538,15 @@ async fn bootstrap(
     Ok(())
 }
 
-fn warn_if_exposed(config: &Config) {
-    if !config.ip.is_loopback() {
+fn warn_if_exposed(config: &Config, mode: Mode) {
+    if !config.ip.is_loopback() && mode != Mode::Strict {
+        let step = if mode == Mode::Off { "enable" } else { "strict" };
         let secret = config.secret.is_some();
         let authentication = config.authentication.readwrite && config.authentication.frameworks;
-        tracing::warn!(ip = %config.ip, secret, authentication, "listening on a non-loopback address without TLS");
+        tracing::warn!(
+            ip = %config.ip, %mode, secret, authentication,
+            "listening on a non-loopback address without TLS required; see `tepui security {step} --help`"
+        );
     }
 }
 

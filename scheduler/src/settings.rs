@@ -49,6 +49,7 @@ pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_c
             region: None,
         },
         masters,
+        acls: config.security.acls.clone(),
         root_submissions: config.root_submissions,
         require_agent_domain: config.require_agent_domain,
         agent_removal_interval_ms: ms(timers.agent_removal_interval),
@@ -151,6 +152,18 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("slow_sync", secs(config.disk.slow_sync)),
         ("slow_sync_for", secs(config.disk.slow_for)),
         ("leader_contact_timeout", secs(timers.leader_contact_timeout)),
+        ("certificate_lifetime", secs(config.security.certificate_lifetime)),
+        (
+            "plain_clients_from",
+            config
+                .security
+                .plain_clients_from
+                .iter()
+                .map(|network| text(network))
+                .collect::<Vec<_>>()
+                .join(","),
+        ),
+        ("max_connections", text(&config.limits.connections)),
         ("max_body_bytes", text(&config.limits.body_bytes)),
         ("max_stream_bytes", text(&config.limits.stream_bytes)),
     ];

@@ -5,6 +5,7 @@ pub(super) mod disk_flags;
 pub(super) mod http_flags;
 pub(super) mod offer_flags;
 pub(super) mod removal_flags;
+mod security_flags;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use self::disk_flags::DiskArgs;
 use self::http_flags::HttpArgs;
 use self::offer_flags::OfferArgs;
 use self::removal_flags::RemovalArgs;
+use self::security_flags::SecurityArgs;
 use crate::args::parse_duration;
 use crate::logging::LogArgs;
 use crate::signals::interrupted;
@@ -27,9 +29,11 @@ use crate::signals::interrupted;
 /// Flags of `tepui master`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  A single master:
-    tepui master --node-id 1 --work-dir /var/lib/tepui/master --bootstrap
-  The first of three masters on separate hosts (start the others likewise, without --bootstrap):
+  The first master of a secure cluster:
+    tepui master --node-id 1 --ip 10.0.0.1 --work-dir /var/lib/tepui/master --bootstrap --secure
+  A further one, with a token from `tepui token create --master`:
+    tepui master --ip 10.0.0.2 --work-dir /var/lib/tepui/master --join 10.0.0.1:5050 --token-file master.token
+  The first of three masters without TLS (start the others likewise, without --bootstrap):
     tepui master --node-id 1 --ip 10.0.0.1 --work-dir /var/lib/tepui/master --secret-file /etc/tepui/secret \\
       --masters 1=10.0.0.1:5060/5050,2=10.0.0.2:5060/5050,3=10.0.0.3:5060/5050 --bootstrap
   An additional master, whose node ID the cluster assigns:
@@ -63,9 +67,9 @@ pub struct MasterArgs {
     /// Bootstrap a new cluster if this master does not belong to one yet. Set it on exactly one master.
     #[arg(long)]
     bootstrap: bool,
-    /// Join an existing cluster through any of these peer addresses. The first start needs an empty --work-dir. Keep
-    /// the flag on restarts.
-    #[arg(long, value_name = "HOST:PEER_PORT,…", value_delimiter = ',', conflicts_with_all = ["bootstrap", "masters"])]
+    /// Join an existing cluster through any of these peer addresses, or API addresses with --token-file. The first
+    /// start needs an empty --work-dir. Keep the flag on restarts.
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', conflicts_with_all = ["bootstrap", "masters"])]
     join: Vec<String>,
     /// Join as a non-voting learner, until promoted with `tepui raft add`. Requires --join.
     #[arg(long, requires = "join")]
@@ -79,6 +83,8 @@ pub struct MasterArgs {
     /// Advertise a lower feature level than this build supports, to simulate an older version in upgrade tests.
     #[arg(long, value_name = "N", hide = true)]
     feature_level: Option<u32>,
+    #[command(flatten)]
+    security: SecurityArgs,
     #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
@@ -167,7 +173,7 @@ struct TimerArgs {
     /// from the snapshot [default: 50000].
     #[arg(long, value_name = "N")]
     raft_keep_entries: Option<u64>,
-    /// Allow frameworks to run as the user `root` [default: true].
+    /// Allow frameworks and drivers to run as the user `root` [default: true].
     #[arg(long, value_name = "BOOL")]
     root_submissions: Option<bool>,
     /// Maximum size of a request body in bytes. Larger requests get HTTP 413 [default: 83886080].
@@ -200,7 +206,11 @@ impl RaftProfile {
 pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
     let mut config = build_config(&args)?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
+    let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
     let server = Server::start(config).await.context("start the master")?;
+    if let Some(admin_file) = admin_file.filter(|path| path.exists()) {
+        security_flags::print_next_steps(&admin_file, &server.addresses().advertised);
+    }
     server.run_until(interrupted()).await.context("run the master")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -235,6 +245,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
         }
         None => None,
     };
+    args.security.apply(&mut config)?;
     args.http.apply(&mut config)?;
     args.offers.apply(&mut config);
     args.timers.apply(&mut config)?;

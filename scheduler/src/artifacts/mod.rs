@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use tepui_proto::artifact::ArtifactId;
 use tepui_raft_store::NodeId;
+use tepui_tls::Tls;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -71,6 +72,7 @@ pub(crate) struct ArtifactStore {
     node_id: NodeId,
     secret: Option<Secret>,
     replica: Arc<dyn Replica>,
+    tls: Tls,
     uploads: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
     quorum_checks: Arc<Semaphore>,
@@ -84,6 +86,7 @@ impl ArtifactStore {
         config: &Config,
         disk: Arc<ArtifactDisk>,
         replica: Arc<dyn Replica>,
+        tls: Tls,
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
@@ -93,6 +96,7 @@ impl ArtifactStore {
             node_id: config.node_id,
             secret: config.secret.clone(),
             replica,
+            tls,
             uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
             downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
             quorum_checks: Arc::new(Semaphore::new(MAX_QUORUM_CHECKS)),

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use rand::seq::SliceRandom;
 use tepui_proto::artifact::{ArtifactId, TOKEN_HEADER};
 use tepui_raft_store::NodeId;
+use tepui_tls::{Alpn, Expect, MaybeTls, Mode};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -198,6 +199,11 @@ impl ArtifactStore {
     ) -> Result<Response, ArtifactError> {
         let exchange = async {
             let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            let stream = match self.tls.mode() {
+                Mode::Off => MaybeTls::Plain(stream),
+                Mode::Mixed | Mode::Strict => self.tls.connect(stream, Expect::Master, Alpn::Http1).await?,
+            };
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
             // It ends when the response is consumed or dropped, and the response reports its errors.
             self.spawn(async move { drop(connection.await) });

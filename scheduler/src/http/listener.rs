@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use tepui_proto::connections::Bounds;
+use tepui_tls::Tls;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -17,6 +18,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     router: Router,
     limits: Bounds,
+    tls: Tls,
     metrics: Arc<Metrics>,
     tracker: TaskTracker,
     stop: CancellationToken,
@@ -24,5 +26,5 @@ pub(crate) async fn serve(
     let count_open = move |change| {
         metrics.connections.inc_by(change);
     };
-    tepui_http::listener::serve(listener, router, limits, count_open, tracker, stop).await;
+    tepui_http::listener::serve(listener, router, limits, tls, count_open, tracker, stop).await;
 }

@@ -19,6 +19,13 @@ pub enum OfflineError {
     NotEmpty(PathBuf),
     #[error("{0:?} is not a cluster ID: expected a UUID such as 3f2b8c1e-7a41-4d0e-9c55-0b6d2e8f4a17")]
     ClusterId(String),
+    #[error(
+        "the backup is of a secure cluster: pass --key-file with a copy of a master's security/sealing.key, \
+         or --new-ca if every copy is lost"
+    )]
+    MissingKey,
+    #[error("failed to restore the cluster's CA with the sealing key: {0}")]
+    Key(#[from] tepui_tls::TlsError),
     /// The state that was read cannot bootstrap a cluster.
     #[error("{}: {reason}", path.display())]
     InitialState { path: PathBuf, reason: StateError },

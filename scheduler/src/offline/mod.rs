@@ -5,6 +5,7 @@
 //! former cluster's, so that agents switch over and never go back. The Raft store handles the on-disk layout.
 
 mod error;
+mod keys;
 pub(crate) mod replay;
 
 use std::fs;
@@ -18,8 +19,10 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 
 pub use self::error::{OfflineError, StateError, UnsupportedLevel};
+pub use self::keys::KeySource;
 use self::replay::Replay;
 use crate::runtime::timers;
+use crate::security::state::{self, CachedState};
 
 /// Subdirectory of a master's working directory that holds the Raft store.
 pub(crate) const RAFT_DIR: &str = "raft";
@@ -196,6 +199,7 @@ pub async fn restore(
     node_id: NodeId,
     peer_info: Peer,
     successors: &[String],
+    key: KeySource,
 ) -> Result<BootstrapReport, OfflineError> {
     if let Some(id) = successors.iter().find(|id| !is_cluster_id(id)) {
         return Err(OfflineError::ClusterId(id.clone()));
@@ -219,6 +223,7 @@ pub async fn restore(
         successors: successors.to_vec(),
         last,
         term: 0,
+        key,
         registry,
     };
     bootstrap(work_dir, node_id, peer_info, state).await
@@ -249,6 +254,7 @@ pub async fn recover(
         successors: Vec::new(),
         last,
         term: replica.term,
+        key: KeySource::File(state::sealing_key_path(source_dir)),
         registry,
     };
     bootstrap(work_dir, replica.node_id, peer_info, state).await
@@ -262,6 +268,7 @@ struct InitialState {
     last: Position,
     /// The highest term known to have had a vote.
     term: u64,
+    key: KeySource,
     registry: Registry,
 }
 
@@ -274,12 +281,16 @@ fn bootstrap(
     state: InitialState,
 ) -> BoxFuture<'_, Result<BootstrapReport, OfflineError>> {
     Box::pin(async move {
-        let InitialState { former_cluster_id, successors, last, term, mut registry } = state;
+        let InitialState { former_cluster_id, successors, last, term, key, mut registry } = state;
         let file_error = |source| OfflineError::File { path: work_dir.to_owned(), source };
         if work_dir.exists() && fs::read_dir(work_dir).map_err(file_error)?.next().is_some() {
             return Err(OfflineError::NotEmpty(work_dir.to_owned()));
         }
+        let sealing_key = keys::prepare(&mut registry, key, work_dir)?;
         fs::create_dir_all(work_dir).map_err(file_error)?;
+        if let Some(key) = sealing_key {
+            CachedState::from_settings(&registry.security.settings).install(work_dir, &key)?;
+        }
         let cluster_id = uuid::Uuid::new_v4().to_string();
         // Replay each intermediate bootstrap, so that epoch and generations jump once per cluster, as they did there.
         for id in successors.iter().chain([&cluster_id]) {

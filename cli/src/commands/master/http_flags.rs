@@ -32,6 +32,9 @@ pub(crate) struct HttpArgs {
     /// Maximum bytes buffered for one event stream subscriber before it is disconnected [default: 67108864].
     #[arg(long, value_name = "BYTES")]
     max_stream_bytes: Option<usize>,
+    /// Close new client connections while this many are open [default: 65536].
+    #[arg(long, value_name = "N")]
+    max_connections: Option<usize>,
     /// Maximum number of operator event stream subscribers. Beyond it the oldest is disconnected [default: 1000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_operator_event_stream_subscribers: Option<u32>,
@@ -69,6 +72,7 @@ impl HttpArgs {
         }
         config.per_framework_metrics = self.publish_per_framework_metrics;
         config.limits.stream_bytes = self.max_stream_bytes.unwrap_or(config.limits.stream_bytes);
+        config.limits.connections = self.max_connections.unwrap_or(config.limits.connections);
         if let Some(subscribers) = self.max_operator_event_stream_subscribers {
             config.limits.operator_subscribers = usize::try_from(subscribers).unwrap_or(usize::MAX);
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tepui_scheduler::MasterAddress;
-use tepui_scheduler::offline::{self, BootstrapReport};
+use tepui_scheduler::offline::{self, BootstrapReport, KeySource};
 
 use crate::output::{self, Format, Table};
 
@@ -30,6 +30,12 @@ pub(crate) struct RestoreArgs {
     /// their agents also join the new cluster.
     #[arg(long, value_name = "CLUSTER_ID", value_delimiter = ',')]
     after: Vec<String>,
+    /// Copy of a master's security/sealing.key, which the backup of a secure cluster needs.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Restore a secure cluster whose sealing key is lost. Creates a new CA and deletes all tokens, hosts and secrets.
+    #[arg(long, conflicts_with = "key_file")]
+    new_ca: bool,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -41,9 +47,19 @@ pub(crate) struct RestoreArgs {
 /// Fails if the backup is corrupt or the directory is not empty.
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let peer = args.master.peer();
+    let key = match args.key_file {
+        Some(path) => KeySource::File(path),
+        None if args.new_ca => KeySource::Generate,
+        None => KeySource::None,
+    };
     let cluster =
-        offline::restore(&args.file, &args.work_dir, args.master.node_id, peer, &args.after).await?;
+        offline::restore(&args.file, &args.work_dir, args.master.node_id, peer, &args.after, key).await?;
     print_summary(args.output, &cluster)?;
+    if args.new_ca {
+        output::print_status(
+            "Then get a client file with `tepui security recover-admin`, and join the agents again.",
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 

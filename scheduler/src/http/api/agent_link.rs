@@ -1,26 +1,31 @@
 //! Agent link endpoint, `POST /tepui/v1/agent`: Tepui's own protocol between an agent and the leading master, in
 //! protobuf only.
 //!
-//! Checks the cluster secret. The core validates and handles the calls.
+//! Checks the agent's certificate or the cluster secret. The core validates and handles the calls.
 
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
-use tepui_http::HttpError;
+use tepui_http::join::POLICY_HEADER;
+use tepui_http::{HttpError, budget, decode};
 use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link::Call;
 use tepui_proto::tepui::agent_link::call::Type;
 use tepui_proto::wire;
+use tepui_scheduler_core::authorization::{Action, Authorizer, Object};
+use tepui_scheduler_core::registry::{HostRecord, SecurityMode};
 use tepui_scheduler_core::validation;
+use tepui_tls::ConnectionInfo;
 
 use crate::http::App;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
 use crate::secret::Secret;
+use crate::security::{agent_host, hosts};
 
 const STREAM_ID_HEADER: &str = "tepui-agent-stream-id";
 const SECRET_HEADER: &str = "tepui-cluster-secret";
@@ -30,10 +35,19 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles one request from an agent.
 pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, HttpError> {
+    let mut response = serve(app, request).await.unwrap_or_else(IntoResponse::into_response);
+    if let Ok(version) = HeaderValue::try_from(app.security.policy_version()) {
+        response.headers_mut().insert(HeaderName::from_static(POLICY_HEADER), version);
+    }
+    Ok(response)
+}
+
+async fn serve(app: &App, request: Request) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
-    check_secret(app.secret.as_ref(), request.headers())?;
+    let host = authenticate(app, &request)?;
+    budget::use_reserved();
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     if admitted.media != MediaType::Protobuf {
         return Err(HttpError::new(
@@ -41,8 +55,15 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Http
             format!("expecting 'Content-Type' of {}", MediaType::Protobuf),
         ));
     }
-    let call: Call = wire::decode(admitted.media, &admitted.body)?;
-    validation::validate_agent_call(&call).map_err(error::from_rejection)?;
+    let mut call = decode::message_with::<Call, _>(MediaType::Protobuf, &admitted.body, |body: &[u8]| {
+        let call: Call = wire::decode(MediaType::Protobuf, body)?;
+        validation::validate_agent_call(&call).map_err(error::from_rejection)?;
+        Ok(call)
+    })
+    .await?;
+    if let Some(host) = &host {
+        hosts::bind_call(app, host, &admitted.parts.headers, &mut call).await?;
+    }
     let kind = call.r#type.and_then(|kind| Type::try_from(kind).ok()).unwrap_or(Type::Unknown);
     let kinds = std::iter::once(&call).chain(&call.more).map(|single| (single, single.r#type()));
     let kinds: Vec<Type> = kinds
@@ -52,12 +73,21 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Http
     match kind {
         Type::Unknown => Err(HttpError::bad_request("expecting 'type' to be present")),
         Type::Register | Type::Attach => {
+            authorize_registration(app)?;
             let mut opened = app.handle.agent_register(call).await.map_err(|_| respond::unavailable())?;
             opened.receiver.ready(FIRST_EVENT_TIMEOUT).await;
             let mut response = respond::stream(MediaType::Protobuf, opened.receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
             response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
-            Ok(response)
+            let applied_state = app.applied_state.clone();
+            let is_admitted = move || {
+                let latest = applied_state.latest();
+                match &host {
+                    Some(host) => latest.registry.security.hosts.contains_key(host.id.as_str()),
+                    None => latest.registry.security.mode() != SecurityMode::Strict,
+                }
+            };
+            Ok(app.security.stream_while(response, Box::new(is_admitted)))
         }
         _ => {
             let stream_id = admission::header(&admitted.parts.headers, STREAM_ID_HEADER);
@@ -68,8 +98,36 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Http
     }
 }
 
+/// Returns the host of the agent's certificate, or `None` for an agent that the cluster secret admits.
+fn authenticate(app: &App, request: &Request) -> Result<Option<HostRecord>, HttpError> {
+    let (latest, connection) = (app.applied_state.latest(), request.extensions().get::<ConnectionInfo>());
+    if let Some(host) = connection.and_then(|connection| agent_host(&latest.registry, connection)) {
+        return Ok(Some(host.clone()));
+    }
+    let reason = if connection.is_some_and(|connection| connection.proven_key.is_some()) {
+        "the certificate is expired or revoked, or not that of an agent of this cluster"
+    } else if app.security.mode(&latest.registry) == SecurityMode::Strict {
+        "this cluster requires a certificate; start the agent with --token-file (`tepui token create --agent`)"
+    } else {
+        return check_secret(app.secret.as_ref(), request.headers()).map(|()| None);
+    };
+    Err(HttpError::new(StatusCode::FORBIDDEN, reason))
+}
+
+fn authorize_registration(app: &App) -> Result<(), HttpError> {
+    let latest = app.applied_state.latest();
+    let authorizer = Authorizer::new(app.security.acls(), &latest.registry, None);
+    let decision = authorizer.decide(Action::RegisterAgents, &Object::ANY);
+    if decision.is_allowed() {
+        return Ok(());
+    }
+    let reason = authorizer.describe_denial(Action::RegisterAgents, &Object::ANY, decision);
+    tracing::warn!(reason, "agent registration rejected");
+    Err(HttpError::new(StatusCode::FORBIDDEN, reason))
+}
+
 /// Rejects a request that does not present the cluster secret.
-fn check_secret(secret: Option<&Secret>, headers: &HeaderMap) -> Result<(), HttpError> {
+pub(crate) fn check_secret(secret: Option<&Secret>, headers: &HeaderMap) -> Result<(), HttpError> {
     let Some(secret) = secret else { return Ok(()) };
     let presented = headers.get(SECRET_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
     if secret.matches(presented) {

@@ -1,0 +1,179 @@
+//! Calls to masters that need no user's token: joining, creating an administrator, and reading a master's policy.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::future::BoxFuture;
+use hyper::header::{CONTENT_TYPE, LOCATION};
+use hyper::{HeaderMap, StatusCode};
+use tepui_http::join::{JOIN_PATH, JoinRequest, POLICY_PATH, Policy};
+use tepui_http::request::join_header;
+use tepui_proto::text::escape_control;
+use tepui_tls::{CertificateInfo, Expect, JoinToken, PrivateKey, SealingKey, Tls};
+
+use super::messages::{
+    ADMIN_PATH, ADMIN_REQUEST_CONTEXT, ADMIN_RESPONSE_CONTEXT, ClientAccess, KEY_ID_HEADER, MasterGrant,
+};
+use super::state::{self, CachedState, SECURITY_DIR};
+use super::{SecurityError, to_json};
+use crate::config::Config;
+
+const JOIN_TIMEOUT: Duration = Duration::from_mins(2);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+const POST_TIMEOUT: Duration = Duration::from_secs(15);
+const POLICY_TIMEOUT: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
+
+/// Exchanges a token for the sealing key and the CAs, and stores them.
+pub(super) async fn join(config: &Config, token_file: &Path) -> Result<CachedState, SecurityError> {
+    let token = JoinToken::read(token_file)?;
+    // The leader recognizes a repeated request by this key, after the token's only use is spent.
+    let key = PrivateKey::load_or_create(&config.work_dir.join(SECURITY_DIR).join("join.key"))?;
+    let request = to_json(&JoinRequest {
+        token: Some(token.encode()),
+        public_key: BASE64_STANDARD.encode(key.public_key().as_der()),
+        hostname: config.advertised_host(),
+        master: true,
+        ..Default::default()
+    });
+    tracing::info!(masters = ?config.join, "joining with a token");
+    let response =
+        post(Some(&Tls::pinned(token.pin)), &config.join, JOIN_PATH, &request, JOIN_TIMEOUT).await?;
+    let grant: MasterGrant = serde_json::from_slice(&response).map_err(|_| unexpected_response())?;
+    if grant.needs_secret && config.secret.is_none() {
+        return Err(SecurityError::Usage(
+            "until the cluster is in mode strict, a master also needs --secret-file",
+        ));
+    }
+    grant.state.install(&config.work_dir, &SealingKey::parse(&grant.sealing_key)?)?;
+    Ok(grant.state)
+}
+
+/// Switches a cluster from `off` to `mixed`, and returns the administrator's access.
+///
+/// # Errors
+/// If a master lacks the key, or security is enabled already.
+pub fn enable(
+    masters: Vec<String>,
+    key: SealingKey,
+) -> BoxFuture<'static, Result<ClientAccess, SecurityError>> {
+    Box::pin(async move { create_admin(None, &masters, &key).await })
+}
+
+/// Creates a token for the administrator, with the keys of the master that runs in `work_dir`.
+///
+/// # Errors
+/// If the directory cannot be read or the cluster has no leader.
+pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, SecurityError>> {
+    Box::pin(async move {
+        let cached = CachedState::read(work_dir)?
+            .ok_or(SecurityError::Usage("--work-dir is not the directory of a master of a secure cluster"))?;
+        let signer = cached.unseal(Arc::new(state::read_sealing_key(work_dir)?))?;
+        let tls = Tls::trusting(&cached.ca_certs().concat())?;
+        signer.certify_master(&tls, &[], Duration::from_hours(1))?;
+        let endpoint = std::fs::read(work_dir.join("endpoint.json")).unwrap_or_default();
+        let endpoint: serde_json::Value = serde_json::from_slice(&endpoint).unwrap_or_default();
+        let address =
+            endpoint["api"].as_str().ok_or(SecurityError::Usage("start the master of --work-dir first"))?;
+        create_admin(Some(&tls), &[address.to_owned()], &signer.sealing_key).await
+    })
+}
+
+/// Registers a token's digest. Request and response are sealed, which authenticates both sides without TLS.
+async fn create_admin(
+    tls: Option<&Tls>,
+    masters: &[String],
+    key: &SealingKey,
+) -> Result<ClientAccess, SecurityError> {
+    let mut token = JoinToken::generate([0; 32]);
+    let request =
+        key.seal(ADMIN_REQUEST_CONTEXT, &[&token.secret_digest()[..], token.id.as_bytes()].concat());
+    let response = post(tls, masters, ADMIN_PATH, &request, ADMIN_TIMEOUT).await?;
+    let response = key.open(&format!("{ADMIN_RESPONSE_CONTEXT} {}", token.id), &response)?;
+    let access: ClientAccess = serde_json::from_slice(&response).map_err(|_| unexpected_response())?;
+    token.pin = CertificateInfo::from_pem(&access.ca_cert)?.key.pin();
+    Ok(ClientAccess { token: token.encode(), ..access })
+}
+
+/// Returns the policy that a master has in effect, and the ID of its sealing key.
+pub(super) async fn get_policy(tls: Option<&Tls>, address: &str) -> anyhow::Result<(Policy, Option<String>)> {
+    let (status, headers, body) = send(tls, address, POLICY_PATH, None).await?;
+    anyhow::ensure!(status != StatusCode::NOT_FOUND, "its release has no TLS; upgrade it");
+    let policy = serde_json::from_slice(&body).ok().context(status)?;
+    Ok((policy, join_header(&headers, KEY_ID_HEADER)))
+}
+
+/// Sends an idempotent request to the leader, until it is served or rejected.
+async fn post(
+    tls: Option<&Tls>,
+    masters: &[String],
+    path: &str,
+    body: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>, SecurityError> {
+    let deadline = Instant::now() + timeout;
+    let (mut contacts, mut leader) = (masters.iter().cycle(), None);
+    let mut untrusted = 0;
+    while let Some(address) = leader.take().or_else(|| contacts.next().cloned()) {
+        let (reason, is_final) = match send(tls, &address, path, Some(body)).await {
+            Ok((StatusCode::OK, _, body)) => return Ok(body),
+            Ok((status, headers, body)) => {
+                untrusted = 0;
+                let location = join_header(&headers, LOCATION.as_str());
+                leader = location.and_then(|location| location.split('/').nth(2).map(str::to_owned));
+                let text = String::from_utf8_lossy(&body);
+                // Every master that has these routes marks its responses.
+                let is_api =
+                    headers.contains_key(tepui_http::join::POLICY_HEADER) || !status.is_client_error();
+                let hint =
+                    if is_api { "" } else { " (use the API port, not the peer port, of an upgraded master)" };
+                let is_final = status.is_client_error() && !matches!(status.as_u16(), 408 | 429);
+                (format!("{status}: {}{hint}", escape_control(&text)), is_final)
+            }
+            Err(error) => {
+                untrusted = if tepui_tls::is_certificate_error(error.as_ref()) { untrusted + 1 } else { 0 };
+                let is_final = untrusted >= masters.len();
+                let hint = if is_final { "" } else { " (is this the API port of a running master?)" };
+                (format!("{}{hint}", error.root_cause()), is_final)
+            }
+        };
+        if is_final || Instant::now() >= deadline {
+            return Err(SecurityError::Call { address, reason });
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Err(SecurityError::Usage("no master's address is given"))
+}
+
+async fn send(
+    tls: Option<&Tls>,
+    address: &str,
+    path: &str,
+    body: Option<&[u8]>,
+) -> anyhow::Result<(StatusCode, HeaderMap, Vec<u8>)> {
+    let url = format!("{}://{address}{path}", if tls.is_some() { "https" } else { "http" });
+    let builder = tls.cloned().unwrap_or_default().client_builder(Expect::Master);
+    let client = builder.redirect(reqwest::redirect::Policy::none()).build()?;
+    let request = match body {
+        Some(body) => client
+            .post(url)
+            .header(CONTENT_TYPE, "application/octet-stream")
+            .body(body.to_vec())
+            .timeout(POST_TIMEOUT),
+        None => client.get(url).timeout(POLICY_TIMEOUT),
+    };
+    let (mut response, mut body) = (request.send().await?, Vec::new());
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        anyhow::ensure!(body.len() <= MAX_RESPONSE_BYTES, "the response is too large");
+    }
+    Ok((response.status(), response.headers().clone(), body))
+}
+
+fn unexpected_response() -> SecurityError {
+    SecurityError::Usage("failed to parse the master's response; use the same release as the masters")
+}

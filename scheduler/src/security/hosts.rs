@@ -1,0 +1,267 @@
+//! Hosts: joining, certificate renewal, and the binding of certificates to agent IDs.
+//!
+//! An agent is admitted only while its key is in the registry, so revocation needs no list. It speaks for the IDs that
+//! begin with its host ID, and for at most one ID from before it joined.
+
+use axum::response::Response;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hyper::HeaderMap;
+use tepui_http::HttpError;
+use tepui_http::join::{Grant, JoinRequest, POLICY_HEADER};
+use tepui_http::request::join_header;
+use tepui_proto::tepui::agent_link::Call;
+use tepui_proto::tepui::agent_link::call::Type;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::ids::AgentId;
+use tepui_scheduler_core::registry::{
+    ChangeSecurity, HostRecord, SecurityMode, SecurityState, TokenKind, TokenRecord,
+};
+use tepui_tls::{CertificateInfo, ConnectionInfo, HostKind, JoinToken, Mode, PublicKey};
+
+use super::activity::AgentLink;
+use super::api::{commit, conflict, forbidden, get_signer, internal, json, with_audit};
+use super::messages::MasterGrant;
+use super::state::{CachedState, host_id};
+use super::{lock, tokens};
+use crate::http::App;
+use crate::http::api::agent_link::check_secret;
+use crate::runtime::timers::wall_ms;
+
+const MAX_NAME_BYTES: usize = 255;
+
+/// Returns the record of the agent that has authenticated a connection, unless it has been revoked.
+pub(crate) fn agent_host<'a>(registry: &'a Registry, connection: &ConnectionInfo) -> Option<&'a HostRecord> {
+    let host = connection.host.as_ref().filter(|host| host.identity.kind == HostKind::Agent)?;
+    find_agent(&registry.security, &host.identity.host, &host.key)
+}
+
+fn find_agent<'a>(state: &'a SecurityState, id: &str, key: &PublicKey) -> Option<&'a HostRecord> {
+    let record: &HostRecord = state.hosts.get(id)?;
+    (record.kind() == TokenKind::Agent && record.public_key == key.as_der()).then_some(record)
+}
+
+/// Returns whether a host may act as this agent.
+pub(crate) fn speaks_for(host: &HostRecord, agent_id: &str) -> bool {
+    agent_id.strip_prefix(host.id.as_str()).is_some_and(|rest| rest.starts_with("-S"))
+        || (!agent_id.is_empty() && host.agent_id == agent_id)
+}
+
+/// Checks that a call is for the host's own agent. A first registration gets its agent ID here.
+pub(crate) async fn bind_call(
+    app: &App,
+    host: &HostRecord,
+    headers: &HeaderMap,
+    call: &mut Call,
+) -> Result<(), HttpError> {
+    let mut agent_id = call.agent_id.as_ref().map_or("", |id| id.value()).to_owned();
+    if agent_id.is_empty() && call.r#type() == Type::Register {
+        // An agent that missed the response registers again with the same boot ID, and must get the same agent ID.
+        let boot_id = call.register.as_ref().map_or("", |register| register.boot_id());
+        let [a, b, c, d, ..] = tepui_tls::digest(boot_id.as_bytes());
+        agent_id = format!("{}-S{}", host.id, u32::from_be_bytes([a, b, c, d]));
+        call.agent_id = Some(AgentId::from(agent_id.as_str()).to_proto());
+    }
+    if !speaks_for(host, &agent_id) {
+        // During a migration, an agent's first plain registration can overtake its join.
+        commit(app, &|state| {
+            let record = state.hosts.get(host.id.as_str()).filter(|record| {
+                state.mode() == SecurityMode::Mixed
+                    && record.agent_id.is_empty()
+                    && record.token_id.is_empty()
+            });
+            let record = record.filter(|_| check_unclaimed(state, &host.id, &agent_id).is_ok());
+            let record = record.ok_or_else(|| {
+                forbidden(format!("the certificate of host {} is not valid for this agent ID", host.id))
+            })?;
+            let put_hosts = vec![HostRecord { agent_id: agent_id.clone(), ..HostRecord::clone(record) }];
+            Ok(Some(ChangeSecurity { put_hosts, ..Default::default() }))
+        })
+        .await?;
+    }
+    check_name("agent_id", &agent_id)?;
+    let policy_version = join_header(headers, POLICY_HEADER).unwrap_or_default();
+    check_name(POLICY_HEADER, &policy_version)?;
+    lock(&app.security.activity).links.insert(host.id.clone(), AgentLink { agent_id, policy_version });
+    Ok(())
+}
+
+pub(super) async fn join(
+    app: &App,
+    headers: &HeaderMap,
+    request: JoinRequest,
+) -> Result<Response, HttpError> {
+    let token = request.token.as_deref().map(JoinToken::parse).transpose();
+    let token = token.map_err(|error| forbidden(error.to_string()))?;
+    let kind = if request.master { TokenKind::Master } else { TokenKind::Agent };
+    // Before the queue for changes, so that strangers cannot fill it.
+    find_token(&app.applied_state.latest().registry.security, token.as_ref(), kind, wall_ms())?;
+    if token.is_none() {
+        check_secret(app.secret.as_ref(), headers)?;
+    }
+    let key = parse_key(&request)
+        .ok_or_else(|| HttpError::bad_request("expecting 'public_key' to be a P-256 key in Base64"))?;
+    let host = HostRecord {
+        id: host_id(&key),
+        kind: kind as i32,
+        public_key: key.as_der().to_vec(),
+        hostname: request.hostname,
+        agent_id: request.agent_id.unwrap_or_default(),
+        token_id: token.as_ref().map(|token| token.id.clone()).unwrap_or_default(),
+        ..Default::default()
+    };
+    check_name("hostname", &host.hostname)?;
+    check_name("agent_id", &host.agent_id)?;
+    commit(app, &|state| plan_join(state, token.as_ref(), &host, wall_ms())).await?;
+    let response = if request.master {
+        let mut state = CachedState::from_settings(&app.applied_state.latest().registry.security.settings);
+        state.peers = app.replica.status().members.into_values().map(|(peer, _)| peer.peer_addr).collect();
+        let needs_secret = state.mode == Mode::Mixed && app.secret.is_some();
+        json(&MasterGrant { sealing_key: get_signer(app)?.sealing_key.encode(), state, needs_secret })
+    } else {
+        grant(app, &key)?
+    };
+    let credential = token.map_or("the cluster secret".to_owned(), |token| format!("token {}", token.id));
+    let kind = tokens::kind_name(kind);
+    Ok(with_audit(response, format!("{kind} {} ({}) joined with {credential}", host.id, host.hostname)))
+}
+
+/// Returns the record of a valid join token, or `None` if the host may trade the cluster secret.
+fn find_token<'a>(
+    state: &'a SecurityState,
+    token: Option<&JoinToken>,
+    kind: TokenKind,
+    now_ms: u64,
+) -> Result<Option<&'a TokenRecord>, HttpError> {
+    let Some(token) = token else {
+        let may_trade = kind == TokenKind::Agent && state.mode() == SecurityMode::Mixed;
+        return if may_trade { Ok(None) } else { Err(refuse_token("is missing", kind)) };
+    };
+    let record = state.tokens.get(token.id.as_str());
+    match record.filter(|record| tepui_tls::constant_time_eq(&record.digest, &token.secret_digest())) {
+        None => Err(refuse_token("is unknown, revoked or expired", kind)),
+        Some(record) if tokens::is_expired(record, now_ms) => Err(refuse_token("has expired", kind)),
+        Some(record) if record.kind() != kind => {
+            Err(refuse_token(&format!("is for {}s", tokens::kind_name(record.kind())), kind))
+        }
+        Some(record) => Ok(Some(record)),
+    }
+}
+
+fn refuse_token(problem: &str, kind: TokenKind) -> HttpError {
+    let kind = tokens::kind_name(kind);
+    forbidden(format!(
+        "the join token {problem}; get one for --token-file with `tepui token create --{kind}`"
+    ))
+}
+
+fn plan_join(
+    state: &SecurityState,
+    token: Option<&JoinToken>,
+    host: &HostRecord,
+    now_ms: u64,
+) -> Result<Option<ChangeSecurity>, HttpError> {
+    let token = find_token(state, token, host.kind(), now_ms)?;
+    match state.hosts.get(host.id.as_str()) {
+        Some(known) if known.kind != host.kind || known.public_key != host.public_key => {
+            return Err(conflict("this key belongs to another host"));
+        }
+        // A public key proves nothing, so a repeated request must not change an agent's record.
+        Some(known) if known.kind() == TokenKind::Agent || known.token_id == host.token_id => {
+            return Ok(None);
+        }
+        _ => {}
+    }
+    let mut change = ChangeSecurity { put_hosts: vec![host.clone()], ..Default::default() };
+    if let Some((token, uses)) = token.and_then(|token| Some((token, token.uses_left?))) {
+        let left = uses.checked_sub(1).ok_or_else(|| refuse_token("has been used", host.kind()))?;
+        change.put_tokens.push(TokenRecord { uses_left: Some(left), ..token.clone() });
+    }
+    if !host.agent_id.is_empty() {
+        check_unclaimed(state, &host.id, &host.agent_id)?;
+    }
+    Ok(Some(change))
+}
+
+fn check_unclaimed(state: &SecurityState, host_id: &str, agent_id: &str) -> Result<(), HttpError> {
+    match state.hosts.values().find(|other| speaks_for(other, agent_id) && other.id != host_id) {
+        Some(owner) => Err(conflict(format!(
+            "agent {agent_id} has joined with another key; if that key is lost, run `tepui token revoke --host {}`",
+            owner.id
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Issues a certificate for a registered key. The caller needs no proof, because only the key's holder can use it.
+pub(super) fn renew(app: &App, request: &JoinRequest) -> Result<Response, HttpError> {
+    let latest = app.applied_state.latest();
+    match parse_key(request).filter(|key| find_agent(&latest.registry.security, &host_id(key), key).is_some())
+    {
+        Some(key) => grant(app, &key),
+        None => Err(forbidden(
+            "this host is unknown or revoked; join with a token from `tepui token create --agent`",
+        )),
+    }
+}
+
+fn grant(app: &App, key: &PublicKey) -> Result<Response, HttpError> {
+    // The policy is read first, so that the certificate is never from an older CA than the policy names.
+    let policy = app.security.active.load().policy.clone();
+    let lifetime = app.security.config.security.certificate_lifetime;
+    let chain = get_signer(app)?.issue(HostKind::Agent, key, &[], lifetime).map_err(internal)?;
+    let info = CertificateInfo::from_pem(&chain).map_err(internal)?;
+    let (renew_at_ms, expires_ms) = (info.renew_at() * 1000, info.not_after * 1000);
+    Ok(json(&Grant { host_id: host_id(key), chain, renew_at_ms, expires_ms, policy }))
+}
+
+fn parse_key(request: &JoinRequest) -> Option<PublicKey> {
+    PublicKey::from_der(&BASE64_STANDARD.decode(&request.public_key).ok()?).ok()
+}
+
+fn check_name(field: &str, name: &str) -> Result<(), HttpError> {
+    if name.len() > MAX_NAME_BYTES || name.contains(char::is_control) {
+        return Err(HttpError::bad_request(format!(
+            "'{field}' must be at most {MAX_NAME_BYTES} bytes of printable text"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    fn host(id: &str, kind: TokenKind) -> HostRecord {
+        HostRecord { id: id.into(), kind: kind as i32, ..Default::default() }
+    }
+
+    #[test]
+    fn the_cluster_secret_admits_only_agents_and_only_in_mixed() {
+        for (mode, kind, expected) in [
+            (SecurityMode::Mixed, TokenKind::Agent, true),
+            (SecurityMode::Mixed, TokenKind::Master, false),
+            (SecurityMode::Strict, TokenKind::Agent, false),
+        ] {
+            let mut state = SecurityState::default();
+            Arc::make_mut(&mut state.settings).set_mode(mode);
+            assert_eq!(plan_join(&state, None, &host("a", kind), 0).is_ok(), expected, "{mode:?} {kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_token_needs_its_secret_and_expires() {
+        let (mut state, token) = (SecurityState::default(), JoinToken::generate([0; 32]));
+        let record =
+            TokenRecord { digest: token.secret_digest().to_vec(), expires_ms: 10, ..Default::default() };
+        state.tokens.insert(token.id.as_str().into(), Arc::new(record));
+        let guessed = JoinToken { secret: tepui_tls::random_token(), ..token.clone() };
+        for (token, now_ms, expected) in [(&token, 9, true), (&token, 10, false), (&guessed, 9, false)] {
+            assert_eq!(
+                plan_join(&state, Some(token), &host("a", TokenKind::Agent), now_ms).is_ok(),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Paths and JSON messages of the security management API.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+pub use tepui_http::join::{POLICY_PATH, Policy};
+use tepui_tls::{Mode, TlsError};
+
+use super::state::CachedState;
+
+/// `GET` lists [`TokenInfo`]; `POST` takes [`CreateToken`] and returns [`ClientAccess`].
+pub const TOKENS_PATH: &str = "/tepui/v1/security/tokens";
+/// `POST` takes a [`Revocation`].
+pub const REVOKE_PATH: &str = "/tepui/v1/security/revoke";
+/// `GET` returns the [`SecurityStatus`].
+pub const STATUS_PATH: &str = "/tepui/v1/security/status";
+/// `POST` takes a [`Transition`] to mode `strict` and returns what blocks it: nothing, once it is done.
+pub const STRICT_PATH: &str = "/tepui/v1/security/strict";
+/// Like [`STRICT_PATH`], for a CA rotation.
+pub const ROTATE_PATH: &str = "/tepui/v1/security/rotate";
+pub(super) const ADMIN_PATH: &str = "/tepui/v1/security/admin";
+/// Header of the policy in mode `off`: the fingerprint of the master's sealing key.
+pub(super) const KEY_ID_HEADER: &str = "tepui-sealing-key-id";
+pub(super) const ADMIN_REQUEST_CONTEXT: &str = "admin request";
+pub(super) const ADMIN_RESPONSE_CONTEXT: &str = "admin response";
+
+/// A request for a token.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CreateToken {
+    /// `agent`, `master` or `user`.
+    pub kind: String,
+    pub user: String,
+    /// `reader`, `submitter` or `admin`.
+    pub preset: String,
+    pub roles: Vec<String>,
+    pub unix_users: Vec<String>,
+    /// 0 for no expiry. The default depends on the kind.
+    pub ttl_ms: Option<u64>,
+    pub uses: Option<u32>,
+}
+
+/// A token without its secret.
+#[derive(Serialize, Deserialize)]
+pub struct TokenInfo {
+    pub id: String,
+    pub kind: String,
+    pub user: String,
+    pub preset: String,
+    pub roles: Vec<String>,
+    pub unix_users: Vec<String>,
+    pub created_ms: u64,
+    pub expires_ms: Option<u64>,
+    pub uses_left: Option<u32>,
+}
+
+/// What to revoke.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Revocation {
+    Token(String),
+    User(String),
+    /// A host ID or an agent ID.
+    Host(String),
+}
+
+/// Everything that a client needs to reach a secure cluster.
+#[derive(Serialize, Deserialize)]
+pub struct ClientAccess {
+    pub masters: Vec<String>,
+    pub ca_cert: String,
+    pub token: String,
+}
+
+impl ClientAccess {
+    /// Writes a client file with one context.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write(&self, path: &Path) -> Result<(), TlsError> {
+        let Self { masters, ca_cert, token } = self;
+        let text = format!(
+            "current = \"default\"\n\n[contexts.default]\nmasters = {masters:?}\ntoken = {token:?}\n\
+             ca_cert = \"\"\"\n{ca_cert}\"\"\"\n"
+        );
+        tepui_tls::write_private(path, text.as_bytes())
+    }
+}
+
+/// One attempt to switch to `strict` or to rotate the CA. The client repeats it until nothing blocks it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Transition {
+    /// Waits only for masters.
+    pub force: bool,
+    /// How long no plain client and no denial must have been seen.
+    pub quiet_period_ms: Option<u64>,
+    /// The certificate of the CA to replace, so that a repeated request does not start another rotation.
+    pub old_ca_cert: String,
+}
+
+/// The security state of a cluster, as its leader sees it.
+#[derive(Serialize, Deserialize)]
+pub struct SecurityStatus {
+    pub mode: Mode,
+    /// Oldest first. There are two during a rotation.
+    pub ca_certs: Vec<String>,
+    /// The agents that have joined.
+    pub hosts: Vec<HostInfo>,
+    /// What blocks the switch to `strict`, or the end of a rotation.
+    pub blockers: Vec<String>,
+}
+
+/// An agent's host.
+#[derive(Serialize, Deserialize)]
+pub struct HostInfo {
+    pub id: String,
+    pub hostname: String,
+    /// Empty if the agent has not connected to this leader.
+    pub agent_id: String,
+    /// Empty if the agent traded the cluster secret.
+    pub token_id: String,
+}
+
+/// The response to a joining master.
+#[derive(Serialize, Deserialize)]
+pub(super) struct MasterGrant {
+    pub(super) sealing_key: String,
+    pub(super) state: CachedState,
+    /// Whether plain connections are still accepted, and guarded by a cluster secret.
+    pub(super) needs_secret: bool,
+}

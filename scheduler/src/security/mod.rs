@@ -1,0 +1,289 @@
+//! Cluster security on a master: the CA, this master's certificate, tokens, joining, and the mode.
+//!
+//! The registry is the source of truth. A master needs its certificate before it can replicate, so it caches the mode
+//! and the CAs on disk, and adopts only newer versions of them.
+//!
+//! ```text
+//! state        the cache and the sealed CAs          startup     bootstrap, join or load
+//! api          routes and the commit of changes      messages    their JSON
+//! hosts        joining, renewal, agent IDs           tokens      creation and revocation
+//! transitions  enable, strict, CA rotation           activity    who still uses plain HTTP or an old CA
+//! client       calls to other masters
+//! ```
+
+mod activity;
+pub(crate) mod api;
+mod client;
+pub(crate) mod hosts;
+pub mod messages;
+mod startup;
+pub(crate) mod state;
+mod tokens;
+mod transitions;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+pub use ipnet::IpNet;
+use tepui_http::join::Policy;
+use tepui_scheduler_core::Registry;
+pub use tepui_scheduler_core::authorization::Acls;
+use tepui_scheduler_core::registry::SecurityMode;
+use tepui_tls::{Mode, SealingKey, Tls, TlsError, unix_now};
+use tokio::sync::watch;
+
+pub use self::client::{enable, recover_admin};
+pub(crate) use self::hosts::{agent_host, speaks_for};
+use self::state::{CachedState, Signer};
+use crate::config::Config;
+use crate::http::App;
+use crate::runtime::role::Role;
+
+/// Interval between checks of this master's certificate.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between reads of the operator's certificate.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Security settings of one master.
+#[derive(Clone, Debug)]
+pub struct SecurityConfig {
+    /// Bootstraps the cluster in mode `strict`, and refuses to start in mode `off`.
+    pub secure: bool,
+    /// File with the token to join with. `Config::join` then lists API addresses.
+    pub token_file: Option<PathBuf>,
+    /// Where a bootstrap writes the administrator's client file, if not to the working directory.
+    pub admin_file: Option<PathBuf>,
+    /// Lifetime of the certificates that this master issues.
+    pub certificate_lifetime: Duration,
+    /// Files with the operator's own certificate chain and its key.
+    pub operator_certificate: Option<(PathBuf, PathBuf)>,
+    /// Networks whose frameworks may use plain HTTP in mode `strict`.
+    pub plain_clients_from: Vec<IpNet>,
+    pub acls: Option<Arc<Acls>>,
+    pub audit_log: Option<PathBuf>,
+}
+
+impl Default for SecurityConfig {
+    fn default() -> Self {
+        Self {
+            secure: false,
+            token_file: None,
+            admin_file: None,
+            certificate_lifetime: tepui_tls::CERTIFICATE_LIFETIME,
+            operator_certificate: None,
+            plain_clients_from: Vec::new(),
+            acls: None,
+            audit_log: None,
+        }
+    }
+}
+
+/// Why security cannot be set up.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SecurityError {
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(
+        "cannot use the sealing key ({0}); copy security/sealing.key from another master, or join with --token-file"
+    )]
+    SealingKey(TlsError),
+    #[error("{}: {reason}", path.display())]
+    File { path: PathBuf, reason: String },
+    #[error("{0}")]
+    Usage(&'static str),
+    #[error("master {address}: {reason}")]
+    Call { address: String, reason: String },
+}
+
+/// The security state that is in effect.
+#[derive(Default)]
+struct ActiveState {
+    cached: CachedState,
+    /// `None` in mode `off`.
+    signer: Option<Signer>,
+    policy: Policy,
+    /// When this master renews its certificate, in Unix seconds.
+    renew_at_s: u64,
+}
+
+/// The security state of a running master.
+pub(crate) struct Security {
+    config: Config,
+    tls: Tls,
+    active: ArcSwap<ActiveState>,
+    /// Serializes the writers of `active` and of the cache.
+    refresh_lock: Mutex<()>,
+    /// Serializes changes to the registry, each of which depends on the previous version.
+    commit_lock: tokio::sync::Mutex<()>,
+    /// Signals open streams to check whether they are still allowed.
+    restrictions: watch::Sender<()>,
+    activity: Mutex<activity::Activity>,
+}
+
+impl Security {
+    fn new(config: &Config) -> Arc<Self> {
+        Arc::new(Self {
+            config: config.clone(),
+            tls: Tls::new(),
+            active: ArcSwap::default(),
+            refresh_lock: Mutex::default(),
+            commit_lock: tokio::sync::Mutex::default(),
+            restrictions: watch::Sender::new(()),
+            activity: Mutex::default(),
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn off() -> Arc<Self> {
+        Self::new(&Config::new(1, "/nowhere"))
+    }
+
+    /// Returns the mode to enforce: the stricter of the cached one and the registry's.
+    pub(crate) fn mode(&self, registry: &Registry) -> SecurityMode {
+        registry.security.mode().max(match self.tls.mode() {
+            Mode::Off => SecurityMode::Off,
+            Mode::Mixed => SecurityMode::Mixed,
+            Mode::Strict => SecurityMode::Strict,
+        })
+    }
+
+    /// Returns whether the registry has caught up with the cache. Until then it may lack valid tokens.
+    pub(crate) fn is_ready(&self, registry: &Registry) -> bool {
+        registry.security.settings.version >= self.active.load().cached.version
+    }
+
+    pub(crate) fn sealing_key(&self) -> Option<Arc<SealingKey>> {
+        self.active.load().signer.as_ref().map(|signer| signer.sealing_key.clone())
+    }
+
+    pub(crate) fn allows_plain_client(&self, ip: IpAddr) -> bool {
+        self.config.security.plain_clients_from.iter().any(|network| network.contains(&ip.to_canonical()))
+    }
+
+    pub(crate) fn acls(&self) -> Option<&Acls> {
+        self.config.security.acls.as_deref()
+    }
+
+    pub(crate) fn tls(&self) -> &Tls {
+        &self.tls
+    }
+
+    pub(crate) fn policy_version(&self) -> String {
+        self.active.load().policy.version.clone()
+    }
+
+    fn is_stale(&self, registry: &Registry) -> bool {
+        let active = self.active.load();
+        active.cached.is_superseded_by(&registry.security.settings) || unix_now() >= active.renew_at_s
+    }
+
+    /// Adopts a newer state from the registry, and renews this master's certificate if it is due. Blocks.
+    pub(crate) fn refresh(&self, registry: &Registry) -> Result<(), SecurityError> {
+        let _exclusive = lock(&self.refresh_lock);
+        if !self.is_stale(registry) {
+            return Ok(());
+        }
+        let active = self.active.load_full();
+        if !active.cached.is_superseded_by(&registry.security.settings) {
+            return self.activate(active.cached.clone());
+        }
+        let peers = active.cached.peers.clone();
+        let cached = CachedState { peers, ..CachedState::from_settings(&registry.security.settings) };
+        cached.write(&self.config.work_dir)?;
+        tracing::info!(mode = %cached.mode, cas = cached.authorities.len(), "security settings changed");
+        self.activate(cached)?;
+        self.restrictions.send_replace(());
+        Ok(())
+    }
+
+    /// Puts a state into effect, with a new certificate.
+    fn activate(&self, cached: CachedState) -> Result<(), SecurityError> {
+        let config = &self.config;
+        let mut signer = None;
+        if cached.mode != Mode::Off {
+            let key = match self.sealing_key() {
+                Some(key) => key,
+                None => Arc::new(state::read_sealing_key(&config.work_dir)?),
+            };
+            let addresses = [config.advertised_host(), config.ip.to_string()];
+            let signer = signer.insert(cached.unseal(key).map_err(SecurityError::SealingKey)?);
+            self.tls.set_trusted(&cached.ca_certs().concat())?;
+            signer.certify_master(&self.tls, &addresses, config.security.certificate_lifetime)?;
+        }
+        let mut policy = Policy {
+            version: String::new(),
+            mode: cached.mode.to_string(),
+            readonly: config.authentication.readonly,
+            readwrite: config.authentication.readwrite,
+            frameworks: config.authentication.frameworks,
+            acls: config.security.acls.is_some(),
+            ca_certs: cached.ca_certs(),
+        };
+        policy.version = hex::encode(&tepui_tls::digest(&to_json(&policy))[..8]);
+        let renew_at_s = self.tls.certificate().map_or(u64::MAX, |certificate| certificate.renew_at());
+        self.tls.set_mode(cached.mode);
+        self.active.store(Arc::new(ActiveState { cached, signer, policy, renew_at_s }));
+        Ok(())
+    }
+
+    fn load_operator_certificate(&self) -> Result<(), SecurityError> {
+        let Some((chain, key)) = &self.config.security.operator_certificate else { return Ok(()) };
+        let loaded =
+            self.tls.set_operator_certificate(&tepui_tls::read_text(chain)?, &tepui_tls::read_text(key)?);
+        loaded.map_err(|error| SecurityError::File { path: chain.clone(), reason: error.to_string() })
+    }
+}
+
+/// Keeps the security state current until the master stops.
+pub(crate) async fn maintain(app: Arc<App>) {
+    let (mut versions, mut role) = (app.applied_state.watch_security(), app.role.clone());
+    let mut reloads = tokio::time::interval(RELOAD_INTERVAL);
+    reloads.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut known = app.applied_state.latest().registry.security.clone();
+    loop {
+        refresh(&app).await;
+        let before = std::mem::replace(&mut known, app.applied_state.latest().registry.security.clone());
+        api::evict_revoked(&app, &before, &known);
+        let is_serving = matches!(*role.borrow_and_update(), Role::Serving { .. });
+        let mode = app.security.tls.mode();
+        lock(&app.security.activity).set_observing(is_serving && mode == Mode::Mixed);
+        if is_serving {
+            startup::commit_bootstrap(&app).await;
+        }
+        tokio::select! {
+            () = app.stop.cancelled() => return,
+            Ok(()) = versions.changed() => {}
+            Ok(()) = role.changed() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL), if mode != Mode::Off => {}
+            _ = reloads.tick() => {
+                if let Err(error) = app.security.load_operator_certificate() {
+                    tracing::warn!(%error, "failed to reload --tls-cert; keeping the previous certificate");
+                }
+            }
+        }
+    }
+}
+
+/// Catches up with the registry. A master that cannot do so exits, since it would enforce outdated settings.
+async fn refresh(app: &App) {
+    let (security, latest) = (app.security.clone(), app.applied_state.latest());
+    if security.is_stale(&latest.registry)
+        && let Ok(Err(error)) = tokio::task::spawn_blocking(move || security.refresh(&latest.registry)).await
+    {
+        app.applied_state.fail(error.to_string());
+    }
+}
+
+fn to_json(message: &impl serde::Serialize) -> Vec<u8> {
+    // Serializing fails only for maps whose keys are not strings, which no message has.
+    serde_json::to_vec(message).unwrap_or_default()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Every critical section leaves its data consistent.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
