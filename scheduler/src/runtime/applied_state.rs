@@ -55,6 +55,7 @@ pub(crate) struct AppliedState {
     feeds: Vec<Arc<ChangeFeed>>,
     pub(crate) register_waiters: RegisterWaiters,
     fatal: watch::Sender<Option<String>>,
+    security_version: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -91,6 +92,7 @@ impl AppliedState {
             feeds,
             register_waiters: RegisterWaiters::default(),
             fatal: watch::Sender::new(None),
+            security_version: watch::Sender::new(0),
         })
     }
 
@@ -127,7 +129,7 @@ impl AppliedState {
         {
             let mut outbox = self.outbox();
             // Stored under the lock, so that a new session sees either the entry in its registry or its outcome later.
-            self.latest.store(Arc::new(published));
+            self.store(published);
             outbox.fresh = true;
             for own in own {
                 outbox.push(own);
@@ -160,7 +162,7 @@ impl AppliedState {
     /// Replaces the whole state after a snapshot was installed. Consumers of the change feeds must start over.
     pub(crate) fn reset(&self, published: PublishedRegistry) {
         let _excludes_take_changes = self.outbox();
-        self.latest.store(Arc::new(published));
+        self.store(published);
         self.on_apply.notify_one();
         for feed in &self.feeds {
             feed.reset();
@@ -210,6 +212,17 @@ impl AppliedState {
     /// Returns a watch that becomes `Some(reason)` when the process must exit.
     pub(crate) fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.fatal.subscribe()
+    }
+
+    /// Returns a watch on the version of the security state.
+    pub(crate) fn watch_security(&self) -> watch::Receiver<u64> {
+        self.security_version.subscribe()
+    }
+
+    fn store(&self, published: PublishedRegistry) {
+        let version = published.registry.security.settings.version;
+        self.latest.store(Arc::new(published));
+        self.security_version.send_if_modified(|current| std::mem::replace(current, version) != version);
     }
 
     fn outbox(&self) -> MutexGuard<'_, Outbox> {

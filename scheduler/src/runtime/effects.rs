@@ -21,6 +21,7 @@ use tepui_scheduler_core::{Change, Effect, ProposalId, Reply, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::http::access::AuditLog;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::replica::Replica;
 use crate::runtime::streams::{ConnectionId, StreamTable};
@@ -45,6 +46,7 @@ pub(crate) struct EffectRunner {
     in_flight: FuturesUnordered<BoxFuture<'static, Option<FailedProposal>>>,
     /// Slow consumers that were disconnected and have not yet been reported to the core.
     slow_consumers: Vec<ConnectionId>,
+    audit: Option<Arc<AuditLog>>,
 }
 
 impl EffectRunner {
@@ -63,7 +65,13 @@ impl EffectRunner {
             next_request: 1,
             in_flight: FuturesUnordered::new(),
             slow_consumers: Vec::new(),
+            audit: None,
         }
+    }
+
+    /// Sets the log for the core's audit events.
+    pub(crate) fn with_audit(self, audit: Arc<AuditLog>) -> EffectRunner {
+        EffectRunner { audit: Some(audit), ..self }
     }
 
     /// Performs the effects of one input.
@@ -83,6 +91,11 @@ impl EffectRunner {
                 Effect::WakeAt { cluster_ms } => clock.wake_at(cluster_ms, Instant::now()),
                 Effect::Changed(LocalChange::Framework(id)) => touched.push(Change::Framework(id)),
                 Effect::Changed(LocalChange::Agent(id)) => touched.push(Change::Agent(id)),
+                Effect::Audit(event) => {
+                    if let Some(audit) = &self.audit {
+                        audit.record_decision(&event);
+                    }
+                }
                 Effect::Log(event) => log(&event),
             }
         }

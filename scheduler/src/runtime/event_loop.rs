@@ -20,12 +20,13 @@ use std::time::Duration;
 use rand::RngCore;
 use tepui_proto::tepui::agent_link::call::Type;
 use tepui_raft_store::{Lead, Leadership, NodeId};
-use tepui_scheduler_core::{Effect, Input, Master, MasterIdentity, Now};
-use tokio::sync::{mpsc, watch};
+use tepui_scheduler_core::{Effect, Input, Master, MasterIdentity, Now, Operation};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::runtime::applied_state::AppliedState;
+use crate::runtime::commit::{self, PendingCommit};
 use crate::runtime::effects::{EffectRunner, FailedProposal};
 use crate::runtime::handle::{Message, OpenedStream};
 use crate::runtime::replica::Replica;
@@ -349,6 +350,7 @@ impl EventLoop {
             Message::Operator { call, principal, driver_token, reply } => {
                 Input::Operator { request: runner.expect_reply(reply), call: *call, principal, driver_token }
             }
+            Message::Commit { operation, proposed } => return self.commit(*operation, proposed),
             Message::ConsistencyCheck(checkpoint) => Input::ConsistencyCheck(checkpoint),
             Message::Drain
             | Message::Whitelist(_)
@@ -357,6 +359,15 @@ impl EventLoop {
             | Message::Calls { .. } => return,
         };
         self.handle_input(input);
+    }
+
+    fn commit(&self, operation: Operation, proposed: oneshot::Sender<PendingCommit>) {
+        // An abandoned change must not take effect after its client has made a later one.
+        let Some(session) = self.session.as_ref().filter(|_| !proposed.is_closed()) else { return };
+        let Parts { replica, node_id, applied_state, .. } = &self.parts;
+        let (latest, now) = (applied_state.latest(), session.clock.now(Instant::now()));
+        let pending = commit::propose(&**replica, &session.lead, *node_id, &latest.registry, now, operation);
+        drop(proposed.send(pending));
     }
 
     /// Handles one input and performs its effects. Slow consumers that those effects disconnect are reported to the
@@ -418,7 +429,6 @@ impl EventLoop {
 mod tests {
     use tepui_proto::tepui::agent_link;
     use tepui_proto::v1::scheduler::Call;
-    use tokio::sync::oneshot;
 
     use super::*;
     use crate::runtime::handle::MAX_BATCH_CALLS;

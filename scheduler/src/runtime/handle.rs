@@ -10,10 +10,11 @@ use std::time::Duration;
 use tepui_proto::MediaType;
 use tepui_proto::tepui::agent_link;
 use tepui_proto::v1::scheduler;
-use tepui_scheduler_core::registry::ConsistencyCheck;
-use tepui_scheduler_core::{OperatorCall, Reply};
+use tepui_scheduler_core::registry::{ChangeSecurity, ConsistencyCheck};
+use tepui_scheduler_core::{Operation, OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::runtime::commit::{CommitError, PendingCommit};
 use crate::runtime::streams::StreamReceiver;
 
 /// Maximum number of calls in a framework's batch. The event loop handles a whole batch without interruption.
@@ -69,6 +70,11 @@ pub(crate) enum Message {
         principal: Option<String>,
         driver_token: Option<String>,
         reply: oneshot::Sender<Reply>,
+    },
+    /// An operation that is proposed without the core.
+    Commit {
+        operation: Box<Operation>,
+        proposed: oneshot::Sender<PendingCommit>,
     },
     /// The hosts whose agents may be offered; `None` allows all.
     Whitelist(Option<BTreeSet<String>>),
@@ -201,6 +207,21 @@ impl EventLoopHandle {
         let (reply, response) = oneshot::channel();
         self.request(Message::Operator { call: Box::new(call), principal, driver_token, reply }, response)
             .await
+    }
+
+    /// Commits a change of the security state.
+    pub(crate) async fn change_security(&self, change: ChangeSecurity) -> Result<(), CommitError> {
+        self.commit(Box::new(Operation::ChangeSecurity(change))).await
+    }
+
+    /// Commits a security operation, and returns once this master has applied it.
+    pub(crate) async fn commit(&self, operation: Box<Operation>) -> Result<(), CommitError> {
+        let (proposed, response) = oneshot::channel();
+        let exchange = async {
+            let pending = self.request(Message::Commit { operation, proposed }, response).await;
+            pending.map_err(|Unavailable| CommitError::Unavailable)?.await
+        };
+        tokio::time::timeout(REPLY_TIMEOUT, exchange).await.unwrap_or(Err(CommitError::Unavailable))
     }
 
     /// Sets the hosts whose agents may be offered.

@@ -5,6 +5,7 @@
 
 pub(crate) mod announcer;
 pub(crate) mod applied_state;
+pub(crate) mod commit;
 pub(crate) mod consistency_check;
 pub(crate) mod effects;
 pub(crate) mod event_loop;

@@ -6,11 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tepui_scheduler_core::authorization::{Action, Object};
 use tepui_scheduler_core::{LocalView, Registry};
 
 use crate::config::ProcessInfo;
 use crate::runtime::applied_state::AppliedState;
 use crate::runtime::replica::Replica;
+use crate::view::viewer::Viewer;
 
 /// A consistent snapshot of the state, for serving a read.
 #[derive(Clone)]
@@ -24,6 +26,8 @@ pub(crate) struct ReadView {
     pub(crate) applied_index: u64,
     /// Time since this replica was last known to have every committed entry; `None` if it never was.
     age: Option<Duration>,
+    /// The client that the view is rendered for; `None` for the master's own use.
+    viewer: Option<Viewer>,
 }
 
 impl ReadView {
@@ -39,6 +43,7 @@ impl ReadView {
             local: local.map(|local| local.view),
             applied_index: latest.applied_index,
             age: None,
+            viewer: None,
         }
     }
 
@@ -47,6 +52,27 @@ impl ReadView {
         // Get the age first: a view taken afterwards can only be newer.
         let age = replica.age();
         ReadView { age, ..ReadView::latest(applied_state) }
+    }
+
+    /// Names the client, but keeps all objects, for a response that includes cluster totals.
+    pub(crate) fn with_viewer(&self, viewer: &Viewer) -> ReadView {
+        ReadView { viewer: Some(viewer.clone()), ..self.clone() }
+    }
+
+    /// Returns the part of the view that a client sees. It may scan all tasks.
+    pub(crate) fn restrict_to(&self, viewer: &Viewer) -> ReadView {
+        ReadView { registry: viewer.filter(&self.registry), ..self.with_viewer(viewer) }
+    }
+
+    /// Returns the part of the registry that the view's client sees.
+    pub(crate) fn visible_registry(&self) -> Registry {
+        self.viewer.as_ref().map_or_else(|| self.registry.clone(), |viewer| viewer.filter(&self.registry))
+    }
+
+    /// Returns whether the view's client sees what `action` covers, in a role or in the whole cluster.
+    pub(crate) fn shows(&self, action: Action, role: Option<&str>) -> bool {
+        let object = Object { role, ..Object::ANY };
+        self.viewer.as_ref().is_none_or(|viewer| viewer.allows(&self.registry, action, &object))
     }
 
     /// Returns the view's ETag. Two views of this process with the same tag have the same content. The tag is weak

@@ -14,6 +14,7 @@ use tepui_scheduler_core::{Operation, Outcome, Registry};
 
 use crate::offline::replay::{self, check_level};
 use crate::runtime::applied_state::{AppliedState, ProposalOutcome, PublishedRegistry};
+use crate::runtime::commit::{DIRECT_PROPOSAL, encode_outcome};
 use crate::runtime::consistency_check::{CheckResults, ConsistencyChecker};
 
 /// Applies entries for one replica.
@@ -79,13 +80,13 @@ impl StateMachine for Registrar {
     type Frozen = FrozenState;
 
     fn apply(&mut self, entries: Vec<Entry>) -> Vec<Bytes> {
-        let responses = vec![Bytes::new(); entries.len()];
+        let mut responses = vec![Bytes::new(); entries.len()];
         let mut own = Vec::new();
         let mut changes = Vec::new();
         let mut last_index = None;
         // A replica that has diverged must neither serve its state nor write it to a snapshot.
         self.fatal_error = self.fatal_error.take().or_else(|| self.checker.results.divergence());
-        for entry in entries {
+        for (entry, response) in entries.into_iter().zip(&mut responses) {
             if self.fatal_error.is_some() {
                 break;
             }
@@ -110,7 +111,9 @@ impl StateMachine for Registrar {
             {
                 self.checker.on_check_applied(check, &self.registry);
             }
-            if envelope.node_id == self.node_id {
+            if envelope.proposal == DIRECT_PROPOSAL {
+                *response = encode_outcome(&outcome);
+            } else if envelope.node_id == self.node_id {
                 let master_id = match &envelope.operation {
                     Some(Operation::TakeLead(take)) => Some(take.master_id.clone()),
                     _ => None,

@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::runtime::applied_state::AppliedState;
+use crate::runtime::commit::CommitError;
 use crate::runtime::effects::EffectRunner;
 use crate::runtime::event_loop::{EventLoop, Parts};
 use crate::runtime::handle::{EventLoopHandle, Unavailable};
@@ -201,6 +202,21 @@ async fn a_leadership_begins_with_an_epoch_and_leaves_nothing_behind() {
     fixture.stop.cancel();
     fixture.tasks.join_next().await.unwrap().unwrap();
     assert_eq!(*fixture.wait_for_role.borrow(), Role::Following { leader: None });
+}
+
+#[tokio::test]
+async fn a_security_change_needs_a_leader_and_its_level_and_takes_effect_once() {
+    let mut fixture = Fixture::new();
+    let (handle, version) = (fixture.handle.clone(), fixture.applied_state.watch_security());
+    let change = || handle.change_security(Default::default());
+    assert_eq!(change().await, Err(CommitError::Unavailable));
+    fixture.lead(1);
+    fixture.wait_for_role(is_serving).await;
+    assert_eq!(change().await, Err(CommitError::FeatureLevel));
+    handle.set_voter_level(FEATURE_LEVEL).await.unwrap();
+    assert_eq!(change().await, Ok(()));
+    assert_eq!(change().await, Err(CommitError::Conflict));
+    assert_eq!(*version.borrow(), 1);
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ use super::records::{
     AgentRecord, DriverRecord, ExecutorRecord, FrameworkRecord, LeaderRecord, OperationRecord,
     RegisterRecord, TaskRecord,
 };
+use super::security::{HostRecord, SecretRecord, SecuritySettings, TokenRecord, UserRecord, secret_key};
 use super::settings::{QuotaRecord, WeightRecord};
 use super::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 use super::tables::{RegisterKey, Registry};
@@ -90,6 +91,9 @@ pub(super) struct Meta {
     state_hash_version: u32,
     #[prost(uint64, tag = "110")]
     generation_floor: u64,
+    /// Absent until security is enabled, so that the state hash equals that of builds without it.
+    #[prost(message, optional, tag = "120")]
+    security: Option<SecuritySettings>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -115,6 +119,10 @@ pub(super) mod kind {
     pub(in crate::registry) const QUOTA: u8 = 41;
     pub(in crate::registry) const OPERATION: u8 = 30;
     pub(in crate::registry) const EXECUTOR: u8 = 60;
+    pub(in crate::registry) const TOKEN: u8 = 70;
+    pub(in crate::registry) const USER: u8 = 71;
+    pub(in crate::registry) const HOST: u8 = 72;
+    pub(in crate::registry) const SECRET: u8 = 73;
 }
 
 /// Encodes an envelope as a log entry.
@@ -178,6 +186,10 @@ impl Registry {
         writer.write_records(kind::QUOTA, self.quotas.values())?;
         writer.write_records(kind::OPERATION, self.operations.values())?;
         writer.write_records(kind::EXECUTOR, self.executors.values())?;
+        writer.write_records(kind::TOKEN, self.security.tokens.values())?;
+        writer.write_records(kind::USER, self.security.users.values())?;
+        writer.write_records(kind::HOST, self.security.hosts.values())?;
+        writer.write_records(kind::SECRET, self.security.secrets.values())?;
         let hash = StateHash::compute(self).digest();
         let state_hash_version = STATE_HASH_VERSION;
         writer.write_record(
@@ -201,6 +213,7 @@ impl Registry {
             state_hash: None,
             state_hash_version: 0,
             generation_floor: self.generation_floor,
+            security: Some(&*self.security.settings).filter(|settings| settings.version > 0).cloned(),
         }
     }
 
@@ -265,6 +278,7 @@ impl Registry {
                 self.feature_level = meta.feature_level;
                 self.consistency_checks = meta.consistency_checks;
                 self.generation_floor = meta.generation_floor;
+                self.security.settings = Arc::new(meta.security.unwrap_or_default());
                 let hash = meta.state_hash.filter(|_| meta.state_hash_version == STATE_HASH_VERSION);
                 *declared = hash.as_deref().and_then(StateDigest::from_slice);
             }
@@ -322,6 +336,30 @@ impl Registry {
             kind::EXECUTOR => {
                 let record = ExecutorRecord::decode(body)?;
                 self.put_executor(&record.key(), Some(Arc::new(record)));
+            }
+            _ => return self.restore_security(kind, body),
+        }
+        Ok(())
+    }
+
+    fn restore_security(&mut self, kind: u8, body: Bytes) -> Result<(), Option<prost::DecodeError>> {
+        let security = &mut self.security;
+        match kind {
+            kind::TOKEN => {
+                let record = TokenRecord::decode(body)?;
+                security.tokens.insert(Arc::from(record.id.as_str()), Arc::new(record));
+            }
+            kind::USER => {
+                let record = UserRecord::decode(body)?;
+                security.users.insert(Arc::from(record.name.as_str()), Arc::new(record));
+            }
+            kind::HOST => {
+                let record = HostRecord::decode(body)?;
+                security.hosts.insert(Arc::from(record.id.as_str()), Arc::new(record));
+            }
+            kind::SECRET => {
+                let record = SecretRecord::decode(body)?;
+                security.secrets.insert(Arc::from(secret_key(&record.role, &record.name)), Arc::new(record));
             }
             _ => return Err(None),
         }

@@ -18,8 +18,9 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 4   drivers can be updated and restarted on request
 /// 5   an executor's exit does not release a port that a task also holds
 /// 6   registers can be deleted; register tokens; exclusive drivers
+/// 7   security state; secrets; drivers record their submitter
 /// ```
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// The level from which masters run consistency checks.
 pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
@@ -42,11 +43,20 @@ pub const REGISTER_ACCESS_LEVEL: u32 = 6;
 /// The level from which drivers can be exclusive.
 const EXCLUSIVE_LEVEL: u32 = 6;
 
+/// The level from which the registry holds security state, secrets and the submitters of drivers.
+pub const SECURITY_LEVEL: u32 = 7;
+
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.
     pub fn level(&self) -> u32 {
         match self {
             // An older build would drop these fields silently.
+            Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
+            | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
+                if spec.principal.is_some() =>
+            {
+                SECURITY_LEVEL
+            }
             Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
             | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
                 if spec.exclusive.is_some() =>
@@ -94,6 +104,7 @@ impl Operation {
             Operation::FastReregisterAgents(_) => FAST_REREGISTER_LEVEL,
             Operation::StateDelete(_) => REGISTER_ACCESS_LEVEL,
             Operation::RenewLease(_) => EXCLUSIVE_LEVEL,
+            Operation::ChangeSecurity(_) | Operation::SetSecret(_) => SECURITY_LEVEL,
         }
     }
 

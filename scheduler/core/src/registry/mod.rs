@@ -19,6 +19,7 @@ mod lineage;
 mod operation;
 mod outcome;
 mod records;
+mod security;
 mod settings;
 mod shared;
 mod state_hash;
@@ -45,11 +46,13 @@ pub use fleet::*;
 pub use invariants::InvariantChecker;
 pub use levels::{
     BOOTSTRAP_LEVEL, CONSISTENCY_CHECK_LEVEL, FAST_REREGISTER_LEVEL, FEATURE_LEVEL, REGISTER_ACCESS_LEVEL,
+    SECURITY_LEVEL,
 };
 pub use lineage::*;
 pub use operation::*;
 pub use outcome::{CasResult, Change, ChangeKind, Outcome, RejectReason, Reregistered};
 pub use records::*;
+pub use security::*;
 pub use settings::*;
 pub use shared::Shared;
 pub use state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};

@@ -10,6 +10,7 @@ use tepui_proto::v1::scheduler::OfferConstraints;
 
 use super::consistency_check::ConsistencyCheck;
 use super::lineage::{Bootstrap, RaiseLevel};
+use super::security::{ChangeSecurity, SecretRecord};
 use super::settings::{SetQuotas, SetWeights};
 use super::supervision::{
     KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, StateCas, StateDelete, SubmitDriver,
@@ -43,7 +44,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 100, 101"
     )]
     pub operation: Option<Operation>,
 }
@@ -132,6 +133,11 @@ pub enum Operation {
     StateDelete(StateDelete),
     #[prost(message, tag = "97")]
     RenewLease(RenewLease),
+    #[prost(message, tag = "100")]
+    ChangeSecurity(ChangeSecurity),
+    /// Stores a secret, or deletes it if its sealed value is empty.
+    #[prost(message, tag = "101")]
+    SetSecret(SecretRecord),
 }
 
 /// Starts a leadership: increments the epoch, regardless of the envelope's epoch.
@@ -345,6 +351,9 @@ pub struct LaunchItem {
     /// Adjacent items with the same nonzero number form a task group and are launched atomically.
     #[prost(uint32, tag = "60")]
     pub group: u32,
+    /// See [`SecurityState::grants_for`](super::SecurityState::grants_for).
+    #[prost(string, repeated, tag = "70")]
+    pub secrets: Vec<String>,
 }
 
 /// The tasks of one ACCEPT, all on one agent. Each task or task group is accepted or rejected independently.

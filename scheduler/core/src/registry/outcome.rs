@@ -91,6 +91,7 @@ pub enum RejectReason {
     Overcommitted,
     DigestMismatch,
     LeaseHeld,
+    Conflict,
 }
 
 impl fmt::Display for RejectReason {
@@ -125,6 +126,7 @@ impl fmt::Display for RejectReason {
             Self::Overcommitted => "guarantees exceed what the cluster has",
             Self::DigestMismatch => "the agent's state digest does not match the registry",
             Self::LeaseHeld => "the previous run still holds its lease",
+            Self::Conflict => "the security state has changed",
         })
     }
 }

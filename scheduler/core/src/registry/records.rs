@@ -209,6 +209,9 @@ pub struct TaskRecord {
     /// The launch sequence number of the first task of its task group; 0 if it is not in a group.
     #[prost(uint64, tag = "60")]
     pub group_seq: u64,
+    /// Keys of the secrets that the task's agent may fetch. Only a launch sets them, never an agent's report.
+    #[prost(string, repeated, tag = "70")]
+    pub secrets: Vec<String>,
 }
 
 /// A custom executor, from the launch of its first task until its agent reports its exit. It may have no tasks in
@@ -340,6 +343,11 @@ pub struct DriverKill {
 }
 
 impl DriverRecord {
+    /// Returns the principal that submitted the driver, if it is known.
+    pub fn principal(&self) -> Option<&str> {
+        self.spec.as_ref()?.principal.as_deref()
+    }
+
     pub fn name(&self) -> &str {
         self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
     }

@@ -79,6 +79,10 @@ impl StateHash {
         rows.records(kind::REGISTER, &old.registers, &new.registers);
         rows.records(kind::QUOTA, &old.quotas, &new.quotas);
         rows.records(kind::OPERATION, &old.operations, &new.operations);
+        rows.records(kind::TOKEN, &old.security.tokens, &new.security.tokens);
+        rows.records(kind::USER, &old.security.users, &new.security.users);
+        rows.records(kind::HOST, &old.security.hosts, &new.security.hosts);
+        rows.records(kind::SECRET, &old.security.secrets, &new.security.secrets);
         rows.table(kind::GONE_AGENT, &old.gone_agents, &new.gone_agents, |id, at_ms| GoneAgent {
             agent_id: id.to_string(),
             at_ms: *at_ms,

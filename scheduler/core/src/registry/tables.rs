@@ -14,6 +14,7 @@ use super::records::{
     AgentRecord, DriverRecord, ExecutorRecord, FrameworkRecord, LeaderRecord, OperationRecord,
     RegisterRecord, TaskRecord,
 };
+use super::security::SecurityState;
 use super::settings::QuotaRecord;
 use super::task_row::TaskRow;
 use crate::ids::{AgentId, ExecutorId, ExecutorKey, FrameworkId, TaskId, TaskKey};
@@ -89,6 +90,8 @@ pub struct Registry {
     pub weights: OrdMap<Arc<str>, f64>,
     /// Quotas of top-level roles. Bounded.
     pub quotas: OrdMap<Arc<str>, Arc<QuotaRecord>>,
+    /// Certificate authorities, tokens, users, hosts and secrets. Bounded.
+    pub security: SecurityState,
     /// Derived: the rows of `tasks` by agent. Holds rows instead of keys, because looking up each task would dominate
     /// the cost of an agent's re-registration.
     pub tasks_by_agent: OrdMap<AgentId, OrdMap<TaskKey, Arc<TaskRow>>>,

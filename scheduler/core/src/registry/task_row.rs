@@ -146,6 +146,7 @@ impl TaskRow {
             item.info.as_ref().map(|info| field(of_record::INFO, info)).unwrap_or_default(),
             TaskRecord { launch_seq, ..Default::default() }.encode_to_vec(),
             executor.map(|info| field(of_record::EXECUTOR, info)).unwrap_or_default(),
+            TaskRecord { secrets: item.secrets.clone(), ..Default::default() }.encode_to_vec(),
         ];
         TaskRow {
             key,

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tepui_proto::tepui::operator::{Attempt, DriverState, supervise::Policy};
+use tepui_proto::tepui::operator::{Attempt, DriverSpec, DriverState, supervise::Policy};
 use tepui_proto::v1;
 
 use super::ApplyContext;
@@ -35,7 +35,8 @@ impl ApplyContext<'_> {
         if let Some(old) = &old {
             // A terminated driver of the same name is run again, regardless of its spec.
             if !old.has_ended() {
-                if old.spec.as_ref() == Some(spec) {
+                let principal = old.principal().map(str::to_owned);
+                if old.spec == Some(DriverSpec { principal, ..spec.clone() }) {
                     return Ok(Outcome::Submitted { generation: old.generation, created: false });
                 }
                 return Err(RejectReason::DriverExists);

@@ -20,6 +20,7 @@ pub(super) mod frameworks;
 mod lineage;
 mod machines;
 mod observe;
+mod security;
 mod settings;
 pub(super) mod state_store;
 pub(super) mod tasks;
@@ -113,6 +114,8 @@ impl ApplyContext<'_> {
             Operation::SetWeights(set) => self.set_weights(set),
             Operation::SetQuotas(set) => self.set_quotas(set),
             Operation::Operate(operate) => self.operate(operate),
+            Operation::ChangeSecurity(change) => self.change_security(change),
+            Operation::SetSecret(secret) => self.set_secret(secret),
             Operation::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
             Operation::RaiseLevel(raise) => self.raise_level(raise),
             Operation::ConsistencyCheck(_) => {

@@ -11,6 +11,7 @@ mod frameworks;
 mod leadership;
 mod observe;
 mod replicas;
+mod security;
 mod settings;
 mod state_store;
 mod tasks;

@@ -199,6 +199,23 @@ fn conversions() -> impl Strategy<Value = Operation> {
     )
 }
 
+fn security_operation() -> impl Strategy<Value = Operation> {
+    use crate::registry::{ChangeSecurity, SecretRecord, TokenRecord};
+    prop_oneof![
+        (0_u64..3, name("t", 2), name("t", 2)).prop_map(|(expected_version, id, deleted)| {
+            Operation::ChangeSecurity(ChangeSecurity {
+                expected_version,
+                put_tokens: vec![TokenRecord { id, ..Default::default() }],
+                delete_tokens: vec![deleted],
+                ..Default::default()
+            })
+        }),
+        (name("r", 2), name("s", 2), 0_usize..3).prop_map(|(role, name, bytes)| {
+            Operation::SetSecret(SecretRecord { role, name, sealed_value: vec![1; bytes], updated_ms: 0 })
+        }),
+    ]
+}
+
 fn driver_operation() -> impl Strategy<Value = Operation> {
     let states = [DriverState::DriverRunning, DriverState::DriverBackoff, DriverState::DriverFinished];
     prop_oneof![
@@ -223,6 +240,7 @@ fn driver_operation() -> impl Strategy<Value = Operation> {
                 ..Default::default()
             })
         }),
+        security_operation(),
         Just(Operation::KillDriver(KillDriver { name: "d0".to_owned(), grace_ms: None })),
         Just(Operation::ReplaceDriver(ReplaceDriver { name: "d0".to_owned(), spec: None, grace_ms: None })),
         (0_u64..3, 1_u64..5).prop_map(|(expected_version, generation)| {
