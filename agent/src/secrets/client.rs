@@ -1,0 +1,99 @@
+//! Client that fetches secrets from the masters, over mutual TLS. Any master can respond, and failures are retried for
+//! long enough to outlast a leader change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rand::seq::SliceRandom;
+use reqwest::StatusCode;
+use tepui_http::secrets::{RELEASE_PATH, ReleaseRequest, ReleasedSecrets};
+use tepui_tls::{Expect, Tls};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep};
+
+use super::SecretError;
+use crate::master_link::merge_addresses;
+
+const FETCH_TIMEOUT: Duration = Duration::from_secs(45);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_FETCHES: usize = 8;
+
+type Values = BTreeMap<String, Vec<u8>>;
+
+/// Resolves secrets. The default knows no masters, and resolves only those of type VALUE.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SecretResolver(Option<Arc<Masters>>);
+
+#[derive(Debug)]
+struct Masters {
+    tls: Tls,
+    configured: Vec<String>,
+    reported: watch::Receiver<Vec<String>>,
+    permits: Semaphore,
+}
+
+impl SecretResolver {
+    /// Takes the master addresses from the configuration, and those last reported by a master.
+    pub(crate) fn new(tls: Tls, configured: Vec<String>, reported: watch::Receiver<Vec<String>>) -> Self {
+        let permits = Semaphore::new(MAX_CONCURRENT_FETCHES);
+        Self(Some(Arc::new(Masters { tls, configured, reported, permits })))
+    }
+
+    pub(super) async fn fetch(&self, request: &ReleaseRequest) -> Result<Values, SecretError> {
+        if request.names.is_empty() {
+            return Ok(Values::new());
+        }
+        let masters = self.0.as_deref().filter(|masters| masters.tls.trusted_pem().is_some());
+        let masters = masters.ok_or(SecretError::NotSecure)?;
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        let _permit = masters.permits.acquire().await;
+        let mut last_error = "timed out".to_owned();
+        while Instant::now() < deadline {
+            let mut reported = masters.reported.borrow().clone();
+            reported.shuffle(&mut rand::rng());
+            for address in merge_addresses(&masters.configured, &reported) {
+                match masters.request(&address, request).await {
+                    Err(SecretError::Unavailable(error)) => last_error = format!("{address}: {error}"),
+                    result => return result,
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Err(SecretError::Unavailable(last_error))
+    }
+}
+
+impl Masters {
+    async fn request(&self, address: &str, request: &ReleaseRequest) -> Result<Values, SecretError> {
+        // A new connection presents the current certificate.
+        let client = self.tls.client_builder(Expect::Master).https_only(true).timeout(REQUEST_TIMEOUT);
+        let post = client.build().map_err(unavailable)?.post(format!("https://{address}{RELEASE_PATH}"));
+        let body = serde_json::to_vec(request).map_err(unavailable)?;
+        let response = post.header("content-type", "application/json").body(body).send().await;
+        let response = response.map_err(unavailable)?;
+        let (status, body) = (response.status(), response.bytes().await.map_err(unavailable)?);
+        let reason = || String::from_utf8_lossy(&body).trim().to_owned();
+        match status {
+            StatusCode::OK => decode(&body).ok_or_else(|| unavailable("malformed response")),
+            StatusCode::BAD_REQUEST
+            | StatusCode::FORBIDDEN
+            | StatusCode::NOT_FOUND
+            | StatusCode::CONFLICT => Err(SecretError::Rejected(reason())),
+            // This includes 401: the certificate may be about to be renewed.
+            _ => Err(unavailable(format!("{status}: {}", reason()))),
+        }
+    }
+}
+
+fn decode(body: &[u8]) -> Option<Values> {
+    let released: ReleasedSecrets = serde_json::from_slice(body).ok()?;
+    released.into_iter().map(|(name, value)| Some((name, STANDARD.decode(value).ok()?))).collect()
+}
+
+fn unavailable(error: impl ToString) -> SecretError {
+    SecretError::Unavailable(error.to_string())
+}
