@@ -11,7 +11,7 @@ use krafka::error::{ErrorCode, KrafkaError};
 use krafka::{Kafka, ProtocolErrorKind};
 use tepui_sdk::transport::install_crypto;
 
-use crate::job::{KafkaCluster, KafkaMechanism};
+use crate::job::{KafkaCluster, KafkaMechanism, load_password};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,12 +60,10 @@ async fn auth_config(cluster: &KafkaCluster) -> Result<Option<AuthConfig>, Kafka
         None => TlsConfig::new(),
     });
     let Some(login) = &cluster.login else { return Ok(tls.map(AuthConfig::ssl)) };
-    let path = &login.password_file;
-    let password = tokio::fs::read_to_string(path).await.map_err(|error| KafkaFault {
-        message: format!("failed to read {}: {error}", path.display()),
-        transient: false,
-    })?;
-    let password = password.trim_end_matches(['\r', '\n']);
+    let password = load_password(&login.password_file)
+        .await
+        .map_err(|error| KafkaFault { message: error.to_string(), transient: false })?;
+    let password = password.as_str();
     let sasl = match login.mechanism {
         KafkaMechanism::Plain => AuthConfig::sasl_plain(&login.user, password),
         KafkaMechanism::ScramSha256 => AuthConfig::sasl_scram_sha256(&login.user, password),

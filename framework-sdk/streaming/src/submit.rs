@@ -1,6 +1,7 @@
 //! Job submission: converts between a validated job and the driver specification that the masters supervise, and runs
 //! the pre-submit checks.
 
+mod defaults;
 mod files;
 
 use std::path::Path;
@@ -10,6 +11,7 @@ use tepui_proto::final_exit;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 
+pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
 pub use self::files::attach_files;
 pub(crate) use self::files::{find_previous, upload_program};
 use crate::driver::{EXIT_DATA, memory, scalars};

@@ -2,12 +2,21 @@
 
 use std::fmt;
 
+use tepui_proto::redact::redact_text;
+
 /// One problem in a job file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Dotted path of the key, empty for the document as a whole.
     pub key: String,
     pub message: String,
+}
+
+impl Problem {
+    /// Redacts the message, which may quote a line or a value with a password.
+    pub(crate) fn new(key: String, message: &str) -> Self {
+        Self { key, message: redact_text(message).into_owned() }
+    }
 }
 
 impl fmt::Display for Problem {
@@ -29,7 +38,7 @@ pub struct JobError {
 
 impl JobError {
     pub(crate) fn single(key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { problems: vec![Problem { key: key.into(), message: message.into() }] }
+        Self { problems: vec![Problem::new(key.into(), &message.into())] }
     }
 }
 

@@ -13,7 +13,7 @@
 //!   directory.rs, deduplicate.rs        file formats and dialects; deduplication
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
-//!   artifact.rs                         uploaded files
+//!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
 //! functions.rs the registry of user-defined functions
@@ -56,6 +56,7 @@ pub use spec::kafka::{
 };
 pub use spec::receiver::{Protocol, Receiver};
 pub use spec::restart::{OnExhausted, RestartPolicy, Strategy};
+pub(crate) use spec::secrets::{load_password, sink_password_key};
 pub use spec::selection::{Selection, Top};
 pub use spec::sink::{
     KafkaTarget, PostgresTable, Sink, SinkCompression, SinkFormat, SinkTarget, SslMode, Webhook,

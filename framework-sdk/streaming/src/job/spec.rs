@@ -12,6 +12,7 @@ pub(super) mod join;
 pub(super) mod kafka;
 pub(super) mod receiver;
 pub(super) mod restart;
+pub(super) mod secrets;
 pub(super) mod selection;
 pub(super) mod sink;
 pub(super) mod source;
@@ -43,6 +44,10 @@ pub struct Job {
     pub name: String,
     /// Role to which the resources of driver and executors are allocated.
     pub role: String,
+    /// Unix user of the driver and executors. If `None`, they run as the user of the driver's agent.
+    pub user: Option<String>,
+    /// The secrets that the driver and executors get, in the syntax of `--secret`.
+    pub(crate) secrets: Vec<String>,
     /// Number of slots that a batch is split into. They run in parallel.
     pub slots: u32,
     pub source: Source,
@@ -99,6 +104,8 @@ impl Job {
     /// Returns every path in the job, with its key.
     pub(crate) fn paths(&self) -> impl Iterator<Item = (String, &Path)> {
         let fixed = self.source.paths().into_iter().chain(self.sink.paths()).chain(self.checkpoint.paths());
+        let fixed = fixed
+            .filter(|(key, path)| !key.ends_with("password_file") || secrets::secret_name(path).is_none());
         let tables = self.operators.iter().filter_map(|operator| match operator {
             Operator::Join(join) => {
                 Some((format!("tables.{}.path", join.table.name), join.table.path.as_path()))

@@ -12,7 +12,7 @@ use tepui_sdk::transport::install_crypto;
 
 use super::PublishError;
 use crate::files::fetch_verified;
-use crate::job::Webhook;
+use crate::job::{Webhook, load_password, sink_password_key};
 use crate::register::Register;
 use crate::storage::StorageLocation;
 
@@ -23,14 +23,14 @@ const MIN_BYTES_PER_SECOND: u64 = 100_000;
 
 /// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
-    url: reqwest::Url,
+    target: Webhook,
     staging: StorageLocation,
     client: Option<reqwest::Client>,
 }
 
 impl WebhookPublisher {
     pub(crate) fn new(target: &Webhook, staging: StorageLocation) -> Self {
-        Self { url: target.url.clone(), staging, client: None }
+        Self { target: target.clone(), staging, client: None }
     }
 
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
@@ -45,7 +45,14 @@ impl WebhookPublisher {
             _ => {}
         }
         let content = fetch_verified(&self.staging, file.reference()).await?;
-        let url = self.url.clone();
+        let mut url = self.target.url.clone();
+        if let Some(path) = &self.target.password_file {
+            let password = load_password(path)
+                .await
+                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+            // This fails only for a URL without a host. It escapes every special character except `%`.
+            let _ = url.set_password(Some(&password.replace('%', "%25")));
+        }
         let request = self
             .client()?
             .post(url)

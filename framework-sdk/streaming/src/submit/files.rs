@@ -74,7 +74,7 @@ pub(crate) async fn upload_program(client: &Client, spec: &mut DriverSpec) -> an
 }
 
 /// Changes one key of the job in `spec`, and the driver's URIs with it.
-fn set_key(spec: &mut DriverSpec, key: &str, value: Value) -> anyhow::Result<()> {
+pub(super) fn set_key(spec: &mut DriverSpec, key: &str, value: Value) -> anyhow::Result<()> {
     let job = job_of(spec)?.context("the driver does not run a streaming job")?;
     let job = Job::from_toml_str(&edit(job.as_toml(), &[(key, value)])?)?;
     let mut command = spec.command.take().unwrap_or_default();

@@ -32,7 +32,7 @@ impl<'a> Section<'a> {
 
     pub(crate) fn report(&mut self, key: &str, message: impl Into<String>) {
         let key = if key.is_empty() { self.path.clone() } else { self.full_key(key) };
-        self.problems.push(Problem { key, message: message.into() });
+        self.problems.push(Problem::new(key, &message.into()));
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {

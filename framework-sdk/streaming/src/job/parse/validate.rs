@@ -13,6 +13,7 @@ use crate::job::expr::{self, Expr};
 use crate::job::spec::call::{self, Call};
 use crate::job::spec::checkpoint::Checkpoint;
 use crate::job::spec::join::{self, LookupTable};
+use crate::job::spec::secrets::read_secrets;
 use crate::job::spec::sink::read_sink;
 use crate::job::spec::source::{Input, read_source};
 use crate::job::spec::split::Split;
@@ -64,6 +65,8 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     if role.is_empty() || role.len() > 255 || role.contains(char::is_whitespace) {
         root.report("role", "must not be empty, longer than 255 bytes or contain whitespace");
     }
+    let user = root.has("user").then(|| root.text("user"));
+    let secrets = read_secrets(&mut root);
     let slots = root.integer("slots", 4, 1, MAX_SLOTS);
     let source = root.section("source", read_source);
     let mut columns = source.columns.clone();
@@ -103,6 +106,8 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     Job {
         name,
         role,
+        user,
+        secrets,
         slots: to_u32(slots),
         source,
         operators: operators.into_iter().flatten().collect(),

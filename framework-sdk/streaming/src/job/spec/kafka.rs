@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use super::secrets::read_password_path;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::read_path;
 
@@ -110,7 +111,7 @@ impl KafkaCluster {
                 Some(KafkaMechanism::ScramSha512),
             ),
             user: section.text("user"),
-            password_file: read_path(section, "password_file"),
+            password_file: read_password_path(section).unwrap_or_else(|| read_path(section, "password_file")),
         });
         Self { brokers, tls, ca_file, login }
     }

@@ -10,6 +10,7 @@ use std::str::FromStr as _;
 use serde::Serialize;
 
 use super::kafka::{KafkaCluster, read_topic};
+use super::secrets::{read_password_path, sink_password_key};
 use crate::job::expr;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::read_path;
@@ -105,6 +106,8 @@ pub struct PostgresTable {
 #[derive(Clone, Debug)]
 pub struct Webhook {
     pub url: reqwest::Url,
+    /// The password of the URL's user, for Basic authentication. Read for every request.
+    pub password_file: Option<PathBuf>,
 }
 
 /// How rows are written to staged files.
@@ -163,7 +166,10 @@ impl Sink {
                 let files = [("sink.password_file", &table.password_file), ("sink.ca_file", &table.ca_file)];
                 files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?))).collect()
             }
-            SinkTarget::Webhook(_) | SinkTarget::Table(_) | SinkTarget::Stdout => Vec::new(),
+            SinkTarget::Webhook(webhook) => {
+                Vec::from_iter(webhook.password_file.as_deref().map(|path| ("sink.password_file", path)))
+            }
+            SinkTarget::Table(_) | SinkTarget::Stdout => Vec::new(),
             SinkTarget::Kafka(target) => target.cluster.paths(["sink.ca_file", "sink.password_file"]),
         }
     }
@@ -248,9 +254,9 @@ fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
 }
 
 fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {
-    let password_file = section.has("password_file").then(|| read_path(section, "password_file"));
+    let password_file = read_password_path(section);
     let (url, parameters) = split_tls_parameters(&section.text("url"));
-    let mut server = parse_postgres_url(section, &url, password_file.is_some());
+    let mut server = parse_postgres_url(section, &url, password_file.as_deref());
     let (ssl_mode, ca_file) = read_tls(section, parameters);
     server.ssl_mode(ssl_mode.attempts().0);
     let table: Vec<String> = section.text("table").split('.').map(str::to_owned).collect();
@@ -291,7 +297,7 @@ fn read_key(section: &mut Section<'_>, columns: &[Column]) -> Vec<String> {
 fn parse_postgres_url(
     section: &mut Section<'_>,
     text: &str,
-    has_password_file: bool,
+    password_file: Option<&Path>,
 ) -> tokio_postgres::Config {
     if text.is_empty() {
         return tokio_postgres::Config::new();
@@ -299,8 +305,13 @@ fn parse_postgres_url(
     let server = match tokio_postgres::Config::from_str(text) {
         Ok(server) => server,
         Err(error) => {
-            let cause =
-                std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            // The cause may quote a part of a password that lacks its quotes or escapes.
+            let has_password = text.contains("password")
+                || text.rsplit_once('@').is_some_and(|(login, _)| login.matches(':').count() > 1);
+            let cause = match std::error::Error::source(&error) {
+                _ if has_password => "; check the options, and the quoting of the password".to_owned(),
+                cause => cause.map(|cause| format!(": {cause}")).unwrap_or_default(),
+            };
             section.report(
                 "url",
                 format!("expected `host=… user=… dbname=…` or postgres://user@host/dbname{cause}"),
@@ -318,22 +329,34 @@ fn parse_postgres_url(
             section.report("url", format!("does not specify a {part}"));
         }
     }
-    if has_password_file && server.get_password().is_some() {
-        section.report("password_file", "cannot be combined with a password in `url`");
+    if let Some(path) = password_file.filter(|_| server.get_password().is_some()) {
+        section.report(
+            sink_password_key(path).trim_start_matches("sink."),
+            "cannot be combined with a password in `url`",
+        );
     }
     server
 }
 
 fn read_webhook(section: &mut Section<'_>) -> Webhook {
     let text = section.text("url");
+    let password_file = read_password_path(section);
     let parsed = reqwest::Url::parse(&text).ok();
     match parsed.filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host()) {
-        Some(url) => Webhook { url },
+        Some(url) => {
+            if password_file.is_some() && (url.username().is_empty() || url.password().is_some()) {
+                section.report("url", "with a separate password, expected the form https://user@host/path");
+            }
+            Webhook { url, password_file }
+        }
         None => {
             if !text.is_empty() {
                 section.report("url", "expected a URL that starts with http:// or https://");
             }
-            Webhook { url: reqwest::Url::parse("http://localhost").expect("the literal is a valid URL") }
+            Webhook {
+                url: reqwest::Url::parse("http://localhost").expect("the literal is a valid URL"),
+                password_file,
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Config, Error};
 
 use super::sql::{self, Statements};
 use super::tls::{TlsConnector, find_tls_error};
-use crate::job::{PostgresTable, SslMode};
+use crate::job::{PostgresTable, SslMode, load_password, sink_password_key};
 use crate::sink::PublishError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,13 +37,10 @@ impl Session {
             server.application_name("tepui");
         }
         if let Some(path) = &target.password_file {
-            let password = tokio::fs::read_to_string(path).await.map_err(|error| {
-                PublishError::permanent(
-                    "sink.password_file",
-                    format!("failed to read {}: {error}", path.display()),
-                )
-            })?;
-            server.password(password.trim_end_matches(['\r', '\n']));
+            let password = load_password(path)
+                .await
+                .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
+            server.password(password);
         }
         let session = Self::negotiate(server, target).await?;
         session.client.batch_execute(sql::CONFIGURE_SESSION).await?;

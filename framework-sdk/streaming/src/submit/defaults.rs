@@ -1,0 +1,62 @@
+//! The default role and Unix user of a submitter, who may usually use neither the role `*` nor the agents' user.
+
+use anyhow::Context;
+use serde_json::Value;
+use tepui_sdk::leader_call::{CallError, Repeat};
+use tepui_sdk::operator::Client;
+use tepui_sdk::tepui::operator::DriverSpec;
+use tepui_sdk::transport::Request;
+
+use super::files::set_key;
+use super::job_of;
+
+/// The first role and Unix user of a user with the preset `submitter`. Other users have neither.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SubmitterDefaults {
+    pub role: Option<String>,
+    pub user: Option<String>,
+}
+
+/// Returns the defaults of the client's user.
+///
+/// # Errors
+/// If no master responds.
+pub async fn find_defaults(client: &Client) -> anyhow::Result<SubmitterDefaults> {
+    if client.caller().transport().config().token().is_none() {
+        return Ok(SubmitterDefaults::default());
+    }
+    let (request, deadline) = (Request::get("/tepui/v1/auth/whoami"), client.deadline());
+    let identity: Value = match Box::pin(client.caller().call(&request, Repeat::Idempotent, deadline)).await {
+        // The submission itself reports a problem with the credentials.
+        Err(CallError::Refused { .. }) => Value::Null,
+        response => {
+            serde_json::from_slice(&response.context("look up the user")?.body).context("look up the user")?
+        }
+    };
+    let first = |key: &str| {
+        let names = identity[key].as_array().filter(|_| identity["preset"] == "submitter")?;
+        names.iter().filter_map(Value::as_str).find(|name| !name.ends_with("/%")).map(str::to_owned)
+    };
+    Ok(SubmitterDefaults { role: first("roles"), user: first("unix_users") })
+}
+
+/// Gives the defaults of the client's user to a driver that has no role or no Unix user, and to its job.
+///
+/// # Errors
+/// If no master responds.
+pub async fn apply_defaults(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let SubmitterDefaults { role, user } = find_defaults(client).await?;
+    if let Some(job) = job_of(spec)? {
+        let keys: toml::Table = toml::from_str(job.as_toml()).unwrap_or_default();
+        if let Some(role) = role.filter(|_| !keys.contains_key("role")) {
+            set_key(spec, "role", role.as_str().into())?;
+            spec.role = Some(role);
+        }
+        return user.filter(|_| job.user.is_none()).map_or(Ok(()), |user| set_key(spec, "user", user.into()));
+    }
+    spec.role = spec.role.take().or(role);
+    let command = spec.command.get_or_insert_default();
+    command.user = command.user.take().or(user);
+    Ok(())
+}
