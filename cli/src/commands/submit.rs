@@ -17,10 +17,11 @@ use tepui_streaming::infer::check_input;
 use tepui_streaming::job::read_job_text;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable, inherit_memory,
-    inherit_savepoint,
+    apply_defaults, attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable,
+    inherit_memory, inherit_savepoint,
 };
 
+use super::secret::SecretFlags;
 use super::stream::savepoint;
 use super::{drivers, run};
 use crate::args::{ClientArgs, parse_duration};
@@ -61,9 +62,15 @@ pub struct SubmitArgs {
     /// Driver name, for a command [default: the program's name].
     #[arg(long, requires = "command")]
     name: Option<String>,
-    /// Role whose resources the driver uses, for a command [default: *].
+    /// Role whose resources the driver uses, for a command [default: *, or a submitter's first role].
     #[arg(long, requires = "command")]
     role: Option<String>,
+    /// User to run the driver and a job's executors as, on agents that run as root [default: the job's `user`, a
+    /// submitter's first Unix user, or the agent's user].
+    #[arg(long)]
+    user: Option<String>,
+    #[command(flatten)]
+    secrets: SecretFlags,
     /// Resources of the driver, with mem and disk in MiB [default: cpus:0.5;mem:128 for a job, cpus:0.1;mem:64 for a
     /// command].
     #[arg(long, value_name = "RESOURCES")]
@@ -143,7 +150,7 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let local_files = files::parse_all(&args.file)?;
     let mut spec = match &args.job {
         Some(path) => {
-            let job = read_job(path)?;
+            let job = read_job(path)?.with_identity(args.user.as_deref(), &args.secrets.secret)?;
             let mut spec = driver_spec(&job)?;
             if let Some(dir) = &args.from {
                 // `--check` contacts no cluster.
@@ -167,6 +174,7 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     };
     args.apply(&mut spec)?;
     let client = args.client.client()?;
+    apply_defaults(&client, &mut spec).await?;
     ensure_resumable(&client, &spec).await?;
     if args.job.is_some() {
         for message in Box::pin(attach_files(&client, &mut spec, &local_files, !args.clear_files)).await? {
@@ -256,10 +264,13 @@ pub(crate) fn read_job(path: &Path) -> anyhow::Result<Job> {
 }
 
 fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
+    let mut command = run::command(&args.command, &args.env)?;
+    command.user.clone_from(&args.user);
+    args.secrets.apply(&mut command);
     Ok(DriverSpec {
         name: args.name.clone().or_else(|| Some(run::base_name(args.command.first()?).to_owned())),
         role: args.role.clone(),
-        command: Some(run::command(&args.command, &args.env)?),
+        command: Some(command),
         resources: Resources::parse(DEFAULT_RESOURCES).context("parse the default resources")?.to_proto(),
         // No lease by default: most programs do not renew one and would be treated as hung.
         lease_ms: Some(0),

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tepui_sdk::v1;
 
+use crate::agent_client::AgentClient;
 use crate::container::ContainerClient;
 use crate::terminal::{self, InputOptions, RawMode};
 
@@ -28,10 +29,10 @@ impl InputForwarder {
     ///
     /// # Errors
     /// Fails if the local terminal cannot be set up.
-    pub(super) fn start(&mut self, agent: &str, running: &v1::TaskStatus) -> anyhow::Result<()> {
+    pub(super) fn start(&mut self, agent: AgentClient, running: &v1::TaskStatus) -> anyhow::Result<()> {
         let id = running.container_status.as_ref().and_then(|status| status.container_id.clone());
         let Some(id) = id.filter(|_| !self.started) else { return Ok(()) };
-        let container = ContainerClient::new(agent.to_owned(), id, true)?;
+        let container = ContainerClient::new(agent, id, true);
         let is_terminal = terminal::is_interactive();
         self.raw = is_terminal.then(RawMode::start).transpose().context("put the terminal in raw mode")?;
         let input = terminal::input(InputOptions { is_terminal, sends_eof: true }, None)?;

@@ -22,9 +22,10 @@ use anyhow::Context;
 use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::master_detector::MasterDetector;
 use tepui_sdk::scheduler::Driver;
-use tepui_sdk::transport::Transport;
 use tepui_sdk::{artifacts, v1};
+use tepui_streaming::submit::find_defaults;
 
+use super::secret::SecretFlags;
 use crate::args::ClientArgs;
 use crate::files;
 use runner::Runner;
@@ -62,15 +63,18 @@ pub struct RunArgs {
     /// Task name [default: the program's name].
     #[arg(long)]
     name: Option<String>,
-    /// Role in which to receive offers.
-    #[arg(long, default_value = "*")]
-    role: String,
-    /// User to run the task as, on agents that run as root [default: the current user].
+    /// Role in which to receive offers [default: *, or a submitter's first role].
+    #[arg(long)]
+    role: Option<String>,
+    /// User to run the task as, on agents that run as root [default: the current user, or a submitter's first Unix
+    /// user].
     #[arg(long)]
     user: Option<String>,
     /// Set an environment variable for the task. May be repeated.
     #[arg(long, short, value_name = "NAME=VALUE")]
     env: Vec<String>,
+    #[command(flatten)]
+    secrets: SecretFlags,
     /// Upload a file into the task's working directory, under its own name or as NAME. May be repeated.
     #[arg(long, value_name = "PATH[#NAME]")]
     file: Vec<String>,
@@ -94,23 +98,26 @@ pub struct RunArgs {
 /// Fails if no leading master is found, or the cluster rejects or loses the task.
 pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let mut request = TaskSpec::new(&args)?;
+    args.secrets.apply(&mut request.command);
+    let client = args.client.client()?;
+    let defaults = find_defaults(&client).await?;
+    request.user = args.user.clone().or(defaults.user).unwrap_or(request.user);
     if !args.file.is_empty() {
-        request.command.uris =
-            artifacts::upload(&args.client.client()?, &files::parse_all(&args.file)?).await?;
+        request.command.uris = artifacts::upload(&client, &files::parse_all(&args.file)?).await?;
     }
     // The labels keep the files on the masters, however long the task waits for an offer.
     let labels: Vec<_> = request.command.uris.iter().map(artifacts::label).collect();
     let framework = v1::FrameworkInfo {
         user: Some(request.user.clone()),
         name: Some(format!("tepui run {}", request.name)),
-        role: Some(args.role.clone()),
+        role: args.role.clone().or(defaults.role).or_else(|| Some("*".to_owned())),
         checkpoint: Some(true),
         labels: (!labels.is_empty()).then_some(v1::Labels { labels }),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
         capabilities: vec![capability(v1::framework_info::capability::Type::PartitionAware)],
         ..Default::default()
     };
-    let transport = Transport::new()?;
+    let transport = client.caller().transport().clone();
     let builder = Driver::builder(framework).masters(args.client.masters()).transport(transport.clone());
     let masters = LeaderCaller::new(transport, MasterDetector::new(args.client.masters()));
     let (driver, handle, events) = builder.build()?;

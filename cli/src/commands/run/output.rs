@@ -4,10 +4,11 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tepui_sdk::leader_call::LeaderCaller;
+use tepui_sdk::leader_call::{CallError, LeaderCaller};
 use tokio::time::Instant;
 use tracing::debug;
 
+use crate::output::print_status;
 use crate::sandbox::{SandboxFile, SandboxId};
 
 /// How long to retry an unresponsive agent for the remaining output.
@@ -18,12 +19,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct OutputRelay {
     stdout: SandboxFile,
     stderr: SandboxFile,
+    /// The user may not read the sandbox, and has been told so.
+    is_denied: bool,
 }
 
 impl OutputRelay {
     pub(super) fn new(masters: &LeaderCaller, sandbox: &SandboxId) -> Self {
         let file = |name| SandboxFile::new(masters, sandbox, name);
-        OutputRelay { stdout: file("stdout"), stderr: file("stderr") }
+        OutputRelay { stdout: file("stdout"), stderr: file("stderr"), is_denied: false }
     }
 
     /// Copies all output that is available.
@@ -31,10 +34,17 @@ impl OutputRelay {
     /// # Errors
     /// Fails if this process's output is closed. An unresponsive agent is not an error, because it may recover.
     pub(super) async fn copy(&mut self) -> io::Result<CopyResult> {
-        loop {
+        while !self.is_denied {
             let (out, err) = tokio::join!(self.stdout.read(), self.stderr.read());
             let (out, err) = match (out, err) {
                 (Ok(out), Ok(err)) => (out, err),
+                (Err(error), Err(_))
+                    if matches!(error.downcast_ref(), Some(CallError::Refused { status: 401 | 403, .. })) =>
+                {
+                    print_status(&format!("warning: the task's output is not shown: {error:#}"));
+                    self.is_denied = true;
+                    break;
+                }
                 (out, err) => {
                     // Write what the successful read returned: its offset has advanced, so the data is not read again.
                     let (out, err) = (data_or_empty(out), data_or_empty(err));
@@ -47,6 +57,7 @@ impl OutputRelay {
             }
             write(&out, &err)?;
         }
+        Ok(CopyResult::UpToDate)
     }
 
     /// Copies the remaining output after the task has terminated.

@@ -13,6 +13,7 @@ use super::exit_code::{exit_code, never_started};
 use super::input::InputForwarder;
 use super::output::{CopyResult, OutputRelay};
 use super::spec::TaskSpec;
+use crate::agent_client::AgentClient;
 use crate::exit::{INTERRUPTED, NoLeader};
 use crate::output::print_status;
 use crate::sandbox::SandboxId;
@@ -181,7 +182,8 @@ impl Runner {
             self.print_status(&format!("task {id} is running on {}", task.agent));
         }
         if state == v1::TaskState::TaskRunning && self.spec.has_terminal() {
-            self.input.start(&task.agent, &status)?;
+            let agent_id = task.sandbox(&self.framework_id).agent_id;
+            self.input.start(AgentClient::new(&self.masters, &agent_id, &task.agent), &status)?;
         }
         if state == v1::TaskState::TaskUnreachable {
             // Input cannot reach the task. Leave raw mode, so that Ctrl-C reaches this process until the task is back.
