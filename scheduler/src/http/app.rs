@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::artifacts::ArtifactStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
+use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::runtime::announcer::EncodedLeaderUpdate;
@@ -21,6 +22,7 @@ use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
+use crate::security::Security;
 use crate::stats::{Metrics, Stats};
 
 /// State shared by all handlers.
@@ -44,6 +46,8 @@ pub(crate) struct App {
     pub(crate) verbosity: Arc<Verbosity>,
     pub(crate) secret: Option<Secret>,
     pub(crate) authentication: Authentication,
+    pub(crate) security: Arc<Security>,
+    pub(crate) audit: Arc<AuditLog>,
     pub(crate) rate_limiter: CallLimiter,
     pub(crate) limits: Limits,
     /// Limits the large responses in flight.

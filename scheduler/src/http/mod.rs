@@ -3,6 +3,7 @@
 //! Handlers are thin: extract, convert, make one call, convert the result. They contain no rules about agents,
 //! frameworks or tasks.
 
+pub(crate) mod access;
 pub(crate) mod api;
 pub(crate) mod app;
 pub(crate) mod dashboard;
@@ -18,3 +19,4 @@ pub(crate) mod router;
 mod tests;
 
 pub(crate) use app::App;
+pub use route::route_paths;

@@ -4,11 +4,14 @@
 //! (`/api/v1/operator` reaches `/api/v1`).
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
+use crate::http::access::endpoints::AuthEndpoint;
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::middleware::auth::Realm;
+use crate::security::api::{ENDPOINTS, Endpoint as SecurityEndpoint};
 
 /// The handler for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub(crate) enum Route {
     Masters,
     /// Tepui's extensions to the operator API.
     TepuiOperator,
-    /// Uploaded files. The handler authenticates, because both clients and servers call it.
+    /// Uploaded files. Both clients and servers call it.
     Artifacts,
     /// A backup of the replicated state.
     Backup,
@@ -55,15 +58,31 @@ pub(crate) enum Route {
     Diagnostics(Diagnostic),
     /// A static file of the dashboard.
     Asset(Asset),
+    /// Identities, permissions and tickets.
+    Auth(AuthEndpoint),
+    /// Tokens, certificates and the security mode.
+    Security(SecurityEndpoint),
+    /// The management of secrets.
+    Secrets,
+    /// The delivery of secrets to agents.
+    SecretRelease,
 }
 
 impl Route {
+    /// Returns the route's first path in the table.
+    pub(crate) fn path(self) -> &'static str {
+        ABSOLUTE_PATHS.iter().find(|(_, route)| *route == self).map_or("", |(path, _)| path)
+    }
+
     /// Returns the route's authentication realm; `None` means always open. As in Mesos, the whole operator API is one
     /// realm, including its reads. Agents authenticate with the cluster secret instead.
     pub(crate) fn realm(self) -> Option<Realm> {
         match self {
             Route::Scheduler | Route::SchedulerBatch => Some(Realm::Scheduler),
+            Route::Security(endpoint) => (!endpoint.is_open()).then_some(Realm::ReadWrite),
             Route::Operator
+            | Route::Secrets
+            | Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket)
             | Route::TepuiOperator
             | Route::Backup
             | Route::Teardown
@@ -83,6 +102,8 @@ impl Route {
             }
             Route::AgentLink
             | Route::Artifacts
+            | Route::SecretRelease
+            | Route::Auth(AuthEndpoint::Session | AuthEndpoint::Review | AuthEndpoint::ArtifactToken)
             | Route::Masters
             | Route::Health
             | Route::Version
@@ -202,16 +223,34 @@ const TABLE: &Table<Route> = &[
     ("tepui/assets/app.js", Tail::None, Route::Asset(Asset::Script)),
     ("tepui/v1/agent", Tail::None, Route::AgentLink),
     ("tepui/v1/artifacts", Tail::Any, Route::Artifacts),
+    ("tepui/v1/auth/artifact-token", Tail::None, Route::Auth(AuthEndpoint::ArtifactToken)),
+    ("tepui/v1/auth/can-i", Tail::None, Route::Auth(AuthEndpoint::CanI)),
+    ("tepui/v1/auth/review", Tail::None, Route::Auth(AuthEndpoint::Review)),
+    ("tepui/v1/auth/session", Tail::None, Route::Auth(AuthEndpoint::Session)),
+    ("tepui/v1/auth/ticket", Tail::None, Route::Auth(AuthEndpoint::Ticket)),
+    ("tepui/v1/auth/whoami", Tail::None, Route::Auth(AuthEndpoint::WhoAmI)),
     ("tepui/v1/backup", Tail::None, Route::Backup),
     ("tepui/v1/events", Tail::None, Route::Events),
     ("tepui/v1/masters", Tail::None, Route::Masters),
     ("tepui/v1/operator", Tail::None, Route::TepuiOperator),
     ("tepui/v1/sandbox", Tail::None, Route::Sandbox),
     ("tepui/v1/scheduler", Tail::None, Route::SchedulerBatch),
+    ("tepui/v1/secrets", Tail::None, Route::Secrets),
+    ("tepui/v1/secrets/release", Tail::None, Route::SecretRelease),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
     ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),
 ];
+
+static ABSOLUTE_PATHS: LazyLock<Vec<(String, Route)>> = LazyLock::new(|| {
+    let security = ENDPOINTS.map(|(path, endpoint)| (path.to_owned(), Route::Security(endpoint)));
+    TABLE.iter().map(|(path, _, route)| (format!("/{path}"), *route)).chain(security).collect()
+});
+
+/// Returns the path of every route of a master.
+pub fn route_paths() -> Vec<&'static str> {
+    ABSOLUTE_PATHS.iter().map(|(path, _)| path.as_str()).collect()
+}
 
 /// Finds the route for `path`; `None` means 404. A leading process name (`/master/state`) is ignored.
 pub(crate) fn find(path: &str) -> Option<Route> {
@@ -225,13 +264,16 @@ pub(crate) fn find(path: &str) -> Option<Route> {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => rest.trim_start_matches('/'),
         _ => path,
     };
-    routes::find(TABLE, path)
+    routes::find(TABLE, path).or_else(|| {
+        let (_, endpoint) = ENDPOINTS.into_iter().find(|(known, _)| trimmed(known) == path)?;
+        Some(Route::Security(endpoint))
+    })
 }
 
 /// Returns every path in the table.
 #[cfg(test)]
 pub(crate) fn paths() -> impl Iterator<Item = &'static str> {
-    TABLE.iter().map(|(path, _, _)| *path)
+    route_paths().into_iter().map(trimmed)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tepui_proto::ids::{AgentId, FrameworkId};
+use tepui_proto::redact::Redact;
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::master::response::{GetFrameworks, get_frameworks::Framework};
 use tepui_proto::v1::{AgentInfo, Offer, Resource};
@@ -74,7 +75,7 @@ pub(crate) fn completed<'a>(
 pub(crate) fn framework(registry: &Registry, record: &FrameworkRecord) -> Framework {
     let connected = registry.is_framework_connected(record);
     Framework {
-        framework_info: record.info.clone(),
+        framework_info: record.info.to_redacted(),
         active: Some(connected || record.internal),
         connected: Some(connected || record.internal),
         registered_time: time_info(record.registered_wall_ms),

@@ -4,17 +4,25 @@ use std::collections::BTreeMap;
 
 use tepui_proto::v1::allocator::InverseOfferStatus;
 use tepui_proto::v1::maintenance::{ClusterStatus, Schedule, cluster_status::DrainingMachine};
+use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::{MachineKey, machine_key};
 use tepui_scheduler_core::{LocalView, Registry};
 
+use crate::runtime::read_view::ReadView;
+
 /// Returns the schedule as submitted, minus the machines that have since been brought up.
-pub(crate) fn schedule(registry: &Registry) -> Schedule {
-    registry.maintenance.schedule.clone().unwrap_or_default()
+pub(crate) fn schedule(view: &ReadView) -> Schedule {
+    let schedule = view.registry.maintenance.schedule.clone();
+    schedule.filter(|_| view.shows(Action::GetMaintenanceSchedules, None)).unwrap_or_default()
 }
 
 /// Returns the draining machines, with the frameworks' responses to inverse offers, and the machines that are down.
 /// Only the leader knows the responses.
-pub(crate) fn status(registry: &Registry, local: Option<&LocalView>) -> ClusterStatus {
+pub(crate) fn status(view: &ReadView) -> ClusterStatus {
+    if !view.shows(Action::GetMaintenanceStatuses, None) {
+        return ClusterStatus::default();
+    }
+    let (registry, local) = (&view.registry, view.local.as_deref());
     let mut responses = inverse_offer_statuses(registry, local);
     let windows = registry.maintenance.schedule.iter().flat_map(|schedule| &schedule.windows);
     let mut status = ClusterStatus::default();

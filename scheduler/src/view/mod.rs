@@ -11,10 +11,12 @@ pub(crate) mod maintenance;
 pub(crate) mod master;
 pub(crate) mod operations;
 pub(crate) mod read_filter;
+pub(crate) mod registers;
 pub(crate) mod registry;
 pub(crate) mod roles;
 pub(crate) mod settings;
 pub(crate) mod tasks;
+pub(crate) mod viewer;
 
 use tepui_proto::v1::master::response;
 use tepui_scheduler_core::{LocalView, Registry};

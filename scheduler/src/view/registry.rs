@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tepui_proto::v1::{MachineId, TimeInfo};
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Action;
 
 use crate::runtime::read_view::ReadView;
 use crate::view::{maintenance, master, settings, time_info};
@@ -42,10 +43,16 @@ pub(crate) fn registry(view: &ReadView) -> Value {
     let quotas: Vec<Value> = quota.infos.iter().map(|info| json!({ "info": info })).collect();
     let weights = settings::get_weights(registry).weight_infos;
     let weights: Vec<Value> = weights.iter().map(|info| json!({ "info": info })).collect();
+    let actions = [Action::GetMaintenanceSchedules, Action::GetMaintenanceStatuses];
+    let machines = if actions.into_iter().all(|action| view.shows(action, None)) {
+        machines(registry)
+    } else {
+        Vec::new()
+    };
     let mut rendered = json!({
         "slaves": { "slaves": slaves },
-        "machines": { "machines": machines(registry) },
-        "schedules": registry.maintenance.schedule.iter().map(|_| json!(maintenance::schedule(registry))).collect::<Vec<_>>(),
+        "machines": { "machines": machines },
+        "schedules": registry.maintenance.schedule.iter().map(|_| json!(maintenance::schedule(view))).collect::<Vec<_>>(),
         "quotas": quotas,
         "quota_configs": quota.configs,
         "weights": weights,

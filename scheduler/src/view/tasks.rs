@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use tepui_proto::ids::FrameworkId;
+use tepui_proto::json::packed::fields;
+use tepui_proto::redact::{Redact, is_sensitive_name, redact_text};
 use tepui_proto::v1::Task;
 use tepui_proto::v1::master::response::{GetExecutors, GetTasks, get_executors::Executor};
 use tepui_scheduler_core::Registry;
@@ -63,7 +65,7 @@ pub(crate) fn get_executors(registry: &Registry, filter: &ReadFilter) -> GetExec
         filter.includes_framework(key.framework.as_str()) && filter.includes_agent(key.agent.as_str())
     });
     let executors = known.map(|(key, record)| Executor {
-        executor_info: record.info.as_ref().map(without_data),
+        executor_info: record.info.as_ref().map(without_data).to_redacted(),
         agent_id: Some(key.agent.to_proto()),
     });
     GetExecutors { executors: executors.collect(), orphan_executors: Vec::new() }
@@ -93,13 +95,14 @@ pub(crate) fn find<'a>(registry: &'a Registry, key: &TaskKey) -> Option<&'a Arc<
     })
 }
 
-/// Decodes a task, including its latest status.
+/// Decodes and redacts a task, including its latest status.
 pub(crate) fn task(row: &TaskRow) -> Option<Task> {
     let record = row.decode();
     let mut task = record.task?;
     if task.statuses.is_empty() {
         task.statuses.extend(record.last_status);
     }
+    task.redact();
     Some(task)
 }
 
@@ -117,4 +120,55 @@ impl<'a> EncodedTask<'a> {
         let (task, last_status) = row.encoded_parts()?;
         Some(EncodedTask { task, last_status })
     }
+
+    /// Returns the role that the task is allocated to, and its Unix user.
+    pub(crate) fn role_and_user(&self) -> (Option<&'a str>, Option<&'a str>) {
+        let mut allocations =
+            select(self.task, TASK_RESOURCES).flat_map(|resource| select(resource, RESOURCE_ALLOCATION));
+        (allocations.find_map(|allocation| find_text(allocation, 1)), find_text(self.task, TASK_USER))
+    }
+
+    /// Returns whether the task may hold a credential, so that it must not be rendered from its encoded form.
+    pub(crate) fn needs_redaction(&self) -> bool {
+        self.last_status.is_some_and(has_sensitive_status)
+            || fields(self.task).any(|(number, value)| match number {
+                TASK_STATUSES => has_sensitive_status(value.bytes),
+                TASK_LABELS => has_sensitive_label(value.bytes),
+                _ => matches!(number, TASK_CONTAINER | TASK_HEALTH_CHECK),
+            })
+    }
+}
+
+// Field numbers in `mesos.proto`.
+const TASK_RESOURCES: u32 = 7;
+const TASK_STATUSES: u32 = 8;
+const TASK_LABELS: u32 = 11;
+const TASK_CONTAINER: u32 = 13;
+const TASK_USER: u32 = 14;
+const TASK_HEALTH_CHECK: u32 = 15;
+const RESOURCE_ALLOCATION: u32 = 11;
+const STATUS_MESSAGE: u32 = 4;
+const STATUS_LABELS: u32 = 12;
+
+fn select(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
+    fields(message).filter(move |(number, _)| *number == field).map(|(_, value)| value.bytes)
+}
+
+fn find_text(message: &[u8], field: u32) -> Option<&str> {
+    str::from_utf8(select(message, field).next()?).ok()
+}
+
+fn has_sensitive_status(status: &[u8]) -> bool {
+    fields(status).any(|(number, value)| match number {
+        STATUS_MESSAGE => redact_text(value.text()) != value.text(),
+        STATUS_LABELS => has_sensitive_label(value.bytes),
+        _ => false,
+    })
+}
+
+fn has_sensitive_label(labels: &[u8]) -> bool {
+    select(labels, 1).any(|label| {
+        find_text(label, 1).is_some_and(is_sensitive_name)
+            || find_text(label, 2).is_some_and(|value| redact_text(value) != value)
+    })
 }

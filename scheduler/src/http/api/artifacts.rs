@@ -1,35 +1,41 @@
 //! Artifact endpoint, `/tepui/v1/artifacts/<sha256>`: `PUT` uploads, `POST` renews and confirms, `GET` downloads. Any
 //! master serves it.
 //!
-//! It is protected as soon as any realm is. Agents and masters have no credentials; they present a token that is
-//! derived from the cluster secret and permits no upload.
+//! It is protected as soon as any realm is. Masters present their certificate, and agents a token for one artifact that
+//! permits no upload. Until mode `strict`, both may derive that token from the cluster secret.
 
 use axum::body::HttpBody;
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
-use hyper::{HeaderMap, Method, StatusCode};
+use hyper::{Method, StatusCode, Uri};
 use tepui_http::{HttpError, response};
 use tepui_proto::artifact::{ArtifactId, TOKEN_HEADER};
 use tepui_proto::plain;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Action;
+use tepui_scheduler_core::registry::SecurityMode;
+use tepui_tls::{ConnectionInfo, HostKind};
 
 use crate::artifacts::{ArtifactError, Durability};
 use crate::http::App;
-use crate::http::middleware::auth::{self, Realm};
+use crate::http::access::Caller;
+use crate::http::access::signed::{self, Audience};
 use crate::http::response::error;
+use crate::runtime::timers::wall_ms;
 use crate::secret::Secret;
 
 /// Handles one request.
-pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let (head, body) = request.into_parts();
     let (store, query) = (&app.artifacts, head.uri.query());
-    let id = head.uri.path().split_once("/artifacts/").and_then(|(_, id)| ArtifactId::parse(id));
-    let node = parse_number(query, "node")?;
-    let is_for_servers = head.method == Method::GET || (head.method == Method::POST && node.is_some());
-    if !id.is_some_and(|id| is_for_servers && is_server(app, id, &head.headers)) {
-        authenticate_client(app, &head.headers)?;
+    if caller.is_client() {
+        let action =
+            if head.method == Method::GET { Action::DownloadArtifacts } else { Action::UploadArtifacts };
+        caller.authorize_all(app, action, &[], &format!("{} {}", head.method, head.uri.path()))?;
     }
-    let id = id.ok_or_else(|| {
+    let node = parse_number(query, "node")?;
+    let id = parse_id(&head.uri).ok_or_else(|| {
         HttpError::bad_request("expecting the path to end with a SHA-256 of 64 lowercase hexadecimal digits")
     })?;
     let durability = match (&head.method, node) {
@@ -69,19 +75,32 @@ pub(crate) async fn handle(app: &App, request: Request) -> Result<Response, Http
     }))
 }
 
-/// Returns whether the caller counts as an agent or a master. Without a cluster secret, every process can be one.
-fn is_server(app: &App, id: ArtifactId, headers: &HeaderMap) -> bool {
-    let token = headers.get(TOKEN_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
-    app.secret.as_ref().is_none_or(|secret| Secret::new(&id.sign(secret.expose())).matches(token))
+/// Returns whether the request is an agent's download or a master's replication. Until mode `strict`, every process
+/// counts as a server if there is no cluster secret.
+pub(crate) fn is_from_server(app: &App, registry: &Registry, request: &Request) -> bool {
+    let is_download = request.method() == Method::GET;
+    let is_replication =
+        request.method() == Method::POST && plain::parameter(request.uri().query(), "node").is_some();
+    let Some(id) = parse_id(request.uri()).filter(|_| is_download || is_replication) else { return false };
+    let host = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.host.as_ref());
+    if host.is_some_and(|host| host.identity.kind == HostKind::Master && app.security.tls().is_current(host))
+    {
+        return true;
+    }
+    let token = request.headers().get(TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
+    let key = app.security.sealing_key();
+    if key.is_some_and(|key| signed::verify(&key, Audience::Artifact(id), token, wall_ms()).is_some()) {
+        return is_download;
+    }
+    app.security.mode(registry) != SecurityMode::Strict
+        && app
+            .secret
+            .as_ref()
+            .is_none_or(|secret| Secret::new(&id.sign(secret.expose())).matches(token.as_bytes()))
 }
 
-fn authenticate_client(app: &App, headers: &HeaderMap) -> Result<(), HttpError> {
-    let realm = match &app.authentication {
-        protected if protected.readwrite => Realm::ReadWrite,
-        protected if protected.frameworks => Realm::Scheduler,
-        _ => Realm::ReadOnly,
-    };
-    auth::authenticate(&app.authentication, || app.read_view().registry, Some(realm), headers).map(drop)
+fn parse_id(uri: &Uri) -> Option<ArtifactId> {
+    ArtifactId::parse(uri.path().split_once("/artifacts/")?.1)
 }
 
 fn parse_number(query: Option<&str>, name: &str) -> Result<Option<u64>, HttpError> {

@@ -8,9 +8,8 @@ use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::StatusCode;
-use tepui_http::HttpError;
 use tepui_http::response::empty;
-use tepui_proto::MediaType;
+use tepui_http::{HttpError, decode};
 use tepui_proto::recordio::{Decoder, RecordError};
 use tepui_proto::tepui::scheduler::Answer;
 use tepui_proto::tepui::scheduler::answer::Outcome;
@@ -19,8 +18,8 @@ use tepui_proto::v1::scheduler::call::Type;
 use tepui_scheduler_core::Reply;
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::api::scheduler_api;
-use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
@@ -35,7 +34,7 @@ struct AdmittedCall {
 }
 
 /// Handles one batch from an authenticated principal.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
@@ -43,14 +42,17 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     let headers = &admitted.parts.headers;
     let media = admission::negotiate_accept(headers)?;
     let stream_id = admission::header(headers, scheduler_api::STREAM_ID_HEADER);
+    let (encoding, principal) = (admitted.media, caller.to_principal());
+    let parse = move |record: &[u8]| scheduler_api::parse_call(encoding, record, &principal);
+    let records = decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse).await?;
 
     let (mut calls, mut admitted_calls, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
     let mut rate_limited: Option<HttpError> = None;
-    for (index, record) in (0..).zip(split_records(&admitted.body)?) {
+    for (index, record) in (0..).zip(records) {
         let result = match &rate_limited {
             // The client will retry the rate-limited call, so later calls must not overtake it.
             Some(error) => Err(error.clone()),
-            None => admit_record(app, admitted.media, &record, &principal),
+            None => record.and_then(|(call, kind)| admit_record(app, caller, call, kind)),
         };
         match result {
             Ok((call, kind, counted)) => {
@@ -66,7 +68,7 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
         }
     }
     if !calls.is_empty() {
-        let replies = app.handle.call_batch(calls, stream_id, principal).await;
+        let replies = app.handle.call_batch(calls, stream_id, caller.to_principal()).await;
         for principal in admitted_calls.iter().filter_map(|entry| entry.counted.as_deref()) {
             app.stats.principals.count_processed(principal);
         }
@@ -107,19 +109,19 @@ fn split_records(body: &[u8]) -> Result<Vec<Bytes>, HttpError> {
     }
 }
 
-/// Decodes, validates and rate-limits one call.
+/// Confines and rate-limits one call.
 fn admit_record(
     app: &App,
-    media: MediaType,
-    record: &[u8],
-    principal: &Principal,
+    caller: &Caller,
+    call: Call,
+    kind: Type,
 ) -> Result<(Call, Type, Option<String>), HttpError> {
-    let (call, kind) = scheduler_api::parse_call(media, record, principal)?;
+    scheduler_api::confine(app, caller, &call)?;
     if matches!(kind, Type::Subscribe | Type::UpdateFramework) {
         let kind = kind.as_str_name();
         return Err(HttpError::bad_request(format!("{kind} needs its own response and must be sent alone")));
     }
-    let counted = scheduler_api::admit_call(app, &call, kind, principal)?;
+    let counted = scheduler_api::admit_call(app, &call, kind, &caller.to_principal())?;
     Ok((call, kind, counted))
 }
 

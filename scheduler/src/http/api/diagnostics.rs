@@ -12,11 +12,13 @@ use tepui_http::{HttpError, process};
 use tepui_proto::plain::parameter;
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::api::help;
 use crate::http::legacy::codec::{self, to_json};
 use crate::http::response::error;
 use crate::http::response::{render, respond};
 use crate::http::route::Diagnostic;
+use crate::runtime::read_view::ReadView;
 use crate::runtime::verbosity::FixedVerbosity;
 use crate::view;
 
@@ -25,8 +27,10 @@ pub(crate) async fn handle(
     app: &Arc<App>,
     endpoint: Diagnostic,
     request: Request,
+    caller: &Caller,
 ) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
+    let viewer = caller.viewer.clone();
     match endpoint {
         Diagnostic::System => {
             Ok(codec::json_response(query.as_deref(), to_json(&process::read_system_stats())))
@@ -35,14 +39,18 @@ pub(crate) async fn handle(
         Diagnostic::Help => help::page(request.uri().path()),
         Diagnostic::Registry => {
             drop(request);
-            let render = |_: &App, view: &_| to_json(&view::registry::registry(view));
+            let render = move |_: &App, view: &ReadView| {
+                to_json(&view::registry::registry(&view.restrict_to(&viewer)))
+            };
             let (bytes, view) = render::to_bytes(app, render).await?;
             Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view))
         }
         Diagnostic::Constraints => {
             drop(request);
-            let render = |_: &App, view: &crate::runtime::read_view::ReadView| {
-                to_json(&json!({ "frameworks": view::frameworks::constraints(&view.registry) }))
+            let render = move |_: &App, view: &ReadView| {
+                to_json(
+                    &json!({ "frameworks": view::frameworks::constraints(&viewer.filter(&view.registry)) }),
+                )
             };
             let (bytes, view) = render::to_bytes(app, render).await?;
             Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view))

@@ -11,10 +11,11 @@ use tepui_http::HttpError;
 use tepui_http::response::empty;
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::response::error;
 
 /// Handles one subscription request.
-pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError> {
+pub(crate) fn handle(app: &App, request: &Request, caller: &Caller) -> Result<Response, HttpError> {
     let origin = allowed_origin(app, request.headers());
     match *request.method() {
         Method::GET => {}
@@ -22,7 +23,7 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError
         ref other => return Err(error::method_not_allowed("GET", other)),
     }
     let subscription =
-        app.events.subscribe().ok_or_else(|| HttpError::unavailable("too many subscribers"))?;
+        app.events.subscribe(&caller.viewer).ok_or_else(|| HttpError::unavailable("too many subscribers"))?;
     let chunks = subscription.take_until(app.stop.clone().cancelled_owned());
     let body = Body::from_stream(chunks.map(Ok::<_, std::convert::Infallible>));
     Ok(with_headers(Response::new(body), origin))
@@ -32,7 +33,8 @@ pub(crate) fn handle(app: &App, request: &Request) -> Result<Response, HttpError
 /// fail over to this master.
 fn allowed_origin(app: &App, headers: &HeaderMap) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
-    let host = origin.to_str().ok()?.strip_prefix("http://")?;
+    let host =
+        origin.to_str().ok().and_then(|url| url.strip_prefix("http://").or(url.strip_prefix("https://")))?;
     let members = app.replica.status().members;
     members.values().any(|(peer, _)| peer.api_addr == host).then(|| origin.clone())
 }

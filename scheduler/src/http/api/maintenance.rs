@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use hyper::{Method, Uri};
 use serde_json::{Value, json};
-use tepui_http::HttpError;
+use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::google::protobuf::Duration;
 use tepui_proto::v1::maintenance::Schedule;
@@ -17,6 +17,7 @@ use tepui_proto::wire;
 use tepui_scheduler_core::{FleetCall, OperatorCall};
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::legacy::codec;
 use crate::http::middleware::redirect;
 use crate::http::response::respond;
@@ -70,7 +71,7 @@ pub(crate) async fn handle(
     app: &App,
     endpoint: MachineEndpoint,
     request: Request,
-    principal: Option<String>,
+    caller: &Caller,
 ) -> Result<Response, HttpError> {
     let uri: Uri = request.uri().clone();
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
@@ -81,15 +82,12 @@ pub(crate) async fn handle(
     let body = codec::read_body(request, &[(Method::POST, allowed)], app.limits.body_bytes).await?;
     let change = match endpoint {
         MachineEndpoint::Schedule => {
-            FleetCall::UpdateSchedule(wire::decode::<Schedule>(MediaType::Json, &body)?)
+            FleetCall::UpdateSchedule(decode::message::<Schedule>(MediaType::Json, &body).await?)
         }
-        MachineEndpoint::Down => FleetCall::StartMaintenance(parse_machines(&body)?),
-        MachineEndpoint::Up => FleetCall::StopMaintenance(parse_machines(&body)?),
+        MachineEndpoint::Down => FleetCall::StartMaintenance(decode::json_with(&body, parse_machines).await?),
+        MachineEndpoint::Up => FleetCall::StopMaintenance(decode::json_with(&body, parse_machines).await?),
     };
-    respond::from_reply(
-        MediaType::Json,
-        app.handle.operator(OperatorCall::Fleet(change), principal, None).await,
-    )
+    respond::from_reply(MediaType::Json, Ok(caller.submit(app, OperatorCall::Fleet(change), None).await?))
 }
 
 /// Parses a bare JSON list of machines, which has no protobuf message of its own.

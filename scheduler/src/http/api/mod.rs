@@ -16,4 +16,5 @@ pub(crate) mod raft_calls;
 pub(crate) mod resources;
 pub(crate) mod sandbox;
 pub(crate) mod scheduler_api;
+pub(crate) mod secrets;
 pub(crate) mod tepui_api;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::StatusCode;
-use tepui_http::HttpError;
 use tepui_http::response::empty;
+use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::tepui::operator;
 use tepui_proto::v1::master::call::Type;
@@ -19,10 +19,11 @@ use tepui_proto::v1::master::response::{self, Type as ResponseType};
 use tepui_proto::v1::master::{Call, Response as Message};
 use tepui_proto::v1::{Flag, Metric};
 use tepui_proto::wire;
+use tepui_scheduler_core::authorization::Action;
 
 use crate::http::App;
+use crate::http::access::{Caller, guard};
 use crate::http::api::{files, operator_changes};
-use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::large_reads::LargeRead;
 use crate::http::response::read_options::ReadOptions;
@@ -32,13 +33,10 @@ use crate::runtime::read_view::ReadView;
 use crate::runtime::verbosity::FixedVerbosity;
 use crate::view;
 use crate::view::read_filter::ReadFilter;
+use crate::view::viewer::Viewer;
 
 /// Handles one operator call.
-pub(crate) async fn handle(
-    app: &Arc<App>,
-    request: Request,
-    principal: Principal,
-) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     let leading = redirect::ensure_leader(&app.role.borrow());
     let local = admission::wants_local(request.headers(), request.uri().query());
     let uri = request.uri().clone();
@@ -47,23 +45,26 @@ pub(crate) async fn handle(
         return Ok(not_serving.clone().response(&uri));
     }
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let call: Call = wire::decode(admitted.media, &admitted.body)?;
-    let Some(number) = call.r#type else {
-        let unknown = wire::unknown_type(admitted.media, &admitted.body);
-        return Err(HttpError::bad_request(
-            unknown.unwrap_or_else(|| "expecting 'type' to be present".to_owned()),
-        ));
-    };
+    let encoding = admitted.media;
+    let (call, number) =
+        decode::message_with::<Call, _>(encoding, &admitted.body, move |body| decode_call(encoding, body))
+            .await?;
     let kind = Type::try_from(number).unwrap_or(Type::Unknown);
     if kind == Type::Unknown {
         return Err(error::not_implemented(&format!("call type {number}")));
     }
+    let caller = caller.confine(app, guard::is_operator_call_in_scope(kind), kind.as_str_name())?;
+    caller.pass(app, guard::for_operator_call(kind), kind.as_str_name())?;
     validate_payload(kind, &call)?;
     let media = admission::negotiate_accept(&admitted.parts.headers)?;
     match (kind, leading) {
         (Type::Subscribe, Err(not_serving)) => Ok(not_serving.response(&uri)),
         (Type::Subscribe, Ok(())) => {
-            let inlet = app.operator_events.subscribe(media).await.map_err(|_| respond::unavailable())?;
+            let inlet = app
+                .operator_events
+                .subscribe(media, caller.viewer)
+                .await
+                .map_err(|_| respond::unavailable())?;
             Ok(respond::stream(media, inlet))
         }
         (Type::ListFiles | Type::ReadFile | Type::GetLoggingLevel | Type::SetLoggingLevel, _) => {
@@ -72,14 +73,24 @@ pub(crate) async fn handle(
         (kind, leading) => match (operator_changes::to_operator_call(kind, call)?, leading) {
             (None, _) => {
                 let filter = ReadFilter::from_query(uri.query());
-                handle_read(app, kind, media, &options, filter).await
+                handle_read(app, kind, media, &options, filter, caller.viewer).await
             }
             (Some(_), Err(not_serving)) => Ok(not_serving.response(&uri)),
-            (Some(change), Ok(())) => {
-                respond::from_reply(media, app.handle.operator(change, principal, None).await)
-            }
+            (Some(change), Ok(())) => respond::from_reply(media, Ok(caller.submit(app, change, None).await?)),
         },
     }
+}
+
+/// Decodes a call, and returns it with the number of its type.
+fn decode_call(media: MediaType, body: &[u8]) -> Result<(Call, i32), HttpError> {
+    let call: Call = wire::decode(media, body)?;
+    let Some(number) = call.r#type else {
+        let unknown = wire::unknown_type(media, body);
+        return Err(HttpError::bad_request(
+            unknown.unwrap_or_else(|| "expecting 'type' to be present".to_owned()),
+        ));
+    };
+    Ok((call, number))
 }
 
 /// Handles the calls that concern only this process: its files and its log level.
@@ -124,11 +135,12 @@ async fn handle_read(
     media: MediaType,
     options: &ReadOptions,
     filter: ReadFilter,
+    viewer: Viewer,
 ) -> Result<Response, HttpError> {
     let format = ResponseFormat::new(media.as_str());
     if let Some(large) = LargeRead::of(kind) {
         return render::to_response(app, options, format, move |_, view, sink| {
-            large.write(media, view, &filter, sink)
+            large.write(media, &view.restrict_to(&viewer), &filter, sink)
         })
         .await;
     }
@@ -138,7 +150,7 @@ async fn handle_read(
             ..typed_response(ResponseType::GetExecutors)
         };
         return render::to_response(app, options, format, move |_, view, sink| {
-            sink.write_all(&wire::encode(media, &render(view)))
+            sink.write_all(&wire::encode(media, &render(&view.restrict_to(&viewer))))
         })
         .await;
     }
@@ -165,9 +177,10 @@ async fn handle_read(
             get_operations: Some(view::operations::get_operations(&view.registry)),
             ..typed_response(ResponseType::GetOperations)
         },
-        Type::GetRoles => |_, view| Message {
-            get_roles: Some(view::roles::get_roles(&view.registry, view.local.as_deref())),
-            ..typed_response(ResponseType::GetRoles)
+        Type::GetRoles => |_, view| {
+            let mut all = view::roles::get_roles(&view.registry, view.local.as_deref());
+            all.roles.retain(|role| view.shows(Action::ViewRoles, Some(role.name())));
+            Message { get_roles: Some(all), ..typed_response(ResponseType::GetRoles) }
         },
         Type::GetWeights => |_, view| Message {
             get_weights: Some(view::settings::get_weights(&view.registry)),
@@ -185,20 +198,22 @@ async fn handle_read(
         },
         Type::GetMaintenanceSchedule => |_, view| Message {
             get_maintenance_schedule: Some(response::GetMaintenanceSchedule {
-                schedule: Some(view::maintenance::schedule(&view.registry)),
+                schedule: Some(view::maintenance::schedule(view)),
             }),
             ..typed_response(ResponseType::GetMaintenanceSchedule)
         },
         Type::GetMaintenanceStatus => |_, view| Message {
             get_maintenance_status: Some(response::GetMaintenanceStatus {
-                status: Some(view::maintenance::status(&view.registry, view.local.as_deref())),
+                status: Some(view::maintenance::status(view)),
             }),
             ..typed_response(ResponseType::GetMaintenanceStatus)
         },
         other => return Err(error::not_implemented(other.as_str_name())),
     };
     render::to_response(app, options, format, move |app, view, sink| {
-        sink.write_all(&wire::encode(media, &render(app, view)))
+        let view =
+            if kind == Type::GetMetrics { view.with_viewer(&viewer) } else { view.restrict_to(&viewer) };
+        sink.write_all(&wire::encode(media, &render(app, &view)))
     })
     .await
 }

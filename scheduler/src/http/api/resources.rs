@@ -5,7 +5,7 @@
 
 use axum::extract::Request;
 use axum::response::Response;
-use tepui_http::HttpError;
+use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::resources::one_form;
 use tepui_proto::v1::offer::Operation;
@@ -18,8 +18,8 @@ use tepui_proto::wire::WireMessage;
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::legacy::codec;
-use crate::http::middleware::auth::Principal;
 use crate::http::middleware::redirect;
 use crate::http::response::respond;
 use crate::http::route::ResourceEndpoint;
@@ -29,28 +29,27 @@ pub(crate) async fn handle(
     app: &App,
     endpoint: ResourceEndpoint,
     request: Request,
-    principal: Principal,
+    caller: &Caller,
 ) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
     let form = codec::read_form(request, app.limits.body_bytes).await?;
     let agent = Some(AgentId { value: Some(form.require("slaveId")?.to_owned()) });
-    let call = match endpoint {
-        ResourceEndpoint::Reserve => {
-            reserve(agent, parse_resources("resources", form.require("resources")?)?, Vec::new())
-        }
-        ResourceEndpoint::Unreserve => {
-            unreserve(agent, parse_resources("resources", form.require("resources")?)?)
-        }
-        ResourceEndpoint::CreateVolumes => {
-            create(agent, parse_resources("volumes", form.require("volumes")?)?)
-        }
-        ResourceEndpoint::DestroyVolumes => {
-            destroy(agent, parse_resources("volumes", form.require("volumes")?)?)
-        }
+    let field = match endpoint {
+        ResourceEndpoint::Reserve | ResourceEndpoint::Unreserve => "resources",
+        ResourceEndpoint::CreateVolumes | ResourceEndpoint::DestroyVolumes => "volumes",
     };
-    respond::from_reply(MediaType::Json, app.handle.operator(call, principal, None).await)
+    let text = form.require(field)?.to_owned().into();
+    let list =
+        decode::json_with(&text, move |text| parse_resources(field, &String::from_utf8_lossy(text))).await?;
+    let call = match endpoint {
+        ResourceEndpoint::Reserve => reserve(agent, list, Vec::new()),
+        ResourceEndpoint::Unreserve => unreserve(agent, list),
+        ResourceEndpoint::CreateVolumes => create(agent, list),
+        ResourceEndpoint::DestroyVolumes => destroy(agent, list),
+    };
+    respond::from_reply(MediaType::Json, Ok(caller.submit(app, call, None).await?))
 }
 
 /// Parses a JSON array of resources. Accepts the output of other endpoints, which has both reservation formats.

@@ -4,7 +4,7 @@
 use axum::extract::Request;
 use axum::response::Response;
 use hyper::header::{HeaderName, HeaderValue};
-use tepui_http::HttpError;
+use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::v1::scheduler::Call;
 use tepui_proto::v1::scheduler::call::Type;
@@ -12,23 +12,26 @@ use tepui_proto::wire;
 use tepui_scheduler_core::validation;
 
 use crate::http::App;
+use crate::http::access::{Caller, DRIVER_TOKEN_HEADER, guard};
 use crate::http::middleware::auth::Principal;
-use crate::http::middleware::rate_limit::Caller;
+use crate::http::middleware::rate_limit;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
 
 pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
-const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
 
 /// Handles one call from an authenticated principal. The checks run in the admission order, so the first one that fails
 /// determines the response.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
-    let (call, kind) = parse_call(admitted.media, &admitted.body, &principal)?;
+    let (encoding, principal) = (admitted.media, caller.to_principal());
+    let parse = move |body: &[u8]| parse_call(encoding, body, &principal).map(|parsed| (parsed, principal));
+    let ((call, kind), principal) = decode::message_with::<Call, _>(encoding, &admitted.body, parse).await?;
+    confine(app, caller, &call)?;
     let headers = &admitted.parts.headers;
     let stream_id = admission::header(headers, STREAM_ID_HEADER);
     let media = match kind {
@@ -65,6 +68,15 @@ pub(crate) async fn handle(app: &App, request: Request, principal: Principal) ->
     }
 }
 
+/// Confines a driver to its own framework, and checks that any other caller is still admitted. The core authorizes the
+/// call.
+pub(crate) fn confine(app: &App, caller: &Caller, call: &Call) -> Result<(), HttpError> {
+    let registry = &app.applied_state.latest().registry;
+    let Some(driver) = caller.viewer.driver() else { return caller.ensure_valid(registry) };
+    let is_own = guard::is_scheduler_call_in_scope(registry, driver, call);
+    caller.confine(app, is_own, call.r#type().as_str_name()).map(drop)
+}
+
 /// Decodes a call and runs the stateless validation.
 ///
 /// # Errors
@@ -98,12 +110,12 @@ pub(crate) fn admit_call(
     principal: &Principal,
 ) -> Result<Option<String>, HttpError> {
     let latest = app.applied_state.latest();
-    let caller = Caller::identify(call, principal, &latest.registry);
+    let caller = rate_limit::Caller::identify(call, principal, &latest.registry);
     if let (true, Some(name)) = (caller.registered, &caller.principal) {
         app.stats.principals.count_received(name, &latest.registry);
     }
     app.rate_limiter.admit(&caller)?;
     app.stats.count_call(call, kind);
-    let Caller { principal, registered } = caller;
+    let rate_limit::Caller { principal, registered } = caller;
     Ok(principal.filter(|_| registered))
 }

@@ -6,12 +6,15 @@ use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use serde::Serialize;
-use tepui_http::{HttpError, response};
+use tepui_http::{HttpError, decode, response};
 use tepui_proto::json::to_vec;
 use tepui_proto::plain::{self, Form};
 
 use crate::http::middleware::admission;
 use crate::http::response::error;
+
+/// Limit on the body of a legacy endpoint, if `--max-body-bytes` is higher.
+const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// Returns 200 with JSON, or with JSONP if the query has `?jsonp=`.
 pub(crate) fn json_response(query: Option<&str>, bytes: Bytes) -> Response {
@@ -50,7 +53,7 @@ pub(crate) async fn read_body(
         let names = allowed.first().map_or("POST", |(_, names)| *names);
         return Err(error::method_not_allowed(names, request.method()));
     }
-    admission::read_body(request.into_body(), limit).await
+    admission::read_body(request.into_body(), limit.min(MAX_BODY_BYTES)).await
 }
 
 /// Parses the form in a POST body. As in Mesos, `Content-Type` is ignored.
@@ -59,7 +62,7 @@ pub(crate) async fn read_body(
 /// 405 for another method, 413 for an oversized body, 400 for a malformed form.
 pub(crate) async fn read_form(request: Request, limit: usize) -> Result<Form, HttpError> {
     let body = read_body(request, &[(Method::POST, "POST")], limit).await?;
-    Ok(Form::parse(&body)?)
+    decode::json_with(&body, |body| Ok(Form::parse(body)?)).await
 }
 
 #[cfg(test)]

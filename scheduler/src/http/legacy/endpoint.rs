@@ -16,6 +16,7 @@ use tepui_scheduler_core::registry::TaskRow;
 
 use super::{metrics_snapshot, records, roles, state, summary};
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::legacy::codec;
 use crate::http::legacy::codec::to_json;
 use crate::http::middleware::{admission, redirect};
@@ -49,7 +50,11 @@ pub(crate) fn handle_version(app: &App, request: &Request) -> Response {
 
 /// Handles `/metrics/snapshot`, which every master serves. The response is small at any cluster size, and is not
 /// subject to the limit on large responses.
-pub(crate) async fn handle_metrics(app: &Arc<App>, request: Request) -> Result<Response, HttpError> {
+pub(crate) async fn handle_metrics(
+    app: &Arc<App>,
+    request: Request,
+    caller: &Caller,
+) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     drop(request);
     if let Some(timeout) = parameter(query.as_deref(), "timeout") {
@@ -57,8 +62,11 @@ pub(crate) async fn handle_metrics(app: &Arc<App>, request: Request) -> Result<R
         duration::parse(&timeout)
             .map_err(|error| HttpError::bad_request(format!("failed to parse 'timeout': {error}")))?;
     }
-    let render = |app: &App, view: &ReadView| {
-        let metrics = metrics_snapshot(app, view).into_iter().map(|(name, number)| (name, json!(number)));
+    let viewer = caller.viewer.clone();
+    let render = move |app: &App, view: &ReadView| {
+        let metrics = metrics_snapshot(app, &view.with_viewer(&viewer))
+            .into_iter()
+            .map(|(name, number)| (name, json!(number)));
         to_json(&metrics.collect::<Map<String, Value>>())
     };
     let (bytes, view) = render::to_bytes(app, render).await?;
@@ -70,6 +78,7 @@ pub(crate) async fn handle(
     app: &Arc<App>,
     endpoint: LegacyRead,
     request: Request,
+    caller: &Caller,
 ) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow())
@@ -83,8 +92,9 @@ pub(crate) async fn handle(
     let options = ReadOptions::from_request(&request);
     drop(request);
     let (params, format) = (ReadQuery::from(query.as_deref()), ResponseFormat::json(query.as_deref()));
+    let viewer = caller.viewer.clone();
     render::to_response(app, &options, format, move |app, view, sink| {
-        write_response(app, view, endpoint, &params, sink)
+        write_response(app, &view.restrict_to(&viewer), endpoint, &params, sink)
     })
     .await
 }
@@ -146,10 +156,10 @@ fn write_response(
             json::to_writer(sink, &BTreeMap::from([("tasks", list)]))?;
         }
         LegacyRead::MaintenanceSchedule => {
-            json::to_writer(sink, &crate::view::maintenance::schedule(&view.registry))?;
+            json::to_writer(sink, &crate::view::maintenance::schedule(view))?;
         }
         LegacyRead::MaintenanceStatus => {
-            json::to_writer(sink, &crate::view::maintenance::status(&view.registry, view.local.as_deref()))?;
+            json::to_writer(sink, &crate::view::maintenance::status(view))?;
         }
         LegacyRead::Summary => json::to_writer(sink, &summary::summary(app, view, filter))?,
         LegacyRead::Roles => json::to_writer(sink, &roles::roles(view))?,

@@ -1,10 +1,12 @@
 //! JSON model of a framework in the legacy endpoints.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
 use tepui_proto::ids::FrameworkId;
+use tepui_proto::redact::{Redact, redact_text};
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::executor_info::Type as Kind;
 use tepui_proto::v1::framework_info::capability::Type;
@@ -34,7 +36,7 @@ pub(super) struct FrameworkHead<'a> {
     offered_resources: ResourceSummary,
     capabilities: Vec<&'static str>,
     hostname: &'a str,
-    webui_url: &'a str,
+    webui_url: Cow<'a, str>,
     active: bool,
     connected: bool,
     recovered: bool,
@@ -98,7 +100,7 @@ pub(super) struct Framework<'a> {
     roles: Option<Vec<String>>,
     resources: ResourceSummary,
     #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<&'a [Label]>,
+    labels: Option<Vec<Label>>,
     tasks: TaskList<'a>,
     unreachable_tasks: TaskList<'a>,
     completed_tasks: TaskList<'a>,
@@ -119,14 +121,14 @@ struct LegacyOffer {
 #[derive(Serialize)]
 struct Executor<'a> {
     executor_id: &'a str,
-    name: &'a str,
+    name: Cow<'a, str>,
     framework_id: &'a str,
-    command: Command<'a>,
+    command: Command,
     resources: ResourceSummary,
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<&'a [Label]>,
+    labels: Option<Vec<Label>>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<&'static str>,
     slave_id: String,
@@ -134,33 +136,31 @@ struct Executor<'a> {
 
 /// A command in the legacy JSON format.
 #[derive(Default, Serialize)]
-struct Command<'a> {
+struct Command {
     #[serde(skip_serializing_if = "Option::is_none")]
     shell: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
-    argv: &'a [String],
+    value: Option<String>,
+    argv: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    environment: Option<&'a Environment>,
-    uris: Vec<Uri<'a>>,
+    environment: Option<Environment>,
+    uris: Vec<Uri>,
 }
 
 #[derive(Serialize)]
-struct Uri<'a> {
-    value: &'a str,
+struct Uri {
+    value: String,
     executable: bool,
 }
 
-impl<'a> Command<'a> {
-    fn of(command: &'a CommandInfo) -> Command<'a> {
-        let uri = |uri: &'a command_info::Uri| Uri { value: uri.value(), executable: uri.executable() };
-        Command {
-            shell: command.shell,
-            value: command.value.as_deref(),
-            argv: &command.arguments,
-            environment: command.environment.as_ref(),
-            uris: command.uris.iter().map(uri).collect(),
-        }
+impl Command {
+    fn of(command: &CommandInfo) -> Command {
+        let CommandInfo { shell, value, arguments, environment, uris, .. } = command.to_redacted();
+        let uri = |uri: command_info::Uri| Uri {
+            executable: uri.executable(),
+            value: uri.value.unwrap_or_default(),
+        };
+        Command { shell, value, argv: arguments, environment, uris: uris.into_iter().map(uri).collect() }
     }
 }
 
@@ -196,7 +196,7 @@ impl<'a> Framework<'a> {
             role: (!multi_role).then(|| record.roles().pop().unwrap_or_default()),
             roles: multi_role.then(|| record.roles()),
             resources,
-            labels: info.labels.as_ref().map(|labels| labels.labels.as_slice()),
+            labels: info.labels.as_ref().map(|labels| labels.labels.to_redacted()),
             tasks: tasks(TaskListKind::Active),
             unreachable_tasks: tasks(TaskListKind::Unreachable),
             completed_tasks: tasks(TaskListKind::Completed),
@@ -225,7 +225,7 @@ impl<'a> Framework<'a> {
             offered_resources: ResourceSummary::of(offered),
             capabilities: capabilities(record),
             hostname: or_empty(info.hostname.as_deref()),
-            webui_url: or_empty(info.webui_url.as_deref()),
+            webui_url: redact_text(info.webui_url()),
             active: connected,
             connected,
             recovered: record.recovered,
@@ -264,14 +264,14 @@ fn executors<'a>(
         .filter_map(|(key, record)| Some((key, record.info.as_ref()?)))
         .map(|(key, executor)| Executor {
             executor_id: or_empty(executor.executor_id.as_ref().and_then(|id| id.value.as_deref())),
-            name: or_empty(executor.name.as_deref()),
+            name: redact_text(executor.name()),
             framework_id,
             command: executor.command.as_ref().map(Command::of).unwrap_or_default(),
             resources: ResourceSummary::of(&executor.resources),
             role: executor.resources.first().map(|resource| {
                 resource.allocation_info.as_ref().and_then(|info| info.role.as_deref()).unwrap_or("*")
             }),
-            labels: executor.labels.as_ref().map(|labels| labels.labels.as_slice()),
+            labels: executor.labels.as_ref().map(|labels| labels.labels.to_redacted()),
             kind: executor.r#type.and_then(|kind| Kind::try_from(kind).ok()).map(|kind| kind.as_str_name()),
             slave_id: key.agent.as_str().to_owned(),
         })

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use tepui_proto::v1::offer::operation::Type as Operation;
+use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{OperationMetrics, Registry};
 
@@ -17,24 +18,27 @@ use crate::view::counts::{self, ClusterCounts};
 use crate::view::roles::RoleUsage;
 use crate::view::{roles, settings, tasks};
 
-/// Returns all metrics as name-value pairs.
+/// Returns all metrics as name-value pairs. Totals cover the whole cluster, but a metric that names a role or a
+/// framework is left out unless the view's client sees it.
 pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)> {
     let counts = counts::count(&view.registry);
     let mut all = Vec::new();
     let mut put = |name: &str, number: f64| all.push((name.to_owned(), number));
     report_master(app, view, &counts, &mut put);
     report_registrar(app, view, &mut put);
-    let roles = roles::roles(&view.registry, view.local.as_deref());
+    let visible = view.visible_registry();
+    let mut roles = roles::roles(&view.registry, view.local.as_deref());
+    report_quotas(&visible, &roles, &mut put);
+    roles.retain(|name, _| view.shows(Action::ViewRoles, Some(name)));
     report_allocator(view, &counts, &roles, &mut put);
-    report_quotas(view, &roles, &mut put);
     report_operations(view, &mut put);
     if app.stats.frameworks.enabled() {
-        for record in view.registry.frameworks.values() {
-            report_framework(&view.registry, record, &mut put);
+        for record in visible.frameworks.values() {
+            report_framework(&visible, record, &mut put);
         }
     }
     all.extend(tepui_http::host::read_metrics());
-    all.extend(app.stats.metrics(&view.registry));
+    all.extend(app.stats.metrics(&visible));
     all
 }
 
@@ -132,9 +136,9 @@ fn report_allocator(
 }
 
 /// Reports, for each role with a quota, the quota, its consumption, and the offered or allocated resources.
-fn report_quotas(view: &ReadView, roles: &BTreeMap<String, RoleUsage>, put: &mut impl FnMut(&str, f64)) {
+fn report_quotas(registry: &Registry, roles: &BTreeMap<String, RoleUsage>, put: &mut impl FnMut(&str, f64)) {
     let empty_role = RoleUsage::default();
-    for (name, quota) in &view.registry.quotas {
+    for (name, quota) in &registry.quotas {
         let role = roles.get(&**name).unwrap_or(&empty_role);
         let allocated = scalars(role.allocated.iter().chain(&role.offered));
         let consumed = scalars(role.consumed());

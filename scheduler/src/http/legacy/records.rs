@@ -11,10 +11,11 @@ use tepui_proto::json::packed::{Packed, fields, quoted};
 use tepui_proto::json::{self, Written};
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::{self, Resource, TaskState};
+use tepui_proto::{MediaType, wire};
 use tepui_scheduler_core::registry::TaskRow;
 
 use crate::view::amounts;
-use crate::view::tasks::EncodedTask;
+use crate::view::tasks::{self, EncodedTask};
 
 /// Resource names that are always present. Sorted, because `ResourceSummary` keeps its names sorted.
 const STANDARD_RESOURCES: [&str; 4] = ["cpus", "disk", "gpus", "mem"];
@@ -127,11 +128,22 @@ where
             parts.scan(&encoded);
             cache.update(row, &parts.resources);
             text.clear();
-            parts.write(row.state(), &cache.json, &mut text).map_err(S::Error::custom)?;
+            let written = match encoded.needs_redaction() {
+                true => write_redacted(row, &cache.json, &mut text),
+                false => parts.write(row.state(), &cache.json, &mut text),
+            };
+            written.map_err(S::Error::custom)?;
             list.serialize_element(&Written(&text))?;
         }
         list.end()
     }
+}
+
+fn write_redacted(row: &TaskRow, resources: &[u8], out: &mut Vec<u8>) -> Result<(), Error> {
+    let task = wire::encode(MediaType::Protobuf, &tasks::task(row).unwrap_or_default());
+    let mut parts = TaskFields::default();
+    parts.scan(&EncodedTask { task: &task, last_status: None });
+    parts.write(row.state(), resources, out)
 }
 
 /// Cache of the previous task's resources and role as JSON. Consecutive tasks often have the same ones.

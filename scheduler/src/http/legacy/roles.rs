@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use tepui_scheduler_core::authorization::Action;
 
 use super::records::ResourceSummary;
 use crate::runtime::read_view::ReadView;
@@ -38,7 +39,8 @@ struct Quota {
 /// Returns all roles, including the ancestors of known roles.
 pub(super) fn roles(view: &ReadView) -> Roles {
     let roles = view::roles::roles(&view.registry, view.local.as_deref());
-    let entries = roles.into_iter().map(|(name, role)| Role {
+    let visible = roles.into_iter().filter(|(name, _)| view.shows(Action::ViewRoles, Some(name)));
+    let entries = visible.map(|(name, role)| Role {
         quota: quota(view, &name, &role),
         name,
         weight: role.weight,

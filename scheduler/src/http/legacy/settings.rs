@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::response::Response;
-use bytes::Bytes;
 use hyper::Method;
-use serde::de::DeserializeOwned;
-use tepui_http::HttpError;
+use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::v1::{WeightInfo, quota::QuotaRequest};
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::App;
+use crate::http::access::{Caller, guard};
 use crate::http::legacy::codec;
-use crate::http::middleware::auth::Principal;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::read_options::ReadOptions;
-use crate::http::response::respond;
+use crate::http::response::{render, respond};
 use crate::http::route::SettingEndpoint;
+use crate::runtime::read_view::ReadView;
 use crate::view::settings;
 
 /// Handles one request.
@@ -26,7 +25,7 @@ pub(crate) async fn handle(
     app: &Arc<App>,
     setting: SettingEndpoint,
     request: Request,
-    principal: Principal,
+    caller: &Caller,
 ) -> Result<Response, HttpError> {
     let query = request.uri().query().map(str::to_owned);
     let read = request.method() == Method::GET;
@@ -35,14 +34,19 @@ pub(crate) async fn handle(
         return Ok(not_serving.response(request.uri()));
     }
     if read {
+        caller.pass(app, guard::VIEW, request.uri().path())?;
         if ReadOptions::from_request(&request).consistent {
             app.read_barrier().await?;
         }
-        let view = app.read_view();
-        let bytes = match setting {
-            SettingEndpoint::Weights => codec::to_json(&settings::get_weights(&view.registry).weight_infos),
-            SettingEndpoint::Quota => codec::to_json(&settings::quota_status(&view.registry)),
+        let viewer = caller.viewer.clone();
+        let render = move |_: &App, view: &ReadView| {
+            let visible = viewer.filter(&view.registry);
+            match setting {
+                SettingEndpoint::Weights => codec::to_json(&settings::get_weights(&visible).weight_infos),
+                SettingEndpoint::Quota => codec::to_json(&settings::quota_status(&visible)),
+            }
         };
+        let (bytes, view) = render::to_bytes(app, render).await?;
         return Ok(respond::with_freshness(codec::json_response(query.as_deref(), bytes), &view));
     }
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
@@ -52,16 +56,13 @@ pub(crate) async fn handle(
     };
     let body = codec::read_body(request, allowed, app.limits.body_bytes).await?;
     let change = match setting {
-        SettingEndpoint::Weights => OperatorCall::UpdateWeights(parse_json::<Vec<WeightInfo>>(&body)?),
+        SettingEndpoint::Weights => {
+            OperatorCall::UpdateWeights(decode::json::<Vec<WeightInfo>>(&body).await?)
+        }
         SettingEndpoint::Quota if method == Method::DELETE => OperatorCall::RemoveQuota(parse_role(&path)?),
-        SettingEndpoint::Quota => OperatorCall::SetQuota(parse_json::<QuotaRequest>(&body)?),
+        SettingEndpoint::Quota => OperatorCall::SetQuota(decode::json::<QuotaRequest>(&body).await?),
     };
-    respond::from_reply(MediaType::Json, app.handle.operator(change, principal, None).await)
-}
-
-fn parse_json<T: DeserializeOwned>(body: &Bytes) -> Result<T, HttpError> {
-    serde_json::from_slice(body)
-        .map_err(|error| HttpError::bad_request(format!("failed to parse the body as JSON: {error}")))
+    respond::from_reply(MediaType::Json, Ok(caller.submit(app, change, None).await?))
 }
 
 /// Extracts the role from `/quota/<role>`.

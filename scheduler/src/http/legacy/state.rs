@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tepui_proto::v1::{Attribute, DomainInfo, Resource};
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::AgentRecord;
 
 use super::endpoint::flags;
@@ -51,7 +52,8 @@ struct State<'a, Agents, Recovered, Live, Completed> {
     external_log_file: Option<String>,
     leader: String,
     leader_info: Value,
-    flags: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flags: Option<Map<String, Value>>,
     slaves: Agents,
     recovered_slaves: Recovered,
     frameworks: Live,
@@ -128,7 +130,7 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter
         external_log_file: app.info.log_file.as_ref().map(|path| path.display().to_string()),
         leader: leader.map_or_else(String::new, |leader| format!("master@{}:{}", leader.ip, leader.port)),
         leader_info: leader.map_or(Value::Null, leader_info),
-        flags: flags(app),
+        flags: view.shows(Action::ViewFlags, None).then(|| flags(app)),
         slaves: LazySeq(move || agents(view, filter)),
         recovered_slaves: LazySeq(move || recovered_agents(view, false, filter)),
         frameworks: LazySeq(move || frameworks(view, filter)),

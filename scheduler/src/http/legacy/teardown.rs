@@ -7,17 +7,17 @@ use tepui_proto::MediaType;
 use tepui_scheduler_core::OperatorCall;
 
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::legacy::codec;
-use crate::http::middleware::auth::Principal;
 use crate::http::middleware::redirect;
 use crate::http::response::respond;
 
 /// Handles one request.
-pub(crate) async fn handle(app: &App, request: Request, principal: Principal) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(request.uri()));
     }
     let form = codec::read_form(request, app.limits.body_bytes).await?;
     let call = OperatorCall::Teardown(form.require("frameworkId")?.into());
-    respond::from_reply(MediaType::Json, app.handle.operator(call, principal, None).await)
+    respond::from_reply(MediaType::Json, Ok(caller.submit(app, call, None).await?))
 }

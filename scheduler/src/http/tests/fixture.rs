@@ -15,12 +15,15 @@ use hyper::{Method, Request};
 use tepui_raft_store::{Applied, Lead, Leadership, Peer, ProposeError, ReadError, Status};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::rate_limits::RateLimits;
+use tepui_tls::ConnectionInfo;
 use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::config::{Authentication, Limits, ProcessInfo};
+use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
 use crate::http::response::chunked_body::ChunkedBodies;
 use crate::http::{App, router};
@@ -34,6 +37,7 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
+use crate::security::Security;
 use crate::stats::{Metrics, Stats};
 
 /// Body size limit in these tests.
@@ -96,7 +100,11 @@ pub(super) struct Fixture {
     pub(super) stop: CancellationToken,
     /// Controls whether consistent reads succeed.
     pub(super) is_current: watch::Sender<bool>,
-    _operator_events: OperatorEvents,
+    /// Background tasks that end with the fixture.
+    pub(super) tasks: JoinSet<()>,
+    /// Whether requests arrive over TLS.
+    pub(super) is_tls: bool,
+    pub(super) operator_events: Option<OperatorEvents>,
 }
 
 impl Fixture {
@@ -143,16 +151,17 @@ impl Fixture {
         let (handle, messages) = EventLoopHandle::new(16);
         let (role, role_receiver) = watch::channel(role);
         let feed = Arc::new(ChangeFeed::default());
-        let applied_state = AppliedState::new(vec![feed.clone()]);
+        let operator_feed = Arc::new(ChangeFeed::default());
+        let applied_state = AppliedState::new(vec![feed.clone(), operator_feed.clone()]);
         let (is_current, current_receiver) = watch::channel(true);
         let replica: Arc<dyn Replica> = Arc::new(FakeReplica {
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
             is_current: current_receiver,
         });
-        let (streams, closed) = StreamTable::new(QueueLimits { records: 16, bytes: 1 << 20 });
+        let (streams, closed) = StreamTable::new(QueueLimits { records: 64, bytes: 1 << 20 });
         let (operator_handle, operator_events) = OperatorEvents::new(operator_events::Parts {
             applied_state: applied_state.clone(),
-            feed: Arc::new(ChangeFeed::default()),
+            feed: operator_feed,
             role: role_receiver.clone(),
             streams,
             closed,
@@ -177,8 +186,18 @@ impl Fixture {
         let backup_permits = Arc::new(Semaphore::new(2));
         let config = crate::Config::new(1, "/nowhere");
         let disk = ArtifactDisk::open(&config).unwrap();
+        let security = Security::off();
         let app = App {
-            artifacts: ArtifactStore::new(&config, disk, replica.clone(), Default::default(), stop.clone()),
+            audit: AuditLog::open(&config, security.clone()).unwrap(),
+            security,
+            artifacts: ArtifactStore::new(
+                &config,
+                disk,
+                replica.clone(),
+                Default::default(),
+                Default::default(),
+                stop.clone(),
+            ),
             info: ProcessInfo { log_file, ..info() },
             handle,
             role: role_receiver,
@@ -214,7 +233,9 @@ impl Fixture {
             stats,
             stop,
             is_current,
-            _operator_events: operator_events,
+            tasks: JoinSet::new(),
+            is_tls: false,
+            operator_events: Some(operator_events),
         }
     }
 
@@ -232,7 +253,9 @@ impl Fixture {
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Response {
-        let mut request = Request::builder().method(method).uri(path);
+        let connection =
+            ConnectionInfo { tls: self.is_tls, ..ConnectionInfo::plain(([127, 0, 0, 1], 1).into()) };
+        let mut request = Request::builder().method(method).uri(path).extension(connection);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }

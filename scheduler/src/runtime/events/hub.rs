@@ -1,13 +1,13 @@
-//! Broadcast hub of the dashboard's event stream: renders each change once and sends it to all subscribers.
+//! Broadcast hub of the dashboard's event stream: renders each change once and sends it to those who may see it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use tepui_raft_store::NodeId;
-use tepui_scheduler_core::Change;
+use tepui_scheduler_core::{Change, Registry};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::BroadcastStream;
@@ -19,6 +19,7 @@ use crate::runtime::read_view::ReadView;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::view;
+use crate::view::viewer::Viewer;
 
 /// Maximum number of chunks queued for a subscriber before it is disconnected.
 const MAX_QUEUED_CHUNKS: usize = 256;
@@ -52,6 +53,13 @@ pub(crate) struct Parts {
 /// Broadcasts one master's events to its subscribers.
 pub(crate) struct EventHub {
     parts: Parts,
+    audiences: Mutex<Vec<Audience>>,
+}
+
+/// The subscribers that have the same identity, and so get the same chunks.
+#[derive(Clone)]
+struct Audience {
+    viewer: Viewer,
     chunks: broadcast::Sender<Chunk>,
 }
 
@@ -64,28 +72,45 @@ enum Chunk {
 
 impl EventHub {
     pub(crate) fn new(parts: Parts) -> EventHub {
-        let (chunks, _) = broadcast::channel(MAX_QUEUED_CHUNKS);
-        EventHub { parts, chunks }
+        EventHub { parts, audiences: Mutex::default() }
+    }
+
+    /// Returns the audiences that still have subscribers.
+    fn audiences(&self) -> MutexGuard<'_, Vec<Audience>> {
+        let mut audiences = self.audiences.lock().unwrap_or_else(PoisonError::into_inner);
+        audiences.retain(|audience| audience.chunks.receiver_count() > 0);
+        audiences
+    }
+
+    fn join_audience(&self, viewer: &Viewer) -> broadcast::Receiver<Chunk> {
+        let mut audiences = self.audiences();
+        if let Some(audience) = audiences.iter().find(|audience| audience.viewer.identity == viewer.identity)
+        {
+            return audience.chunks.subscribe();
+        }
+        let (chunks, receiver) = broadcast::channel(MAX_QUEUED_CHUNKS);
+        audiences.push(Audience { viewer: viewer.clone(), chunks });
+        receiver
     }
 
     /// Returns the number of subscribers.
     pub(crate) fn subscribers(&self) -> usize {
-        self.chunks.receiver_count()
+        self.audiences().iter().map(|audience| audience.chunks.receiver_count()).sum()
     }
 
     /// Returns a stream of a snapshot followed by live changes, or `None` if there are too many subscribers.
-    pub(crate) fn subscribe(&self) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
+    pub(crate) fn subscribe(&self, viewer: &Viewer) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
         if self.subscribers() >= self.parts.subscribers {
             return None;
         }
         // Subscribe before taking the snapshot, so that a concurrent change is sent twice rather than lost.
-        let live = BroadcastStream::new(self.chunks.subscribe());
+        let live = BroadcastStream::new(self.join_audience(viewer));
         let live = tokio_stream::StreamExt::map_while(live, |chunk| match chunk {
             Ok(Chunk::Events(bytes)) => Some(bytes),
             // A lagging subscriber has lost events and must reconnect.
             Ok(Chunk::End) | Err(_) => None,
         });
-        Some(stream::iter(self.snapshot()).chain(live))
+        Some(stream::iter(self.snapshot(viewer)).chain(live))
     }
 
     /// Runs until `stop` is cancelled.
@@ -97,12 +122,14 @@ impl EventHub {
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut polled = PollState::default();
         let mut earliest = Instant::now();
+        let mut previous = self.parts.applied_state.latest();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.next_round(earliest) => {
                     earliest = Instant::now() + self.parts.coalescing;
-                    polled.counts_stale |= self.send_changes();
+                    let before = std::mem::replace(&mut previous, self.parts.applied_state.latest());
+                    polled.counts_stale |= self.send_changes(&before.registry);
                 }
                 Ok(()) = role.changed() => self.poll(&mut polled),
                 _ = poll.tick() => self.poll(&mut polled),
@@ -117,11 +144,10 @@ impl EventHub {
     }
 
     /// Sends the changes since the last round. Returns whether the cluster totals may have changed.
-    fn send_changes(&self) -> bool {
+    fn send_changes(&self, before: &Registry) -> bool {
         let changes = self.parts.feed.take(KEYS_PER_ROUND);
         if changes.reset {
-            // Fails only without subscribers.
-            let _ = self.chunks.send(Chunk::End);
+            self.broadcast(&Chunk::End);
             return true;
         }
         if self.subscribers() == 0 {
@@ -145,16 +171,20 @@ impl EventHub {
             }
         }
         keys.extend(touched);
-        let mut events = BytesMut::new();
-        for key in &keys {
-            if let Some(event) = render::change(&view.registry, key) {
-                events.extend_from_slice(&event);
+        let mut events: Vec<_> =
+            keys.iter().filter_map(|key| Some((key, render::change(&view.registry, key)?))).collect();
+        events.extend(keys.get(&Change::Leadership).map(|key| (key, self.leadership(&view))));
+        let all: Bytes = events.iter().map(|(_, event)| &**event).collect::<Vec<_>>().concat().into();
+        let audiences = self.audiences().clone();
+        for Audience { viewer, chunks } in audiences {
+            let visible = events.iter().filter(|(key, _)| viewer.sees_change(before, &view.registry, key));
+            let visible: Vec<&[u8]> = visible.map(|(_, event)| &**event).collect();
+            if !visible.is_empty() {
+                let bytes = if visible.len() == events.len() { all.clone() } else { visible.concat().into() };
+                // Fails only without subscribers.
+                let _ = chunks.send(Chunk::Events(bytes));
             }
         }
-        if keys.contains(&Change::Leadership) {
-            events.extend_from_slice(&self.leadership(&view));
-        }
-        self.send(events.freeze());
         keys.iter().any(|key| matches!(key, Change::Agent(_) | Change::Framework(_) | Change::Task(_)))
     }
 
@@ -185,8 +215,14 @@ impl EventHub {
 
     fn send(&self, events: Bytes) {
         if !events.is_empty() {
+            self.broadcast(&Chunk::Events(events));
+        }
+    }
+
+    fn broadcast(&self, chunk: &Chunk) {
+        for audience in self.audiences().iter() {
             // Fails only without subscribers.
-            let _ = self.chunks.send(Chunk::Events(events));
+            let _ = audience.chunks.send(chunk.clone());
         }
     }
 
@@ -252,13 +288,14 @@ impl EventHub {
     }
 
     /// Renders the current state, in chunks.
-    fn snapshot(&self) -> Vec<Bytes> {
+    fn snapshot(&self, viewer: &Viewer) -> Vec<Bytes> {
         let view = ReadView::latest(&self.parts.applied_state);
         let mut chunks = ChunkBuilder::default();
         chunks.push(&render::event("snapshot-begin", &"{}").into());
         chunks.push(&self.leadership(&view));
         chunks.push(&self.cluster(&view));
         self.masters().for_each(|(_, event)| chunks.push(&event));
+        let view = view.restrict_to(viewer);
         for key in self.keys(&view) {
             if let Some(event) = render::change(&view.registry, &key) {
                 chunks.push(&event);

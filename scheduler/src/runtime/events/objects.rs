@@ -1,5 +1,6 @@
 //! JSON schema of the objects on the dashboard's event stream. The dashboard and the CLI depend on the field names.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
@@ -92,7 +93,7 @@ pub(super) struct Framework<'a> {
     pub(super) tasks: usize,
     pub(super) user: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) webui_url: Option<&'a str>,
+    pub(super) webui_url: Option<Cow<'a, str>>,
 }
 
 #[derive(Serialize)]
@@ -106,7 +107,7 @@ pub(super) struct Task<'a> {
     pub(super) live: bool,
     pub(super) cpus: f64,
     pub(super) mem: f64,
-    pub(super) message: Option<&'a str>,
+    pub(super) message: Option<Cow<'a, str>>,
     /// Time of the latest status, in seconds since the Unix epoch.
     pub(super) timestamp: Option<f64>,
 }
@@ -123,7 +124,7 @@ pub(super) struct Driver<'a> {
     pub(super) task_id: &'a str,
     pub(super) framework_id: &'a str,
     pub(super) next_launch_in_ms: Option<u64>,
-    pub(super) message: &'a str,
+    pub(super) message: Cow<'a, str>,
     pub(super) attempts: Vec<Attempt<'a>>,
 }
 
@@ -132,7 +133,7 @@ pub(super) struct Attempt<'a> {
     pub(super) generation: u64,
     pub(super) agent_id: &'a str,
     pub(super) state: Option<&'static str>,
-    pub(super) message: Option<&'a str>,
+    pub(super) message: Option<Cow<'a, str>>,
     pub(super) started_at_ms: Option<u64>,
     pub(super) ended_at_ms: Option<u64>,
 }
@@ -146,7 +147,7 @@ pub(super) struct Register<'a> {
     pub(super) bytes: usize,
     /// Milliseconds since the Unix epoch.
     pub(super) written_ms: u64,
-    /// The register's value, if it is valid JSON.
+    /// The register's redacted value, if it is valid JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value: Option<Value>,
 }

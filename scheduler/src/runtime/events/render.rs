@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use serde::Serialize;
+use tepui_proto::redact::redact_text;
 use tepui_proto::restarts;
 use tepui_proto::v1::TaskState;
 use tepui_scheduler_core::conversion;
@@ -115,7 +116,10 @@ fn framework<'a>(registry: &Registry, id: &'a str, record: &'a FrameworkRecord) 
         internal: record.internal,
         tasks: view::tasks::of_framework(registry, &record.id()).count(),
         user: info.and_then(|info| info.user.as_deref()).unwrap_or_default(),
-        webui_url: info.and_then(|info| info.webui_url.as_deref()).filter(|url| url.len() <= MAX_URL_BYTES),
+        webui_url: info
+            .and_then(|info| info.webui_url.as_deref())
+            .filter(|url| url.len() <= MAX_URL_BYTES)
+            .map(redact_text),
     }
 }
 
@@ -132,7 +136,7 @@ fn task<'a>(registry: &Registry, key: &'a TaskKey, record: &'a TaskRecord) -> ob
         live: registry.tasks.contains_key(key),
         cpus: amounts.cpus,
         mem: amounts.mem,
-        message: record.last_status.as_ref().and_then(|status| status.message.as_deref()),
+        message: record.last_status.as_ref().and_then(|status| status.message.as_deref()).map(redact_text),
         timestamp: record.last_status.as_ref().and_then(|status| status.timestamp),
     }
 }
@@ -146,7 +150,7 @@ fn driver<'a>(registry: &Registry, record: &'a DriverRecord) -> objects::Driver<
             .state
             .and_then(|state| TaskState::try_from(state).ok())
             .map(|state| state.as_str_name()),
-        message: attempt.message.as_deref(),
+        message: attempt.message.as_deref().map(redact_text),
         started_at_ms: attempt.started_at_ms,
         ended_at_ms: attempt.ended_at_ms,
     });
@@ -160,7 +164,7 @@ fn driver<'a>(registry: &Registry, record: &'a DriverRecord) -> objects::Driver<
         task_id: &record.task_id,
         framework_id: &record.framework_id,
         next_launch_in_ms: drivers::next_launch_in_ms(registry, record),
-        message: &record.message,
+        message: redact_text(&record.message),
         attempts: attempts.collect(),
     }
 }
@@ -173,6 +177,6 @@ fn register(record: &RegisterRecord) -> objects::Register<'_> {
         generation: record.generation,
         bytes: record.value.len(),
         written_ms: record.written_wall_ms,
-        value: serde_json::from_slice(&record.value).ok(),
+        value: view::registers::to_redacted_json(&record.value),
     }
 }

@@ -1,6 +1,7 @@
 //! Derives operator API events for a changed key by comparing two registries. All functions are pure.
 
 use tepui_proto::ids::{AgentId, FrameworkId};
+use tepui_proto::redact::Redact;
 use tepui_proto::v1::TaskStatus;
 use tepui_proto::v1::master::Event;
 use tepui_proto::v1::master::event::{
@@ -59,7 +60,7 @@ fn framework(before: &Registry, after: &Registry, id: &FrameworkId) -> Option<Ev
             })
         }
         (Some(old), None) => {
-            let framework_info = old.info.clone();
+            let framework_info = old.info.to_redacted();
             Some(Event {
                 framework_removed: Some(FrameworkRemoved { framework_info }),
                 ..event_of(Type::FrameworkRemoved)
@@ -106,7 +107,7 @@ fn task(before: &Registry, after: &Registry, key: &TaskKey) -> Vec<Event> {
         let state = if number == count { new.state() } else { status.state() };
         let updated = TaskUpdated {
             framework_id: Some(key.framework.to_proto()),
-            status: Some(status.clone()),
+            status: Some(status.to_redacted()),
             state: Some(state as i32),
         };
         events.push(Event { task_updated: Some(updated), ..event_of(Type::TaskUpdated) });

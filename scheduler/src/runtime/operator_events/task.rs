@@ -1,7 +1,7 @@
 //! Background task that manages the subscribers of the operator event stream and sends them events.
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,6 +22,7 @@ use crate::runtime::handle::Unavailable;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{ConnectionId, StreamReceiver, StreamTable};
 use crate::view;
+use crate::view::viewer::Viewer;
 
 /// Capacity of the queue of subscription requests.
 const MAX_PENDING_SUBSCRIBES: usize = 64;
@@ -35,14 +36,19 @@ pub(crate) struct OperatorEventsHandle {
 
 struct Request {
     media: MediaType,
+    viewer: Viewer,
     opened: oneshot::Sender<StreamReceiver>,
 }
 
 impl OperatorEventsHandle {
     /// Opens the stream of one subscriber.
-    pub(crate) async fn subscribe(&self, media: MediaType) -> Result<StreamReceiver, Unavailable> {
+    pub(crate) async fn subscribe(
+        &self,
+        media: MediaType,
+        viewer: Viewer,
+    ) -> Result<StreamReceiver, Unavailable> {
         let (opened, receiver) = oneshot::channel();
-        self.requests.send(Request { media, opened }).await.map_err(|_| Unavailable)?;
+        self.requests.send(Request { media, viewer, opened }).await.map_err(|_| Unavailable)?;
         receiver.await.map_err(|_| Unavailable)
     }
 
@@ -67,7 +73,7 @@ pub(crate) struct Parts {
 pub(crate) struct OperatorEvents {
     parts: Parts,
     requests: mpsc::Receiver<Request>,
-    subscribers: BTreeSet<(ConnectionId, MediaType)>,
+    subscribers: BTreeMap<ConnectionId, (MediaType, Viewer)>,
     count: Arc<AtomicUsize>,
     last_sent: Registry,
 }
@@ -79,7 +85,7 @@ impl OperatorEvents {
         let task = OperatorEvents {
             parts,
             requests: queue,
-            subscribers: BTreeSet::new(),
+            subscribers: BTreeMap::new(),
             count: count.clone(),
             last_sent: Registry::default(),
         };
@@ -97,7 +103,7 @@ impl OperatorEvents {
                 () = self.parts.feed.ready() => self.on_changes(),
                 Some(id) = self.parts.closed.recv() => self.remove_subscriber(id),
                 Some(request) = self.requests.recv() => self.on_request(request).await,
-                _ = heartbeat.tick() => self.broadcast(&[event_of(Type::Heartbeat)]),
+                _ = heartbeat.tick() => self.broadcast(&[event_of(Type::Heartbeat)], &|_| true),
             }
             self.count.store(self.subscribers.len(), Ordering::Relaxed);
         }
@@ -115,9 +121,11 @@ impl OperatorEvents {
     fn on_changes(&mut self) {
         let (changes, latest) = self.parts.applied_state.take_changes(&self.parts.feed);
         if !self.subscribers.is_empty() {
-            let events: Vec<Event> =
-                changes.keys.iter().flat_map(|key| diff::events(&self.last_sent, &latest, key)).collect();
-            self.broadcast(&events);
+            let before = self.last_sent.clone();
+            for key in &changes.keys {
+                let events = diff::events(&before, &latest, key);
+                self.broadcast(&events, &|viewer| viewer.sees_change(&before, &latest, key));
+            }
         }
         if changes.reset {
             self.parts.streams.close_all();
@@ -133,7 +141,7 @@ impl OperatorEvents {
         // Flush pending changes, so that they reach the existing subscribers and are part of the new one's snapshot.
         self.on_changes();
         if self.subscribers.len() >= self.parts.subscribers
-            && let Some((oldest, _)) = self.subscribers.first().copied()
+            && let Some(oldest) = self.subscribers.keys().next().copied()
         {
             self.parts.streams.close(oldest);
             self.remove_subscriber(oldest);
@@ -143,10 +151,11 @@ impl OperatorEvents {
             self.parts.streams.close(id);
             return;
         }
-        self.subscribers.insert((id, request.media));
+        self.subscribers.insert(id, (request.media, request.viewer.clone()));
         let (local, registry) = (self.parts.applied_state.local(), self.last_sent.clone());
         let interval = self.parts.heartbeat_interval.as_secs_f64();
         let write = move || {
+            let registry = request.viewer.filter(&registry);
             let snapshot = Event {
                 subscribed: Some(Subscribed {
                     get_state: Some(view::get_state(&registry, local.as_ref().map(|local| &*local.view))),
@@ -163,14 +172,14 @@ impl OperatorEvents {
         self.send(id, request.media, &event_of(Type::Heartbeat));
     }
 
-    fn broadcast(&mut self, events: &[Event]) {
-        if self.subscribers.is_empty() {
-            return;
-        }
+    fn broadcast(&mut self, events: &[Event], is_visible: &dyn Fn(&Viewer) -> bool) {
+        let allowed =
+            self.subscribers.iter().filter(|(_, (_, viewer))| !events.is_empty() && is_visible(viewer));
+        let recipients: Vec<_> = allowed.map(|(id, (media, _))| (*id, *media)).collect();
         for event in events {
             // Encode once per media type, so that many slow subscribers use no more memory than one.
             let records = [MediaType::Json, MediaType::Protobuf].map(|media| (media, OnceCell::new()));
-            for (id, media) in self.subscribers.clone() {
+            for &(id, media) in &recipients {
                 let Some((_, record)) = records.iter().find(|(kind, _)| *kind == media) else { continue };
                 let record: &Bytes = record.get_or_init(|| encode_record(media, event));
                 self.push(id, record.clone());
@@ -191,7 +200,7 @@ impl OperatorEvents {
 
     fn remove_subscriber(&mut self, id: ConnectionId) {
         self.parts.streams.close(id);
-        self.subscribers.retain(|(subscriber, _)| *subscriber != id);
+        self.subscribers.remove(&id);
     }
 }
 

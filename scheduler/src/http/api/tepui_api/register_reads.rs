@@ -4,20 +4,24 @@ use std::time::Duration;
 
 use axum::response::Response;
 use hyper::Uri;
-use tepui_http::HttpError;
+use tepui_http::{HttpError, budget};
 use tepui_proto::MediaType;
 use tepui_proto::ids::validate_id;
 use tepui_proto::tepui::operator::call::{StateGet, StateList, StateWait, Type};
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, ListedRegister, Response as Message};
 use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Action;
 
 use super::{require_field, typed_response};
 use crate::http::App;
+use crate::http::access::Caller;
 use crate::http::app::unconfirmed_read;
 use crate::http::middleware::redirect;
 use crate::http::response::respond;
 use crate::runtime::role::Role;
+use crate::view::registers;
+use crate::view::viewer::driver_object;
 
 const DEFAULT_WAIT_MS: u64 = 30_000;
 const MAX_WAIT_MS: u64 = 60_000;
@@ -48,7 +52,7 @@ impl<'a> RegisterRead<'a> {
         }))
     }
 
-    pub(super) fn scope(self) -> &'a str {
+    fn scope(self) -> &'a str {
         match self {
             Self::Get(get) => get.scope(),
             Self::List(list) => list.scope(),
@@ -56,11 +60,40 @@ impl<'a> RegisterRead<'a> {
         }
     }
 
+    /// Authorizes the read, and returns whether its value must be redacted.
+    fn authorize(self, app: &App, caller: &Caller, registry: &Registry) -> Result<bool, HttpError> {
+        let scope = self.scope();
+        // The driver may have ended during a wait, and another one may have taken its name.
+        caller.ensure_valid(registry)?;
+        if caller.viewer.driver() == Some(scope) || caller.viewer.is_unrestricted(registry) {
+            return Ok(false);
+        }
+        // A submitter looks for a job's earlier position before it owns the name.
+        if registry.driver(scope).is_none() && registry.registers_of(scope).is_empty() {
+            return caller.authorize_all(app, Action::ViewCluster, &[], "").map(|()| false);
+        }
+        let (driver, detail) = ([driver_object(registry, scope)], format!("the registers of driver {scope}"));
+        caller.authorize_all(app, Action::ReadRegisters, &driver, &detail)?;
+        if caller.viewer.allows_on_driver(registry, Action::ManageDrivers, scope) {
+            return Ok(false);
+        }
+        let is_status = match self {
+            Self::Get(get) => registers::is_status(get.key()),
+            Self::Wait(wait) => registers::is_status(wait.key()),
+            Self::List(list) => !list.values(),
+        };
+        if !is_status {
+            caller.authorize_all(app, Action::ManageDrivers, &driver, &detail)?;
+        }
+        Ok(true)
+    }
+
     /// Serves the read on the leader, after a read barrier. With `any_replica`, a read that does not wait is served
     /// from this replica as it is.
     pub(super) async fn serve(
         self,
         app: &App,
+        caller: &Caller,
         uri: &Uri,
         media: MediaType,
         any_replica: bool,
@@ -70,6 +103,7 @@ impl<'a> RegisterRead<'a> {
             let Role::Serving { lead } = &role else { return redirect_to_leader(&role, uri) };
             app.replica.read_barrier(lead).await.map_err(unconfirmed_read)?;
             if let Self::Wait(wait) = self {
+                self.authorize(app, caller, &app.applied_state.latest().registry)?;
                 tokio::select! {
                     waited = wait_for_change(app, wait) => waited?,
                     () = wait_for_other_role(app, &role) => return redirect_to_leader(&app.role.borrow(), uri),
@@ -79,13 +113,17 @@ impl<'a> RegisterRead<'a> {
             app.ensure_healthy()?;
         }
         let view = app.read_view();
-        let message = match self {
+        let is_redacted = self.authorize(app, caller, &view.registry)?;
+        let mut message = match self {
             Self::Get(get) => read_register(&view.registry, get.scope(), get.key(), ResponseType::StateGet),
             Self::Wait(wait) => {
                 read_register(&view.registry, wait.scope(), wait.key(), ResponseType::StateWait)
             }
             Self::List(list) => list_registers(&view.registry, list),
         };
+        if is_redacted && let Some(register) = &mut message.state_get {
+            register.value = register.value.as_deref().map(registers::to_redacted_bytes);
+        }
         Ok(respond::with_freshness(respond::message(media, &message), &view))
     }
 }
@@ -105,6 +143,7 @@ async fn wait_for_change(app: &App, wait: &StateWait) -> Result<(), HttpError> {
     if !is_known() {
         return Ok(());
     }
+    budget::check_may_wait()?;
     let added = app.applied_state.register_waiters.add(scope, key, app.limits.connections);
     let mut waiter = added.map_err(|error| HttpError::too_many_requests(error.to_string()))?;
     let changed = async {

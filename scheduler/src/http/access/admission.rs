@@ -1,0 +1,187 @@
+//! Admission of clients: requires TLS and credentials as the mode says, and ends streams that lose their right.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::response::Response;
+use futures::StreamExt;
+use hyper::header::{CACHE_CONTROL, ETAG, HeaderValue, LOCATION, VARY};
+use hyper::{HeaderMap, StatusCode, Uri};
+use tepui_http::HttpError;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Verdict;
+use tepui_scheduler_core::registry::SecurityMode;
+use tepui_tls::ConnectionInfo;
+
+use super::caller::Caller;
+use super::credentials::{self, DRIVER_TOKEN_HEADER, Proof, REGISTER_TOKEN_HEADER, Verification};
+use super::guard::{self, Guard};
+use super::session;
+use crate::http::App;
+use crate::http::api::artifacts;
+use crate::http::middleware::auth::Realm;
+use crate::http::middleware::redirect::{self, NotServing};
+use crate::http::route::Route;
+use crate::runtime::timers::wall_ms;
+use crate::security::api::AuditDetail;
+use crate::view::viewer::Identity;
+
+/// Authenticates a request, and authorizes it as far as its route decides.
+///
+/// # Errors
+/// 401 or 403; 307 or 503 for a token that only the leader can reject.
+pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller, HttpError> {
+    let connection = request.extensions().get::<ConnectionInfo>();
+    let ip = connection.map(|connection| connection.peer.ip().to_canonical());
+    let mut caller = Caller::anonymous(app, ip, connection.is_some_and(|connection| connection.tls));
+    let guard = guard::for_route(route);
+    if matches!(guard, Guard::Public | Guard::Server) {
+        return Ok(caller);
+    }
+    let (registry, path) = (&app.applied_state.latest().registry, request.uri().path());
+    let mode = app.security.mode(registry);
+    if mode == SecurityMode::Strict && !caller.is_tls() && !may_be_plain(app, route, ip) {
+        return Err(caller.deny(app, path, "this cluster requires TLS; use https://, or a client file"));
+    }
+    let realm = match route {
+        Route::Artifacts if artifacts::is_from_server(app, registry, request) => None,
+        Route::Artifacts => Some(Realm::first_protected(&app.authentication)),
+        // The page has the login form.
+        Route::Asset(_) if caller.is_tls() => None,
+        _ => route.realm(),
+    };
+    let Some(realm) = realm else { return Ok(caller) };
+    caller.enter(app, mode, realm);
+    authenticate(app, registry, route, realm, request, &mut caller)?;
+    if mode != SecurityMode::Off && caller.principal().is_some() && session::is_cross_origin(request, realm) {
+        return Err(caller.deny(app, path, "a page of another origin may not use these credentials"));
+    }
+    let is_for_drivers = caller
+        .viewer
+        .driver()
+        .is_some_and(|name| guard::is_route_in_scope(registry, name, route, request.uri().query()));
+    let caller = caller.confine(app, is_for_drivers, path)?;
+    caller.pass(app, guard, path)?;
+    Ok(caller)
+}
+
+/// Returns whether `--plain-clients-from` covers the request.
+fn may_be_plain(app: &App, route: Route, ip: Option<IpAddr>) -> bool {
+    matches!(route, Route::Scheduler | Route::SchedulerBatch | Route::Redirect | Route::Masters)
+        && ip.is_some_and(|ip| app.security.allows_plain_client(ip))
+}
+
+fn authenticate(
+    app: &App,
+    registry: &Registry,
+    route: Route,
+    realm: Realm,
+    request: &Request,
+    caller: &mut Caller,
+) -> Result<(), HttpError> {
+    let headers = request.headers();
+    let is_secure = app.security.mode(registry) != SecurityMode::Off;
+    // As in Mesos, an open realm ignores passwords.
+    let checks_users = caller.needs_credentials || is_secure;
+    if !checks_users && app.security.acls().is_none() {
+        return Ok(());
+    }
+    let authorization = get_header(headers, "authorization").filter(|_| checks_users);
+    // The sandbox relay needs a ticket to speak for a driver.
+    let admits_drivers = realm != Realm::ReadOnly || (route == Route::Sandbox && is_secure);
+    let driver_token = get_header(headers, DRIVER_TOKEN_HEADER).filter(|_| admits_drivers);
+    let register_token = get_header(headers, REGISTER_TOKEN_HEADER).filter(|_| route == Route::TepuiOperator);
+    let (found, has_unknown_token) = match credentials::verify_user(app, registry, authorization, None) {
+        Verification::Valid(identity, proof) => (Some((identity, proof)), false),
+        Verification::Unknown => (None, true),
+        Verification::Absent if route == Route::Events => {
+            (session::verify_cookie(app, registry, headers), false)
+        }
+        Verification::Absent => (credentials::verify_driver(registry, driver_token, register_token), false),
+    };
+    if let Some((identity, proof)) = found {
+        caller.identify(identity, proof);
+        return Ok(());
+    }
+    if has_unknown_token || driver_token.or(register_token).is_some() {
+        ensure_authoritative(app, registry, request.uri())?;
+    }
+    if !caller.needs_credentials && !has_unknown_token {
+        return Ok(());
+    }
+    let reason = match has_unknown_token {
+        true => "the credentials are unknown, revoked or expired",
+        false => "authentication is required",
+    };
+    caller.record(app, Verdict::Deny, request.uri().path(), reason);
+    Err(realm.challenge(reason))
+}
+
+/// Checks that this master may reject a credential that `registry` lacks. A standby may not have applied it yet.
+pub(super) fn ensure_authoritative(app: &App, registry: &Registry, uri: &Uri) -> Result<(), HttpError> {
+    let leading = redirect::ensure_leader(&app.role.borrow());
+    match leading {
+        // The registry may have been read before this master became the leader.
+        Ok(())
+            if app.security.is_ready(registry)
+                && registry.epoch == app.applied_state.latest().registry.epoch =>
+        {
+            Ok(())
+        }
+        Ok(()) => Err(HttpError::unavailable("this master cannot verify credentials yet")),
+        Err(NotServing::Unavailable(reason)) => Err(HttpError::unavailable(reason)),
+        Err(redirect) => Err(match redirect.response(uri).headers_mut().remove(LOCATION) {
+            Some(leader) => HttpError::new(StatusCode::TEMPORARY_REDIRECT, "").with_header(LOCATION, leader),
+            None => HttpError::bad_request("the path cannot be redirected"),
+        }),
+    }
+}
+
+pub(super) fn get_header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Audits the response to an admitted request, records what mode `strict` would refuse, and guards a stream.
+pub(crate) fn finish(app: &App, route: Route, caller: Caller, mut response: Response) -> Response {
+    if let Some(AuditDetail(detail)) = response.extensions_mut().remove() {
+        caller.record(app, Verdict::Allow, route.path(), &detail);
+    }
+    if guard::for_route(route) == Guard::Server && matches!(response.status().as_u16(), 401 | 403) {
+        caller.record(app, Verdict::Deny, route.path(), "the host's credentials do not allow the request");
+    }
+    if !caller.is_client() {
+        return response;
+    }
+    let headers = response.headers_mut();
+    if caller.principal().is_some() && headers.contains_key(ETAG) {
+        // The tag names the state, of which each user sees another part.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+        headers.append(VARY, HeaderValue::from_static("authorization"));
+    }
+    // A large read is finite, and would look complete in protobuf if it were cut short.
+    let is_read = headers.contains_key("tepui-applied-index");
+    let is_stream = !is_read && response.body().size_hint().exact().is_none();
+    if is_stream || app.security.mode(&app.applied_state.latest().registry) == SecurityMode::Mixed {
+        let is_anonymous = caller.viewer.identity == Identity::Anonymous;
+        let describe = || format!("{} on {}", caller.describe(), route.path());
+        if !caller.is_tls() && (is_anonymous || !may_be_plain(app, route, caller.ip)) {
+            let client = app.security.note_plain_client(describe());
+            response = if is_stream { client.attach(response) } else { response };
+        } else if is_anonymous {
+            app.security.note_denial(describe());
+        }
+    }
+    // The core ends a driver's subscription, after telling it why.
+    if is_stream && caller.viewer.driver().is_none() { guard_stream(app, caller, response) } else { response }
+}
+
+fn guard_stream(app: &App, caller: Caller, mut response: Response) -> Response {
+    if let Proof::User { expires_ms: Some(expires_ms), .. } = caller.proof {
+        let expiry = tokio::time::sleep(Duration::from_millis(expires_ms.saturating_sub(wall_ms())));
+        response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(expiry)));
+    }
+    let applied_state = app.applied_state.clone();
+    app.security.stream_while(response, Box::new(move || caller.is_valid(&applied_state.latest().registry)))
+}

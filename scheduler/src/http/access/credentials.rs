@@ -1,0 +1,151 @@
+//! Credential verification: maps passwords, tokens and signed credentials to an identity.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::{DriverRecord, Preset, SecurityMode, TokenKind};
+use tepui_tls::{JoinToken, constant_time_eq, digest};
+
+use super::signed::{self, Audience, Claims};
+use crate::http::App;
+use crate::runtime::timers::wall_ms;
+use crate::view::viewer::Identity;
+
+pub(crate) const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
+pub(super) const REGISTER_TOKEN_HEADER: &str = "tepui-register-token";
+const TOKEN_PREFIX: &str = "tepui1.";
+
+/// What an identity rests on. It is checked again while a response is open.
+#[derive(Clone)]
+pub(super) enum Proof {
+    None,
+    User { token_id: Option<String>, expires_ms: Option<u64> },
+    DriverToken(tepui_tls::Digest),
+    RegisterToken(String),
+}
+
+/// The result of checking a user's credentials.
+pub(super) enum Verification {
+    Valid(Identity, Proof),
+    /// There are none, or they are of no kind that the registry decides.
+    Absent,
+    /// They are invalid as far as this replica knows.
+    Unknown,
+}
+
+impl Proof {
+    pub(super) fn is_valid(&self, identity: &Identity, registry: &Registry) -> bool {
+        match (self, identity) {
+            (Proof::User { token_id, expires_ms }, Identity::User(name)) => {
+                token_id.as_deref().is_none_or(|id| registry.security.tokens.contains_key(id))
+                    && expires_ms.is_none_or(|expires_ms| wall_ms() < expires_ms)
+                    && !is_revoked(registry, name)
+            }
+            (_, Identity::Driver(name) | Identity::DriverTask(name)) => {
+                registry.driver(name).is_some_and(|driver| self.belongs_to(driver, registry))
+            }
+            _ => *identity == Identity::Anonymous,
+        }
+    }
+
+    fn belongs_to(&self, driver: &DriverRecord, registry: &Registry) -> bool {
+        let is_match = match self {
+            // Comparing digests leaks nothing about the token.
+            Proof::DriverToken(digest) => driver.token_sha256.as_ref() == digest.as_slice(),
+            Proof::RegisterToken(token) => {
+                !token.is_empty() && constant_time_eq(driver.register_token.as_bytes(), token.as_bytes())
+            }
+            Proof::None | Proof::User { .. } => false,
+        };
+        is_match && !driver.has_ended() && !driver.principal().is_some_and(|name| is_revoked(registry, name))
+    }
+}
+
+fn is_revoked(registry: &Registry, principal: &str) -> bool {
+    registry.security.users.get(principal).is_some_and(|user| user.preset() == Preset::Revoked)
+}
+
+/// Identifies a driver by its token, or else one of its tasks by the register token.
+pub(super) fn verify_driver(
+    registry: &Registry,
+    driver_token: Option<&str>,
+    register_token: Option<&str>,
+) -> Option<(Identity, Proof)> {
+    let find = |proof: Proof, identity: fn(String) -> Identity| {
+        let driver = registry.drivers.values().find(|driver| proof.belongs_to(driver, registry))?;
+        Some((identity(driver.name().to_owned()), proof))
+    };
+    driver_token
+        .and_then(|token| find(Proof::DriverToken(digest(token.as_bytes())), Identity::Driver))
+        .or_else(|| find(Proof::RegisterToken(register_token?.to_owned()), Identity::DriverTask))
+}
+
+/// Verifies an `Authorization` header. It may hold a ticket only if it was presented to `agent_id`.
+pub(super) fn verify_user(
+    app: &App,
+    registry: &Registry,
+    header: Option<&str>,
+    agent_id: Option<&str>,
+) -> Verification {
+    if let Some(principal) = app.authentication.credentials.principal(header) {
+        return confirm(app, registry, principal, Proof::User { token_id: None, expires_ms: None });
+    }
+    let Some(secret) = header.and_then(parse_secret).filter(|secret| secret.starts_with(TOKEN_PREFIX)) else {
+        return Verification::Absent;
+    };
+    if secret.starts_with(signed::PREFIX) {
+        return agent_id
+            .map_or(Verification::Unknown, |id| verify_signed(app, registry, Audience::Agent(id), &secret));
+    }
+    let Ok(token) = JoinToken::parse(&secret) else { return Verification::Unknown };
+    match registry.security.tokens.get(token.id.as_str()) {
+        Some(record)
+            if record.kind() == TokenKind::User
+                && constant_time_eq(&record.digest, &token.secret_digest()) =>
+        {
+            let expires_ms = Some(record.expires_ms).filter(|expires_ms| *expires_ms != 0);
+            confirm(
+                app,
+                registry,
+                &record.user,
+                Proof::User { token_id: Some(record.id.clone()), expires_ms },
+            )
+        }
+        _ => Verification::Unknown,
+    }
+}
+
+pub(super) fn verify_signed(
+    app: &App,
+    registry: &Registry,
+    audience: Audience<'_>,
+    text: &str,
+) -> Verification {
+    match app.security.sealing_key().and_then(|key| signed::verify(&key, audience, text, wall_ms())) {
+        Some(Claims { principal, token_id, expires_ms }) => {
+            confirm(app, registry, &principal, Proof::User { token_id, expires_ms: Some(expires_ms) })
+        }
+        None => Verification::Unknown,
+    }
+}
+
+fn confirm(app: &App, registry: &Registry, principal: &str, proof: Proof) -> Verification {
+    let identity = Identity::User(principal.to_owned());
+    // A registry that is still being replayed may lack a revocation.
+    let is_ready = app.security.mode(registry) == SecurityMode::Off || app.security.is_ready(registry);
+    if is_ready && proof.is_valid(&identity, registry) {
+        Verification::Valid(identity, proof)
+    } else {
+        Verification::Unknown
+    }
+}
+
+/// Returns a Bearer token, or the password of Basic credentials.
+fn parse_secret(header: &str) -> Option<String> {
+    let (scheme, value) = header.trim().split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(value.trim().to_owned());
+    }
+    let decoded =
+        BASE64_STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    Some(str::from_utf8(&decoded).ok()?.split_once(':')?.1.to_owned())
+}

@@ -1,0 +1,25 @@
+//! Access control of the HTTP API: authentication, authorization and the audit log.
+//!
+//! The router admits every request here before its body is read. The core authorizes scheduler calls, driver changes
+//! and reservations itself; `view/viewer.rs` filters reads.
+//!
+//! ```text
+//! admission    TLS, credentials, the end of streams     credentials  verification of tokens and passwords
+//! caller       the admitted client; authorization       guard        the action of each route and call
+//! endpoints    whoami, can-i, tickets, reviews          session      the dashboard's login
+//! signed       tickets, cookies, artifact tokens        audit        the audit log
+//! ```
+
+mod admission;
+mod audit;
+mod caller;
+mod credentials;
+pub(crate) mod endpoints;
+pub(crate) mod guard;
+mod session;
+pub(crate) mod signed;
+
+pub(crate) use self::admission::{admit, finish};
+pub(crate) use self::audit::AuditLog;
+pub(crate) use self::caller::Caller;
+pub(crate) use self::credentials::DRIVER_TOKEN_HEADER;

@@ -1,0 +1,118 @@
+//! Dashboard sessions, `/tepui/v1/auth/session`: `POST` exchanges credentials for a cookie, `DELETE` clears it, and
+//! `GET` reports the login state.
+//!
+//! Browsers send a cookie to every port of a host, where tasks may listen too. So it admits only to the event stream,
+//! and no forged request can change anything with it.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use axum::response::Response;
+use hyper::header::{COOKIE, HeaderValue, SET_COOKIE, WWW_AUTHENTICATE};
+use hyper::{HeaderMap, Method, StatusCode};
+use serde_json::json;
+use tepui_http::HttpError;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::Verdict;
+use tepui_scheduler_core::registry::SecurityMode;
+
+use super::admission::get_header;
+use super::caller::Caller;
+use super::credentials::{self, Proof, Verification};
+use super::endpoints::{mode_name, to_response};
+use super::signed::Audience;
+use crate::http::App;
+use crate::http::middleware::auth::Realm;
+use crate::http::response::error;
+use crate::runtime::timers::wall_ms;
+use crate::view::viewer::Identity;
+
+const COOKIE_PREFIX: &str = "__Host-tepui-session=";
+const SESSION_LIFETIME_S: u64 = 12 * 3600;
+const AUDIT_OBJECT: &str = "the dashboard";
+
+pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> Result<Response, HttpError> {
+    if request.method() != Method::GET && is_cross_origin(&request, Realm::ReadWrite) {
+        return Err(caller.deny(app, AUDIT_OBJECT, "a page of another origin may not log in or out"));
+    }
+    let (head, _) = request.into_parts();
+    let cookie = match head.method {
+        Method::GET => None,
+        Method::POST => Some((log_in(app, &head.headers, &mut caller).await?, SESSION_LIFETIME_S)),
+        Method::DELETE => Some((String::new(), 0)),
+        ref other => return Err(error::method_not_allowed("GET, POST, DELETE", other)),
+    };
+    let registry = &app.applied_state.latest().registry;
+    if let (None, Some((identity, proof))) = (&cookie, verify_cookie(app, registry, &head.headers)) {
+        caller.identify(identity, proof);
+    }
+    let mode = app.security.mode(registry);
+    caller.enter(app, mode, Realm::ReadOnly);
+    let is_loopback = app.info.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let mut response = to_response(&json!({
+        "mode": mode_name(mode),
+        "principal": caller.principal(),
+        "login_required": caller.is_tls() && caller.needs_credentials && caller.principal().is_none(),
+        "unprotected": mode != SecurityMode::Strict && !is_loopback,
+    }));
+    if let Some((value, seconds)) = cookie {
+        let cookie =
+            format!("{COOKIE_PREFIX}{value}; Max-Age={seconds}; Path=/; Secure; HttpOnly; SameSite=Strict");
+        response.headers_mut().extend(HeaderValue::try_from(cookie).map(|cookie| (SET_COOKIE, cookie)));
+    }
+    Ok(response)
+}
+
+/// Returns the value of a new cookie.
+async fn log_in(app: &App, headers: &HeaderMap, caller: &mut Caller) -> Result<String, HttpError> {
+    if !caller.is_tls() {
+        return Err(caller.deny(app, AUDIT_OBJECT, "logging in requires TLS; use https://"));
+    }
+    let authorization = get_header(headers, "authorization");
+    let verify = || credentials::verify_user(app, &app.applied_state.latest().registry, authorization, None);
+    // A redirect would set the cookie for another host, so a standby catches up instead.
+    if matches!(verify(), Verification::Unknown) && !app.role.borrow().is_leader() {
+        app.read_barrier().await?;
+    }
+    if let Verification::Valid(identity, proof) = verify() {
+        caller.identify(identity, proof);
+    }
+    let Some((cookie, _)) = caller.delegate(app, Audience::Dashboard, wall_ms() + SESSION_LIFETIME_S * 1000)
+    else {
+        let reason = "the token is unknown, revoked or expired";
+        caller.record(app, Verdict::Deny, AUDIT_OBJECT, reason);
+        // A Basic challenge would open the browser's own dialog.
+        let challenge = HeaderValue::from_static("Bearer");
+        return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).with_header(WWW_AUTHENTICATE, challenge));
+    };
+    caller.record(app, Verdict::Allow, AUDIT_OBJECT, "logged in");
+    Ok(cookie)
+}
+
+pub(super) fn verify_cookie(
+    app: &App,
+    registry: &Registry,
+    headers: &HeaderMap,
+) -> Option<(Identity, Proof)> {
+    let lists = headers.get_all(COOKIE).iter().filter_map(|list| str::from_utf8(list.as_bytes()).ok());
+    let cookie =
+        lists.flat_map(|list| list.split(';')).find_map(|pair| pair.trim().strip_prefix(COOKIE_PREFIX))?;
+    match credentials::verify_signed(app, registry, Audience::Dashboard, cookie) {
+        Verification::Valid(identity, proof) => Some((identity, proof)),
+        Verification::Absent | Verification::Unknown => None,
+    }
+}
+
+/// Returns whether a page of another origin caused the request, to which a browser may have added a cookie or a cached
+/// password. Following a link into the read-only realm does not count, since that page cannot see the response.
+pub(super) fn is_cross_origin(request: &Request, realm: Realm) -> bool {
+    let header = |name| get_header(request.headers(), name);
+    match header("sec-fetch-site") {
+        Some("same-origin" | "none") => false,
+        Some(_) => realm != Realm::ReadOnly || header("sec-fetch-dest") != Some("document"),
+        None => header("origin").is_some_and(|origin| {
+            let host = request.uri().authority().map(|authority| authority.as_str()).or(header("host"));
+            origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host)
+        }),
+    }
+}

@@ -1,0 +1,37 @@
+//! View of registers for clients that may watch a driver but not manage it.
+//!
+//! A driver may keep anything in its registers, including credentials. Such clients get only the registers that report
+//! a job's status, redacted.
+
+use bytes::Bytes;
+use serde_json::Value;
+use tepui_proto::redact::{REDACTED, Redact, is_sensitive_name};
+use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
+
+/// Returns whether the dashboard or a status command shows this register.
+pub(crate) fn is_status(key: &str) -> bool {
+    [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY, "flink.job"].contains(&key)
+        || (key.starts_with("flink.run.") && key.ends_with(".checkpoints"))
+}
+
+/// Parses and redacts a value. Returns `None` if it is not JSON.
+pub(crate) fn to_redacted_json(value: &[u8]) -> Option<Value> {
+    let mut json = serde_json::from_slice(value).ok()?;
+    redact("", &mut json);
+    Some(json)
+}
+
+pub(crate) fn to_redacted_bytes(value: &[u8]) -> Bytes {
+    to_redacted_json(value).map_or(REDACTED.into(), |json| json.to_string().into())
+}
+
+/// Replaces only strings, so that the value keeps its schema. The parser has bounded the depth.
+fn redact(name: &str, value: &mut Value) {
+    match value {
+        Value::String(text) if is_sensitive_name(name) => REDACTED.clone_into(text),
+        Value::String(text) => text.redact(),
+        Value::Array(items) => items.iter_mut().for_each(|item| redact(name, item)),
+        Value::Object(fields) => fields.iter_mut().for_each(|(name, field)| redact(name, field)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
