@@ -8,6 +8,52 @@ const CONNECT_MS = 4_000;
 const RENDER_MS = 200;
 const MAX_ROWS = 100;
 const MAX_ENDED_TASKS = 500;
+const SESSION_URL = `${location.origin}/tepui/v1/auth/session`;
+
+// --------------------------------------------------------------------------------------------------------------- login
+
+let session = {};
+
+async function requestSession(method, headers = {}) {
+  const response = await fetch(SESSION_URL, { method, headers, signal: AbortSignal.timeout(CONNECT_MS) });
+  if (!response.ok) throw new Error(await response.text());
+  session = await response.json();
+}
+
+document.getElementById("login").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  try {
+    await requestSession("POST", { Authorization: `Bearer ${document.getElementById("token").value.trim()}` });
+    location.reload();
+  } catch (error) {
+    setText("login-error", `Login failed: ${error.message}`);
+  }
+});
+
+document.getElementById("logout").addEventListener("click", async () => {
+  try {
+    await requestSession("DELETE");
+    location.reload();
+  } catch (error) {
+    alert(`Logout failed: ${error.message}`);
+  }
+});
+
+function renderSession() {
+  const needsLogin = Boolean(session.login_required);
+  const shown = {
+    login: needsLogin,
+    main: !needsLogin,
+    connection: !needsLogin,
+    foot: !needsLogin,
+    logout: session.principal,
+    unprotected: session.unprotected,
+  };
+  for (const [id, isShown] of Object.entries(shown)) document.getElementById(id).hidden = !isShown;
+  setText("logout", `Log out ${session.principal ?? ""}`);
+  const command = `tepui security ${session.mode === "off" ? "enable" : "strict"} --help`;
+  setText("unprotected", `This cluster listens beyond loopback and does not require TLS. See "${command}".`);
+}
 
 // ---------------------------------------------------------------------------------------------------------- live picture
 
@@ -35,7 +81,13 @@ class Live {
     return this.clock ? this.clock.wall + (performance.now() - this.clock.at) : Date.now();
   }
 
-  connect() {
+  async connect() {
+    if (this.from === location.host) {
+      // If the master is down, the stream fails too and is retried.
+      await requestSession("GET").catch(() => {});
+      this.changed();
+      if (session.login_required) return;
+    }
     const source = new EventSource(`${location.protocol}//${this.from}/tepui/v1/events`);
     this.source = source;
     this.expect(CONNECT_MS);
@@ -91,7 +143,8 @@ class Live {
     const leader = this.one("leadership", "leadership")?.leader_api;
     const known = [...new Set([location.host, leader, ...others].filter(isAddress))];
     const place = known.indexOf(this.from);
-    this.from = known[(place + 1) % known.length] ?? location.host;
+    // A login is valid only for the master that served the page.
+    if (!session.principal) this.from = known[(place + 1) % known.length] ?? location.host;
     this.attempt += 1;
     const wait = Math.min(250 * 1.5 ** Math.min(this.attempt, 10), 5000);
     setTimeout(() => this.connect(), wait);
@@ -383,7 +436,9 @@ function renderBanner(leadership) {
   const banner = document.getElementById("banner");
   let parts = null;
   let bad = false;
-  if (!live.connected) {
+  if (session.login_required) {
+    parts = ["This cluster requires a login."];
+  } else if (!live.connected) {
     bad = true;
     parts = [`Connection lost. The data may be stale; trying ${live.from} …`];
   } else if (leadership.leader === null || leadership.leader === undefined) {
@@ -672,7 +727,7 @@ function renderTables() {
 function render() {
   clearTimeout(timer);
   timer = null;
-  for (const part of [renderHead, renderTiles, renderStreams, renderTables, renderTasks]) {
+  for (const part of [renderSession, renderHead, renderTiles, renderStreams, renderTables, renderTasks]) {
     try {
       part();
     } catch (error) {
