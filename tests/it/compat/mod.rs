@@ -10,6 +10,7 @@ mod command_line;
 mod endpoints;
 mod interface;
 mod job_files;
+mod secure_cluster;
 mod streams;
 mod upgrade;
 
