@@ -11,7 +11,8 @@ use super::scenarios::{
     a_authentication, a_masters, a_protocol, a_subscribe, b_accept, b_allocation, b_filters, b_offers,
     c_containers, c_executors, c_kills, c_tasks, d_frameworks, d_reconnect, e_operations, e_reconciliation,
     f_agents, f_partitions, f_removal, f_reservations, f_restarts, g_failover, g_leaders, h_agent_endpoints,
-    h_drain, h_endpoints, h_maintenance, h_nested, h_quota, h_reservations, h_subscribers, h_summary,
+    h_authorization, h_drain, h_endpoints, h_maintenance, h_nested, h_quota, h_reservations, h_subscribers,
+    h_summary,
 };
 use super::{ClusterKind, Encodings, Implementation, Scenario, ScenarioState};
 
@@ -101,7 +102,7 @@ macro_rules! conformance_scenarios {
             s073_changed_on_return: built(Standard, Both, d_frameworks::changed_on_return);
             s074_update_framework: built(Standard, Both, d_frameworks::update_call);
             s075_framework_with_its_own_id: built(Standard, Both, d_reconnect::own_id);
-            s076_operator_teardown: built(Standard, Both, d_frameworks::operator_teardown, "Tepui has no authorization (ACLs) yet");
+            s076_operator_teardown: built(Standard, Both, d_frameworks::operator_teardown);
             // E: reconciliation.
             s077_reconcile_known_tasks: built(Standard, Both, e_reconciliation::match_and_mismatch);
             s078_reconcile_unknown_tasks: built(FastTimeouts, Both, e_reconciliation::all_unknown);
@@ -130,14 +131,14 @@ macro_rules! conformance_scenarios {
             s099_absent_framework_is_torn_down: built(Replicated, Json, g_leaders::absent_framework);
             s100_failover_deadline_survives: built(Replicated, Json, g_failover::deadline_survives);
             // H: operator API and endpoints.
-            s101_quota: built(Standard, Both, h_quota::quota, "Tepui has no authorization (ACLs) yet");
+            s101_quota: built(Standard, Both, h_quota::quota);
             s102_weights_by_operators: built(Replicated, Both, h_quota::weights);
-            s103_reservations: built(Standard, Both, h_reservations::all, "Tepui has no authorization (ACLs) yet");
+            s103_reservations: built(Standard, Both, h_reservations::all);
             s104_maintenance: built(Standard, Both, h_maintenance::maintenance);
             s105_draining: built(FastTimeouts, Both, h_drain::draining);
             s106_operator_events: built(FastTimeouts, Both, h_subscribers::whole_stream);
             s107_endpoints: built(Standard, Json, h_summary::all_endpoints);
-            s108_authorization: later(NO_AUTHORIZATION);
+            s108_authorization: built(Standard, Both, h_authorization::authorization);
             s109_nested_containers: built(Standard, Both, h_nested::nested);
             s110_oversubscription: built(Mixed, Both, b_allocation::oversubscription, "agents offer a fixed number of revocable CPUs and never evict tasks");
             s110b_prefixes_of_paths: built(Standard, Both, h_endpoints::prefixes);
@@ -167,8 +168,6 @@ macro_rules! rows {
         vec![$(scenario(stringify!($name), state!($kind $details))),*]
     };
 }
-
-const NO_AUTHORIZATION: &str = "Tepui has no authorization (ACLs) yet";
 
 /// Returns all scenarios in order.
 pub fn table() -> &'static [Scenario] {

@@ -140,6 +140,7 @@ async fn check_form_teardown(cx: &Context, master: &str) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn operator_teardown(cx: &mut Context) -> anyhow::Result<()> {
+    Box::pin(super::h_authorization::check_teardown(cx)).await?;
     let mut framework = cx.subscribe(durable("doomed")).await?;
     framework.run(vec![sleeper("t")]).await?;
     let mut other = cx.subscribe(info("spared")).await?;

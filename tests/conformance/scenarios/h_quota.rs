@@ -73,6 +73,7 @@ pub(super) async fn offered_cpus(framework: &mut Framework) -> anyhow::Result<f6
 }
 
 pub(crate) async fn quota(cx: &mut Context) -> anyhow::Result<()> {
+    Box::pin(super::h_authorization::check_quota(cx)).await?;
     let both = [("cpus", 1.5), ("mem", 256.0)];
     set_quota(cx, vec![quota_config("dev", &both, &both), quota_config("ops", &[], &[("cpus", 1.0)])])
         .await?;

@@ -34,6 +34,7 @@ pub(super) fn reserved_amount(resources: &[v1::Resource], name: &str, role: &str
 }
 
 pub(crate) async fn all(cx: &mut Context) -> anyhow::Result<()> {
+    Box::pin(super::h_authorization::check_reservations(cx)).await?;
     Box::pin(check_reserve_and_launch(cx)).await?;
     Box::pin(check_principal(cx)).await?;
     Box::pin(check_operator_reserve(cx)).await?;

@@ -27,6 +27,7 @@ pub(crate) mod g_failover;
 pub(crate) mod g_leaders;
 pub(crate) mod g_operator_state;
 pub(crate) mod h_agent_endpoints;
+pub(crate) mod h_authorization;
 pub(crate) mod h_drain;
 pub(crate) mod h_endpoints;
 pub(crate) mod h_events;

@@ -19,6 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct HttpClient {
     client: reqwest::Client,
     pub(crate) media: MediaType,
+    /// The `Authorization` header of every request.
+    authorization: Option<String>,
 }
 
 /// A fully read response.
@@ -42,12 +44,20 @@ impl HttpClient {
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("build an HTTP client")?;
-        Ok(HttpClient { client, media })
+        Ok(HttpClient { client, media, authorization: None })
     }
 
     /// Returns the same client with the given encoding.
     pub(crate) fn with_media(&self, media: MediaType) -> Self {
-        HttpClient { client: self.client.clone(), media }
+        HttpClient { media, ..self.clone() }
+    }
+
+    /// Returns the same client with HTTP Basic credentials.
+    pub(crate) fn with_credentials(&self, principal: &str, secret: &str) -> Self {
+        HttpClient {
+            authorization: Some(tepui_proto::basic::authorization(principal, secret)),
+            ..self.clone()
+        }
     }
 
     /// Sends an arbitrary request.
@@ -142,6 +152,9 @@ impl HttpClient {
         let mut request = self.client.request(method.clone(), format!("http://{address}{path}"));
         for (name, value) in headers {
             request = request.header(*name, *value);
+        }
+        if let Some(authorization) = &self.authorization {
+            request = request.header("authorization", authorization);
         }
         if method != "GET" {
             request = request.body(body);

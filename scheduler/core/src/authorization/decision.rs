@@ -38,7 +38,7 @@ pub(super) enum Basis {
 
 impl Decision {
     /// The denial of a launch as root by `--root-submissions false`.
-    pub(crate) const NO_ROOT_SUBMISSIONS: Decision = Decision::new(false, Basis::RootSubmissions);
+    pub const NO_ROOT_SUBMISSIONS: Decision = Decision::new(false, Basis::RootSubmissions);
 
     pub(super) const fn new(is_allowed: bool, basis: Basis) -> Self {
         Self { verdict: if is_allowed { Verdict::Allow } else { Verdict::Deny }, basis }

@@ -31,7 +31,7 @@ pub(crate) fn validate_command_parts(field: &str, command: &CommandInfo) -> Resu
         let name = variable.name();
         if name.is_empty() || name.contains('=') || name.contains('\0') {
             // What follows '=' is a value, which may be a secret.
-            let name = name.split_inclusive('=').next().unwrap_or_default();
+            let name = tepui_proto::redact::redact_text(name);
             return Err(Rejection::new(format!("'{field}.environment' has a variable named {name:?}")));
         }
         let secret = variable.r#type() == v1::environment::variable::Type::Secret;

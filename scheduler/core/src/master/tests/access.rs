@@ -139,10 +139,12 @@ fn a_task_group_is_denied_as_a_whole_if_its_executor_would_be_root() {
     let offer = harness.offer(&peer);
     let mut tasks = vec![task("a", "cpus:1"), task("b", "cpus:1")];
     for task in &mut tasks {
+        task.agent_id.clone_from(&offer.agent_id);
         task.command.as_mut().unwrap().user = Some("nobody".into());
     }
-    tasks[0].executor = Some(v1::ExecutorInfo::default());
-    harness.accept_with(&peer, &[&offer], vec![launch_group(tasks)], None);
+    tasks[0].executor =
+        serde_json::from_value(json!({ "type": "DEFAULT", "executor_id": { "value": "e" } })).unwrap();
+    assert_eq!(harness.accept_with(&peer, &[&offer], vec![launch_group(tasks)], None), 202);
     let reasons: Vec<_> = harness.statuses(&peer).iter().map(v1::TaskStatus::reason).collect();
     assert_eq!(reasons, [Reason::TaskGroupUnauthorized; 2]);
 }

@@ -1,0 +1,113 @@
+//! `tepui auth`: shows the client's identity and asks the masters what it may do.
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+use tepui_proto::text::escape_control;
+use tepui_scheduler::Action;
+
+use crate::api::{get, post};
+use crate::args::ClientArgs;
+use crate::output::{self, Table};
+
+/// Flags of `tepui auth`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: AuthCommand,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum AuthCommand {
+    /// Check a permission and name the deciding rule. Exits with 1 if it is denied.
+    CanI(Box<CanIArgs>),
+    /// Show the principal, preset, roles and Unix users of your credentials.
+    #[command(after_help = "Example:\n  tepui auth whoami")]
+    Whoami(Box<ClientArgs>),
+    /// List the actions of an ACL file.
+    #[command(after_help = "Example:\n  tepui auth actions")]
+    Actions,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui auth can-i run_tasks root
+  tepui auth can-i access_sandboxes spark --role etl --as ana")]
+struct CanIArgs {
+    /// Action, from `tepui auth actions`.
+    #[arg(value_parser = parse_action)]
+    action: Action,
+    /// The role, Unix user, principal or path that the action's rules match.
+    object: Option<String>,
+    /// Role of the object [default: the principal's first].
+    #[arg(long)]
+    role: Option<String>,
+    /// Unix user of the object [default: the principal's first].
+    #[arg(long)]
+    user: Option<String>,
+    /// Principal that owns the object [default: the principal itself].
+    #[arg(long, value_name = "PRINCIPAL")]
+    owner: Option<String>,
+    /// Check the permission of another principal. Needs manage_security.
+    #[arg(long = "as", value_name = "PRINCIPAL")]
+    subject: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+fn parse_action(name: &str) -> Result<Action, &'static str> {
+    Action::from_name(&name.replace('-', "_"))
+        .ok_or("unknown action; `tepui auth actions` lists the known ones")
+}
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// Fails if no master responds or the credentials are rejected.
+pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    match args.command {
+        AuthCommand::CanI(args) => return check_permission(&args).await,
+        AuthCommand::Whoami(client) => {
+            let identity: Value = get(&client, "/tepui/v1/auth/whoami").await?;
+            output::print(client.output, &identity, || render_identity(&identity))?;
+        }
+        AuthCommand::Actions => {
+            let mut table = Table::new(["ACTION", "OBJECT"], "no actions");
+            for action in Action::ALL {
+                table.row([action.name().to_owned(), action.object_field().to_owned()]);
+            }
+            output::print_text(&table.render())?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn check_permission(args: &CanIArgs) -> anyhow::Result<ExitCode> {
+    let request = json!({
+        "action": args.action.name(),
+        "object": args.object,
+        "role": args.role,
+        "user": args.user,
+        "owner": args.owner,
+        "as": args.subject,
+    });
+    let decision: Value = post(&args.client, "/tepui/v1/auth/can-i", &request).await?;
+    let (verdict, code) = match (decision["allowed"] == true, decision["would_deny"] == true) {
+        (true, false) => ("yes: allowed", ExitCode::SUCCESS),
+        (true, true) => ("yes, but in mode strict denied", ExitCode::SUCCESS),
+        (false, _) => ("no: denied", ExitCode::FAILURE),
+    };
+    let rule = escape_control(decision["rule"].as_str().unwrap_or_default());
+    output::print(args.client.output, &decision, || format!("{verdict} by {rule}\n"))?;
+    Ok(code)
+}
+
+fn render_identity(identity: &Value) -> String {
+    let mut table = Table::new(["PRINCIPAL", "PRESET", "ROLES", "RUN AS", "MODE"], "no identity");
+    table.row(["principal", "preset", "roles", "unix_users", "mode"].map(|key| match &identity[key] {
+        Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+        Value::Null if key == "principal" => "(anonymous)".to_owned(),
+        other => other.as_str().unwrap_or_default().to_owned(),
+    }));
+    table.render()
+}
