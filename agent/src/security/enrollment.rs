@@ -114,7 +114,12 @@ impl Security {
             None => (self.tls.clone(), self.config.secret.as_ref()),
         };
         let key_file = self.config.work_dir.join(JOIN_KEY_FILE);
-        let key = PrivateKey::load_or_create(&key_file)?;
+        let mut key = PrivateKey::load_or_create(&key_file)?;
+        // A crash can leave the file of an earlier join, and its key may have been revoked since.
+        if self.tls.certificate().is_some_and(|current| current.key == key.public_key()) {
+            key = PrivateKey::generate()?;
+            tepui_tls::write_private(&key_file, key.to_pem().as_bytes())?;
+        }
         let agent_id = handle.query(|agent| agent.agent_id().to_owned()).await;
         let agent_id = agent_id.ok_or(SecurityError::Other("the agent is stopping"))?;
         let request = serde_json::to_vec(&JoinRequest {
