@@ -24,7 +24,7 @@ pub enum LeaseLost {
     /// The masters have launched a newer generation, or are about to.
     #[error("this driver was replaced by generation {generation}")]
     Replaced {
-        /// The newest generation.
+        /// The newest generation, or the next one if a secure cluster does not disclose it.
         generation: u64,
     },
     /// No renewal succeeded within the lease duration, so the masters may be launching a new generation.
@@ -135,6 +135,9 @@ impl Lease {
                     }
                     debug!(generation = self.generation, "lease renewed");
                     return Ok(sent_at);
+                }
+                Ok(Err(error)) if self.client.is_fenced(&error) => {
+                    return Err(LeaseLost::Replaced { generation: self.generation.saturating_add(1) });
                 }
                 Ok(Err(error)) => {
                     warn!(%error, "failed to renew the driver's lease, retrying");

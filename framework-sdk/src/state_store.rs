@@ -49,7 +49,7 @@ pub enum Cas {
     },
     /// A newer generation of the driver exists, so this process must stop.
     Fenced {
-        /// The latest generation.
+        /// The latest generation, or the next one if a secure cluster does not disclose it.
         generation: u64,
     },
 }
@@ -159,7 +159,12 @@ impl RegisterClient {
     }
 
     async fn write(&self, call: &Call) -> Result<Cas, RegisterError> {
-        let response = self.client.tepui_with(call, Some(&self.token), self.deadline()).await?;
+        let response = match self.client.tepui_with(call, Some(&self.token), self.deadline()).await {
+            Err(error) if self.client.is_fenced(&error) => {
+                return Ok(Cas::Fenced { generation: self.generation.saturating_add(1) });
+            }
+            response => response?,
+        };
         let cas = response.state_cas.ok_or(OperatorError::Incomplete("state_cas"))?;
         match CasResult::try_from(cas.result.unwrap_or_default()) {
             Ok(CasResult::Ok) => Ok(Cas::Ok(cas.version.unwrap_or_default())),

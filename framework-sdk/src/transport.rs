@@ -278,6 +278,10 @@ impl Transport {
         builder.headers(request.headers.clone()).send().await.map_err(|error| self.classify(address, &error))
     }
 
+    pub(crate) fn has_credentials(&self) -> bool {
+        self.authorization.is_some()
+    }
+
     fn scheme(&self) -> &'static str {
         if self.config.is_tls() { "https" } else { "http" }
     }

@@ -151,6 +151,14 @@ impl Client {
         Instant::now() + self.retry_timeout
     }
 
+    /// Returns whether a call with a driver's token failed because a secure cluster no longer knows that token.
+    pub(crate) fn is_fenced(&self, error: &OperatorError) -> bool {
+        let transport = self.caller.transport();
+        matches!(error, OperatorError::Call(CallError::Refused { status: 401, .. }))
+            && transport.config().is_tls()
+            && !transport.has_credentials()
+    }
+
     fn request(&self, call: &Call) -> Request {
         Request::post(PATH, self.media_type, wire::encode(self.media_type, call))
     }
