@@ -13,6 +13,7 @@ use tepui_sdk::v1::{self, command_info::Uri};
 
 use super::Installation;
 use crate::args::{ClientArgs, parse_duration};
+use crate::commands::secret::SecretFlags;
 use crate::commands::submit::{self, Policy};
 use crate::commands::{drivers, run};
 use crate::files::{self, LocalFile};
@@ -36,9 +37,14 @@ pub(crate) struct DriverArgs {
     /// If a driver with this name is active, restart it with the new application and settings.
     #[arg(long)]
     pub(crate) replace: bool,
-    /// Role whose resources the driver and its tasks use [default: *].
+    /// Role whose resources the driver and its tasks use [default: the first that the token allows, or *].
     #[arg(long)]
     pub(crate) role: Option<String>,
+    /// User to run the driver and its tasks as, on agents that run as root [default: the first that the token allows].
+    #[arg(long)]
+    user: Option<String>,
+    #[command(flatten)]
+    secrets: SecretFlags,
     /// Resources of the driver, with mem and disk in MiB [default: derived from the engine's settings].
     #[arg(long, value_name = "RESOURCES")]
     pub(crate) resources: Option<String>,
@@ -112,6 +118,11 @@ impl DriverArgs {
         self.name.clone().unwrap_or_else(|| derived.trim_matches('-').to_owned())
     }
 
+    /// Returns whether the client is configured for a secure cluster.
+    pub(crate) fn is_secure(&self) -> anyhow::Result<bool> {
+        Ok(self.client.config()?.is_tls())
+    }
+
     /// Uploads the driver's files and submits it.
     pub(crate) async fn submit(
         &self,
@@ -135,6 +146,10 @@ impl DriverArgs {
 
         let client = self.client.client()?;
         self.wait_for_feature_level(&client).await?;
+        tepui_streaming::submit::apply_defaults(&client, &mut spec).await?;
+        if let (None, Some(role)) = (&self.role, &spec.role) {
+            add_variable(spec.command.get_or_insert_default(), "TEPUI_DRIVER_ROLE", role.clone());
+        }
         if self.replace {
             ensure_same_engine(&client, &spec).await?;
         }
@@ -147,11 +162,8 @@ impl DriverArgs {
         let uploaded = files::upload(&client, &local).await?;
         let command = spec.command.get_or_insert_default();
         command.uris = engine.into_iter().chain(submission.uris).chain(uploaded).collect();
-        command.environment.get_or_insert_default().variables.push(v1::environment::Variable {
-            name: Some("TEPUI_DRIVER_URIS".to_owned()),
-            value: Some(escape_non_ascii(&serde_json::to_string(&command.uris)?)),
-            ..Default::default()
-        });
+        let uris = escape_non_ascii(&serde_json::to_string(&command.uris)?);
+        add_variable(command, "TEPUI_DRIVER_URIS", uris);
         Ok(spec)
     }
 
@@ -177,11 +189,22 @@ impl DriverArgs {
         let mut variables = self.env.clone();
         variables.extend(submission.env.iter().map(|(name, value)| format!("{name}={value}")));
         variables.extend(self.role.iter().map(|role| format!("TEPUI_DRIVER_ROLE={role}")));
-        let command = v1::CommandInfo {
+        let mut command = v1::CommandInfo {
+            user: self.user.clone(),
             shell: Some(false),
             arguments: submission.argv.clone(),
             ..run::command(&submission.argv, &variables)?
         };
+        let mut for_tasks = v1::CommandInfo::default();
+        self.secrets.apply(&mut for_tasks);
+        self.secrets.apply(&mut command);
+        if let Some(references) = for_tasks.environment {
+            add_variable(
+                &mut command,
+                "TEPUI_TASK_VARIABLES",
+                escape_non_ascii(&serde_json::to_string(&references.variables)?),
+            );
+        }
         let derived = format!("cpus:{};mem:{}", submission.cpus, submission.mem_mib);
         let resources = Resources::parse(self.resources.as_ref().unwrap_or(&derived));
 
@@ -232,6 +255,12 @@ impl DriverArgs {
             tokio::time::sleep(FEATURE_LEVEL_POLL_INTERVAL).await;
         }
     }
+}
+
+fn add_variable(command: &mut v1::CommandInfo, name: &str, value: String) {
+    let variable =
+        v1::environment::Variable { name: Some(name.to_owned()), value: Some(value), ..Default::default() };
+    command.environment.get_or_insert_default().variables.push(variable);
 }
 
 /// A replacement inherits tasks and registers, which another kind of driver cannot interpret.

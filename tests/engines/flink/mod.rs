@@ -95,3 +95,22 @@ async fn twenty_leader_kills_restart_nothing() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long; run by .ci/full engines"]
+async fn a_job_in_a_secure_cluster_uses_tls_and_survives_a_rotation() -> Result<()> {
+    let scenario = async |cluster: &mut Cluster| {
+        job::build_jar(cluster, "CountJob").await?;
+        job::submit_count(cluster, &[]).await?;
+        wait_for_progress(cluster, 1).await?;
+        let task_managers = cluster.wait_for_tasks(NAME, 1).await?;
+        ensure!(cluster.task_log(&task_managers[0]).contains("pekko.ssl.tcp://"), "Flink's RPC lacks TLS");
+        cluster.tepui(&["ca", "rotate"]).await?;
+        cluster.kill_driver(NAME).await?;
+        cluster.wait_for_driver(NAME, 2).await?;
+        wait_for_progress(cluster, 1).await?;
+        assert_eq!(cluster.tasks(NAME).await?, task_managers);
+        job::stop(cluster, &[]).await.map(drop)
+    };
+    harness::run_with(Engine::Flink, |options| options.secure = true, scenario).await
+}

@@ -17,6 +17,9 @@ impl Cluster {
         let mut command = Command::new(program);
         command.envs(ENVIRONMENT).envs(self.engine.environment());
         command.env("TEPUI_MASTERS", self.masters()).env(CLUSTER_VARIABLE, self.servers.dir());
+        if self.servers.client_file().exists() {
+            command.env("TEPUI_CLIENT_FILE", self.servers.client_file());
+        }
         command.current_dir(&self.dir).stdin(Stdio::null()).kill_on_drop(true);
         command
     }

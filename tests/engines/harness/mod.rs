@@ -189,14 +189,13 @@ impl Cluster {
 
     async fn start(&mut self) -> anyhow::Result<()> {
         self.note(&format!("starting a cluster in {}", self.dir.display()));
-        for index in 0..self.servers.masters().len() {
-            self.servers.start_master(index)?;
-        }
         for index in 0..self.servers.agents().len() {
             let variables = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
             self.servers.agent_environment(index).extend(variables);
-            self.servers.start_agent(index)?;
         }
+        Box::pin(self.servers.start_all(WAIT_TIMEOUT)).await?;
+        // Only now does a secure cluster have a client file.
+        self.operator = self.servers.operator()?.retry_timeout(WAIT_TIMEOUT);
         self.wait_for_servers().await.context("start the cluster")
     }
 

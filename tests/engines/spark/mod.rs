@@ -30,6 +30,7 @@ mod dstreams;
 mod errors;
 mod java_application;
 mod job;
+mod secure;
 mod structured;
 
 use anyhow::Context;

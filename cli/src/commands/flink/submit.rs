@@ -23,6 +23,8 @@ use crate::output;
 
 const PLAN_FILE: &str = "tepui-flink.json";
 const START_SCRIPT: &str = "tepui-flink.sh";
+/// Written by the planner next to the plan, if it turns on Flink's internal TLS.
+const KEY_STORE: &str = "tepui-flink.p12";
 const JOB_JAR: &str = "tepui-flink-job.jar";
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 /// `Exit.FAILED` of the plugin.
@@ -87,6 +89,7 @@ struct PlanRequest<'a> {
     task_managers: u32,
     savepoint: Option<&'a str>,
     fresh: bool,
+    secure: bool,
     jar: Option<&'a str>,
     class: Option<&'a str>,
     arguments: &'a [String],
@@ -130,6 +133,7 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
         task_managers: args.task_managers,
         savepoint: args.from_savepoint.as_deref(),
         fresh: args.fresh,
+        secure: args.driver.is_secure()?,
         jar,
         class: args.class.as_deref(),
         arguments: &args.arguments,
@@ -140,6 +144,8 @@ pub(super) async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     std::fs::write(scratch.path().join(START_SCRIPT), include_str!("start.sh"))
         .context("write the start script")?;
     files.extend([PLAN_FILE, START_SCRIPT].map(|file| (scratch.path().join(file), file.to_owned())));
+    let key_store = scratch.path().join(KEY_STORE);
+    files.extend(key_store.exists().then(|| (key_store, KEY_STORE.to_owned())));
 
     args.check_predecessor(&name).await?;
     let submission = Submission {

@@ -63,6 +63,9 @@ impl SubmitArgs {
         check_settings(&settings)?;
         remove_client_settings(&mut settings);
         self.merge_driver_flags(&mut settings);
+        if self.driver.is_secure()? {
+            apply_secure_defaults(&mut settings);
+        }
         let mut env = build_environment(&settings);
         env.extend(replace_secret(&mut settings));
         let mem_mib = configure_jvm(&mut settings)?;
@@ -104,7 +107,7 @@ impl SubmitArgs {
     fn merge_driver_flags(&mut self, settings: &mut Properties) {
         let driver = &mut self.driver;
         if let Some(masters) = self.options.master.take() {
-            driver.client.masters = masters;
+            driver.client.masters = Some(masters);
         }
         if let Some(name) = &driver.name {
             settings.set("spark.app.name", name);
@@ -174,6 +177,24 @@ fn remove_client_settings(settings: &mut Properties) {
         if settings.remove(key).is_some() {
             output::print_status(&format!("warning: {key} is not used: {reason}"));
         }
+    }
+}
+
+/// Protects Spark's own ports, unless the user's settings decide otherwise.
+fn apply_secure_defaults(settings: &mut Properties) {
+    let set_default = |settings: &mut Properties, key: &str, value: &str| {
+        if settings.get(key).is_none() {
+            settings.set(key, value);
+        }
+    };
+    set_default(settings, "spark.ui.killEnabled", "false");
+    // An external shuffle service has its own configuration, which the others would have to match.
+    if settings.is_true("spark.shuffle.service.enabled") {
+        return;
+    }
+    set_default(settings, "spark.authenticate", "true");
+    if settings.is_true("spark.authenticate") && !settings.is_true("spark.ssl.rpc.enabled") {
+        set_default(settings, "spark.network.crypto.enabled", "true");
     }
 }
 

@@ -65,7 +65,7 @@ fn the_driver_is_sized_and_placed_by_the_settings() {
     let line = "--master spark+tepui://m:1,n:2 -c spark.mesos.role=etl -c spark.executor.uri=/s.tgz ~/app.py";
     let (.., driver) = translate(line).unwrap();
     assert_eq!(
-        [driver.client.masters, driver.role.unwrap(), driver.engine_uri.unwrap()],
+        [driver.client.masters.unwrap(), driver.role.unwrap(), driver.engine_uri.unwrap()],
         ["m:1,n:2", "etl", "/s.tgz"]
     );
 }

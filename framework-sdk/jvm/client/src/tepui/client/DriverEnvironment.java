@@ -77,10 +77,15 @@ public final class DriverEnvironment {
         return uris.list().stream().map(Uri::new).collect(Collectors.toList());
     }
 
+    /** Returns the references of the submit command's {@code --secret} flags, for passing on to its tasks. */
+    public List<Json> secrets() {
+        return Json.parse(variables.getOrDefault("TEPUI_TASK_VARIABLES", "[]")).list();
+    }
+
     /** Returns the variables with which a task can read the driver's registers, but not write them. */
     public Map<String, String> taskEnvironment() {
         Map<String, String> selected = new TreeMap<>(variables);
-        selected.keySet().retainAll(Set.of(MASTERS, NAME, REGISTER_TOKEN));
+        selected.keySet().retainAll(Set.of(MASTERS, NAME, REGISTER_TOKEN, ClientConfig.CA_CERT));
         return selected;
     }
 }

@@ -28,13 +28,15 @@ final class HttpConnection implements AutoCloseable {
     }
 
     final String address;
+    private final ClientConfig config;
     private final SocketChannel channel;
     private Future<?> timeout;
     private String abortReason;
     private boolean sent;
 
-    HttpConnection(String address) throws IOException {
+    HttpConnection(String address, ClientConfig config) throws IOException {
         this.address = address;
+        this.config = config;
         this.channel = SocketChannel.open();
     }
 
@@ -46,6 +48,7 @@ final class HttpConnection implements AutoCloseable {
         Socket socket = channel.socket();
         socket.connect(new InetSocketAddress(host, Integer.parseInt(address.substring(colon + 1))), CONNECT_TIMEOUT_MS);
         socket.setTcpNoDelay(true);
+        socket = config.secure(socket);
 
         String content = body == null ? "" : body.toString();
         StringBuilder request = new StringBuilder(body == null ? "GET " : "POST ").append(path).append(" HTTP/1.1\r\n");

@@ -30,6 +30,7 @@ final class LeaderDetector implements AutoCloseable {
     private static final long STANDBY_RETRY_DELAY_MS = 1_000;
     private static final long MIN_REFRESH_INTERVAL_MS = 2_000;
 
+    private final ClientConfig config;
     private final List<String> configured;
     private final Map<String, Watcher> watchers = new LinkedHashMap<>();
     /** Connections to leaders, each with the epoch for which it was opened. */
@@ -39,7 +40,8 @@ final class LeaderDetector implements AutoCloseable {
     private long nextRefreshMs;
     private boolean closed;
 
-    LeaderDetector(String addresses) {
+    LeaderDetector(String addresses, ClientConfig config) {
+        this.config = config;
         configured = parseAddresses(addresses);
         synchronized (this) {
             configured.forEach(this::watch);
@@ -83,7 +85,7 @@ final class LeaderDetector implements AutoCloseable {
         } else if (closed) {
             throw new IOException("the client is closed");
         }
-        HttpConnection connection = new HttpConnection(leader.address);
+        HttpConnection connection = new HttpConnection(leader.address, config);
         connections.keySet().removeIf(HttpConnection::isClosed);
         connections.put(connection, epoch);
         return connection;
@@ -189,7 +191,7 @@ final class LeaderDetector implements AutoCloseable {
 
         private void run() {
             for (int failures = 0; ; failures = Math.min(failures + 1, 10)) {
-                try (HttpConnection connection = new HttpConnection(address)) {
+                try (HttpConnection connection = new HttpConnection(address, config)) {
                     stream = connection;
                     HttpResponse response = connection.send("/tepui/v1/masters", Map.of(), null, READ_TIMEOUT_MS);
                     if (!response.isSuccess()) {

@@ -14,6 +14,7 @@ public final class Masters implements AutoCloseable {
     private static final String DRIVER_TOKEN_HEADER = "Tepui-Driver-Token";
     private static final long SANDBOX_TIMEOUT_MS = 10_000;
 
+    final ClientConfig config;
     final LeaderDetector detector;
     /** The credentials that every call carries. */
     final Map<String, String> headers = new HashMap<>();
@@ -29,6 +30,7 @@ public final class Masters implements AutoCloseable {
     }
 
     Masters(String addresses, String principal, String secret, Map<String, String> variables) {
+        config = ClientConfig.load(LeaderDetector.parseAddresses(addresses), variables);
         String user = principal != null ? principal : variables.getOrDefault("TEPUI_PRINCIPAL", "");
         String password = secret != null ? secret : variables.get("TEPUI_SECRET");
         if (user.isEmpty() && secret != null) {
@@ -36,12 +38,14 @@ public final class Masters implements AutoCloseable {
         } else if (!user.isEmpty() && password != null) {
             byte[] pair = (user + ":" + password).getBytes(StandardCharsets.UTF_8);
             headers.put("Authorization", "Basic " + Base64.getEncoder().encodeToString(pair));
+        } else if (!config.token.isEmpty()) {
+            headers.put("Authorization", "Bearer " + config.token);
         }
         if (!addToken(DRIVER_TOKEN_HEADER, DriverEnvironment.TOKEN, variables)) {
             addToken("Tepui-Register-Token", DriverEnvironment.REGISTER_TOKEN, variables);
         }
         this.principal = user.isEmpty() ? null : user;
-        this.detector = new LeaderDetector(addresses);
+        this.detector = new LeaderDetector(addresses, config);
     }
 
     /** Starts watching the masters in TEPUI_MASTERS. */
@@ -99,7 +103,8 @@ public final class Masters implements AutoCloseable {
             boolean hasToken = headers.keySet().stream().anyMatch(header -> header.endsWith("-Token"));
             message += hasToken
                     ? "; the driver has been replaced or has ended"
-                    : "; set a valid principal and secret, for example in TEPUI_PRINCIPAL and TEPUI_SECRET";
+                    : "; set a valid principal and secret, for example in TEPUI_PRINCIPAL and TEPUI_SECRET, "
+                            + "or a token with TEPUI_CLIENT_FILE";
         }
         return new RejectedException(response.status, message);
     }

@@ -168,7 +168,8 @@ public final class Scheduler implements AutoCloseable {
     /** Returns the URL at which a master serves the first MiB of a file in a task's sandbox. */
     public String sandboxUrl(String agentId, String taskId, String file) {
         String master = masters.leader().orElse(masters.detector.addresses().get(0));
-        return "http://" + master + sandboxPath(agentId, taskId, file) + "&length=" + MAX_SANDBOX_READ_BYTES;
+        return masters.config.scheme() + "://" + master + sandboxPath(agentId, taskId, file)
+                + "&length=" + MAX_SANDBOX_READ_BYTES;
     }
 
     /** Reads the end of a file in a task's sandbox. Blocks, and needs a principal if read-only endpoints do. */
@@ -397,7 +398,7 @@ public final class Scheduler implements AutoCloseable {
     /** Sends one call. After an IOException, its outcome is unknown or the subscription is invalid. */
     private void send(Subscription current, Json call) throws IOException, InterruptedException {
         while (true) {
-            try (HttpConnection connection = new HttpConnection(current.stream.address)) {
+            try (HttpConnection connection = new HttpConnection(current.stream.address, masters.config)) {
                 synchronized (session) {
                     if (subscription != current) {
                         return;

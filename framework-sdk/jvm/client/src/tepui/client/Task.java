@@ -14,6 +14,7 @@ public final class Task {
     private final Map<String, String> environment = new LinkedHashMap<>();
     private final Map<String, String> labels = new LinkedHashMap<>();
     private final Set<Json> uris = new LinkedHashSet<>();
+    private final List<Json> secrets = new ArrayList<>();
     private Json info;
     private Json command;
 
@@ -46,6 +47,12 @@ public final class Task {
 
     public Task env(Map<String, String> variables) {
         variables.forEach(this::env);
+        return this;
+    }
+
+    /** Adds variables that reference secrets, which the agent resolves. */
+    public Task secrets(List<Json> variables) {
+        secrets.addAll(variables);
         return this;
     }
 
@@ -87,6 +94,7 @@ public final class Task {
         }
         List<Json> variables = new ArrayList<>();
         environment.forEach((name, value) -> variables.add(Json.object("name", name, "value", value)));
+        variables.addAll(secrets);
         Json complete = command.with("uris", uris).with("environment", Json.object("variables", variables));
         return info.with("command", complete).with("labels", Json.labels(labels));
     }

@@ -55,7 +55,8 @@ public final class FaultTest {
     }
 
     static void aSilentMasterTimesOut() throws Exception {
-        try (FakeMaster master = new FakeMaster(); HttpConnection connection = new HttpConnection(master.address())) {
+        try (FakeMaster master = new FakeMaster();
+                HttpConnection connection = new HttpConnection(master.address(), ClientConfig.PLAIN)) {
             Check.fails("Exception", () -> connection.send("/", Map.of(), Json.object(), 50));
             Check.equal(master.address() + ": no response for 50 ms", connection.describe(new IOException()));
         }

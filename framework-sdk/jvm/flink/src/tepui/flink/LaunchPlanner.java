@@ -55,7 +55,11 @@ public final class LaunchPlanner {
     public static void main(String[] args) {
         try {
             var file = Paths.get(args[0]);
-            Files.write(file, plan(Json.parse(Files.readAllBytes(file))).toBytes());
+            Json plan = plan(Json.parse(Files.readAllBytes(file)));
+            if (plan.get("secure").bool(false)) {
+                plan = SecureDefaults.apply(plan, file.getParent());
+            }
+            Files.write(file, plan.toBytes());
         } catch (IOException | RuntimeException e) {
             System.out.println(Exit.describe(e));
             System.exit(Exit.FAILED);

@@ -165,7 +165,8 @@ final class TaskManagerScheduler implements Scheduler.Listener {
     private Task buildTask(String id, Allocation allocation) {
         Task task = new Task(id, driver.name() + " TaskManager", allocation)
                 .command(LaunchPlan.toStrings(plan.get("taskmanager", "command")))
-                .uris(driver.uris());
+                .uris(driver.uris())
+                .secrets(driver.secrets());
         LaunchPlan.toSettings(plan.get("settings")).forEach((key, value) -> {
             if (key.startsWith(ENVIRONMENT_PREFIX)) {
                 task.env(key.substring(ENVIRONMENT_PREFIX.length()), value);

@@ -13,6 +13,7 @@ import org.apache.spark.rpc.RpcEndpointAddress;
 import org.apache.spark.scheduler.cluster.CoarseGrainedSchedulerBackend;
 import org.apache.spark.util.Utils;
 import scala.Tuple2;
+import tepui.client.DriverEnvironment;
 import tepui.client.Task;
 import tepui.client.Uri;
 
@@ -42,6 +43,7 @@ final class ExecutorCommand {
                 "--executor-id", executor.id, "--cores", Integer.toString(executor.cores), "--app-id", applicationId,
                 "--hostname", hostname));
         settings.taskLabels.forEach(task::label);
+        DriverEnvironment.fromEnv().map(DriverEnvironment::secrets).ifPresent(task::secrets);
         return task.command(argv).env(environment).uris(uris).killGrace(settings.decommissionTimeout);
     }
 
