@@ -13,6 +13,7 @@ use tepui_proto::tepui::operator;
 use tepui_proto::v1;
 use tepui_proto::wire;
 use tepui_sdk::operator::Client;
+use tepui_tls::{Expect, Tls};
 
 use super::{Figure, Settings};
 use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
@@ -31,15 +32,17 @@ struct Bench {
 }
 
 impl Bench {
-    async fn start(settings: &Settings) -> anyhow::Result<Self> {
+    async fn start(settings: &Settings, secure: bool) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let mut options = Options::new(&settings.executable, dir.path().join("cluster"));
         options.agents = 1;
         options.master_args = settings.master_args();
         options.log = "warn".to_owned();
-        let cluster = LocalCluster::start(options)?;
+        options.secure = secure;
+        let mut cluster = LocalCluster::prepare(options)?;
+        Box::pin(cluster.start_all(WAIT_TIMEOUT)).await?;
         cluster.wait_for_leader(WAIT_TIMEOUT).await?;
-        let operator = Client::new(cluster.masters())?;
+        let operator = cluster.operator()?;
         let file = dir.path().join("env");
         let command = format!("env > {0}.part && mv {0}.part {0}; exec sleep 100000", file.display());
         operator
@@ -57,8 +60,9 @@ impl Bench {
             let line = variables.lines().find_map(|line| line.strip_prefix(&format!("{name}=")));
             line.map(str::to_owned).with_context(|| format!("the driver's environment lacks {name}"))
         };
-        let http = reqwest::Client::builder()
-            .no_proxy()
+        let tls = cluster.ca_certificate().map(|ca| Tls::trusting(&ca)).transpose()?.unwrap_or_default();
+        let http = tls
+            .client_builder(Expect::Master)
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(Duration::from_millis(200))
             .timeout(Duration::from_millis(1_000))
@@ -89,7 +93,7 @@ impl Bench {
         };
         let response = self
             .http
-            .post(format!("http://{master}/tepui/v1/operator"))
+            .post(format!("{}/tepui/v1/operator", self.cluster.url(master)))
             .header("content-type", MediaType::Protobuf.as_str())
             .header("accept", MediaType::Protobuf.as_str())
             .header("tepui-driver-token", &self.token)
@@ -150,9 +154,9 @@ impl Bench {
 }
 
 /// P4: failover after the leader is killed.
-pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub(super) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let mut bench = Bench::start(settings).await?;
+    let mut bench = Bench::start(settings, secure).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 100 } {
         let leader = bench.wait_until_healthy().await?;
@@ -167,13 +171,19 @@ pub(super) async fn kill(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
         settings.profile_name(),
         distribution(&samples)
     );
-    Ok(vec![Figure::of("P4", &what, "ms", "p50 <= 350, p99 <= 1000", samples)])
+    Ok(vec![Figure::of(
+        if secure { "tls-failover" } else { "P4" },
+        &what,
+        "ms",
+        "p50 <= 350, p99 <= 1000",
+        samples,
+    )])
 }
 
 /// P6: leadership transfer after the leader receives SIGTERM.
 pub(super) async fn leadership_transfer(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
-    let mut bench = Bench::start(settings).await?;
+    let mut bench = Bench::start(settings, false).await?;
     let mut samples = Vec::new();
     for _round in 0..if settings.short { 3 } else { 50 } {
         let leader = bench.wait_until_healthy().await?;

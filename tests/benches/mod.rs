@@ -6,6 +6,7 @@ mod commands;
 mod cpu_time;
 mod elections;
 mod failover;
+mod handshakes;
 mod inputs;
 mod launches;
 mod machine;
@@ -88,7 +89,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 21] = [
+pub const BENCHMARKS: [(&str, &str); 23] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -108,6 +109,8 @@ pub const BENCHMARKS: [(&str, &str); 21] = [
     ("registry", "registry"),
     ("snapshots", "snapshots"),
     ("spark", "spark"),
+    ("tls-failover", "tls-failover"),
+    ("handshakes", "handshakes"),
     ("elections", "elections"),
     ("soak", "soak"),
 ];
@@ -127,7 +130,9 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P1" => run_blocking(settings, allocator::full_cycles).await?,
         "P2" => run_blocking(settings, allocator::quotas).await?,
         "P3" => run_blocking(settings, allocator::reoffer_latency).await?,
-        "P4" => failover::kill(settings).await?,
+        "P4" => failover::kill(settings, false).await?,
+        "tls-failover" => failover::kill(settings, true).await?,
+        "handshakes" => Box::pin(handshakes::cost(settings)).await?,
         "P5" => storm::storm(settings).await?,
         "P6" => failover::leadership_transfer(settings).await?,
         "elections" => elections::spurious(settings).await?,

@@ -62,11 +62,9 @@ pub fn stable_options(executable: &str, masters: usize, agents: usize) -> Option
 /// # Errors
 /// If the cluster fails to start. The message includes the tails of the server logs.
 pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
-    let lock = MachineLock::shared()?;
-    let dir = tempfile::Builder::new().prefix("tepui-test-").tempdir()?;
     let agents = options.agents;
-    let cluster = LocalCluster::start(Options { dir: dir.path().join("cluster"), ..options })?;
-    let started = TestCluster { cluster, _dir: dir, _lock: lock };
+    let mut started = prepare(options)?;
+    Box::pin(started.cluster.start_all(WAIT_TIMEOUT)).await?;
     started.cluster.wait_for_leader(WAIT_TIMEOUT).await?;
     started.wait_for_agents(agents).await?;
     wait_for_followers(&started.cluster).await?;
@@ -79,13 +77,10 @@ pub async fn start(options: Options) -> anyhow::Result<TestCluster> {
 /// # Errors
 /// If they do not agree within [`WAIT_TIMEOUT`].
 pub async fn wait_for_followers(cluster: &LocalCluster) -> anyhow::Result<()> {
-    let http = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-    let http = http.timeout(WAIT_TIMEOUT).build()?;
     let agreed = eventually("all masters to agree on the leader", || async {
         let mut leaders = Vec::new();
         for master in cluster.masters() {
-            let response = http.get(format!("http://{master}/redirect")).send().await.ok()?;
-            leaders.push(response.headers().get("location")?.clone());
+            leaders.push(cluster.leader_according_to(&master).await?);
         }
         leaders.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
     });
@@ -109,7 +104,7 @@ impl TestCluster {
     /// # Errors
     /// If the HTTP client cannot be built.
     pub fn operator(&self) -> anyhow::Result<tepui_sdk::operator::Client> {
-        Ok(tepui_sdk::operator::Client::new(self.cluster.masters())?)
+        self.cluster.operator()
     }
 
     /// Waits until the leading master reports exactly `count` active agents.

@@ -39,7 +39,7 @@ fn packages_depend_only_on_what_they_may() {
         assert_never(core, &io_crates);
         assert_never(
             core,
-            &["tepui-http", "tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"],
+            &["tepui-http", "tepui-tls", "tepui-raft-store", "tepui-sdk", "tepui-scheduler", "tepui-agent"],
         );
     }
     assert_never("scheduler/core/Cargo.toml", &["tepui-agent-core"]);
@@ -47,6 +47,7 @@ fn packages_depend_only_on_what_they_may() {
     assert_never("proto/Cargo.toml", &["tokio", "axum", "reqwest"]);
     assert_never("proto/Cargo.toml", &servers);
     assert_never("proto/Cargo.toml", &["tepui-http", "tepui-sdk", "tepui-streaming"]);
+    assert_never("proto/tls/Cargo.toml", &["tepui-proto"]);
     assert_never("proto/http/Cargo.toml", &servers);
     assert_never("proto/http/Cargo.toml", &["tepui-sdk", "tepui-streaming"]);
     assert_never(

@@ -7,6 +7,7 @@ mod members;
 mod placement;
 mod ports;
 mod processes;
+mod secure;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use tepui_tls::{Expect, Tls};
 
 pub use placement::Placement;
 use ports::PortReservations;
@@ -53,6 +55,8 @@ pub struct Options {
     pub peer_gateways: Vec<u16>,
     /// Network placement of the masters, followed by that of the agents. Servers without an entry use loopback.
     pub placements: Vec<Placement>,
+    /// Uses TLS and tokens instead of a shared secret. Start such a cluster with [`LocalCluster::start_all`].
+    pub secure: bool,
 }
 
 impl Options {
@@ -71,6 +75,7 @@ impl Options {
             log: crate::logging::SERVER_LOG.to_owned(),
             peer_gateways: Vec::new(),
             placements: Vec::new(),
+            secure: false,
         }
     }
 }
@@ -95,6 +100,8 @@ pub struct LocalCluster {
     masters: Vec<Node>,
     agents: Vec<Node>,
     client: reqwest::Client,
+    /// The CAs that `client` trusts.
+    tls: Tls,
     ports: PortReservations,
     keep: bool,
 }
@@ -106,13 +113,12 @@ impl LocalCluster {
     /// Fails if a directory cannot be created, a port cannot be reserved or a process cannot be started.
     pub fn start(options: Options) -> anyhow::Result<Self> {
         let mut cluster = Self::prepare(options)?;
-        for index in 0..cluster.masters.len() {
-            cluster.start_master(index)?;
-        }
-        for index in 0..cluster.agents.len() {
-            cluster.start_agent(index)?;
-        }
+        cluster.spawn_all()?;
         Ok(cluster)
+    }
+
+    fn spawn_all(&mut self) -> anyhow::Result<()> {
+        self.masters.iter_mut().chain(&mut self.agents).try_for_each(|node| node.start(&self.options))
     }
 
     /// Creates the directories and reserves the ports without starting any process.
@@ -126,7 +132,13 @@ impl LocalCluster {
         options.executable = fs::canonicalize(&options.executable)
             .with_context(|| format!("find {}", options.executable.display()))?;
         let secret = options.dir.join("secret");
-        if !secret.exists() {
+        let is_other_kind =
+            if options.secure { secret.exists() } else { options.dir.join(secure::CLIENT_FILE).exists() };
+        if is_other_kind {
+            let (dir, word) = (options.dir.display(), if options.secure { "without" } else { "with" });
+            anyhow::bail!("the cluster in {dir} was created {word} --secure; start it the same way");
+        }
+        if !options.secure && !secret.exists() {
             let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&secret)?;
             writeln!(file, "{}", uuid::Uuid::new_v4()).context("write the secret")?;
         }
@@ -148,10 +160,14 @@ impl LocalCluster {
             .map(|((api, peer), id)| {
                 let mut node = Node::new(&options, "master", id, *api, &secret, placement(id - 1));
                 node.peer_port = Some(*peer);
-                node.arguments.extend(
-                    ["--node-id", &id.to_string(), "--peer-port", &peer.to_string()].map(str::to_owned),
-                );
-                node.arguments.extend(["--masters".to_owned(), members.join(",")]);
+                node.arguments.extend(["--peer-port".to_owned(), peer.to_string()]);
+                let (host, first) = (placement(id - 1).advertised.to_string(), placement(0).advertised);
+                let membership: &[&str] = match (options.secure, id) {
+                    (false, _) => &["--node-id", &id.to_string(), "--masters", &members.join(",")],
+                    (true, 1) => &["--hostname", &host, "--secure"],
+                    (true, _) => &["--hostname", &host, "--join", &format!("{first}:{}", addresses[0].0)],
+                };
+                node.arguments.extend(membership.iter().map(|word| (*word).to_owned()));
                 if id == 1 {
                     node.arguments.push("--bootstrap".to_owned());
                 }
@@ -174,14 +190,14 @@ impl LocalCluster {
             agents.push(node);
         }
         tepui_sdk::transport::install_crypto();
-        let client = reqwest::Client::builder()
-            .tls_certs_only([])
-            .no_proxy()
+        let tls = Tls::new();
+        let client = tls
+            .client_builder(Expect::Master)
             .timeout(Duration::from_secs(2))
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("create the HTTP client")?;
-        Ok(LocalCluster { options, masters, agents, client, ports, keep: false })
+        Ok(LocalCluster { options, masters, agents, client, tls, ports, keep: false })
     }
 
     /// Returns the cluster directory.
@@ -349,12 +365,7 @@ impl LocalCluster {
     pub async fn leader(&self) -> Option<usize> {
         let mut votes: BTreeMap<usize, usize> = BTreeMap::new();
         for node in self.masters.iter().filter(|node| node.process.is_some()) {
-            let Ok(response) = self.client.get(format!("http://{}/redirect", node.address)).send().await
-            else {
-                continue;
-            };
-            let location = response.headers().get("location").and_then(|value| value.to_str().ok());
-            let leader_address = location.map(|location| location.trim_start_matches('/').to_owned());
+            let leader_address = self.leader_according_to(&node.address).await;
             if let Some(index) =
                 self.masters.iter().position(|node| Some(&node.address) == leader_address.as_ref())
             {
@@ -363,6 +374,15 @@ impl LocalCluster {
         }
         let (index, _) = votes.into_iter().max_by_key(|(_, votes)| *votes)?;
         self.masters[index].process.is_some().then_some(index)
+    }
+
+    /// Returns the leader's address as one master reports it.
+    pub async fn leader_according_to(&self, master: &str) -> Option<String> {
+        if let Some(ca) = self.ca_certificate() {
+            self.tls.set_trusted(&ca).ok()?;
+        }
+        let response = self.client.get(format!("{}/redirect", self.url(master))).send().await.ok()?;
+        Some(response.headers().get("location")?.to_str().ok()?.trim_start_matches('/').to_owned())
     }
 
     /// Waits until a running master is the leader, and returns its index.
@@ -440,12 +460,20 @@ impl Node {
             &port.to_string(),
             "--work-dir",
             &work_dir.display().to_string(),
-            "--secret-file",
-            &secret.display().to_string(),
         ];
         let arguments = arguments.map(str::to_owned).to_vec();
         let address = format!("{}:{port}", placement.advertised);
-        Node { name, address, work_dir, placement, peer_port: None, arguments, process: None }
+        let mut node = Node { name, address, work_dir, placement, peer_port: None, arguments, process: None };
+        if !options.secure {
+            node.arguments.extend(["--secret-file".to_owned(), secret.display().to_string()]);
+        } else if (kind, id) != ("master", 1) {
+            node.arguments.extend(["--token-file".to_owned(), node.token_file().display().to_string()]);
+        }
+        node
+    }
+
+    fn token_file(&self) -> PathBuf {
+        self.work_dir.with_extension("token")
     }
 
     fn start(&mut self, options: &Options) -> anyhow::Result<()> {

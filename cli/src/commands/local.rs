@@ -18,6 +18,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(after_help = "Examples:
   tepui local                              three masters, two agents, data in a temporary directory
   tepui local --masters 1 --agents 1
+  tepui local --secure                     with TLS, tokens and authorization
   tepui local --dir ./cluster --resources 'cpus:8;mem:8192'")]
 pub struct LocalArgs {
     /// Number of masters, from 1 to 9.
@@ -33,6 +34,9 @@ pub struct LocalArgs {
     /// directory, removed on exit].
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Require TLS and tokens, and write a client file for the administrator.
+    #[arg(long)]
+    secure: bool,
     /// Log filter of the masters and agents, which log to DIR/logs.
     #[arg(long, env = "TEPUI_LOG", default_value = SERVER_LOG, value_name = "FILTER")]
     log: String,
@@ -65,9 +69,14 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     options.agents = args.agents.into();
     options.resources = args.resources.clone();
     options.log = args.log.clone();
-    let mut cluster = LocalCluster::start(options)?;
+    options.secure = args.secure;
+    let mut cluster = LocalCluster::prepare(options)?;
+    let start = async {
+        cluster.start_all(START_TIMEOUT).await?;
+        print_addresses(&cluster, cluster.wait_for_leader(START_TIMEOUT).await?, args.output)
+    };
     let outcome = tokio::select! {
-        leader = cluster.wait_for_leader(START_TIMEOUT) => leader.and_then(|leader| print_addresses(&cluster, leader, args.output)),
+        outcome = Box::pin(start) => outcome,
         () = stop.next() => Ok(false),
     };
     if let Ok(true) = outcome {
@@ -80,21 +89,26 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
 
 fn print_addresses(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Result<bool> {
     let (masters, agents) = (cluster.masters(), cluster.agents());
+    let dashboard = format!("{}/", cluster.url(&masters[leader]));
+    let client_file = Some(cluster.client_file()).filter(|path| path.exists());
     let addresses = serde_json::json!({
         "masters": masters,
         "agents": agents,
         "leader": masters[leader],
-        "dashboard": format!("http://{}/", masters[leader]),
+        "dashboard": dashboard,
         "dir": cluster.dir(),
-        "secret_file": cluster.secret_file(),
+        "secret_file": Some(cluster.secret_file()).filter(|path| path.exists()),
+        "client_file": client_file,
     });
     output::print(format, &addresses, || {
         let list = masters.join(",");
+        let credentials = client_file.as_ref().map_or(String::new(), |path| {
+            format!(" TEPUI_CLIENT_FILE='{}'", path.display().to_string().replace('\'', "'\\''"))
+        });
         format!(
-            "masters    {list}\nagents     {}\ndashboard  http://{}/\ndata       {}\n\n\
-             In another terminal:\n  export TEPUI_MASTERS={list}\n  tepui run -- echo hello\n\nPress Ctrl-C to stop the cluster.\n",
+            "masters    {list}\nagents     {}\ndashboard  {dashboard}\ndata       {}\n\n\
+             In another terminal:\n  export TEPUI_MASTERS={list}{credentials}\n  tepui run -- echo hello\n\nPress Ctrl-C to stop the cluster.\n",
             agents.join(","),
-            masters[leader],
             cluster.dir().display(),
         )
     })?;

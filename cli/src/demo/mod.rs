@@ -47,6 +47,9 @@ pub struct DemoArgs {
     /// Run the job without killing any process.
     #[arg(long)]
     pub no_chaos: bool,
+    /// Run the cluster with TLS, tokens and authorization.
+    #[arg(long)]
+    pub secure: bool,
     /// Run the job on this engine, found through SPARK_HOME, FLINK_HOME or its Python package; needs a JDK [default:
     /// the built-in engine].
     #[arg(long, value_enum)]
@@ -82,6 +85,7 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let executable = std::env::current_exe().context("locate the current executable")?;
     let mut options = Options::new(executable, &dir);
     options.log = std::env::var("TEPUI_LOG").unwrap_or(options.log);
+    options.secure = args.secure;
     if args.engine.is_some() {
         options.agent_variants =
             (0..options.agents).map(|index| (engines::agent_resources(index), Vec::new())).collect();
@@ -125,15 +129,14 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
 async fn run_scenario(cluster: &mut LocalCluster, args: &DemoArgs) -> anyhow::Result<bool> {
     let start = Instant::now();
     let files = data::write_files(cluster.dir())?;
-    for index in 0..cluster.masters().len() {
-        cluster.start_master(index)?;
-    }
-    for index in 0..cluster.agents().len() {
-        cluster.start_agent(index)?;
-    }
+    cluster.start_all(Duration::from_secs(60)).await?;
+    tepui_sdk::ClientConfig::set_process_default(cluster.client_config()?);
     let leader = cluster.wait_for_leader(Duration::from_secs(60)).await?;
     println!("three masters, three agents in {}", cluster.dir().display());
-    println!("dashboard: http://{}/", cluster.masters()[leader]);
+    println!("dashboard: {}/", cluster.url(&cluster.masters()[leader]));
+    if args.secure {
+        println!("administrator's client file: {}", cluster.client_file().display());
+    }
     let mut live = LiveView::follow(cluster.masters());
     wait_until(&mut live, start, "three agents", |live| live_view::registered_agents(live) == 3).await?;
 

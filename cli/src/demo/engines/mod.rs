@@ -187,9 +187,8 @@ async fn wait_for_window(live: &LiveView, files: &JobFiles, day: &str, kills: us
 
 /// Runs `tepui` against the demo's cluster and returns its standard output.
 async fn run_tepui(cluster: &LocalCluster, arguments: &[String]) -> anyhow::Result<String> {
-    let mut command = tokio::process::Command::new(cluster.executable());
-    command.args(arguments).kill_on_drop(true);
-    command.env("TEPUI_MASTERS", cluster.masters().join(",")).env(CLUSTER_VARIABLE, cluster.dir());
+    let mut command = cluster.command();
+    command.args(arguments).env(CLUSTER_VARIABLE, cluster.dir());
     let output = command.output().await.context("run tepui")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "`tepui {}` failed: {}", arguments.join(" "), errors.trim());
