@@ -12,6 +12,7 @@
 //!     └────────── runtime/applied_state ◀─────────────────────────┘
 //! ```
 
+mod acls;
 mod artifacts;
 mod config;
 mod http;
@@ -26,6 +27,7 @@ mod settings;
 mod stats;
 mod view;
 
+pub use acls::parse_acls;
 pub use artifacts::ArtifactLimits;
 pub use config::{
     Authentication, Config, ConfigError, Limits, LogConfig, MasterAddress, OfferConfig, SetVerbosity, Timers,

@@ -52,8 +52,9 @@ async fn post(test: &TestCluster, route: &str, body: &Value) -> Result<(u16, Str
 }
 
 async fn register(test: &TestCluster, tls: &Tls, agent_id: Option<&str>) -> Result<reqwest::Response> {
-    let info = v1::AgentInfo { hostname: Some("mock".into()), ..Default::default() };
+    let info = v1::AgentInfo { hostname: Some("mock".into()), port: Some(5051), ..Default::default() };
     let call = Call {
+        format: Some(tepui_scheduler_core::validation::AGENT_LINK_FORMAT),
         r#type: Some(call::Type::Register as i32),
         agent_id: agent_id.map(|id| tepui_scheduler_core::ids::AgentId::from(id).to_proto()),
         register: Some(call::Register {
@@ -124,7 +125,8 @@ async fn tokens_are_revocable_and_the_administrator_is_never_locked_out() -> Res
     let (token, listed) = (JoinToken::parse(&reader.token)?, run(&test, "token list --output json").await?);
     assert!(listed.contains(&token.id) && !listed.contains(&token.secret), "{listed}");
     run(&test, "token revoke --user ana").await?;
-    reader.fail(&["agents"]).await?;
+    let refusal = reader.fail(&["raft", "status"]).await?;
+    assert!(refusal.contains("401") && !refusal.contains("no leading master"), "{refusal}");
 
     let revoke = format!("token revoke {}", JoinToken::parse(&admin.token)?.id);
     expect_error(&test, &revoke, "no administrator").await?;

@@ -47,7 +47,10 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
             let status: SecurityStatus = get(&args.client, STATUS_PATH).await?;
             let old_ca_cert = status.ca_certs.into_iter().next().context(NO_CA)?;
             args.complete(ROTATE_PATH, Transition { old_ca_cert, ..Default::default() }).await?;
-            output::print_status("The CA is rotated. Take a new backup: agents no longer accept the old CA.");
+            output::print_status(
+                "The CA is rotated. Take a new backup: agents no longer accept the old CA.\n\
+                 A client file outlasts six rotations; `tepui context refresh` updates it.",
+            );
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -43,7 +43,7 @@ use crate::signals::interrupted;
 Every flag can also be set as TEPUI_MASTER_<FLAG> or in the [master] table of a settings file.")]
 pub struct MasterArgs {
     /// Node ID of this master, unique in the cluster. Never reuse the ID of a master that lost its disk. Required
-    /// unless --join is set, in which case the cluster assigns one.
+    /// unless --join is set, in which case the cluster assigns one, or --secure, which makes 1 the default.
     #[arg(long, value_name = "N", conflicts_with = "join")]
     node_id: Option<u64>,
     /// IP address to listen on.
@@ -221,6 +221,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
         Some(number) => number,
         // Placeholder: the cluster assigns the node ID.
         None if !args.join.is_empty() => 0,
+        None if args.security.secure => 1,
         None => {
             anyhow::bail!("missing --node-id; set it, or use --join to join an existing cluster")
         }

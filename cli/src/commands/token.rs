@@ -53,7 +53,7 @@ struct CreateArgs {
     /// for a submitter: the role `*`].
     #[arg(long, value_name = "ROLE,…", value_delimiter = ',', conflicts_with_all = ["agent", "master"])]
     role: Vec<String>,
-    /// Unix users that a submitter's tasks may run as [default: nobody].
+    /// Unix users that a submitter's tasks may run as [default: `nobody`].
     #[arg(long, value_name = "USER,…", value_delimiter = ',', conflicts_with_all = ["agent", "master"])]
     run_as: Vec<String>,
     /// Also write a new client file for the user.

@@ -20,7 +20,7 @@ const MIN_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(5);
 pub(super) struct SecurityArgs {
     /// With --bootstrap, create a cluster that requires TLS and tokens. Otherwise, refuse to start in mode off.
     #[arg(long)]
-    secure: bool,
+    pub(super) secure: bool,
     /// Where --bootstrap --secure writes the administrator's client file [default: admin.toml in --work-dir].
     #[arg(long, value_name = "FILE")]
     admin_file: Option<PathBuf>,
@@ -85,10 +85,11 @@ fn parse_network(text: &str) -> anyhow::Result<IpNet> {
 
 fn load_acls(value: &str) -> anyhow::Result<Acls> {
     if value.trim_start().starts_with('{') {
-        return Acls::parse(value).context("invalid --acls");
+        return tepui_scheduler::parse_acls(value).context("invalid --acls");
     }
     let path = value.strip_prefix("file://").unwrap_or(value);
-    Acls::parse(&tepui_tls::read_text(Path::new(path))?).with_context(|| format!("invalid --acls in {path}"))
+    tepui_scheduler::parse_acls(&tepui_tls::read_text(Path::new(path))?)
+        .with_context(|| format!("invalid --acls in {path}"))
 }
 
 /// Tells the operator of a new secure cluster how hosts join it.
@@ -103,6 +104,7 @@ To add agents:
 To add a master:
     tepui token create --master > master.token
     tepui master --join {address} --token-file master.token --ip IP --work-dir DIR
+    tepui context refresh
 Keep a copy of security/sealing.key from the work directory: restoring a backup needs it.",
         admin_file.display()
     ));

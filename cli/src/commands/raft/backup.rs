@@ -81,7 +81,7 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
 
 /// Returns the follower with the highest applied index, or the leader if no follower responds.
 async fn choose_source(client: &Client, masters: Vec<String>) -> anyhow::Result<String> {
-    let reports = query_all(client, masters).await;
+    let reports = query_all(client, masters).await?;
     let reason = reports.iter().find_map(|report| report.error.clone());
     let rank = |report: &MasterReport| -> Option<(bool, u64)> {
         let status: &GetRaft = report.status.as_ref()?;

@@ -242,7 +242,7 @@ pub(crate) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
 async fn wait_for_leader(client: &Client, args: &ClientArgs) -> anyhow::Result<GetRaft> {
     let deadline = Instant::now() + args.timeout;
     loop {
-        let reports = query_all(client, args.masters()).await;
+        let reports = query_all(client, args.masters()).await?;
         let mut statuses = reports.iter().filter_map(|report| report.status.as_ref());
         if let Some(leader_status) =
             statuses.find(|status| status.leader == status.node_id && status.leader.is_some())

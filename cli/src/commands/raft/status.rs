@@ -35,7 +35,7 @@ pub(super) struct MasterReport {
 /// Fails if no master responds.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let reports = query_all(&client, args.client.masters()).await;
+    let reports = query_all(&client, args.client.masters()).await?;
     if reports.iter().all(|report| report.status.is_none()) {
         let reason = reports.iter().find_map(|report| report.error.clone());
         return Err(NoLeader(reason.unwrap_or_else(|| "--masters is empty".to_owned())).into());
@@ -45,12 +45,15 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Queries these masters and all other members that they report.
+/// Queries these masters and all other members that they report. Fails if those that respond reject the caller.
 pub(super) async fn query_all(
     client: &tepui_sdk::operator::Client,
     masters: Vec<String>,
-) -> Vec<MasterReport> {
-    let mut reports = query(client, &masters).await;
+) -> Result<Vec<MasterReport>, OperatorError> {
+    let (mut reports, refusal) = query(client, &masters).await;
+    if let Some(refusal) = refusal.filter(|_| reports.iter().all(|report| report.status.is_none())) {
+        return Err(refusal);
+    }
     // One reachable master is enough: its member list names the others.
     let members =
         reports.iter().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.members);
@@ -58,23 +61,31 @@ pub(super) async fn query_all(
     others.sort();
     others.dedup();
     others.retain(|address| !masters.contains(address) && !is_listed(&reports, address));
-    reports.extend(query(client, &others).await);
-    reports
+    reports.extend(query(client, &others).await.0);
+    Ok(reports)
 }
 
-async fn query(client: &tepui_sdk::operator::Client, masters: &[String]) -> Vec<MasterReport> {
-    let reports = masters.iter().map(async |address| match client.get_raft(address).await {
+async fn query(
+    client: &tepui_sdk::operator::Client,
+    masters: &[String],
+) -> (Vec<MasterReport>, Option<OperatorError>) {
+    let results = join_all(masters.iter().map(|address| client.get_raft(address))).await;
+    let mut refusal = None;
+    let reports = masters.iter().zip(results).map(|(address, result)| match result {
         Ok(status) => MasterReport { address: address.clone(), status: Some(status), error: None },
         Err(error) => {
             let error = match error {
                 // This call goes to one master, so its failure says nothing about the leader.
                 OperatorError::Call(CallError::Unreachable(reason)) => reason,
+                OperatorError::Call(CallError::Refused { status: 401 | 403, .. }) => {
+                    refusal.insert(error).to_string()
+                }
                 other => other.to_string(),
             };
             MasterReport { address: address.clone(), status: None, error: Some(error) }
         }
     });
-    join_all(reports).await
+    (reports.collect(), refusal)
 }
 
 /// Returns whether the member at `address` has already responded, possibly under another address.
