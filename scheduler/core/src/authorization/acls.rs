@@ -3,12 +3,11 @@
 //! Unlike Mesos, the parser rejects unknown and repeated keys, because a skipped rule could grant access.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
-use serde::de::{Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
+use serde::de::{self, Deserialize, Deserializer};
 
 use super::action::{Action, Attribute};
+use super::document::Node;
 use super::object::{Object, canonical_path, canonical_user};
 
 /// The paths that `get_endpoints` applies to.
@@ -45,7 +44,7 @@ enum Entity {
 /// An invalid ACL file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{location}: {problem}")]
-pub struct AclsError {
+struct AclsError {
     location: String,
     problem: String,
 }
@@ -54,28 +53,30 @@ fn invalid(location: &str, problem: impl Into<String>) -> AclsError {
     AclsError { location: location.to_owned(), problem: problem.into() }
 }
 
+impl<'de> Deserialize<'de> for Acls {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Acls::from_document(&Node::deserialize(deserializer)?).map_err(de::Error::custom)
+    }
+}
+
 impl Acls {
-    /// Parses the JSON text of an ACL file.
-    ///
-    /// # Errors
-    /// Names the first invalid key or rule.
-    pub fn parse(text: &str) -> Result<Acls, AclsError> {
-        let document: &RawValue = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| invalid("invalid JSON", error.to_string()))?;
+    fn from_document(document: &Node) -> Result<Acls, AclsError> {
         let mut acls = Acls { permissive: true, rules: BTreeMap::new() };
         for (key, value) in parse_object("top level", document)? {
             if key == "permissive" {
                 // Mesos also accepts a Boolean in quotes.
-                let permissive = value.get().trim_matches('"').parse();
-                acls.permissive = permissive.map_err(|_| invalid(&key, "expected true or false"))?;
+                let permissive = match value {
+                    Node::Bool(permissive) => Some(*permissive),
+                    other => other.as_text().and_then(|text| text.parse().ok()),
+                };
+                acls.permissive = permissive.ok_or_else(|| invalid(&key, "expected true or false"))?;
                 continue;
             }
             let action = Action::from_name(&key).ok_or_else(|| {
                 invalid(&format!("{key:?}"), "unknown action; `tepui auth actions` lists the known ones")
             })?;
-            let list: Vec<&RawValue> =
-                serde_json::from_str(value.get()).map_err(|_| invalid(&key, "expected a list of rules"))?;
-            for (index, rule) in list.into_iter().enumerate() {
+            let Node::List(list) = value else { return Err(invalid(&key, "expected a list of rules")) };
+            for (index, rule) in list.iter().enumerate() {
                 let rule = parse_rule(&format!("rule {} of {key}", index + 1), action, rule)?;
                 acls.rules.entry(action).or_default().push(rule);
             }
@@ -120,7 +121,7 @@ pub(super) fn covers(pattern: &str, value: &str) -> bool {
     }
 }
 
-fn parse_rule(location: &str, action: Action, json: &RawValue) -> Result<Rule, AclsError> {
+fn parse_rule(location: &str, action: Action, json: &Node) -> Result<Rule, AclsError> {
     let field = action.object_field();
     let [principals, objects] = parse_fields(location, json, ["principals", field])?;
     let principals = parse_entity(&format!("'principals' in {location}"), principals)?;
@@ -154,15 +155,19 @@ fn parse_value<'a>(location: &str, action: Action, value: &'a str) -> Result<&'a
     }
 }
 
-fn parse_entity(location: &str, json: Option<&RawValue>) -> Result<Entity, AclsError> {
+fn parse_entity(location: &str, json: Option<&Node>) -> Result<Entity, AclsError> {
     let json = json.ok_or_else(|| invalid(location, "the key is missing"))?;
     let [kind, values] = parse_fields(location, json, ["type", "values"])?;
-    let values = serde_json::from_str(values.map_or("[]", RawValue::get))
-        .map_err(|_| invalid(location, "'values' must be a list of strings"))?;
-    match kind.map(RawValue::get) {
-        None | Some("\"SOME\"") => Ok(Entity::Values(values)),
-        Some("\"ANY\"") => Ok(Entity::Any),
-        Some("\"NONE\"") => Ok(Entity::None),
+    let values = match values {
+        None => Some(Vec::new()),
+        Some(Node::List(list)) => list.iter().map(|value| value.as_text().map(str::to_owned)).collect(),
+        Some(_) => None,
+    };
+    let values = values.ok_or_else(|| invalid(location, "'values' must be a list of strings"))?;
+    match kind.map(Node::as_text) {
+        None | Some(Some("SOME")) => Ok(Entity::Values(values)),
+        Some(Some("ANY")) => Ok(Entity::Any),
+        Some(Some("NONE")) => Ok(Entity::None),
         Some(_) => Err(invalid(location, "'type' must be \"SOME\", \"ANY\" or \"NONE\"")),
     }
 }
@@ -170,9 +175,9 @@ fn parse_entity(location: &str, json: Option<&RawValue>) -> Result<Entity, AclsE
 /// Returns the values of two keys of an object that has no others.
 fn parse_fields<'a>(
     location: &str,
-    json: &'a RawValue,
+    json: &'a Node,
     [first, second]: [&str; 2],
-) -> Result<[Option<&'a RawValue>; 2], AclsError> {
+) -> Result<[Option<&'a Node>; 2], AclsError> {
     let mut fields = parse_object(location, json)?;
     let values = [fields.remove(first), fields.remove(second)];
     match fields.keys().next() {
@@ -181,28 +186,13 @@ fn parse_fields<'a>(
     }
 }
 
-fn parse_object<'a>(location: &str, json: &'a RawValue) -> Result<BTreeMap<String, &'a RawValue>, AclsError> {
-    let entries = serde_json::Deserializer::from_str(json.get()).deserialize_map(EntriesVisitor);
+fn parse_object<'a>(location: &str, json: &'a Node) -> Result<BTreeMap<String, &'a Node>, AclsError> {
+    let Node::Entries(entries) = json else { return Err(invalid(location, "expected a JSON object")) };
     let mut fields = BTreeMap::new();
-    for (key, value) in entries.map_err(|_| invalid(location, "expected a JSON object"))? {
+    for (key, value) in entries {
         if fields.insert(key.clone(), value).is_some() {
             return Err(invalid(location, format!("the key {key:?} appears twice; merge the two")));
         }
     }
     Ok(fields)
-}
-
-/// Collects the entries of a JSON object, including those with a repeated key.
-struct EntriesVisitor;
-
-impl<'de> Visitor<'de> for EntriesVisitor {
-    type Value = Vec<(String, &'de RawValue)>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose()).collect()
-    }
 }

@@ -8,6 +8,7 @@ mod acls;
 mod action;
 mod authorizer;
 mod decision;
+mod document;
 mod object;
 mod presets;
 mod requirements;
@@ -15,7 +16,7 @@ mod requirements;
 #[cfg(test)]
 mod tests;
 
-pub use acls::{Acls, AclsError};
+pub use acls::Acls;
 pub use action::Action;
 pub use authorizer::Authorizer;
 pub use decision::{AuditEvent, Decision, Verdict};
