@@ -122,11 +122,18 @@ async fn revoking_a_token_ends_its_sessions_and_streams_and_is_audited() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_relay_serves_a_sandbox_only_to_its_role_and_a_ticket_opens_no_master() -> Result<()> {
+async fn sandboxes_tickets_and_driver_tokens_stay_within_their_scope() -> Result<()> {
     let (test, ana) = start(1).await?;
     let bob = User::create(&test, "bob", &["--preset", "submitter", "--role", "b", "--run-as", &task_user()])
         .await?;
-    ana.run(&["submit", "--name", "job", "--", "echo $TEPUI_DRIVER_TOKEN; sleep 600"]).await?;
+    ana.run(&[
+        "submit",
+        "--name",
+        "job",
+        "--",
+        "echo $TEPUI_DRIVER_TOKEN; echo http://me:sesame@host >url; sleep 600",
+    ])
+    .await?;
     let agents = read_json(request(&test, Method::GET, "/slaves")?.bearer_auth(&ana.token)).await?;
     let agent = agents["slaves"][0]["id"].as_str().context("an agent")?;
     let read =
@@ -152,5 +159,28 @@ async fn the_relay_serves_a_sandbox_only_to_its_role_and_a_ticket_opens_no_maste
     expect(200, https()?.get(format!("https://{}/state", test.cluster.agents()[0])).bearer_auth(ticket))
         .await?;
     expect(401, request(&test, Method::GET, "/state")?.bearer_auth(ticket)).await?;
+
+    resize_driver(&test, &token).await?;
+    let url = harness::eventually("the next generation", || async {
+        let file = read("framework_id=tepui-drivers&task_id=job.g2&path=url").ok()?.bearer_auth(&ana.token);
+        expect(200, file).await.ok()?.text().await.ok().filter(|text| !text.is_empty())
+    });
+    assert_eq!(url.await?, "http://me:sesame@host\n");
+    Ok(())
+}
+
+/// Reads the driver's redacted spec with its own token, and writes it back with another amount of memory.
+async fn resize_driver(test: &TestCluster, token: &str) -> Result<()> {
+    let post = |call| {
+        let request = request(test, Method::POST, "/tepui/v1/operator")?.header("tepui-driver-token", token);
+        anyhow::Ok(with_json(request, &call))
+    };
+    let mut found = read_json(post(json!({"type": "GET_DRIVERS", "get_drivers": {"name": "job"}}))?).await?;
+    let mut spec = found["get_drivers"]["drivers"][0]["spec"].take();
+    assert!(spec.to_string().contains("me:[redacted]@host"), "{spec}");
+    let mut resources = spec["resources"].as_array_mut().into_iter().flatten();
+    resources.find(|resource| resource["name"] == "mem").context("memory")?["scalar"]["value"] = json!(99);
+    expect(200, post(json!({"type": "UPDATE_DRIVER", "update_driver": {"spec": spec, "grace_ms": 100}}))?)
+        .await?;
     Ok(())
 }

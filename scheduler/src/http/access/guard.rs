@@ -12,6 +12,7 @@ use tepui_scheduler_core::{FleetCall, OperatorCall, Registry};
 
 use super::endpoints::AuthEndpoint;
 use crate::http::api::maintenance::MachineEndpoint;
+use crate::http::legacy::codec::to_json;
 use crate::http::route::{Diagnostic, FileEndpoint, LegacyRead, ResourceEndpoint, Route, SettingEndpoint};
 use crate::security::api::Endpoint as SecurityEndpoint;
 use crate::view::viewer::{Identity, framework_object};
@@ -273,7 +274,8 @@ pub(crate) fn is_tepui_call_in_scope(
 fn is_resize(spec: &DriverSpec, stored: &DriverSpec) -> bool {
     let fixed_part = |mut spec: DriverSpec| {
         spec.resources.retain(|resource| resource.name() != "mem");
-        DriverSpec { labels: Vec::new(), principal: None, ..spec }
+        // A spec that was read as JSON has its defaults set.
+        to_json(&DriverSpec { labels: Vec::new(), principal: None, ..spec })
     };
     [stored.clone(), stored.to_redacted()].map(fixed_part).contains(&fixed_part(spec.clone()))
 }

@@ -57,7 +57,16 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             OperatorCall::SubmitDriver(require_field(spec, "submit_driver.spec")?)
         }
         Type::KillDriver => OperatorCall::KillDriver(require_field(call.kill_driver, "kill_driver")?),
-        Type::UpdateDriver => OperatorCall::UpdateDriver(require_field(call.update_driver, "update_driver")?),
+        Type::UpdateDriver => {
+            let mut update = require_field(call.update_driver, "update_driver")?;
+            // A driver has seen only the redacted form of its command, which it may not change.
+            if let Some((name, spec)) = caller.viewer.driver().zip(update.spec.as_mut()) {
+                let registry = &app.applied_state.latest().registry;
+                caller.ensure_valid(registry)?;
+                spec.command = registry.driver(name).and_then(|driver| driver.spec.as_ref()?.command.clone());
+            }
+            OperatorCall::UpdateDriver(update)
+        }
         Type::RestartDriver => {
             OperatorCall::RestartDriver(require_field(call.restart_driver, "restart_driver")?)
         }
