@@ -85,7 +85,10 @@ pub fn restore_driver(spec: &mut DriverSpec, stored: &DriverSpec) -> bool {
     restore_all(&mut spec.labels, &stored.labels);
     if let (Some(command), Some(stored)) = (&mut spec.command, &stored.command) {
         restore_all(command.value.as_mut_slice(), stored.value.as_slice());
-        restore_all(&mut command.uris, &stored.uris);
+        // Only the redacted fields are compared, because JSON output adds the defaults of others.
+        for (uri, stored) in command.uris.iter_mut().zip(&stored.uris) {
+            restore_all(uri.value.as_mut_slice(), stored.value.as_slice());
+        }
         if command.arguments == stored.to_redacted().arguments {
             command.arguments.clone_from(&stored.arguments);
         }
@@ -96,8 +99,9 @@ pub fn restore_driver(spec: &mut DriverSpec, stored: &DriverSpec) -> bool {
             command.environment.iter_mut().flat_map(|environment| &mut environment.variables).rev()
         {
             let Some(stored) = stored.remove(variable.name()) else { continue };
-            if *variable == stored.to_redacted() {
-                variable.clone_from(stored);
+            restore_all(variable.secret.as_mut_slice(), stored.secret.as_slice());
+            if variable.value == stored.to_redacted().value {
+                variable.value.clone_from(&stored.value);
             } else if let (JOB_VARIABLE, Some(job)) = (stored.name(), &mut variable.value) {
                 restore_job(job, &decode_job(stored.value()).unwrap_or_default());
             }
@@ -149,6 +153,15 @@ mod tests {
         ] {
             assert_eq!(spec(job, "pw").to_redacted(), spec(job, REDACTED));
         }
+    }
+
+    #[test]
+    fn a_spec_that_was_read_as_json_is_restored() {
+        let stored = spec("[sink]\nurl = 'x://u:§@h'", "pw");
+        let to_json = |spec: &DriverSpec| crate::json::to_vec(spec).unwrap();
+        let mut read = serde_json::from_slice(&to_json(&stored.to_redacted())).unwrap();
+        assert!(restore_driver(&mut read, &stored));
+        assert_eq!(to_json(&read), to_json(&stored));
     }
 
     #[test]

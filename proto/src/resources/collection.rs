@@ -44,9 +44,23 @@ impl Resources {
     pub(super) fn from_parts(mut parts: Vec<(Identity, Amount)>) -> Self {
         parts.retain(|(_, amount)| !amount.is_empty());
         parts.sort_by(|(first, _), (second, _)| first.cmp(second));
+        // Adding ranges one part at a time would take quadratic time, so the first part takes them all.
+        for group in parts.chunk_by_mut(|(first, _), (second, _)| first == second) {
+            if let [(_, Amount::Ranges(first)), rest @ ..] = group
+                && !rest.is_empty()
+            {
+                let mut all: Vec<_> = first.iter().collect();
+                for (_, amount) in rest {
+                    if let Amount::Ranges(ranges) = amount {
+                        all.extend(std::mem::take(ranges).iter());
+                    }
+                }
+                *first = Ranges::new(all);
+            }
+        }
         parts.dedup_by(|(identity, more), (own, sum)| {
             let same = identity == own;
-            if same {
+            if same && !more.is_empty() {
                 sum.add(more);
             }
             same
