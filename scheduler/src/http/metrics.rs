@@ -26,7 +26,7 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     sample(app, view);
     let mut text = String::new();
     let written = encode_registry(&mut text, &app.metrics.registry).and_then(|()| {
-        text.push_str(&streams::render(&view.registry, to_gauge(wall_ms())));
+        text.push_str(&streams::render(&view.visible_registry(), to_gauge(wall_ms())));
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
         encode_eof(&mut text)
     });

@@ -7,11 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tepui_proto::ids::FrameworkId;
+use tepui_proto::text::truncate;
 use tepui_proto::v1::offer::operation;
 use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::v1::scheduler::{Call, Event, event};
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{ConnectionId, Registry};
+
+use super::names::MAX_NAME_BYTES;
 
 /// The counters of all frameworks.
 pub(crate) struct FrameworkStats {
@@ -153,7 +156,7 @@ impl FrameworkStats {
 /// Returns a framework's metric name prefix: its name, percent-encoded because it may contain slashes, and its ID.
 pub(crate) fn metric_prefix(record: &FrameworkRecord) -> String {
     let name = record.info.as_ref().and_then(|info| info.name.as_deref()).unwrap_or_default();
-    format!("master/frameworks/{}/{}", percent_encode(name), record.id())
+    format!("master/frameworks/{}/{}", percent_encode(&truncate(name, MAX_NAME_BYTES)), record.id())
 }
 
 fn percent_encode(name: &str) -> String {

@@ -2,6 +2,9 @@
 
 use tepui_proto::v1::TaskState;
 
+/// Maximum length of a framework's name or principal in a metric name. It is repeated in each of their metrics.
+pub(super) const MAX_NAME_BYTES: usize = 256;
+
 macro_rules! counters {
     ($($variant:ident => $name:literal,)*) => {
         /// A monotonic counter.

@@ -5,7 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use sha2::{Digest, Sha256};
+use tepui_proto::text::{escape_control, truncate};
 use tepui_scheduler_core::Registry;
+
+use super::names::MAX_NAME_BYTES;
 
 /// Minimum number of tracked principals at which pruning starts.
 const MIN_PRUNE_THRESHOLD: usize = 64;
@@ -61,6 +65,7 @@ impl PrincipalStats {
         let mut all = Vec::new();
         for principal in active_principals(registry) {
             let counters = tracked.counters.get(principal).copied().unwrap_or_default();
+            let principal = to_metric_name(principal);
             all.push((format!("frameworks/{principal}/messages_received"), counters.received as f64));
             all.push((format!("frameworks/{principal}/messages_processed"), counters.processed as f64));
         }
@@ -70,6 +75,12 @@ impl PrincipalStats {
     fn tracked(&self) -> MutexGuard<'_, Tracked> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Truncates and escapes a principal. If that changes it, a digest keeps it distinct from others.
+fn to_metric_name(principal: &str) -> String {
+    let name = escape_control(&truncate(principal, MAX_NAME_BYTES)).into_owned();
+    if name == principal { name } else { format!("{name}~{:.16x}", Sha256::digest(principal)) }
 }
 
 /// Returns the principals of all frameworks.

@@ -91,7 +91,7 @@ pub(crate) fn render(registry: &Registry, now_ms: i64) -> String {
         stream.status.batches.iter().rev().map(|batch| batch.commit_ms).find(|ms| *ms > 0).map(milliseconds)
     });
     family("idle_seconds", "time since the last commit", &|stream| {
-        Some(seconds(now_ms - stream.status.batches.last()?.committed_at_ms))
+        Some(seconds(now_ms.saturating_sub(stream.status.batches.last()?.committed_at_ms)))
     });
     family("watermark_lag_seconds", "lag of the watermark behind the wall clock", &|stream| {
         let watermark_ms = stream.status.committed.watermark_ms.filter(|_| !stream.status.finished)?;

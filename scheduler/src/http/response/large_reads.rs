@@ -255,9 +255,11 @@ impl<'a> Task<'a> {
 impl Serialize for Task<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.encoded.last_status {
-            None => Packed::<v1::Task>::new(self.encoded.task).serialize(serializer),
+            None if !self.encoded.needs_redaction() => {
+                Packed::<v1::Task>::new(self.encoded.task).serialize(serializer)
+            }
             // The latest status belongs in the middle of the task's fields, so the task has to be decoded.
-            Some(_) => tasks::task(self.row).serialize(serializer),
+            _ => tasks::task(self.row).serialize(serializer),
         }
     }
 }
