@@ -214,9 +214,10 @@ impl ChunkedBodies {
             if let Err(error) = &written {
                 tracing::debug!(%error, "response aborted before it was fully sent");
             }
+            // Free the slot before the body ends, because the client may send its next request at once.
+            drop(slot);
             // The client may have disconnected already.
             drop(report.send(written));
-            drop(slot);
         });
         if let Err(error) = writer {
             tracing::warn!(%error, "failed to spawn a thread for a large response");
