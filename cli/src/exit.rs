@@ -4,7 +4,7 @@
 //! 0 success · 1 failure · 2 usage error · 3 no leading master found · `run`: the task's exit code
 //! ```
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 
 use tepui_sdk::leader_call::CallError;
@@ -42,8 +42,7 @@ pub(crate) fn handle_error(error: &anyhow::Error) -> ExitCode {
 
 /// Prints an error with its causes to standard error.
 pub(crate) fn report(error: &anyhow::Error) {
-    // A failure to write to standard error cannot be reported.
-    let _ = writeln!(io::stderr(), "error: {}", format_error(error));
+    crate::output::print_status(&format!("error: {}", format_error(error)));
 }
 
 /// Formats an error and its causes without repeating any: many errors already include their cause in their message.
@@ -59,10 +58,10 @@ fn format_error(error: &anyhow::Error) -> String {
     }
     if is_unauthenticated(error) {
         text = format!(
-            "{} (set TEPUI_PRINCIPAL and TEPUI_SECRET to authenticate)",
+            "{} (select a valid token with --context or TEPUI_CLIENT_FILE, or set TEPUI_PRINCIPAL and TEPUI_SECRET)",
             text.trim_end_matches([':', ' '])
         );
-    } else if code(error) == UNREACHABLE {
+    } else if code(error) == UNREACHABLE && !text.contains("TLS handshake") {
         text.push_str(" (check --masters or TEPUI_MASTERS, and that a majority of the masters is running)");
     }
     text

@@ -6,13 +6,32 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
+use tepui_proto::text::{escape_control, truncate};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+
+use crate::output::sanitize::redact_urls;
 
 /// Default log filter of the servers.
 ///
 /// openraft warns about every slightly late heartbeat, which is normal on a busy host. Its `raft_inner` logs an error
 /// for each call in flight when Raft stops, even on a clean shutdown; the store itself reports an unexpected stop.
 pub const SERVER_LOG: &str = "info,openraft=error,openraft::raft::raft_inner=off";
+
+/// The fields of a log line are truncated to this length.
+const MAX_FIELDS_BYTES: usize = 16 << 10;
+
+/// Field formatter that keeps each event on one bounded line, without control characters and URL passwords.
+struct SanitizedFields;
+
+impl<'writer> FormatFields<'writer> for SanitizedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_control(&truncate(&redact_urls(&text), MAX_FIELDS_BYTES)))
+    }
+}
 
 /// Logging flags.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -35,7 +54,7 @@ impl LogArgs {
     pub(crate) fn start(&self, default: &str) -> anyhow::Result<SetVerbosity> {
         let text = self.log.as_deref().unwrap_or(default);
         let filter = EnvFilter::try_new(text).with_context(|| format!("parse the log filter {text:?}"))?;
-        let builder = tracing_subscriber::fmt();
+        let builder = tracing_subscriber::fmt().fmt_fields(SanitizedFields);
         let text = text.to_owned();
         let (started, set): (_, SetVerbosity) = match &self.log_file {
             Some(path) => {

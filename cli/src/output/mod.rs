@@ -2,6 +2,7 @@
 
 mod json;
 pub(crate) mod resources;
+pub(crate) mod sanitize;
 mod table;
 
 use std::io::{self, IsTerminal, Write};
@@ -25,6 +26,8 @@ pub enum Format {
 /// Fails if standard output cannot be written.
 pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<()> {
     match format {
+        // A script gets values, such as that of a register, unchanged.
+        Format::Table if io::stdout().is_terminal() => print_text(&sanitize::escape_styled(&text())),
         Format::Table => print_text(&text()),
         Format::Json => print_text(&json::pretty(value)?),
     }
@@ -43,8 +46,9 @@ pub fn print_text(text: &str) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
-/// Prints a status message to standard error.
+/// Prints a status message to standard error, without control characters and URL passwords.
 pub(crate) fn print_status(text: &str) {
+    let text = sanitize::escape_lines(&sanitize::redact_urls(text));
     // A failure to write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "{text}");
 }

@@ -4,6 +4,8 @@
 
 use std::fmt::Write;
 
+use tepui_proto::text::escape_control;
+
 const GAP: &str = "  ";
 
 /// Rows of text under headings.
@@ -20,9 +22,9 @@ impl Table {
         Table { headings: headings.to_vec(), rows: Vec::new(), empty }
     }
 
-    /// Adds a row; missing cells are blank.
+    /// Adds a row; missing cells are blank. Control characters are escaped.
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        self.rows.push(cells.to_vec());
+        self.rows.push(cells.iter().map(|cell| escape_control(cell).into_owned()).collect());
     }
 
     /// Returns the number of rows.
