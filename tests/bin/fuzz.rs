@@ -1,6 +1,9 @@
 //! The `fuzz` command: runs the fuzz targets and prints one line per target. On a failure it prints the commands that
 //! reproduce it.
 
+#[path = "../fuzz/heap_meter.rs"]
+mod heap_meter;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -31,6 +34,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    heap_meter::install();
     let arguments = Arguments::parse();
     let worker = std::thread::Builder::new().name("fuzz".to_owned()).stack_size(STACK_BYTES);
     match worker.spawn(move || run_targets(&arguments)).map(std::thread::JoinHandle::join) {

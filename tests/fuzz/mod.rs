@@ -8,8 +8,10 @@
 //! ```
 //!
 //! It needs no instrumented build: the decoder's result, instead of coverage, determines whether an input joins the
-//! corpus. Verdicts do not depend on timing, except that an input fails if it takes many seconds.
+//! corpus. Verdicts do not depend on timing, except that an input fails if it takes many seconds. Every input
+//! has an allocation limit; for a message, it is the estimate that a server charges to its memory budget.
 
+mod allocation;
 mod corpus;
 mod encoders;
 mod master;
@@ -20,11 +22,13 @@ mod readers;
 mod registry;
 mod run;
 mod schema;
+mod security;
 mod tree;
 mod wire;
 
 use std::sync::Arc;
 
+pub use allocation::{HeapMeter, HeapUse, set_heap_meter};
 pub use run::{Failure, Report, replay, run};
 
 /// A fuzz target: code that decodes untrusted bytes.
@@ -63,6 +67,7 @@ pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     all.extend(parsers::targets(&schema));
     all.extend(readers::targets());
     all.extend(registry::targets());
+    all.extend(security::targets());
     all.push(Box::new(master::MasterTarget::new(Arc::clone(&schema))));
     all.sort_by(|left, right| left.name().cmp(right.name()));
     all

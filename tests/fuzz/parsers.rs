@@ -16,14 +16,14 @@ use tepui_scheduler_core::validation;
 
 use super::random::FuzzRng;
 use super::schema::Schema;
-use super::{FuzzTarget, ensure, wire};
+use super::{FuzzTarget, allocation, ensure, wire};
 
 /// Fuzz target for a text parser.
-struct TextTarget {
-    name: &'static str,
-    samples: &'static [&'static str],
-    dictionary: &'static [&'static str],
-    feed: fn(&str) -> Result<String, String>,
+pub(super) struct TextTarget {
+    pub(super) name: &'static str,
+    pub(super) samples: &'static [&'static str],
+    pub(super) dictionary: &'static [&'static str],
+    pub(super) feed: fn(&str) -> Result<String, String>,
 }
 
 impl FuzzTarget for TextTarget {
@@ -49,11 +49,9 @@ impl FuzzTarget for TextTarget {
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
-        match std::str::from_utf8(input) {
-            Ok(text) => (self.feed)(text),
-            // In production, these parsers only ever receive valid UTF-8.
-            Err(_) => (self.feed)(&String::from_utf8_lossy(input)),
-        }
+        // In production, these parsers only ever receive valid UTF-8.
+        let text = String::from_utf8_lossy(input);
+        allocation::limit((64 << 10) + 1024 * text.len(), || (self.feed)(&text))?
     }
 }
 

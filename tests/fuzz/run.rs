@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use super::corpus::Corpus;
 use super::random::FuzzRng;
-use super::{FuzzTarget, mutate};
+use super::{FuzzTarget, allocation, mutate};
 
 /// Time limit per input. No input comes close even on a slow machine, so exceeding it indicates unbounded work.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum heap use for one input. Most targets have a lower limit of their own.
+const MAX_INPUT_HEAP_BYTES: usize = 256 << 20;
 /// Maximum growth of the process's peak RSS during a run.
 const MAX_GROWTH_KB: u64 = 1 << 20;
 /// Number of inputs between two memory checks.
@@ -122,7 +124,7 @@ fn next_input(target: &mut dyn FuzzTarget, corpus: &Corpus, rng: &mut FuzzRng) -
 }
 
 fn feed(target: &mut dyn FuzzTarget, input: &[u8]) -> Result<String, String> {
-    match catch_unwind(AssertUnwindSafe(|| target.feed(input))) {
+    match catch_unwind(AssertUnwindSafe(|| allocation::limit(MAX_INPUT_HEAP_BYTES, || target.feed(input))?)) {
         Ok(result) => result,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);

@@ -1,12 +1,15 @@
 //! Runs every fuzz target briefly, with a fixed seed, as part of `cargo test`. For long runs, use the `fuzz` command;
 //! see `docs/internals/testing.md`.
 
+mod heap_meter;
+
 use tepui_tests::fuzz;
 
 /// Number of inputs per target.
 const INPUTS: u64 = 20_000;
 
 fn run_shard(shard: usize, shards: usize) {
+    heap_meter::install();
     let worker = std::thread::Builder::new().stack_size(2 << 20).spawn(move || {
         for (index, target) in fuzz::targets().iter_mut().enumerate() {
             let inputs = INPUTS / target.relative_cost();

@@ -8,6 +8,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use tepui_proto::MediaType::{self, Json, Protobuf};
+use tepui_proto::decoded_size;
 use tepui_proto::tepui::{agent_link, operator};
 use tepui_proto::v1::{agent, executor, master, scheduler};
 use tepui_proto::wire::{WireMessage, decode, encode};
@@ -16,7 +17,10 @@ use tepui_scheduler_core::{Config, validation};
 use super::random::FuzzRng;
 use super::schema::Schema;
 use super::tree::generate_tree;
-use super::{FuzzTarget, encoders, ensure};
+use super::{FuzzTarget, allocation, encoders, ensure};
+
+/// Allowance for an error, which lists the path of the field.
+const ERROR_BYTES: usize = 8 << 10;
 
 const DICTIONARY: &[&str] = &[
     "\"type\":",
@@ -136,7 +140,17 @@ impl<M: WireMessage + Debug> FuzzTarget for EncodingTarget<M> {
     }
 
     fn feed(&mut self, input: &[u8]) -> Result<String, String> {
-        match decode::<M>(self.media, input) {
+        // While a buffer doubles, it is measured at one and a half times its new size.
+        let scratch = 3 * input.len() + ERROR_BYTES;
+        let estimate = allocation::limit(scratch, || decoded_size::estimate::<M>(self.media, input))?;
+        let (decoded, heap) = allocation::measure(|| decode::<M>(self.media, input));
+        if heap.peak > estimate * 3 / 2 + scratch || decoded.is_ok() && heap.retained > estimate {
+            return Err(format!(
+                "estimated {estimate} bytes, but used {} and kept {}",
+                heap.peak, heap.retained
+            ));
+        }
+        match decoded {
             Ok(message) => self.check_round_trip(&message),
             Err(error) => Ok(error.to_string()),
         }

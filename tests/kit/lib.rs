@@ -12,6 +12,6 @@ mod ports;
 mod recount;
 
 pub use kafka::KafkaServer;
-pub use memory::pss;
+pub use memory::{peak_rss, pss};
 pub use ports::reserve_port;
 pub use recount::{EACH_ONCE, recount, recount_lines};
