@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -130,7 +130,7 @@ fn checksum(body: &RawValue) -> u32 {
 fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let bytes = encode(path.parent(), value)?;
     // Overwrite in place: truncating first would free and reallocate blocks, which may wait for the disk.
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = File::options().create(true).truncate(false).write(true).mode(0o600).open(path)?;
     replace(&file, &bytes)
 }
 

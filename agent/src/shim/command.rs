@@ -1,6 +1,5 @@
 //! Spawns a task's command from the shim, including the setup between fork and exec.
 
-use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -8,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, signal, sigprocmask};
-use nix::unistd::{Pid, chdir, setsid};
+use nix::unistd::{Pid, setsid};
 use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::PreparedConfinement;
@@ -53,11 +52,11 @@ impl NamespaceMode {
     }
 
     /// Enters the namespaces. Runs between fork and exec.
-    fn enter(&self, dir: &CStr) -> io::Result<()> {
+    fn enter(&self, dir: &str) -> io::Result<()> {
         match self {
             Self::Inherited => Ok(()),
             Self::New(namespaces) => namespaces.enter(),
-            Self::Joined(joined) => joined.enter().and_then(|()| Ok(chdir(dir)?)),
+            Self::Joined(joined) => joined.enter().and_then(|()| Ok(super::working_dir::enter(dir)?)),
         }
     }
 }
@@ -112,7 +111,7 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
         // Not with a terminal: a session leader gets its own process group anyway.
         command.process_group(0);
     }
-    let dir = CString::new(spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir))?;
+    let dir = spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir).to_owned();
     confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir);
     Ok(command)
 }
@@ -133,7 +132,7 @@ fn confine(
     confinement: PreparedConfinement,
     terminal: Option<File>,
     mode: NamespaceMode,
-    dir: CString,
+    dir: String,
 ) {
     let setup = move || {
         reset_signals()?;

@@ -45,7 +45,7 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
         None => None,
     };
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
-    std::env::set_current_dir(
+    super::working_dir::enter(
         spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir),
     )?;
     confinement.apply()?;

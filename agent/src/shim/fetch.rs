@@ -139,7 +139,8 @@ pub(super) fn run() -> i32 {
 fn run_job() -> Result<(), JobError> {
     let job = read_job().map_err(JobError::Read)?;
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
-    std::env::set_current_dir(&job.sandbox)
+    super::working_dir::enter(&job.sandbox)
+        .map_err(io::Error::from)
         .map_err(|cause| JobError::EnterSandbox { sandbox: job.sandbox.clone(), cause })?;
     let confined = job.confinement.prepare().and_then(|prepared| prepared.apply());
     confined.map_err(JobError::Confine)?;

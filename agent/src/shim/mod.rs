@@ -26,6 +26,7 @@ pub(crate) mod streams;
 pub(crate) mod terminal;
 mod unpack;
 mod vfork;
+mod working_dir;
 pub(crate) mod zygote;
 
 use std::ffi::OsString;

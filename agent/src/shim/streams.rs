@@ -4,12 +4,11 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::terminal::{TerminalMaster, command_end};
-use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
 
 /// Names of the stdin, stdout and stderr FIFOs in a container's runtime directory.
@@ -32,16 +31,14 @@ pub(super) struct StdioFiles {
 /// The agent that requested the session is gone, or the container's user cannot write to its sandbox.
 pub(super) fn open(dir: &Path, spec: &ContainerSpec) -> io::Result<StdioFiles> {
     // The command inherits the working directory, so later changes to the path by a task have no effect.
-    std::env::set_current_dir(&spec.sandbox)?;
+    super::working_dir::enter(&spec.sandbox).map_err(|error| {
+        io::Error::other(format!(
+            "failed to enter the sandbox, which must be inside the top-level container's sandbox: {error}"
+        ))
+    })?;
     // A container with an image can create symlinks in its sandboxes, and the shim would resolve them on the host. None
     // of them may lead outside.
     let in_image = spec.namespaces.as_ref().is_some_and(|namespaces| namespaces.root.is_some());
-    if in_image
-        && spec.parent_dir.is_some()
-        && !std::env::current_dir()?.starts_with(top_level_sandbox(spec)?)
-    {
-        return Err(io::Error::other("the sandbox is not inside the top-level container's sandbox"));
-    }
     let flags = if in_image { OFlags::NOFOLLOW } else { OFlags::empty() };
     let flags = i32::try_from(flags.bits()).unwrap_or_default();
     let files = || {
@@ -73,14 +70,6 @@ pub(super) fn open(dir: &Path, spec: &ContainerSpec) -> io::Result<StdioFiles> {
             let (master, path) = TerminalMaster::new(dir, *size, output)?;
             Ok(StdioFiles { master: Some(master), ..open_terminal(spec, &path)? })
         }
-    }
-}
-
-/// Returns the sandbox of the top-level container.
-fn top_level_sandbox(spec: &ContainerSpec) -> io::Result<PathBuf> {
-    match &spec.parent_dir {
-        Some(parent_dir) => top_level_sandbox(&records::read_spec(Path::new(parent_dir))?),
-        None => Ok(PathBuf::from(&spec.sandbox)),
     }
 }
 

@@ -65,6 +65,23 @@ async fn a_nested_container_and_its_exit_status_survive_agent_restarts() {
     assert_eq!(fs::read_to_string(sandbox.join("count")).unwrap(), "start\n");
 }
 
+#[tokio::test]
+async fn nothing_starts_in_a_nested_sandbox_that_links_to_the_outside() {
+    let master = Master::start().await;
+    let agent = TestAgent::start(&master).await;
+    master.registration(1).await;
+    let (id, _) = launch_nested(&master, &agent, "sleep 1000").await;
+    let (sandbox, outside) = (agent.sandbox("t1").join("containers/inner"), tempfile::tempdir().unwrap());
+    fs::remove_dir_all(&sandbox).unwrap();
+    std::os::unix::fs::symlink(outside.path(), sandbox).unwrap();
+    for field in ["launch_nested_container_session", "launch_nested_container"] {
+        let launch =
+            json!({"container_id": {"value": field, "parent": id}, "command": {"value": "touch ran"}});
+        assert_eq!(call(&agent, field, launch).await.0, 400, "{field}");
+    }
+    assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+}
+
 /// This also holds if the parent's shim dies while the agent is down.
 #[tokio::test]
 async fn nested_containers_do_not_outlive_their_parent() {

@@ -343,6 +343,28 @@ async fn a_symlink_cannot_redirect_output_out_of_an_image() {
 }
 
 #[tokio::test]
+async fn a_symlink_cannot_redirect_a_mount_out_of_an_image() {
+    if !is_root() {
+        return;
+    }
+    let pod = Pod::start().await;
+    let outside = tempfile::tempdir().unwrap();
+    let source = json!({"type": "SANDBOX_PATH", "sandbox_path": {"type": "PARENT", "path": "shared"}});
+    let volume = json!({"mode": "RW", "container_path": "/mnt/mesos/sandbox/link", "source": source});
+    for (name, target, status) in [("outside", outside.path(), 400), ("inside", "/tmp".as_ref(), 200)] {
+        let link = pod.sandbox.join(format!("containers/of-{name}/link"));
+        fs::create_dir_all(link.parent().unwrap()).unwrap();
+        fs::set_permissions(link.parent().unwrap(), fs::Permissions::from_mode(0o777)).unwrap();
+        std::os::unix::fs::symlink(target, link).unwrap();
+        let mut container = image_container("tool:1", host_program_volumes());
+        container.volumes.push(serde_json::from_value(volume.clone()).unwrap());
+        let launch =
+            json!({"container_id": pod.id(name), "command": {"value": "true"}, "container": container});
+        assert_eq!(call(&pod.agent, "launch_container", launch).await.0, status, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn nested_containers_are_removed_if_their_executor_died_while_the_agent_was_down() {
     if !is_root() {
         return;

@@ -60,12 +60,19 @@ enum SetupStep {
         subpath: CString,
         at: CString,
     },
+    /// Bind mount at `at`, a path below `root` whose symlinks resolve as if that were the root already.
+    BindInRoot {
+        from: CString,
+        root: CString,
+        at: CString,
+        read_only: bool,
+    },
     /// Makes this directory the root (`pivot_root`).
     PivotRoot {
         root: CString,
     },
     ChangeDir {
-        dir: CString,
+        dir: String,
     },
 }
 
@@ -133,7 +140,7 @@ impl NamespaceSpec {
         }
         setup.add(
             format!("change directory to {}", self.working_dir),
-            SetupStep::ChangeDir { dir: c_path(&self.working_dir)? },
+            SetupStep::ChangeDir { dir: self.working_dir.clone() },
         );
         Ok(setup)
     }
@@ -231,13 +238,16 @@ impl SetupStep {
                 bound
             }
             Self::BindFrom { from, subpath, at } => parent_sandbox::bind_from(from, subpath, at),
+            Self::BindInRoot { from, root, at, read_only } => {
+                rootfs::bind_in_root(from, root, at, *read_only)
+            }
             Self::PivotRoot { root } => {
                 chdir(root.as_c_str())?;
                 pivot_root(c".", c".")?;
                 umount2(c".", MntFlags::MNT_DETACH)?;
                 chdir(c"/")
             }
-            Self::ChangeDir { dir } => chdir(dir.as_c_str()),
+            Self::ChangeDir { dir } => super::working_dir::enter(dir),
         }
     }
 }

@@ -37,7 +37,7 @@ pub(in crate::shim) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
     for dir in dirs {
         let target =
             open(dir.as_c_str(), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-        match mount_read_only_clone(&target) {
+        match mount_clone(&target, &target, true) {
             Ok(()) | Err(Errno::ENOSYS) => {}
             Err(error) => return Err(error),
         }
@@ -45,9 +45,9 @@ pub(in crate::shim) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
     Ok(())
 }
 
-/// Mounts a recursive read-only clone of a directory on top of that directory.
+/// Mounts a recursive clone of `source` on top of `target`, without resolving any path.
 #[expect(unsafe_code, reason = "no available library wraps these system calls")]
-fn mount_read_only_clone(target: &OwnedFd) -> nix::Result<()> {
+pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, read_only: bool) -> nix::Result<()> {
     /// `OPEN_TREE_CLONE` of open_tree(2).
     const OPEN_TREE_CLONE: libc::c_int = 1;
     /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
@@ -55,11 +55,13 @@ fn mount_read_only_clone(target: &OwnedFd) -> nix::Result<()> {
     let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | RECURSIVE;
     // SAFETY: the kernel reads an empty path and writes nothing.
     let copy = Errno::result(unsafe {
-        libc::syscall(libc::SYS_open_tree, target.as_raw_fd(), c"".as_ptr(), flags)
+        libc::syscall(libc::SYS_open_tree, source.as_raw_fd(), c"".as_ptr(), flags)
     })?;
     // SAFETY: the file descriptor is new and has no other owner.
     let copy = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(copy).map_err(|_| Errno::EBADF)?) };
-    set_read_only(copy.as_raw_fd(), c"")?;
+    if read_only {
+        set_read_only(copy.as_raw_fd(), c"")?;
+    }
     let (from, to, none) = (copy.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
     // SAFETY: the kernel reads two empty paths and writes nothing.
     Errno::result(unsafe {

@@ -1,14 +1,19 @@
 //! Standard mounts of a container with an image: devices, `/proc`, `/sys`, the sandbox and the name resolution files.
 //! Their mount points are created in the overlay's upper directory, so the image is never modified.
 
+use std::ffi::CStr;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::MsFlags;
+use nix::sys::stat::Mode;
 
-use super::{NamespaceSetup, SANDBOX_MOUNT_POINT, SetupStep, c_path};
+use super::read_only::{mount_clone, remount_read_only};
+use super::{NamespaceSetup, SANDBOX_MOUNT_POINT, SetupStep, bind, c_path};
 use crate::runtime_dir::spec::{Mount, OverlayRoot};
 
 pub(super) const PROC_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
@@ -100,10 +105,34 @@ pub(super) fn add_root_steps<'a>(
         } else {
             dirs.create_file(&mount.at)?
         };
-        setup.bind(&mount.from, &at, mount.read_only)?;
+        let description = format!("bind-mount {} at {at}", mount.from);
+        let (from, root, at) = (c_path(&mount.from)?, c_path(&merged)?, c_path(&at)?);
+        setup.add(description, SetupStep::BindInRoot { from, root, at, read_only: mount.read_only });
     }
     setup.add(format!("change the root to {merged}"), SetupStep::PivotRoot { root: c_path(&merged)? });
     Ok(())
+}
+
+/// Mounts a volume. The sandbox and earlier volumes are mounted by now, so a task can have symlinks in `at`. They must
+/// not lead to the host, where the mount could cover the source of a later one. Runs between fork and exec.
+pub(super) fn bind_in_root(from: &CStr, root: &CStr, at: &CStr, read_only: bool) -> nix::Result<()> {
+    let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+    let how = OpenHow::new()
+        .flags(flags)
+        .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
+    let target = match openat2(open(root, flags, Mode::empty())?, &at[root.count_bytes()..], how) {
+        // Before Linux 5.6. Nested containers and protected agents then have no sandbox volumes.
+        Err(Errno::ENOSYS) => return bind(from, at, read_only),
+        target => target?,
+    };
+    let source = open(from, flags, Mode::empty())?;
+    match mount_clone(&source, &target, read_only) {
+        // Before Linux 5.12.
+        Err(Errno::ENOSYS) if read_only => {
+            mount_clone(&source, &target, false).and_then(|()| remount_read_only(at))
+        }
+        result => result,
+    }
 }
 
 /// Returns the components of a path in reverse order.
