@@ -67,6 +67,11 @@ impl EncodedLeaderUpdate {
         }
     }
 
+    /// Returns whether this master is serving and its list of masters lacks `address`.
+    pub(crate) fn omits(&self, address: &str) -> bool {
+        self.update.serving() && !self.update.masters.iter().any(|master| master == address)
+    }
+
     /// Returns the list of masters as a header value, if this master is serving.
     pub(crate) fn header(&self) -> Option<&HeaderValue> {
         self.header.as_ref()

@@ -297,6 +297,10 @@ impl EventLoop {
             self.handle_input(Input::Whitelist(hosts));
             return;
         }
+        if let Message::Barrier(reply) = message {
+            let _ = reply.send(());
+            return;
+        }
         if let Message::Masters(masters) = message {
             self.handle_input(Input::Masters(masters));
             return;
@@ -356,6 +360,7 @@ impl EventLoop {
             | Message::Whitelist(_)
             | Message::VoterLevel(_)
             | Message::Masters(_)
+            | Message::Barrier(_)
             | Message::Calls { .. } => return,
         };
         self.handle_input(input);

@@ -86,6 +86,8 @@ pub(crate) enum Message {
     Masters(Vec<String>),
     /// Stop accepting work: the process is about to exit.
     Drain,
+    /// Asks for a reply once all earlier messages have been handled.
+    Barrier(oneshot::Sender<()>),
 }
 
 impl Message {
@@ -249,6 +251,12 @@ impl EventLoopHandle {
         let all = self.messages.max_capacity().saturating_sub(self.messages.capacity());
         let from_agents = self.agent_pending.load(Ordering::Relaxed);
         (from_agents, all.saturating_sub(from_agents))
+    }
+
+    /// Waits until the event loop has handled every message that was sent before.
+    pub(crate) async fn flush(&self) -> Result<(), Unavailable> {
+        let (reply, response) = oneshot::channel();
+        self.request(Message::Barrier(reply), response).await
     }
 
     /// Makes the event loop stop accepting work.

@@ -47,7 +47,7 @@ pub(crate) async fn handle(
     {
         return Some(Ok(not_serving.response(uri)));
     }
-    Some(execute(&store, kind, call).await.map(|message| respond::message(media, &message)))
+    Some(execute(app, &store, kind, call).await.map(|message| respond::message(media, &message)))
 }
 
 /// Returns where to redirect the call, or `None` on the Raft leader. A leader that is not serving yet may still change
@@ -61,7 +61,7 @@ fn redirect_target(store: &RaftStore, role: &Role) -> Option<NotServing> {
     }
 }
 
-async fn execute(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, HttpError> {
+async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Result<Message, HttpError> {
     let node = |id: Option<u64>, name: &str| {
         id.ok_or_else(|| HttpError::bad_request(format!("expecting '{name}.node_id' to be present")))
     };
@@ -93,7 +93,14 @@ async fn execute(store: &RaftStore, kind: Type, call: &Call) -> Result<Message, 
                 peer_addr: address(to.peer_addr, "peer_addr")?,
                 api_addr: address(to.api_addr, "api_addr")?,
             };
-            store.relocate_member(id, peer, CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            store.relocate_member(id, peer.clone(), CHANGE_TIMEOUT).await.map_err(membership_error)?;
+            // A single master is stopped next, and could then no longer send its new address to the agents.
+            let mut updates = app.masters.clone();
+            let announced = updates.wait_for(|update| !update.omits(&peer.api_addr));
+            if tokio::time::timeout(CHANGE_TIMEOUT, announced).await.is_err() {
+                return Err(HttpError::unavailable("the new address has not been announced yet"));
+            }
+            app.handle.flush().await.map_err(|_| respond::unavailable())?;
             Ok(typed_response(ResponseType::RaftMove))
         }
         Type::RaftTransfer => {
