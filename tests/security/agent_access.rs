@@ -280,7 +280,7 @@ async fn an_executor_without_a_token_survives_the_migration_and_a_restart() -> R
     run(test.cluster.command(), &["security", "create-key", &key]).await?;
     run(
         test.cluster.command(),
-        &["security", "enable", "--key-file", &key, "--write-client-file", &client_file],
+        &["security", "enable", "--timeout", "100s", "--key-file", &key, "--write-client-file", &client_file],
     )
     .await?;
     let state = test.cluster.agent_dir(0).join("security/state.json");

@@ -8,7 +8,7 @@ use tepui_testkit::{EACH_ONCE, recount};
 use tepui_tests::harness::{self, TestCluster, eventually};
 use tokio::process::Command;
 
-use crate::harness::{TEPUI, https, run};
+use crate::harness::{TEPUI, User, https, run};
 
 const JOB: &str = "numbers";
 
@@ -55,7 +55,11 @@ async fn a_stream_stays_exact_from_off_to_strict_and_through_a_ca_rotation() -> 
         )?;
     }
     let admin = test.cluster.client_file().display().to_string();
-    tepui(&test, &["security", "enable", "--key-file", &key, "--write-client-file", &admin]).await?;
+    tepui(
+        &test,
+        &["security", "enable", "--key-file", &key, "--write-client-file", &admin, "--timeout", "100s"],
+    )
+    .await?;
     wait_for_commit(&test, 1).await?;
     let agents_have_joined = async || {
         let status = tepui(&test, &["security", "status", "--output", "json"]).await.ok()?;
@@ -65,6 +69,13 @@ async fn a_stream_stays_exact_from_off_to_strict_and_through_a_ca_rotation() -> 
     eventually("the driver, but no agent, to block `strict`", || Box::pin(agents_have_joined())).await?;
     tepui(&test, &["restart-driver", JOB]).await?;
     wait_for_commit(&test, 2).await?;
+    let alice = User::create(&test, "alice", &["--preset", "submitter"]).await?;
+    let command = ["submit", "--name", "rooted", "--user", "root", "--", "sleep", "1000"];
+    alice.run(&command).await?;
+    assert!(
+        tepui(&test, &["security", "status"]).await?.contains("driver rooted could not be launched again")
+    );
+    tepui(&test, &["kill-driver", "rooted"]).await?;
     tepui(&test, &["security", "strict", "--quiet-period", "2s", "--timeout", "100s"]).await?;
     wait_for_commit(&test, 2).await?;
     let http = https()?;

@@ -97,7 +97,8 @@ async fn a_driver_that_restarts_in_mixed_mode_replaces_its_plain_receivers() -> 
     let (key, admin) = (test.cluster.master_dir(0).join("security/sealing.key"), test.cluster.client_file());
     let (key, admin) = (key.to_str().unwrap(), admin.to_str().unwrap());
     run(&test, &["security", "create-key", key]).await?;
-    run(&test, &["security", "enable", "--key-file", key, "--write-client-file", admin]).await?;
+    run(&test, &["security", "enable", "--timeout", "100s", "--key-file", key, "--write-client-file", admin])
+        .await?;
     for agent in 0..2 {
         let joined = || test.cluster.log(&format!("agent-{}", agent + 1)).contains("received a certificate");
         eventually("the agent's certificate", || async { joined().then_some(()) }).await?;

@@ -89,9 +89,12 @@ pub(crate) fn describe(driver: &Driver) -> Option<String> {
     next.or_else(|| queued_reason(driver)).or_else(|| driver.message.clone()).filter(|note| !note.is_empty())
 }
 
-/// Describes the resources that a queued driver is waiting for.
+/// Describes the resources that a queued driver is waiting for, unless its launch is denied.
 fn queued_reason(driver: &Driver) -> Option<String> {
     let spec = driver.spec.as_ref().filter(|_| driver.state() == DriverState::DriverQueued)?;
+    if driver.message().contains(" is not authorized to ") {
+        return None;
+    }
     let resources = Resources::from_proto(&spec.resources).ok()?;
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }

@@ -114,7 +114,7 @@ async fn report_earlier_failure(client: &Client, name: &str) {
     if let Some(failed) = previous.filter(|attempt| attempt.state() == v1::TaskState::TaskFailed) {
         let generation = failed.generation();
         print_status(&format!(
-            "generation {generation} failed; add --generation {generation} for its output"
+            "generation {generation} failed; add --generation {generation} for its output, and --stderr for its errors"
         ));
     }
 }

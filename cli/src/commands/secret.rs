@@ -126,7 +126,7 @@ async fn change(
 }
 
 fn render(secrets: &[SecretInfo]) -> String {
-    let mut table = Table::new(["ROLE", "NAME", "AGE"], "no secrets");
+    let mut table = Table::new(["ROLE", "NAME", "AGE"], "no secrets that you may list");
     for secret in secrets {
         let age_s = tepui_tls::unix_now().saturating_sub(secret.updated_ms / 1000);
         table.row([secret.role.clone(), secret.name.clone(), output::milliseconds(age_s * 1000)]);

@@ -126,9 +126,12 @@ pub async fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
         SecurityCommand::Enable { key_file, write_client_file: path, client } => {
             check_new_file(&path)?;
-            let access =
-                tepui_scheduler::security::enable(client.config()?.masters(), SealingKey::read(&key_file)?)
-                    .await?;
+            let access = tepui_scheduler::security::enable(
+                client.config()?.masters(),
+                SealingKey::read(&key_file)?,
+                client.timeout,
+            )
+            .await?;
             write_client_file(&access, &path)?;
             output::print_status(
                 "The mode is mixed. Next: `tepui security status`, then `tepui security strict`.",

@@ -60,8 +60,9 @@ pub(super) async fn join(config: &Config, token_file: &Path) -> Result<CachedSta
 pub fn enable(
     masters: Vec<String>,
     key: SealingKey,
+    timeout: Duration,
 ) -> BoxFuture<'static, Result<ClientAccess, SecurityError>> {
-    Box::pin(async move { create_admin(None, &masters, &key).await })
+    Box::pin(async move { create_admin(None, &masters, &key, timeout).await })
 }
 
 /// Creates a token for the administrator, with the keys of the master that runs in `work_dir`.
@@ -79,7 +80,7 @@ pub fn recover_admin(work_dir: &Path) -> BoxFuture<'_, Result<ClientAccess, Secu
         let endpoint: serde_json::Value = serde_json::from_slice(&endpoint).unwrap_or_default();
         let address =
             endpoint["api"].as_str().ok_or(SecurityError::Usage("start the master of --work-dir first"))?;
-        create_admin(Some(&tls), &[address.to_owned()], &signer.sealing_key).await
+        create_admin(Some(&tls), &[address.to_owned()], &signer.sealing_key, ADMIN_TIMEOUT).await
     })
 }
 
@@ -88,11 +89,12 @@ async fn create_admin(
     tls: Option<&Tls>,
     masters: &[String],
     key: &SealingKey,
+    timeout: Duration,
 ) -> Result<ClientAccess, SecurityError> {
     let mut token = JoinToken::generate([0; 32]);
     let request =
         key.seal(ADMIN_REQUEST_CONTEXT, &[&token.secret_digest()[..], token.id.as_bytes()].concat());
-    let response = post(tls, masters, ADMIN_PATH, &request, ADMIN_TIMEOUT).await?;
+    let response = post(tls, masters, ADMIN_PATH, &request, timeout).await?;
     let response = key.open(&format!("{ADMIN_RESPONSE_CONTEXT} {}", token.id), &response)?;
     let access: ClientAccess = serde_json::from_slice(&response).map_err(|_| unexpected_response())?;
     token.pin = CertificateInfo::from_pem(&access.ca_cert)?.key.pin();

@@ -177,7 +177,9 @@ pub(super) async fn revoke(app: &App, revocation: Revocation) -> Result<Response
     commit(app, &|state| plan_revocation(state, &revocation, wall_ms()).map(Some)).await?;
     let detail = match revocation {
         Revocation::Token(id) => format!("revoked token {id}"),
-        Revocation::User(name) => format!("revoked user {name}"),
+        Revocation::User(name) => {
+            format!("revoked user {name}; its drivers and tasks keep running until they are killed")
+        }
         Revocation::Host(id) => format!("revoked host {id}"),
     };
     Ok(with_audit(json(&detail), detail))

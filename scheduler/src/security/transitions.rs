@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::response::Response;
 use futures::future::join_all;
 use tepui_http::{HttpError, response};
+use tepui_scheduler_core::authorization::{Authorizer, driver_requirements};
 use tepui_scheduler_core::registry::{ChangeSecurity, SecurityMode, TokenKind};
 use tepui_tls::{CA_LIFETIME, ConnectionInfo, HostKind, Mode, unix_now};
 
@@ -85,7 +86,7 @@ pub(super) async fn enter_strict(app: &App, request: Transition) -> Result<Respo
         }
     }
     if !blockers.is_empty() {
-        return Ok(with_audit(json(&blockers), "waiting to switch to strict".to_owned()));
+        return Ok(json(&blockers));
     }
     let change = ChangeSecurity { mode: Some(SecurityMode::Strict as i32), ..Default::default() };
     commit(app, &|state| Ok((state.mode() == SecurityMode::Mixed).then(|| change.clone()))).await?;
@@ -108,7 +109,7 @@ pub(super) async fn rotate(app: &App, request: Transition) -> Result<Response, H
         blockers.extend(check_agents(app));
     }
     if !blockers.is_empty() {
-        return Ok(with_audit(json(&blockers), "waiting to rotate the CA".to_owned()));
+        return Ok(json(&blockers));
     }
     let (authorities, detail) = if let [old] = &before[..] {
         let signer = get_signer(app)?;
@@ -201,13 +202,21 @@ fn check_agents(app: &App) -> Vec<String> {
 fn check_clients(app: &App, quiet_period: Duration) -> Vec<String> {
     let mut blockers = lock(&app.security.activity).list_recent(quiet_period);
     let latest = app.applied_state.latest();
-    let unowned =
-        latest.registry.drivers.values().filter(|driver| !driver.has_ended() && driver.principal().is_none());
-    blockers.extend(unowned.take(MAX_LISTED).map(|driver| {
-        format!(
-            "driver {0} has no submitter; run `tepui drivers restart {0}` with a client file",
-            driver.name()
-        )
-    }));
+    let live = latest.registry.drivers.values().filter(|driver| !driver.has_ended());
+    let drivers = live.filter_map(|driver| {
+        let name = driver.name();
+        let Some(submitter) = driver.principal() else {
+            return Some(format!(
+                "driver {name} has no submitter; run `tepui restart-driver {name}` with a client file"
+            ));
+        };
+        let authorizer = Authorizer::new(app.security.acls(), &latest.registry, Some(submitter))
+            .with_mode(SecurityMode::Strict);
+        let mut requirements = driver_requirements(driver.spec.as_ref()?).into_iter();
+        let (action, object) = requirements.find(|(action, object)| !authorizer.allows(*action, object))?;
+        let denial = authorizer.audit_event(action, &object, authorizer.decide(action, &object));
+        Some(format!("driver {name} could not be launched again: {denial}"))
+    });
+    blockers.extend(drivers.take(MAX_LISTED));
     blockers
 }

@@ -127,7 +127,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         outcome = Box::pin(runner.run(events)) => outcome,
         result = &mut drive => match result {
             Ok(()) => Err(anyhow::anyhow!("the connection to the masters was closed")),
-            Err(error) => Err(error).context("stay connected to the masters"),
+            Err(error) => Err(error).context("the subscription failed"),
         },
     };
     // The teardown request fails if the driver has already stopped; then there is nothing to wait for.

@@ -30,23 +30,11 @@ pub(crate) fn task_requirements<'a>(task: &'a v1::TaskInfo, base: Object<'a>) ->
 }
 
 /// Returns what the submitter of a driver needs.
-pub(crate) fn driver_requirements(spec: &DriverSpec) -> Vec<Requirement<'_>> {
+pub fn driver_requirements(spec: &DriverSpec) -> Vec<Requirement<'_>> {
     let role = Object::role(spec.role());
     let base = Object { user: Some(""), ..role };
     let mut collector = Collector { base, requirements: vec![(Action::SubmitDrivers, role)] };
     collector.add_process(spec.command.as_ref(), None);
-    collector.requirements
-}
-
-/// Returns what a command and its container need besides the permission to run as their user.
-pub fn command_requirements<'a>(
-    command: Option<&'a CommandInfo>,
-    container: Option<&'a ContainerInfo>,
-    base: Object<'a>,
-) -> Vec<Requirement<'a>> {
-    let mut collector = Collector { base, requirements: Vec::new() };
-    collector.add_command(command);
-    collector.add_container(container);
     collector.requirements
 }
 
@@ -76,6 +64,9 @@ impl<'a> Collector<'a> {
             self.add_host_path(path);
         }
         for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
+            if let Some(path) = variable.name().strip_prefix(tepui_proto::secret::FILE_PREFIX) {
+                self.add_if_escaping(path);
+            }
             self.add_secret(variable.secret.as_ref().is_some_and(|secret| secret.reference.is_some()));
         }
     }

@@ -126,6 +126,22 @@ impl Master {
         let mut requirements: Vec<_> =
             driver.iter().map(|driver| (Action::ManageDrivers, Object::driver(driver))).collect();
         requirements.extend(driver_requirements(spec));
+        // Mode `mixed` would only log this, and in `strict` the driver could never be launched again.
+        if submitter.is_none()
+            && principal.is_some()
+            && let Some(mut event) = Subject::authenticated(principal).review(
+                &self.config,
+                &self.registry,
+                &driver_requirements(spec),
+                Verdict::WouldDeny,
+            )
+            && event.verdict == Verdict::WouldDeny
+        {
+            event.verdict = Verdict::Deny;
+            let reason =
+                format!("only a principal that may run the driver can become its submitter: {event}");
+            return Err(Rejection::with_kind(RejectionKind::Forbidden, reason));
+        }
         self.authorize(&Subject::authenticated(principal), (kind, spec.name()), &requirements)?;
         if submitter.is_some() && submitter != principal {
             self.authorize(

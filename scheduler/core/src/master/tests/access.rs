@@ -105,6 +105,11 @@ fn only_the_administrator_reaches_host_paths() {
         fetching("file:///srv/a"),
         fetching("file://srv/a"),
         fetching("../a"),
+        json!({ "command": { "value": "true", "environment": { "variables": [{
+            "name": "TEPUI_SECRET_FILE:/etc/a",
+            "type": "SECRET",
+            "secret": { "type": "VALUE", "value": { "data": "eA==" } },
+        }] } } }),
         volume("v", "host_path", json!("/srv")),
         volume("v", "host_path", json!("a/../..")),
         volume("/etc", "host_path", json!("own")),

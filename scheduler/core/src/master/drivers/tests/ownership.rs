@@ -121,6 +121,8 @@ fn a_restart_adopts_a_driver_that_predates_security() {
     fixture.submit(spec_as(""));
     assert_eq!(owner(&fixture.harness), None);
     fixture.harness.secure(SecurityMode::Mixed);
+    fixture.harness.act_as("alice");
+    assert_eq!(rejection(fixture.replace(None)), Some(Forbidden), "alice may not run as root");
     fixture.harness.act_as("admin");
     assert_eq!(rejection(fixture.replace(None)), None);
     assert_eq!(owner(&fixture.harness), Some("admin"));
