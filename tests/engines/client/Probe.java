@@ -88,11 +88,15 @@ public final class Probe implements Scheduler.Listener {
 
         Json window = Json.object("machine_ids", List.of(Json.object("hostname", offer.hostname(), "ip", "127.0.0.1")),
                 "unavailability", Json.object("start", Json.object("nanoseconds", 4_102_444_800_000_000_000L)));
-        masters.call("/maintenance/schedule", Json.object("windows", List.of(window)), Check.TIMEOUT);
-        await("maintenance of " + offer.agentId() + " from 2100-01-01T00:00:00Z");
-        while (!masters.call("/api/v1", Json.call("GET_MAINTENANCE_STATUS"), Check.TIMEOUT).toString()
-                .contains("ACCEPT")) {
-            Threads.sleep(10);
+        Json schedule = Json.object("windows", List.of(window));
+        Check.fails("RejectedException", () -> masters.call("/maintenance/schedule", schedule, Check.TIMEOUT));
+        try (Masters operator = new Masters(masters.leader().orElseThrow(), "alice", "secret")) {
+            operator.call("/maintenance/schedule", schedule, Check.TIMEOUT);
+            await("maintenance of " + offer.agentId() + " from 2100-01-01T00:00:00Z");
+            while (!operator.call("/api/v1", Json.call("GET_MAINTENANCE_STATUS"), Check.TIMEOUT).toString()
+                    .contains("ACCEPT")) {
+                Threads.sleep(10);
+            }
         }
     }
 
