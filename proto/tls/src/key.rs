@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
-use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{normalize_pem, read_text, write_private};
@@ -55,21 +54,12 @@ impl PrivateKey {
     pub fn public_key(&self) -> PublicKey {
         PublicKey(self.0.subject_public_key_info())
     }
-
-    /// Signs a message. The signature is valid for no other purpose, and in no handshake or certificate.
-    pub fn sign(&self, purpose: &str, message: &[u8]) -> Result<Vec<u8>> {
-        self.0.sign(&signed_bytes(purpose, message)).map_err(|error| TlsError::invalid("private key", error))
-    }
 }
 
 impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PrivateKey")
     }
-}
-
-fn signed_bytes(purpose: &str, message: &[u8]) -> Vec<u8> {
-    [&b"tepui signature"[..], &digest(purpose.as_bytes()), message].concat()
 }
 
 /// A public key. It is serialized as the base64 of its `SubjectPublicKeyInfo`.
@@ -94,12 +84,6 @@ impl PublicKey {
     /// Returns the digest of the `SubjectPublicKeyInfo`.
     pub fn pin(&self) -> Digest {
         digest(&self.0)
-    }
-
-    /// Verifies a signature made by [`PrivateKey::sign`].
-    pub fn verify(&self, purpose: &str, message: &[u8], signature: &[u8]) -> bool {
-        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, self.der_bytes());
-        key.verify(&signed_bytes(purpose, message), signature).is_ok()
     }
 }
 

@@ -230,14 +230,12 @@ fn sealed_data_opens_only_unchanged_with_its_key_and_context() {
 }
 
 #[test]
-fn a_stored_key_is_private_and_signs_for_one_purpose() {
+fn a_stored_key_is_private_and_is_loaded_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("security/host.key");
     let public =
         PublicKey::try_from(String::from(PrivateKey::load_or_create(&path).unwrap().public_key())).unwrap();
-    let signature = PrivateKey::load_or_create(&path).unwrap().sign("renew", b"1").unwrap();
-    assert!(public.verify("renew", b"1", &signature));
-    assert!(!public.verify("renew", b"2", &signature) && !public.verify("join", b"1", &signature));
+    assert_eq!(PrivateKey::load_or_create(&path).unwrap().public_key(), public);
     let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
     write_private(&path, b"\xff\xfex\0").unwrap();
