@@ -91,15 +91,7 @@ pub fn infer_job(input: &Path, job_file: &Path) -> Result<InferredJob, SampleErr
 
 /// Escapes control characters and bidirectional overrides, so that input can be shown on one line of a terminal.
 pub fn escape_controls(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            escaped.extend(character.escape_default());
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
+    tepui_proto::text::escape_control(text).into_owned()
 }
 
 fn resolve(path: &Path) -> Result<PathBuf, SampleError> {
