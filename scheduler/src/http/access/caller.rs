@@ -111,11 +111,6 @@ impl Caller {
         }
     }
 
-    /// Decides whether a view shows an object. Nothing is audited.
-    pub(crate) fn allows(&self, _: &App, registry: &Registry, action: Action, object: &Object<'_>) -> bool {
-        self.viewer.allows(registry, action, object)
-    }
-
     /// Authorizes an action, and audits it if it is denied or changes something.
     pub(crate) fn authorize(&self, app: &App, action: Action, object: &Object<'_>) -> Result<(), HttpError> {
         self.authorize_all(app, action, &[*object], "")

@@ -65,7 +65,7 @@ fn list(app: &App, caller: &Caller) -> Result<Response, HttpError> {
     let registry = &app.applied_state.latest().registry;
     let secrets = registry.security.secrets.values();
     let visible = secrets
-        .filter(|secret| caller.allows(app, registry, Action::ListSecrets, &Object::role(&secret.role)));
+        .filter(|secret| caller.viewer.allows(registry, Action::ListSecrets, &Object::role(&secret.role)));
     to_response(&Vec::from_iter(visible.map(|secret| SecretInfo {
         role: secret.role.clone(),
         name: secret.name.clone(),
