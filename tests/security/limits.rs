@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 use crate::harness::{TEPUI, https};
 
-/// The stated 3 GiB, plus a sixth of what the 6,000 connections of the largest test may add.
-const MEMORY_CAP_BYTES: u64 = 4 << 30;
+/// The stated bound, without its allowance for connections.
+const MEMORY_CAP_BYTES: u64 = 3 << 30;
 /// Reached only on failure.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const SCHEDULER: &str = "/api/v1/scheduler";
