@@ -11,6 +11,7 @@
 //! ClientConfig             TLS and a user's token, from the environment or a client file
 //! artifacts                uploads of files that agents fetch into sandboxes
 //! state_store              a driver's registers: compare-and-set, fenced by generation
+//! relay                    requests from clients through the leader to a supervised driver
 //! lease                    lease renewal for a supervised driver
 //! master_detector, transport, event_stream, backoff   building blocks of the above
 //! testing                  a scripted master (feature "testing")
@@ -28,6 +29,7 @@ pub mod lease;
 pub mod master_detector;
 pub mod operator;
 mod polling;
+pub mod relay;
 pub mod scheduler;
 pub mod state_store;
 #[cfg(feature = "testing")]

@@ -19,7 +19,7 @@ use crate::environment::DriverEnvironment;
 use crate::operator::tepui_client::{new_call, state_cas};
 use crate::operator::{Client, OperatorError};
 use crate::tepui::operator::response::state_cas::Result as CasResult;
-use crate::tepui::operator::{Call, call};
+use crate::tepui::operator::{Call, RegisterWrite, call};
 use crate::transport::{DRIVER_TOKEN, SetupError};
 
 /// Maximum size of a register's value, in bytes.
@@ -151,6 +151,20 @@ impl RegisterClient {
             generation: Some(self.generation),
         });
         self.write(&Call { state_delete, ..new_call(call::Type::StateDelete) }).await
+    }
+
+    /// Writes and deletes several registers atomically, and returns the version of all written values.
+    ///
+    /// `sequence` is 1 for a generation's first batch, and one more after each [`Cas::Ok`]. Any other is a conflict.
+    /// After an error whose outcome is unknown, repeat the same batch before sending another.
+    pub async fn write_batch(&self, sequence: u64, writes: Vec<RegisterWrite>) -> Result<Cas, RegisterError> {
+        let state_batch = Some(call::StateBatch {
+            scope: Some(self.scope.clone()),
+            generation: Some(self.generation),
+            sequence: Some(sequence),
+            writes,
+        });
+        self.write(&Call { state_batch, ..new_call(call::Type::StateBatch) }).await
     }
 
     fn reader(&self) -> RegisterReader {

@@ -398,6 +398,7 @@ fn assemble(
         chunked_bodies: ChunkedBodies::new(MAX_RENDERERS, limits.large_responses, stop.clone()),
         render_permits: Arc::new(Semaphore::new(MAX_RENDERERS)),
         backup_permits: Arc::new(Semaphore::new(http::api::backup::MAX_CONCURRENT)),
+        relay: Default::default(),
         proxy_permits: Arc::new(Semaphore::new(http::api::sandbox::MAX_CONCURRENT)),
         stop: stop.clone(),
     });

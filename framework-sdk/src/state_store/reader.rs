@@ -93,22 +93,30 @@ impl RegisterReader {
     }
 
     /// Returns one snapshot of the registers whose keys start with `prefix`, sorted by key.
+    /// Beyond 5 MiB, which only a driver with `max_registers` reaches, each further part is a later snapshot.
     pub async fn list(&self, prefix: &str) -> Result<Vec<RegisterEntry>, RegisterError> {
-        let state_list = Some(call::StateList {
-            scope: Some(self.scope.clone()),
-            prefix: Some(prefix.to_owned()),
-            values: Some(true),
-        });
-        let call = Call { state_list, ..new_call(call::Type::StateList) };
-        let response = self.send(&call, Duration::ZERO).await?;
-        let list = response.state_list.ok_or(OperatorError::Incomplete("state_list"))?;
-        let entries = list.registers.into_iter().map(|register| RegisterEntry {
-            version: register.version(),
-            generation: register.generation(),
-            key: register.key.unwrap_or_default(),
-            value: register.value,
-        });
-        Ok(entries.collect())
+        let mut all: Vec<RegisterEntry> = Vec::new();
+        loop {
+            let state_list = Some(call::StateList {
+                scope: Some(self.scope.clone()),
+                prefix: Some(prefix.to_owned()),
+                values: Some(true),
+                after: all.last().map(|entry| entry.key.clone()),
+            });
+            let call = Call { state_list, ..new_call(call::Type::StateList) };
+            let response = self.send(&call, Duration::ZERO).await?;
+            let list = response.state_list.ok_or(OperatorError::Incomplete("state_list"))?;
+            let entries = list.registers.into_iter().map(|register| RegisterEntry {
+                version: register.version(),
+                generation: register.generation(),
+                key: register.key.unwrap_or_default(),
+                value: register.value,
+            });
+            all.extend(entries);
+            if list.more != Some(true) {
+                return Ok(all);
+            }
+        }
     }
 
     async fn send(&self, call: &Call, wait: Duration) -> Result<Response, OperatorError> {

@@ -203,6 +203,11 @@ pub fn check_may_wait() -> Result<(), HttpError> {
     Ok(())
 }
 
+/// Releases the current call's shared memory before a wait. The handler must have dropped the call and its body.
+pub fn release_call() {
+    RequestAccount::current().lock().call = None;
+}
+
 /// Returns the next chunk of a body, and charges it to the current request until the next call is decoded. In a
 /// streaming request, the previous call must have been handled.
 ///

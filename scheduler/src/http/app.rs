@@ -19,6 +19,7 @@ use crate::runtime::handle::EventLoopHandle;
 use crate::runtime::operator_events;
 use crate::runtime::read_view::ReadView;
 use crate::runtime::replica::Replica;
+use crate::runtime::request_relay::RequestRelay;
 use crate::runtime::role::Role;
 use crate::runtime::verbosity::Verbosity;
 use crate::secret::Secret;
@@ -58,6 +59,7 @@ pub(crate) struct App {
     pub(crate) backup_permits: Arc<Semaphore>,
     /// Limits concurrent requests proxied to agents.
     pub(crate) proxy_permits: Arc<Semaphore>,
+    pub(crate) relay: RequestRelay,
     pub(crate) stop: CancellationToken,
 }
 

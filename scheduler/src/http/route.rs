@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use tepui_proto::routes::{self, Table, Tail, trimmed};
 
 use crate::http::access::endpoints::AuthEndpoint;
+use crate::http::api::discovery::DiscoveryFormat;
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::middleware::auth::Realm;
 use crate::security::api::{ENDPOINTS, Endpoint as SecurityEndpoint};
@@ -66,6 +67,8 @@ pub(crate) enum Route {
     Secrets,
     /// The delivery of secrets to agents.
     SecretRelease,
+    /// The endpoints of services.
+    Endpoints(DiscoveryFormat),
 }
 
 impl Route {
@@ -91,6 +94,7 @@ impl Route {
             | Route::Diagnostics(Diagnostic::Logging)
             | Route::Resources(_) => Some(Realm::ReadWrite),
             Route::Events
+            | Route::Endpoints(_)
             | Route::Sandbox
             | Route::Metrics
             | Route::MetricsSnapshot
@@ -230,6 +234,9 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/auth/ticket", Tail::None, Route::Auth(AuthEndpoint::Ticket)),
     ("tepui/v1/auth/whoami", Tail::None, Route::Auth(AuthEndpoint::WhoAmI)),
     ("tepui/v1/backup", Tail::None, Route::Backup),
+    ("tepui/v1/endpoints", Tail::None, Route::Endpoints(DiscoveryFormat::List)),
+    ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
+    ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),
     ("tepui/v1/events", Tail::None, Route::Events),
     ("tepui/v1/masters", Tail::None, Route::Masters),
     ("tepui/v1/operator", Tail::None, Route::TepuiOperator),

@@ -12,8 +12,8 @@ use tepui_http::{HttpError, response};
 use crate::http::access::{self, Caller, guard};
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
-    agent_link, artifacts, backup, batch_api, diagnostics, events, files, maintenance, masters, operator_api,
-    resources, sandbox, scheduler_api, secrets, tepui_api,
+    agent_link, artifacts, backup, batch_api, diagnostics, discovery, events, files, maintenance, masters,
+    operator_api, resources, sandbox, scheduler_api, secrets, tepui_api,
 };
 use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{gzip, redirect};
@@ -64,6 +64,7 @@ async fn handle(
         Route::Sandbox => Box::pin(sandbox::handle(app, request, caller)).await,
         Route::Teardown => Box::pin(teardown::handle(app, request, caller)).await,
         Route::Resources(endpoint) => Box::pin(resources::handle(app, endpoint, request, caller)).await,
+        Route::Endpoints(format) => Box::pin(discovery::handle(app, format, request, caller)).await,
         Route::Events => events::handle(app, &request, caller),
         Route::Masters => masters::handle(app, &request),
         Route::Health => Ok(response::empty(StatusCode::OK)),

@@ -18,6 +18,7 @@ pub(crate) mod regions;
 pub(crate) mod register_waiters;
 pub(crate) mod registrar;
 pub(crate) mod replica;
+pub(crate) mod request_relay;
 pub(crate) mod role;
 pub(crate) mod streams;
 pub(crate) mod timers;

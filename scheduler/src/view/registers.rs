@@ -7,6 +7,14 @@ use bytes::Bytes;
 use serde_json::Value;
 use tepui_proto::redact::{REDACTED, Redact, is_sensitive_name};
 use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, WAITING_KEY};
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::RegisterKey;
+
+/// Returns the registers that views of the whole cluster include, which are all but those of large scopes.
+pub(crate) fn list_displayed(registry: &Registry) -> impl Iterator<Item = RegisterKey> {
+    let drivers = registry.drivers.values().filter(|driver| !driver.has_large_scope());
+    drivers.flat_map(|driver| registry.registers_of(driver.name()))
+}
 
 /// Returns whether the dashboard or a status command shows this register.
 pub(crate) fn is_status(key: &str) -> bool {

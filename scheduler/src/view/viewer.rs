@@ -141,10 +141,11 @@ impl Viewer {
         for name in registry.drivers.keys().filter(|name| !self.sees_driver(registry, name)) {
             visible.drivers.remove(name);
         }
-        for key in registry.registers.keys().filter(|key| !self.sees_register(registry, &key.scope, &key.key))
-        {
-            visible.registers.remove(key);
-        }
+        let shown = registers::list_displayed(registry)
+            .filter(|key| self.sees_register(registry, &key.scope, &key.key));
+        visible.registers = shown
+            .filter_map(|key| registry.registers.get(&key).map(|record| (key, record.clone())))
+            .collect();
         let is_hidden = |action, role: &str| !self.allows(registry, action, &Object::role(role));
         for role in registry.weights.keys().filter(|role| is_hidden(Action::ViewRoles, role)) {
             visible.weights.remove(role);

@@ -9,7 +9,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use tepui_proto::tepui::operator;
 use tepui_sdk::lease::Lease;
-use tepui_sdk::state_store::{Cas, RegisterClient};
+use tepui_sdk::state_store::{Cas, RegisterClient, RegisterReader};
 use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning, TaskStaging, TaskStarting, TaskUnreachable};
 use tepui_sdk::v1::master::Call;
@@ -88,7 +88,16 @@ async fn record() -> anyhow::Result<()> {
     .await?;
     let exclusive = (level >= 6).then_some(true);
     let lease_ms = Some(if level >= 6 { EXCLUSIVE_LEASE_MS } else { 600_000 });
-    operator.submit_driver(operator::DriverSpec { exclusive, lease_ms, ..spec(dir.path()) }).await?;
+    let (max_registers, retain_registers) = (level >= 8).then_some((100, true)).unzip();
+    operator
+        .submit_driver(operator::DriverSpec {
+            exclusive,
+            lease_ms,
+            max_registers,
+            retain_registers,
+            ..spec(dir.path())
+        })
+        .await?;
     let environment = dir.path().join("env");
     let variables =
         harness::eventually("the driver", || async { fs::read_to_string(&environment).ok() }).await?;
@@ -108,6 +117,18 @@ async fn record() -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     use_level_six("deleted-first").await?;
+    let use_level_eight = async |sequence: u64| {
+        if level >= 8 {
+            let writes = (0..40).map(|number| operator::RegisterWrite {
+                key: Some(format!("batch-{sequence}-{number}")),
+                value: Some("b".into()),
+                expected_version: Some(0),
+            });
+            assert!(matches!(register.write_batch(sequence, writes.collect()).await?, Cas::Ok(_)));
+        }
+        anyhow::Ok(())
+    };
+    use_level_eight(1).await?;
     let mut framework = TestFramework::subscribe_as(test.cluster.masters(), info(None), None).await?;
     for number in 0..5 {
         let id = format!("done-{number}");
@@ -124,6 +145,7 @@ async fn record() -> anyhow::Result<()> {
     let snapshots = test.cluster.master_dir(0).join("raft").join("snapshots");
     harness::eventually("a snapshot", || async { fs::read_dir(&snapshots).ok()?.next().map(drop) }).await?;
     use_level_six("deleted-last").await?;
+    use_level_eight(2).await?;
     // Stop the master first, so that it never learns that the agent's tasks were killed.
     test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
     test.cluster.kill_agent_host(0);
@@ -163,6 +185,11 @@ async fn check_recovered(test: &mut TestCluster) -> anyhow::Result<()> {
         let found = operator.state_get(DRIVER, key).await?;
         assert_eq!((found.version(), found.value), (if is_exclusive { version } else { 0 }, None), "{key}");
     }
+    // From level 8 on, the driver has also written batches to an enlarged scope.
+    let is_retained =
+        operator.get_drivers(Some(DRIVER)).await?.remove(0).spec.is_some_and(|spec| spec.retain_registers());
+    let batched = RegisterReader::new(operator.clone(), DRIVER).list("batch-").await?;
+    assert_eq!(batched.len(), if is_retained { 80 } else { 0 });
 
     // The agent re-registers with its old ID and its reservation, and reports the task's terminal state.
     test.cluster.start_agent(0)?;

@@ -9,6 +9,7 @@ use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::master_detector::MasterDetector;
 use tepui_sdk::operator::Client;
 use tepui_sdk::state_store::{Cas, RegisterReader};
+use tepui_sdk::tepui::operator::{DriverSpec, RegisterWrite};
 use tepui_sdk::transport::Transport;
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 use tokio::task::JoinSet;
@@ -161,5 +162,31 @@ async fn a_register_token_reads_its_own_registers_in_every_generation_and_nothin
     operator.submit_driver(spec(dir.path(), 0)).await?;
     wait_for_env(dir.path(), 3).await?;
     assert_eq!(status(API, TOKEN_HEADER, token, &get).await?, 401, "a resubmission has a new token");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_scope_is_written_in_batches_and_listed_in_pages_after_a_restart() -> anyhow::Result<()> {
+    let mut test = harness::start(harness::stable_options(TEPUI, 1, 1)).await?;
+    let (operator, dir) = (test.operator()?, tempfile::tempdir()?);
+    operator.submit_driver(DriverSpec { max_registers: Some(100), ..spec(dir.path(), 0) }).await?;
+    let registers = register_client(&operator, &wait_for_env(dir.path(), 1).await?);
+    let write = |key: u8| RegisterWrite {
+        key: Some(format!("{key:03}")),
+        value: Some(vec![key; 64 << 10].into()),
+        expected_version: None,
+    };
+    for (sequence, keys) in [(1, 0..50), (2, 50..99), (3, 99..100)] {
+        assert_eq!(registers.write_batch(sequence, keys.map(write).collect()).await?, Cas::Ok(1));
+    }
+    for (keys, expected) in [(vec![1, 100], "507"), (vec![1, 1], "twice"), ((0..65).collect(), "413")] {
+        let error = registers.write_batch(4, keys.into_iter().map(write).collect()).await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+    test.cluster.kill_master(0);
+    test.cluster.start_master(0)?;
+    assert_eq!(registers.write_batch(3, vec![write(99)]).await?, Cas::Ok(1));
+    let listed = registers.list("").await?.into_iter().map(|entry| (entry.version, entry.value));
+    assert!(listed.eq((0..100).map(|key| (1, write(key).value))));
     Ok(())
 }

@@ -22,5 +22,5 @@ pub use authorizer::Authorizer;
 pub use decision::{AuditEvent, Decision, Verdict};
 pub(crate) use object::driver_base_name;
 pub use object::{Object, is_root};
-pub use requirements::{Requirement, driver_requirements};
-pub(crate) use requirements::{operation_requirements, task_requirements};
+pub(crate) use requirements::operation_requirements;
+pub use requirements::{Requirement, driver_requirements, task_requirements};

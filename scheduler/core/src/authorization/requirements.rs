@@ -15,7 +15,7 @@ use crate::validation::CheckedOperation;
 pub type Requirement<'a> = (Action, Object<'a>);
 
 /// Returns what a task and its executor need. `base` has the offer's role and the framework's user.
-pub(crate) fn task_requirements<'a>(task: &'a v1::TaskInfo, base: Object<'a>) -> Vec<Requirement<'a>> {
+pub fn task_requirements<'a>(task: &'a v1::TaskInfo, base: Object<'a>) -> Vec<Requirement<'a>> {
     let mut collector = Collector { base, requirements: Vec::new() };
     if let Some(executor) = &task.executor {
         collector.add_process(executor.command.as_ref(), executor.container.as_ref());

@@ -124,6 +124,7 @@ pub enum OperatorCall {
     RestartDriver(operator::call::RestartDriver),
     StateCas(operator::call::StateCas),
     StateDelete(operator::call::StateDelete),
+    StateBatch(operator::call::StateBatch),
     RenewLease(operator::call::RenewLease),
     /// A call on agents or machines.
     Fleet(FleetCall),

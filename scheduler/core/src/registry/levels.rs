@@ -19,8 +19,9 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 5   an executor's exit does not release a port that a task also holds
 /// 6   registers can be deleted; register tokens; exclusive drivers
 /// 7   security state; secrets; drivers record their submitter
+/// 8   atomic batches of register writes; larger and retained scopes
 /// ```
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// The level from which masters run consistency checks.
 pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
@@ -46,11 +47,20 @@ const EXCLUSIVE_LEVEL: u32 = 6;
 /// The level from which the registry holds security state, secrets and the submitters of drivers.
 pub const SECURITY_LEVEL: u32 = 7;
 
+/// The level from which registers can be written in batches, and scopes can be enlarged and retained.
+const REGISTER_BATCH_LEVEL: u32 = 8;
+
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.
     pub fn level(&self) -> u32 {
         match self {
             // An older build would drop these fields silently.
+            Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
+            | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
+                if spec.max_registers.is_some() || spec.retain_registers.is_some() =>
+            {
+                REGISTER_BATCH_LEVEL
+            }
             Operation::SubmitDriver(SubmitDriver { spec: Some(spec) })
             | Operation::ReplaceDriver(ReplaceDriver { spec: Some(spec), .. })
                 if spec.principal.is_some() =>
@@ -103,6 +113,7 @@ impl Operation {
             Operation::ConsistencyCheck(_) => CONSISTENCY_CHECK_LEVEL,
             Operation::FastReregisterAgents(_) => FAST_REREGISTER_LEVEL,
             Operation::StateDelete(_) => REGISTER_ACCESS_LEVEL,
+            Operation::StateBatch(_) => REGISTER_BATCH_LEVEL,
             Operation::RenewLease(_) => EXCLUSIVE_LEVEL,
             Operation::ChangeSecurity(_) | Operation::SetSecret(_) => SECURITY_LEVEL,
         }

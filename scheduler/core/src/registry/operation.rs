@@ -13,7 +13,8 @@ use super::lineage::{Bootstrap, RaiseLevel};
 use super::security::{ChangeSecurity, SecretRecord};
 use super::settings::{SetQuotas, SetWeights};
 use super::supervision::{
-    KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, StateCas, StateDelete, SubmitDriver,
+    KillDriver, LaunchDriver, ObserveDriver, RenewLease, ReplaceDriver, StateBatch, StateCas, StateDelete,
+    SubmitDriver,
 };
 
 use super::fleet::{
@@ -44,7 +45,7 @@ pub struct Envelope {
     pub node_id: u64,
     #[prost(
         oneof = "Operation",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 100, 101"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 50, 51, 52, 53, 54, 55, 56, 57, 65, 75, 80, 81, 85, 95, 96, 97, 98, 100, 101"
     )]
     pub operation: Option<Operation>,
 }
@@ -133,6 +134,8 @@ pub enum Operation {
     StateDelete(StateDelete),
     #[prost(message, tag = "97")]
     RenewLease(RenewLease),
+    #[prost(message, tag = "98")]
+    StateBatch(StateBatch),
     #[prost(message, tag = "100")]
     ChangeSecurity(ChangeSecurity),
     /// Stores a secret, or deletes it if its sealed value is empty.

@@ -334,6 +334,9 @@ pub struct DriverRecord {
     /// Cluster time until which the last run may still act. 0 before its first renewal and after its confirmed exit.
     #[prost(uint64, tag = "20")]
     pub exclusive_until_ms: u64,
+    /// Set once a driver of this name has written a batch, or has written with `max_registers`.
+    #[prost(message, optional, tag = "21")]
+    pub scope: Option<super::ScopeRecord>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -366,6 +369,11 @@ impl DriverRecord {
     /// Returns whether this is the current generation and the hash of its token.
     pub fn is_current(&self, generation: u64, token_sha256: &Bytes) -> bool {
         generation == self.generation && generation != 0 && *token_sha256 == self.token_sha256
+    }
+
+    /// Returns whether `token` belongs to the current generation.
+    pub fn has_token(&self, token: &str) -> bool {
+        self.is_current(self.generation, &crate::digest::sha256(token.as_bytes()))
     }
 
     /// Returns the task of the current generation, if there was a launch.

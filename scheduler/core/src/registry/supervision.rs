@@ -126,6 +126,22 @@ pub struct StateDelete {
     pub token_sha256: Bytes,
 }
 
+/// Writes and deletes several registers, or none of them.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StateBatch {
+    #[prost(string, tag = "1")]
+    pub scope: String,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub token_sha256: Bytes,
+    /// Counts the successful batches of the generation, including this one.
+    #[prost(uint64, tag = "4")]
+    pub sequence: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub writes: Vec<operator::RegisterWrite>,
+}
+
 /// Extends the lease of an exclusive run. Rejected once a successor is wanted.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RenewLease {

@@ -1,6 +1,7 @@
 //! Validation of supervised driver specs, and the defaults for unset fields.
 
 use tepui_proto::ids::validate_id;
+use tepui_proto::registers::MAX_SCOPE_REGISTERS;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::{DriverSpec, Supervise, supervise::Policy};
 use tepui_proto::wire::WireMessage;
@@ -59,6 +60,10 @@ pub fn validate_driver(mut spec: DriverSpec, default_lease_ms: u64) -> Result<Dr
     }
     // An explicit `false` is dropped, so that it needs no feature level.
     spec.exclusive = spec.exclusive.filter(|exclusive| *exclusive);
+    spec.retain_registers = spec.retain_registers.filter(|retain| *retain);
+    if spec.max_registers.is_some_and(|max| !(1..=MAX_SCOPE_REGISTERS).contains(&(max as usize))) {
+        return Err(Rejection::new(format!("'spec.max_registers' must be from 1 to {MAX_SCOPE_REGISTERS}")));
+    }
     if spec.exclusive() && lease_ms == 0 {
         return Err(Rejection::new("'spec.exclusive' requires a lease, but 'spec.lease_ms' is 0"));
     }

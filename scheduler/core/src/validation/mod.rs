@@ -29,5 +29,5 @@ pub use operations::{CheckedOperation, Requester, validate_agent_resources, vali
 pub use principal::validate_principal;
 pub use rejection::{Rejection, RejectionKind};
 pub use roles::{validate_quota_request, validate_quotas, validate_weights};
-pub use state_cas::{MAX_VALUE_BYTES, validate_state_cas, validate_state_delete};
+pub use state_cas::{MAX_VALUE_BYTES, validate_state_batch, validate_state_cas, validate_state_delete};
 pub use task::{CheckedTask, TaskContext, is_below_minimum, validate_task};

@@ -1,7 +1,10 @@
 //! Validation of writes to framework state registers: names, required fields and value size.
 
+use std::collections::BTreeSet;
+
 use tepui_proto::ids::validate_id;
-use tepui_proto::tepui::operator::call::{StateCas, StateDelete};
+use tepui_proto::registers::{MAX_BATCH_BYTES, MAX_BATCH_WRITES};
+use tepui_proto::tepui::operator::call::{StateBatch, StateCas, StateDelete};
 use tepui_proto::wire::WireMessage;
 
 use super::{Rejection, RejectionKind};
@@ -43,6 +46,36 @@ pub fn validate_state_delete(call: &StateDelete) -> Result<(), Rejection> {
     }
     check_name("state_delete.scope", call.scope.as_deref())?;
     check_name("state_delete.key", call.key.as_deref())
+}
+
+/// Validates a batch before it is proposed.
+///
+/// # Errors
+/// Names the invalid field. A batch or a value over its size limit is `TooLarge`.
+pub fn validate_state_batch(call: &StateBatch) -> Result<(), Rejection> {
+    if let Some(field) = call.missing() {
+        return Err(Rejection::new(format!("'state_batch.{field}' is not set")));
+    }
+    check_name("state_batch.scope", call.scope.as_deref())?;
+    let sizes = call.writes.iter().map(|write| write.value().len());
+    for (amount, unit, limit) in [
+        (call.writes.len(), "writes", MAX_BATCH_WRITES),
+        (sizes.clone().sum(), "bytes of values", MAX_BATCH_BYTES),
+        (sizes.max().unwrap_or(0), "bytes in one value", MAX_VALUE_BYTES),
+    ] {
+        if amount > limit {
+            let reason = format!("'state_batch' has {amount} {unit}, more than {limit}");
+            return Err(Rejection::with_kind(RejectionKind::TooLarge, reason));
+        }
+    }
+    let mut keys = BTreeSet::new();
+    for write in &call.writes {
+        check_name("state_batch.writes.key", write.key.as_deref())?;
+        if !keys.insert(write.key()) {
+            return Err(Rejection::new(format!("'state_batch.writes' has the key '{}' twice", write.key())));
+        }
+    }
+    Ok(())
 }
 
 /// Validates a scope or a key, which follow the rules for IDs.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use tepui_proto::drain;
 use tepui_proto::ids::validate_id;
 use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_proto::v1::{self, ExecutorInfo, TaskInfo, executor_info};
@@ -58,6 +59,12 @@ pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<Check
     }
     check_limits(&info, &own)?;
     check_options(&mut info)?;
+    if drain::parse_notice_ms(info.labels.as_ref()).is_none() {
+        return Err(Rejection::new(format!(
+            "the label '{}' must be a number of milliseconds",
+            drain::NOTICE_LABEL
+        )));
+    }
     let mut required = own.clone();
     match (&info.command, &mut info.executor) {
         (Some(_), Some(_)) => return Err(Rejection::new("both 'command' and 'executor' are set")),

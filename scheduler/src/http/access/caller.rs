@@ -107,7 +107,7 @@ impl Caller {
             Guard::Action(action) => self.authorize_all(app, action, &[], request),
             Guard::Endpoint(path) => self.authorize(app, Action::GetEndpoints, &Object::path(path)),
             Guard::Public | Guard::Open | Guard::Server | Guard::Identity | Guard::PerCall => Ok(()),
-            Guard::Object(_) | Guard::Core(_) | Guard::DriverToken => Ok(()),
+            Guard::Object(_) | Guard::Core(_) | Guard::DriverToken | Guard::RelayToken => Ok(()),
         }
     }
 
@@ -176,7 +176,7 @@ impl Caller {
     }
 
     /// Audits a denial that no rule decided, and returns its 403.
-    pub(super) fn deny(&self, app: &App, request: &str, reason: &str) -> HttpError {
+    pub(crate) fn deny(&self, app: &App, request: &str, reason: &str) -> HttpError {
         self.record(app, Verdict::Deny, request, reason);
         HttpError::new(StatusCode::FORBIDDEN, reason)
     }

@@ -39,6 +39,8 @@ pub(crate) enum Guard {
     Core(Action),
     /// The core requires the token of the driver's current generation.
     DriverToken,
+    /// The handler requires that token.
+    RelayToken,
 }
 
 /// The guard of a read whose content the `view_*` actions filter.
@@ -82,6 +84,7 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Files(_) => Guard::Action(Action::AccessMesosLogs),
         Route::Legacy(LegacyRead::Flags) => Guard::Action(Action::ViewFlags),
         Route::Events
+        | Route::Endpoints(_)
         | Route::Legacy(_)
         | Route::Diagnostics(Diagnostic::System | Diagnostic::Registry | Diagnostic::Constraints) => VIEW,
     }
@@ -136,7 +139,9 @@ pub(crate) fn for_tepui_call(kind: operator::call::Type) -> Guard {
         Type::SubmitDriver => Guard::Core(Action::SubmitDrivers),
         Type::KillDriver | Type::UpdateDriver | Type::RestartDriver => Guard::Core(Action::ManageDrivers),
         Type::StateGet | Type::StateWait | Type::StateList => Guard::Object(Action::ReadRegisters),
-        Type::StateCas | Type::StateDelete | Type::RenewLease => Guard::DriverToken,
+        Type::StateCas | Type::StateDelete | Type::StateBatch | Type::RenewLease => Guard::DriverToken,
+        Type::SendRequest => Guard::Object(Action::ManageDrivers),
+        Type::PollRequests => Guard::RelayToken,
         Type::ExplainOffers => Guard::Object(Action::ViewFrameworks),
         Type::RaftAdd | Type::RaftRemove | Type::RaftMove | Type::RaftTransfer | Type::RaftSnapshot => {
             Guard::Action(Action::ManageMasters)
@@ -184,6 +189,7 @@ pub(super) fn for_change<'a>(
         | OperatorCall::RestartDriver(_)
         | OperatorCall::StateCas(_)
         | OperatorCall::StateDelete(_)
+        | OperatorCall::StateBatch(_)
         | OperatorCall::RenewLease(_) => return None,
     })
 }
@@ -258,6 +264,8 @@ pub(crate) fn is_tepui_call_in_scope(
         _ if matches!(identity, Identity::DriverTask(_)) => None,
         Type::StateCas => call.state_cas.as_ref().map(|cas| cas.scope()),
         Type::StateDelete => call.state_delete.as_ref().map(|delete| delete.scope()),
+        Type::StateBatch => call.state_batch.as_ref().map(|batch| batch.scope()),
+        Type::PollRequests => call.poll_requests.as_ref().map(|poll| poll.name()),
         Type::RenewLease => call.renew_lease.as_ref().map(|renew| renew.name()),
         Type::GetDrivers => call.get_drivers.as_ref().map(|get| get.name()),
         Type::UpdateDriver => {

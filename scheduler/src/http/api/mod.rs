@@ -5,6 +5,7 @@ pub(crate) mod artifacts;
 pub(crate) mod backup;
 pub(crate) mod batch_api;
 pub(crate) mod diagnostics;
+pub(crate) mod discovery;
 pub(crate) mod events;
 pub(crate) mod files;
 pub(crate) mod help;

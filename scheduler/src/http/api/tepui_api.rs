@@ -4,14 +4,16 @@
 //! calls are redirected to the leader.
 
 mod register_reads;
+mod relay;
 
 use axum::extract::Request;
 use axum::response::Response;
 use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
+use tepui_proto::job_driver;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::Type as ResponseType;
-use tepui_proto::tepui::operator::{Call, Response as Message};
+use tepui_proto::tepui::operator::{Call, DriverSpec, Response as Message};
 use tepui_proto::wire::{self, DecodeError};
 use tepui_scheduler_core::OperatorCall;
 use tepui_scheduler_core::master::drivers;
@@ -49,6 +51,11 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Some(result) = raft_calls::handle(app, kind, &call, media, &uri).await {
         return result;
     }
+    let token = admission::header(&admitted.parts.headers, DRIVER_TOKEN_HEADER);
+    if matches!(kind, Type::SendRequest | Type::PollRequests) {
+        drop(admitted.body);
+        return Box::pin(relay::serve(app, caller, call, token.as_deref(), &uri, media)).await;
+    }
     let change = match kind {
         Type::GetDrivers => return Ok(get_drivers(app, caller, &call, media)),
         Type::GetRaft => return Ok(get_raft(app, media)),
@@ -72,6 +79,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         }
         Type::StateCas => OperatorCall::StateCas(require_field(call.state_cas, "state_cas")?),
         Type::StateDelete => OperatorCall::StateDelete(require_field(call.state_delete, "state_delete")?),
+        Type::StateBatch => OperatorCall::StateBatch(require_field(call.state_batch, "state_batch")?),
         Type::ExplainOffers => {
             let id = require_field(call.explain_offers, "explain_offers")?.framework_id.unwrap_or_default();
             OperatorCall::ExplainOffers((&id).into())
@@ -82,8 +90,28 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
         return Ok(not_serving.response(&uri));
     }
-    let token = admission::header(&admitted.parts.headers, DRIVER_TOKEN_HEADER);
+    if let OperatorCall::SubmitDriver(spec) = &change {
+        check_reserved_name(app, caller, spec)?;
+    }
     respond::from_reply(media, Ok(caller.submit(app, change, token).await?))
+}
+
+/// Keeps the name of a job driver for its owner. Even an administrator may not submit it, because the stored jobs would
+/// then run with the administrator's rights.
+fn check_reserved_name(app: &App, caller: &Caller, spec: &DriverSpec) -> Result<(), HttpError> {
+    let (name, role) = (spec.name(), spec.role.as_deref().unwrap_or(tepui_proto::role::ANY));
+    let is_own = match app.applied_state.latest().registry.driver(name) {
+        Some(driver) => driver.principal() == caller.principal() || driver.principal().is_none(),
+        None => name == job_driver::derive_name(caller.principal(), role),
+    };
+    if is_own || !name.starts_with(job_driver::NAME_PREFIX) {
+        return Ok(());
+    }
+    Err(caller.deny(
+        app,
+        "SUBMIT_DRIVER",
+        "this name is reserved for the job driver of another principal or role",
+    ))
 }
 
 fn decode_call(media: MediaType, body: &[u8]) -> Result<Call, HttpError> {

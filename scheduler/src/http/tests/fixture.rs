@@ -216,6 +216,7 @@ impl Fixture {
             rate_limiter: CallLimiter::new(limits),
             limits: Limits { body_bytes: BODY_LIMIT, ..Limits::default() },
             backup_permits: backup_permits.clone(),
+            relay: Default::default(),
             proxy_permits: Arc::new(Semaphore::new(1)),
             chunked_bodies: ChunkedBodies::new(1, 2, stop.clone()),
             render_permits: Arc::new(Semaphore::new(1)),

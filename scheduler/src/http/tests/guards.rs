@@ -35,7 +35,8 @@ fn payload(owner: &str) -> Value {
         "known_version": 0, "spec": {"name": job, "command": {}}, "node_id": 1, "peer_addr": "", "api_addr": "",
         "framework_id": {"value": format!("tepui-driver-{job}")}, "agent_id": {"value": "a"}, "role": "r",
         "level": 1, "duration": {"nanoseconds": 1}, "path": "/", "offset": 0, "schedule": {}, "quota_request": {},
-        "volume": disk, "addition": disk, "subtract": {"value": 1},
+        "volume": disk, "addition": disk, "subtract": {"value": 1}, "sequence": 1, "body": "",
+        "responses": [{"id": "1"}],
     })
 }
 
@@ -46,6 +47,7 @@ async fn assert_guarded(request: &str, guard: Guard, response: axum::response::R
         Guard::Action(action) | Guard::Object(action) => status == 403 && body.contains(action.name()),
         Guard::Endpoint(path) => status == 403 && body.contains(path),
         Guard::Core(_) | Guard::DriverToken => status == REACHED_CORE,
+        Guard::RelayToken => status == 403 && body.contains("token"),
         _ => false,
     };
     assert!(is_guarded, "{request} has {guard:?}, but got {status} {body}");
@@ -109,8 +111,10 @@ async fn a_drivers_token_reaches_only_what_the_driver_needs_in_every_mode() {
     for mode in [SecurityMode::Off, SecurityMode::Mixed, SecurityMode::Strict] {
         let (master, driver) = (start(mode, true), driver_token("ana"));
         let views = "GET_HEALTH GET_VERSION GET_AGENTS GET_FRAMEWORKS GET_TASKS GET_MASTER";
-        let own =
-            format!("{views} GET_DRIVERS STATE_GET STATE_CAS RENEW_LEASE STATE_WAIT STATE_LIST STATE_DELETE");
+        let own = format!(
+            "{views} GET_DRIVERS STATE_GET STATE_CAS RENEW_LEASE STATE_WAIT STATE_LIST STATE_DELETE \
+             STATE_BATCH POLL_REQUESTS"
+        );
         for (owner, expected) in [("ana", own.as_str()), ("bob", views)] {
             let mut allowed = Vec::new();
             for (path, kind, _) in list_calls() {

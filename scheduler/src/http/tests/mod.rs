@@ -11,6 +11,7 @@ mod contract_tables;
 mod contract_values;
 mod core_fixture;
 mod diagnostics;
+mod discovery;
 mod filtered_views;
 mod fixture;
 mod guards;

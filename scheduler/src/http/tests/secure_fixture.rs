@@ -96,6 +96,7 @@ pub(super) fn add_workloads(registry: &mut Registry, owner: &str) -> Vec<Change>
             &json!({"name": job, "role": role, "command": command, "resources": resources, "principal": owner}),
         ),
         state: DriverState::DriverRunning as i32,
+        generation: 1,
         framework_id: framework.clone(),
         token_sha256: digest(owner.as_bytes()).to_vec().into(),
         message: url.clone(),

@@ -312,7 +312,7 @@ impl EventHub {
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();
         keys.extend(registry.frameworks.keys().cloned().map(Change::Framework));
         keys.extend(registry.drivers.keys().map(|name| Change::Driver(name.to_string())));
-        keys.extend(registry.registers.keys().map(|register| Change::Register {
+        keys.extend(view::registers::list_displayed(registry).map(|register| Change::Register {
             scope: register.scope.to_string(),
             key: register.key.to_string(),
         }));

@@ -65,6 +65,11 @@ pub(super) fn change(registry: &Registry, change: &Change) -> Option<Bytes> {
         Change::Driver(name) => {
             object("driver", name, registry.driver(name).map(|record| driver(registry, record)))
         }
+        Change::Register { scope, .. }
+            if registry.driver(scope).is_some_and(|driver| driver.has_large_scope()) =>
+        {
+            return None;
+        }
         Change::Register { scope, key } => object(
             "register",
             &format!("{scope}/{key}"),

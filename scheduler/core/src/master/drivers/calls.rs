@@ -11,7 +11,7 @@ use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::registry::{
     CasResult, DriverRecord, KillDriver, Operation, Outcome, Registry, RejectReason, RenewLease,
-    ReplaceDriver, StateCas, StateDelete, SubmitDriver,
+    ReplaceDriver, StateBatch, StateCas, StateDelete, SubmitDriver,
 };
 use crate::validation::{self, RejectionKind};
 
@@ -67,7 +67,7 @@ impl Supervisor {
                     cx,
                     request,
                     RejectionKind::LimitReached,
-                    "there are too many drivers that have not ended",
+                    "there are too many drivers that have not ended or that retain their registers",
                 );
             }
             other => reject_outcome(cx, request, other),
@@ -218,6 +218,40 @@ impl Supervisor {
         propose_if_supported(cx, request, operation, tag);
     }
 
+    pub(crate) fn state_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        request: RequestId,
+        call: call::StateBatch,
+        token: Option<&str>,
+    ) {
+        if let Err(rejection) = validation::validate_state_batch(&call) {
+            reject(cx, request, rejection.kind, rejection.reason);
+            return;
+        }
+        let Some(token_sha256) = admit_write(cx, request, call.scope(), token) else { return };
+        let response_type = response::Type::StateBatch;
+        // Only the driver may put megabytes into the log. A deposed leader may not know the newest generation.
+        if let Some(driver) = cx.registry.driver(call.scope()).filter(|driver| !holds_token(driver, token)) {
+            if call.generation() > driver.generation {
+                reject(cx, request, RejectionKind::Unavailable, "this master does not know that generation");
+            } else {
+                let fenced =
+                    Outcome::Cas { result: CasResult::Fenced, version: 0, generation: driver.generation };
+                self.on_register_write_applied(cx, request, response_type, &fenced);
+            }
+            return;
+        }
+        let operation = Operation::StateBatch(StateBatch {
+            scope: call.scope().to_owned(),
+            generation: call.generation(),
+            token_sha256,
+            sequence: call.sequence(),
+            writes: call.writes,
+        });
+        propose_if_supported(cx, request, operation, ProposalTag::RegisterWrite { request, response_type });
+    }
+
     pub(super) fn on_register_write_applied(
         &mut self,
         cx: &mut Context<'_>,
@@ -231,7 +265,12 @@ impl Supervisor {
                     reject(cx, request, RejectionKind::NotFound, "there is no such driver any more");
                 }
                 Outcome::Rejected(RejectReason::TooMany) => {
-                    reject(cx, request, RejectionKind::LimitReached, "the driver has too many registers");
+                    reject(
+                        cx,
+                        request,
+                        RejectionKind::LimitReached,
+                        "the driver has too many registers, or they exceed its or the cluster's size limit",
+                    );
                 }
                 other => reject_outcome(cx, request, other),
             }
@@ -393,7 +432,7 @@ fn renewal_response(driver: &DriverRecord, valid: bool) -> operator::Response {
 
 /// Returns whether `token` belongs to the driver's current generation.
 pub(super) fn holds_token(driver: &DriverRecord, token: Option<&str>) -> bool {
-    driver.generation > 0 && token.is_some_and(|token| sha256(token.as_bytes()) == driver.token_sha256)
+    token.is_some_and(|token| driver.has_token(token))
 }
 
 fn kill_response() -> operator::Response {

@@ -5,7 +5,7 @@ use tepui_proto::tepui::operator::{self, DriverState, response};
 use tepui_proto::v1;
 
 use super::launch;
-use crate::registry::{DriverRecord, GENERATION_MARGIN, Registry};
+use crate::registry::{DriverRecord, GENERATION_MARGIN, MAX_REGISTERS, Registry};
 
 /// Builds the GET_DRIVERS response for all drivers, or for the named one. Omits tokens and redacts passwords.
 pub fn get_drivers(registry: &Registry, name: Option<&str>) -> response::GetDrivers {
@@ -41,7 +41,6 @@ pub fn next_launch_in_ms(registry: &Registry, driver: &DriverRecord) -> Option<u
 /// Returns one driver with its history and its registers.
 fn driver_view(registry: &Registry, driver: &DriverRecord) -> operator::Driver {
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let registers = registry.registers_of(driver.name());
     operator::Driver {
         spec: driver.spec.clone(),
         state: Some(driver.state),
@@ -53,9 +52,9 @@ fn driver_view(registry: &Registry, driver: &DriverRecord) -> operator::Driver {
         attempts: driver.attempts.clone(),
         next_launch_in_ms: next_launch_in_ms(registry, driver),
         message: text(&driver.message),
-        registers: registers
-            .iter()
-            .filter_map(|key| registry.registers.get(key))
+        registers: registry
+            .scope_registers(driver.name(), "")
+            .take(MAX_REGISTERS)
             .map(|register| operator::Register {
                 key: Some(register.key.clone()),
                 version: Some(register.version),

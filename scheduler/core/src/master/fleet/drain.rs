@@ -1,5 +1,8 @@
 //! Agent draining and deactivation: DRAIN_AGENT, DEACTIVATE_AGENT and REACTIVATE_AGENT.
 
+use std::collections::BTreeSet;
+
+use tepui_proto::drain::parse_notice_ms;
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{DurationInfo, KillPolicy, TaskState, TaskStatus, task_status::Reason};
 
@@ -7,12 +10,21 @@ use super::super::core::Master;
 use super::super::effect::{LocalChange, LogLevel};
 use super::super::input::RequestId;
 use super::super::proposals::Pending;
-use super::FleetPending;
+use super::super::timers::Timer;
+use super::{FleetPending, FleetTimer};
 use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{
     ActivateAgent, AgentRecord, DrainAgent, DrainedAgent, MarkGone, Operation, Outcome, Registry, TaskRecord,
 };
 use crate::validation::RejectionKind;
+
+/// The time in which frameworks can replace their tasks on a draining agent. It starts again with each leader.
+#[derive(Debug)]
+pub(super) struct DrainNotice {
+    start_ms: u64,
+    /// The frameworks that get inverse offers.
+    pub(super) frameworks: BTreeSet<FrameworkId>,
+}
 
 impl Master {
     pub(super) fn on_drain(
@@ -86,6 +98,8 @@ impl Master {
     pub(in super::super) fn kill_drained_tasks(&mut self, id: &AgentId) {
         let drain = self.registry.agents.get(id).and_then(|record| record.drain.clone());
         let Some(drain) = drain.filter(|drain| !drain.drained) else { return };
+        let start_ms = self.fleet.notices.get(id).map_or(self.now.cluster_ms, |notice| notice.start_ms);
+        let (mut frameworks, mut next_kill_ms) = (BTreeSet::new(), u64::MAX);
         for key in self.registry.tasks_on(id) {
             let Some(record) = self.registry.tasks.get(&key).cloned() else { continue };
             // Tasks of a removed framework are already being shut down.
@@ -93,10 +107,18 @@ impl Master {
             if ended || record.state().is_terminal() || self.registry.is_orphan(&key) {
                 continue;
             }
+            let record = record.decode();
+            let notice_ms = record.task.as_ref().and_then(|task| parse_notice_ms(task.labels.as_ref()));
+            let kill_ms = start_ms + notice_ms.unwrap_or(0).min(drain.max_grace_ms.unwrap_or(u64::MAX));
+            if kill_ms > self.now.cluster_ms && record.kill.is_none() {
+                frameworks.insert(key.framework);
+                next_kill_ms = next_kill_ms.min(kill_ms);
+                continue;
+            }
             let kill = event::KillTask {
                 framework_id: Some(key.framework.to_proto()),
                 task_id: Some(key.task.to_proto()),
-                kill_policy: kill_policy(&record.decode(), drain.max_grace_ms),
+                kill_policy: kill_policy(&record, drain.max_grace_ms),
                 max_grace_ms: drain.max_grace_ms,
             };
             self.send_to_agent(
@@ -107,6 +129,21 @@ impl Master {
                     ..Default::default()
                 },
             );
+        }
+        if !frameworks.is_empty() {
+            self.fleet.notices.insert(id.clone(), DrainNotice { start_ms, frameworks });
+            self.timers.arm(next_kill_ms, Timer::Fleet(FleetTimer::DrainNotice(id.clone())));
+            self.queue_inverse_offers(id);
+        }
+    }
+
+    /// Discards the notices of the agents that are drained or removed.
+    fn discard_ended_notices(&mut self) {
+        let draining = &self.registry.agent_index.draining;
+        let ended: Vec<_> = self.fleet.notices.extract_if(.., |id, _| !draining.contains(id)).collect();
+        for (id, _) in ended {
+            self.timers.cancel(&Timer::Fleet(FleetTimer::DrainNotice(id.clone())));
+            self.reset_inverse_offers_on(&id);
         }
     }
 
@@ -129,6 +166,7 @@ impl Master {
 
     /// Proposes the completion of the drain for each draining agent that has become empty.
     pub(in super::super) fn complete_drains(&mut self) {
+        self.discard_ended_notices();
         let empty = self.fleet.draining.iter().filter(|id| {
             let registered = self.agents.get(*id).is_some_and(|session| session.registered().is_some());
             registered
@@ -185,6 +223,7 @@ impl Master {
 
     pub(super) fn on_drain_completed(&mut self, id: &AgentId, outcome: &Outcome) {
         self.fleet.completing.remove(id);
+        self.discard_ended_notices();
         let drained = self.registry.agents.get(id).and_then(|record| record.drain.as_ref());
         if drained.is_none_or(|drain| drain.drained) {
             self.fleet.draining.remove(id);

@@ -1,4 +1,5 @@
 //! Inverse offers: ask frameworks to vacate agents on machines that are scheduled for maintenance.
+//! Frameworks whose tasks asked for a drain notice also get them during that notice.
 //!
 //! A response is recorded and shown to operators, and has no other effect.
 //!
@@ -49,7 +50,8 @@ impl InverseOfferTable {
 impl Master {
     /// Schedules a check for frameworks that use this agent and have no inverse offer for it yet.
     pub(in super::super) fn queue_inverse_offers(&mut self, agent: &AgentId) {
-        if self.fleet.unavailable.contains_key(agent) && self.fleet.inverse.dirty.insert(agent.clone()) {
+        let is_leaving = self.fleet.unavailable.contains_key(agent) || self.fleet.notices.contains_key(agent);
+        if is_leaving && self.fleet.inverse.dirty.insert(agent.clone()) {
             self.arm_inverse_offers();
         }
     }
@@ -90,7 +92,7 @@ impl Master {
 
     /// Creates an inverse offer for each framework that uses the agent and has neither an outstanding one nor a filter.
     fn create_inverse_offers(&mut self, agent: &AgentId) -> Vec<InverseOffer> {
-        let Some(unavailability) = self.fleet.unavailable.get(agent).copied() else { return Vec::new() };
+        let scheduled = self.fleet.unavailable.get(agent).copied();
         let registered = self.agents.get(agent).is_some_and(|session| session.registered().is_some());
         let (Some(record), true) = (self.registry.agents.get(agent).cloned(), registered) else {
             return Vec::new();
@@ -100,6 +102,13 @@ impl Master {
         let now_ms = self.now.cluster_ms;
         let mut created = Vec::new();
         for framework in users {
+            let has_notice =
+                self.fleet.notices.get(agent).is_some_and(|notice| notice.frameworks.contains(&framework));
+            let drain = record.drain.as_ref().filter(|_| has_notice).map(|drain| v1::Unavailability {
+                start: Some(time_info(drain.start_wall_ms)),
+                duration: None,
+            });
+            let Some(unavailability) = drain.or(scheduled) else { continue };
             let pair = (agent.clone(), framework);
             let filtered = self.fleet.inverse.filters.get(&pair).is_some_and(|until_ms| *until_ms > now_ms);
             let skip = filtered || self.fleet.inverse.by_pair.contains_key(&pair);
@@ -238,11 +247,12 @@ impl Master {
 
     /// Updates inverse offers after a framework connected, disconnected or was removed.
     pub(in super::super) fn refresh_inverse_offers_of(&mut self, framework: &FrameworkId) {
-        if self.fleet.unavailable.is_empty() {
+        if self.fleet.unavailable.is_empty() && self.fleet.notices.is_empty() {
             return;
         }
         if self.framework_stream(framework).is_some() {
-            let agents: Vec<AgentId> = self.fleet.unavailable.keys().cloned().collect();
+            let agents: Vec<AgentId> =
+                self.fleet.unavailable.keys().chain(self.fleet.notices.keys()).cloned().collect();
             self.fleet.inverse.dirty.extend(agents);
             self.arm_inverse_offers();
             return;

@@ -93,6 +93,8 @@ pub(crate) enum FleetTimer {
     InverseExpiry(OfferId),
     /// Expires the decline filter of an inverse offer.
     InverseFilter,
+    /// Kills the tasks whose drain notice has ended.
+    DrainNotice(AgentId),
 }
 
 /// The purpose of a fleet proposal. A `request` gets its response when the outcome is known.
@@ -113,6 +115,8 @@ pub(crate) struct Fleet {
     draining: BTreeSet<AgentId>,
     /// Draining agents whose drain completion has been proposed.
     completing: BTreeSet<AgentId>,
+    /// Draining agents with tasks that asked for notice.
+    notices: BTreeMap<AgentId, drain::DrainNotice>,
     removals: RemovalLimiter,
     /// Unavailability of the agents on scheduled machines that are not down.
     unavailable: BTreeMap<AgentId, v1::Unavailability>,
@@ -150,6 +154,7 @@ impl Master {
             FleetTimer::Machines => self.refresh_machines_slice(),
             FleetTimer::InverseOffers => self.send_inverse_offers(),
             FleetTimer::InverseExpiry(offer) => self.expire_inverse_offer(&offer),
+            FleetTimer::DrainNotice(agent) => self.kill_drained_tasks(&agent),
             FleetTimer::InverseFilter => self.expire_inverse_filters(),
         }
     }

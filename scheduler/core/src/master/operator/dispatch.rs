@@ -48,6 +48,9 @@ impl Master {
             OperatorCall::StateDelete(call) => {
                 self.with_supervisor(|supervisor, cx| supervisor.state_delete(cx, request, &call, token));
             }
+            OperatorCall::StateBatch(call) => {
+                self.with_supervisor(|supervisor, cx| supervisor.state_batch(cx, request, call, token));
+            }
             OperatorCall::Fleet(call) => self.on_fleet_call(request, call),
             OperatorCall::UpdateWeights(infos) => self.on_update_weights(request, &infos),
             OperatorCall::UpdateQuota { force, configs } => self.on_update_quota(request, force, &configs),

@@ -389,3 +389,32 @@ fn the_last_committed_drain_decides_whether_the_agent_is_marked_gone() {
         assert!(gone || is_drained(&harness, &agent));
     }
 }
+
+#[test]
+fn a_task_with_a_drain_notice_gets_an_inverse_offer_and_is_killed_when_the_notice_ends() {
+    for (max_grace_ms, notice_ms) in [(None, 4_000), (Some(2_000), 2_000)] {
+        let mut harness = Harness::new();
+        let mut agent = harness.agent("cpus:4;mem:1024");
+        let peer = harness.framework_with(aware_info());
+        let offer = harness.offer(&peer);
+        let mut info = task("t", "cpus:1;mem:64");
+        info.agent_id = Some(agent.id.to_proto());
+        let label =
+            v1::Label { key: Some(tepui_proto::drain::NOTICE_LABEL.into()), value: Some("4000".into()) };
+        info.labels = Some(v1::Labels { labels: vec![label] });
+        harness.accept_with(&peer, &[&offer], vec![launch(vec![info])], Some(1e9));
+        harness.take_launch(&mut agent);
+        let is_killed = |harness: &mut Harness| {
+            harness.agent_events(&agent).iter().any(|event| event.kill_task.is_some())
+        };
+
+        assert_eq!(drain(&mut harness, &agent, max_grace_ms, false), 200);
+        harness.advance(notice_ms - 100);
+        assert!(harness.events(&peer).iter().any(|event| event.inverse_offers.is_some()));
+        assert!(!is_killed(&mut harness));
+        harness.advance(200);
+        assert!(is_killed(&mut harness));
+        finish_kill(&mut harness, &mut agent, &peer);
+        assert!(is_drained(&harness, &agent));
+    }
+}

@@ -59,6 +59,7 @@ impl ApplyContext<'_> {
             framework_id,
             attempts: old.attempts,
             tombstones: old.tombstones,
+            scope: old.scope,
             // A driver that was killed while unreachable may still be running.
             exclusive_until_ms: old.exclusive_until_ms,
             submitted_wall_ms: self.tables.wall_ms,
@@ -246,6 +247,10 @@ impl ApplyContext<'_> {
     fn evict_terminated_driver(&mut self) -> Result<(), RejectReason> {
         let ended = self.tables.drivers.values().filter(|driver| driver.has_ended());
         let ended = ended.filter(|driver| !driver.holds_exclusive_lease(self.tables.cluster_ms));
+        let ended = ended.filter(|driver| {
+            !driver.spec.as_ref().is_some_and(DriverSpec::retain_registers)
+                || self.tables.scope_registers(driver.name(), "").next().is_none()
+        });
         let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(RejectReason::TooMany)?;
         let name: Arc<str> = Arc::from(oldest.name());
         for key in self.tables.registers_of(&name) {

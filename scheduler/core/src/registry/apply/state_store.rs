@@ -3,18 +3,21 @@
 //! A write succeeds if and only if it has the driver's current generation, that generation's token and the expected
 //! version. A replaced driver therefore cannot write once its successor's launch is committed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use prost::Message;
 
 use super::ApplyContext;
 use crate::digest::sha256;
 use crate::registry::outcome::{CasResult, Change, Outcome, RejectReason};
 use crate::registry::records::{DriverRecord, RegisterRecord};
-use crate::registry::supervision::{StateCas, StateDelete};
+use crate::registry::supervision::{StateBatch, StateCas, StateDelete};
 use crate::registry::tables::RegisterKey;
 
 /// Maximum size of a register value, in bytes.
 pub const MAX_REGISTER_BYTES: usize = 64 * 1024;
-/// Maximum number of registers per driver.
+/// Maximum number of registers of a driver without `max_registers`.
 pub const MAX_REGISTERS: usize = 64;
 /// Maximum length of a register key, in bytes.
 pub const MAX_KEY_BYTES: usize = 255;
@@ -44,7 +47,10 @@ impl ApplyContext<'_> {
         if version != cas.expected_version && !mutant!("write-without-version") {
             return Ok(outcome(CasResult::Conflict, version));
         }
-        if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
+        if driver.scope.is_some() || driver.max_registers().is_some() {
+            let scope = Some(self.tables.resize_scope(&driver, &[(&cas.key, Some(&cas.value))])?);
+            self.put_driver(DriverRecord { scope, ..DriverRecord::clone(&driver) });
+        } else if old.is_none() && self.tables.registers_of(&cas.scope).len() >= MAX_REGISTERS {
             return Err(RejectReason::TooMany);
         }
         let base = match (&old, &driver.tombstones) {
@@ -68,6 +74,68 @@ impl ApplyContext<'_> {
         Ok(outcome(CasResult::Ok, base + 1))
     }
 
+    /// The sequence number orders a generation's batches, so a delayed one fails even if it expects no versions.
+    pub(super) fn state_batch(&mut self, batch: &StateBatch) -> Result<Outcome, RejectReason> {
+        let name = batch.scope.as_str();
+        let mut driver = DriverRecord::clone(self.tables.driver(name).ok_or(RejectReason::UnknownDriver)?);
+        let writes: Vec<_> = batch.writes.iter().map(|write| (write.key(), write.value.as_ref())).collect();
+        let mut keys = BTreeSet::new();
+        if !writes.iter().all(|(key, _)| (1..=MAX_KEY_BYTES).contains(&key.len()) && keys.insert(*key)) {
+            return Err(RejectReason::Malformed);
+        }
+        let generation = driver.generation;
+        let outcome = |result, version| Ok(Outcome::Cas { result, version, generation });
+        if !driver.is_current(batch.generation, &batch.token_sha256) {
+            return outcome(CasResult::Fenced, 0);
+        }
+        let hash = sha256(&batch.encode_to_vec());
+        let last =
+            driver.scope.clone().filter(|scope| scope.batch_generation == generation).unwrap_or_default();
+        if last.batch_sha256 == hash {
+            return outcome(CasResult::Ok, last.batch_version);
+        }
+        if batch.sequence != last.batch_sequence + 1 {
+            return outcome(CasResult::Conflict, 0);
+        }
+        let mut highest = driver.tombstones.as_ref().map_or(0, |tombstones| tombstones.highest_version);
+        for write in &batch.writes {
+            let current = self.tables.register_version(name, write.key());
+            if write.expected_version.is_some_and(|expected| expected != current) {
+                return outcome(CasResult::Conflict, current);
+            }
+            highest = highest.max(current);
+        }
+        let version = highest + 1;
+        let mut scope = self.tables.resize_scope(&driver, &writes)?;
+        (scope.batch_generation, scope.batch_sequence) = (generation, batch.sequence);
+        (scope.batch_sha256, scope.batch_version) = (hash, version);
+        driver.scope = Some(scope);
+        for (key, value) in writes {
+            let id = RegisterKey { scope: name.into(), key: key.into() };
+            if let Some(value) = value {
+                let record = RegisterRecord {
+                    scope: name.to_owned(),
+                    key: key.to_owned(),
+                    version,
+                    expected_version: Some(self.tables.register_version(name, key)),
+                    generation,
+                    value_sha256: sha256(value),
+                    // A slice would keep the whole log entry in memory.
+                    value: value.to_vec().into(),
+                    written_wall_ms: self.tables.wall_ms,
+                };
+                self.tables.registers.insert(id, Arc::new(record));
+            } else if let Some(old) = self.tables.registers.remove(&id) {
+                driver.tombstones.get_or_insert_default().insert(key, old.version, generation);
+            } else {
+                continue;
+            }
+            self.changes.push(Change::Register { scope: name.to_owned(), key: key.to_owned() });
+        }
+        self.put_driver(driver);
+        outcome(CasResult::Ok, version)
+    }
+
     pub(super) fn state_delete(&mut self, delete: &StateDelete) -> Result<Outcome, RejectReason> {
         let StateDelete { scope, key, .. } = delete;
         let driver = self.tables.driver(scope).ok_or(RejectReason::UnknownDriver)?.clone();
@@ -84,9 +152,12 @@ impl ApplyContext<'_> {
         if version != delete.expected_version && !mutant!("delete-without-version") {
             return outcome(CasResult::Conflict, version);
         }
+        let mut driver = DriverRecord::clone(&driver);
+        if driver.scope.is_some() {
+            driver.scope = Some(self.tables.resize_scope(&driver, &[(key, None)])?);
+        }
         self.tables.registers.remove(&RegisterKey { scope: scope.as_str().into(), key: key.as_str().into() });
         self.changes.push(Change::Register { scope: scope.clone(), key: key.clone() });
-        let mut driver = DriverRecord::clone(&driver);
         let version = driver.tombstones.get_or_insert_default().insert(key, version, generation);
         self.put_driver(driver);
         outcome(CasResult::Ok, version)

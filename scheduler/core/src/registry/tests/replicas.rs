@@ -253,6 +253,16 @@ fn driver_operation() -> impl Strategy<Value = Operation> {
                 ..Default::default()
             })
         }),
+        (1_u64..3, 1_u64..5).prop_map(|(sequence, generation)| {
+            let writes = vec![super::state_store::put("k", Some(1)), super::state_store::put("l", None)];
+            Operation::StateBatch(StateBatch {
+                scope: "d0".to_owned(),
+                generation,
+                sequence,
+                writes,
+                ..Default::default()
+            })
+        }),
         (1_u64..5).prop_map(|generation| {
             Operation::RenewLease(RenewLease { name: "d0".to_owned(), generation, ..Default::default() })
         }),

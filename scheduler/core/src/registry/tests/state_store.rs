@@ -1,6 +1,8 @@
 //! Registry tests for compare-and-set writes and deletes of registers, and their fencing.
 
 use bytes::Bytes;
+use tepui_proto::registers::{GUARANTEED_SCOPE_BYTES, MAX_SCOPE_BYTES, SHARED_SCOPE_BYTES};
+use tepui_proto::tepui::operator::{DriverSpec, RegisterWrite};
 
 use super::*;
 use crate::ids::DRIVERS_FRAMEWORK;
@@ -203,4 +205,113 @@ fn a_resubmitted_driver_creates_with_version_zero_and_continues_the_versions() {
     assert_eq!(write(&mut fixture, cas(0, 1, "a")), (CasResult::Fenced, 0));
     assert_eq!(write(&mut fixture, cas(0, 2, "b")), (CasResult::Ok, 3));
     assert_eq!(write(&mut fixture, cas(0, 2, "b")), (CasResult::Ok, 3), "a retry");
+}
+
+/// Returns a write of a value of this size, or a delete.
+pub(super) fn put(key: &str, bytes: Option<usize>) -> RegisterWrite {
+    RegisterWrite {
+        key: Some(key.to_owned()),
+        value: bytes.map(|bytes| vec![7; bytes].into()),
+        expected_version: None,
+    }
+}
+
+/// Applies a batch. Returns `None` if the scope is full.
+fn batch(
+    fixture: &mut Fixture,
+    generation: u64,
+    sequence: u64,
+    writes: &[RegisterWrite],
+) -> Option<(CasResult, u64)> {
+    let batch = StateBatch {
+        scope: "d".to_owned(),
+        generation,
+        token_sha256: token(generation),
+        sequence,
+        writes: writes.to_vec(),
+    };
+    match fixture.apply(Operation::StateBatch(batch)) {
+        Outcome::Cas { result, version, .. } => Some((result, version)),
+        Outcome::Rejected(RejectReason::TooMany) => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn replace_spec(fixture: &mut Fixture, spec: DriverSpec) {
+    let replace =
+        Operation::ReplaceDriver(ReplaceDriver { name: "d".to_owned(), spec: Some(spec), grace_ms: None });
+    assert_eq!(replace.level(), 8);
+    fixture.apply(replace);
+}
+
+#[test]
+fn a_batch_is_atomic_fenced_and_applied_once() {
+    let fixture = &mut setup();
+    write(fixture, cas(0, 1, "a"));
+    let expecting =
+        |version| [put("a", Some(1)), RegisterWrite { expected_version: Some(version), ..put("k", None) }];
+    assert_eq!(batch(fixture, 1, 1, &expecting(0)), Some((CasResult::Conflict, 1)));
+    assert!(fixture.changes.is_empty() && fixture.registry.register("d", "a").is_none());
+    for _ in 0..2 {
+        assert_eq!(batch(fixture, 1, 1, &expecting(1)), Some((CasResult::Ok, 2)));
+    }
+    assert_eq!(write(fixture, cas(0, 1, "a")).0, CasResult::Conflict, "a deleted key must not return");
+    assert_eq!(batch(fixture, 1, 2, &[put("a", Some(2))]), Some((CasResult::Ok, 3)));
+    assert_eq!(batch(fixture, 1, 3, &[put("a", Some(3))]), Some((CasResult::Ok, 4)));
+    for sequence in [2, 3, 5] {
+        assert_eq!(batch(fixture, 1, sequence, &[put("a", Some(2))]), Some((CasResult::Conflict, 0)));
+    }
+    launch(fixture, 2);
+    assert_eq!(batch(fixture, 1, 4, &[put("a", None)]), Some((CasResult::Fenced, 0)));
+    assert_eq!(fixture.registry.register("d", "a").unwrap().value.len(), 3);
+    assert_eq!(batch(fixture, 2, 1, &[put("a", Some(0))]), Some((CasResult::Ok, 5)));
+}
+
+#[test]
+fn every_kind_of_write_counts_against_the_scopes_limits() {
+    let fixture = &mut setup();
+    let writes: Vec<_> = (0..99).map(|key| put(&key.to_string(), Some(key))).collect();
+    assert_eq!(batch(fixture, 1, 1, &writes), None);
+    replace_spec(fixture, DriverSpec { max_registers: Some(100), ..driver_spec("d", "cpus:1") });
+    assert_eq!(batch(fixture, 1, 1, &writes), Some((CasResult::Ok, 1)));
+    write(fixture, cas(0, 1, "a"));
+    assert_eq!(batch(fixture, 1, 2, &[put("x", Some(1))]), None);
+    assert_eq!(batch(fixture, 1, 2, &[put("x", Some(1)), put("0", None)]), Some((CasResult::Ok, 2)));
+    delete(fixture, "k", 1, 1);
+
+    let mut registry = fixture.registry.clone();
+    let driver = registry.driver("d").unwrap().clone();
+    let scope = driver.scope.as_ref().unwrap();
+    assert_eq!((scope.registers, scope.bytes), (99, registry.measure_scope("d").bytes));
+    let fits = |registry: &Registry, bytes| {
+        registry.resize_scope(&driver, &[("y", Some(&vec![0; bytes].into()))]).is_ok()
+    };
+    assert!(fits(&registry, MAX_SCOPE_BYTES / 2) && !fits(&registry, MAX_SCOPE_BYTES));
+    let mut others = (*driver).clone();
+    others.scope.as_mut().unwrap().bytes = (SHARED_SCOPE_BYTES + GUARANTEED_SCOPE_BYTES) as u64;
+    registry.drivers.insert("others".into(), others.into());
+    assert!(fits(&registry, 4 << 20) && !fits(&registry, GUARANTEED_SCOPE_BYTES));
+}
+
+#[test]
+fn retained_registers_are_never_evicted() {
+    let fixture = &mut setup();
+    replace_spec(fixture, DriverSpec { retain_registers: Some(true), ..driver_spec("d", "cpus:1") });
+    write(fixture, cas(0, 1, "a"));
+    let state = tepui_proto::tepui::operator::DriverState::DriverKilled as i32;
+    fixture.apply(Operation::ObserveDriver(ObserveDriver {
+        name: "d".to_owned(),
+        generation: 1,
+        state,
+        ..Default::default()
+    }));
+    assert!(fixture.registry.driver("d").unwrap().has_ended());
+    let submit =
+        |name: &str| Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec(name, "cpus:1")) });
+    for number in 1..crate::registry::MAX_DRIVERS {
+        fixture.apply(submit(&number.to_string()));
+    }
+    assert_eq!(fixture.apply(submit("last")), Outcome::Rejected(RejectReason::TooMany));
+    delete(fixture, "k", 1, 1);
+    assert!(matches!(fixture.apply(submit("last")), Outcome::Submitted { created: true, .. }));
 }

@@ -7,6 +7,7 @@ use hyper::Uri;
 use tepui_http::{HttpError, budget};
 use tepui_proto::MediaType;
 use tepui_proto::ids::validate_id;
+use tepui_proto::registers::{GUARANTEED_SCOPE_BYTES, REGISTER_OVERHEAD_BYTES};
 use tepui_proto::tepui::operator::call::{StateGet, StateList, StateWait, Type};
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, ListedRegister, Response as Message};
@@ -128,7 +129,7 @@ impl<'a> RegisterRead<'a> {
     }
 }
 
-fn redirect_to_leader(role: &Role, uri: &Uri) -> Result<Response, HttpError> {
+pub(super) fn redirect_to_leader(role: &Role, uri: &Uri) -> Result<Response, HttpError> {
     match redirect::ensure_leader(role) {
         Err(not_serving) => Ok(not_serving.response(uri)),
         Ok(()) => Err(respond::unavailable()),
@@ -158,7 +159,7 @@ async fn wait_for_change(app: &App, wait: &StateWait) -> Result<(), HttpError> {
 }
 
 /// Waits until this master has another role, or its event loop has exited.
-async fn wait_for_other_role(app: &App, role: &Role) {
+pub(super) async fn wait_for_other_role(app: &App, role: &Role) {
     let _ = app.role.clone().wait_for(|current| current != role).await;
 }
 
@@ -172,19 +173,27 @@ fn read_register(registry: &Registry, scope: &str, key: &str, kind: ResponseType
     Message { state_get: Some(state), ..typed_response(kind) }
 }
 
+/// Returns one page. It holds the whole of a scope that is not enlarged.
 fn list_registers(registry: &Registry, list: &StateList) -> Message {
-    let registers = registry
-        .registers_of(list.scope())
-        .iter()
-        .filter_map(|key| registry.registers.get(key))
-        .filter(|record| record.key.starts_with(list.prefix()))
-        .map(|record| ListedRegister {
+    let (mut page, mut bytes) = (response::StateList::default(), 0);
+    let records = registry.scope_registers(list.scope(), list.prefix().max(list.after()));
+    for record in records
+        .take_while(|record| record.key.starts_with(list.prefix()))
+        .filter(|record| record.key != list.after())
+    {
+        let value = list.values().then(|| record.value.clone());
+        bytes += REGISTER_OVERHEAD_BYTES + record.key.len() + value.as_ref().map_or(0, |value| value.len());
+        if bytes > GUARANTEED_SCOPE_BYTES {
+            page.more = Some(true);
+            break;
+        }
+        page.registers.push(ListedRegister {
             key: Some(record.key.clone()),
             version: Some(record.version),
             generation: Some(record.generation),
             bytes: Some(record.value.len() as u64),
-            value: list.values().then(|| record.value.clone()),
-        })
-        .collect();
-    Message { state_list: Some(response::StateList { registers }), ..typed_response(ResponseType::StateList) }
+            value,
+        });
+    }
+    Message { state_list: Some(page), ..typed_response(ResponseType::StateList) }
 }

@@ -1,0 +1,147 @@
+//! SEND_REQUEST and POLL_REQUESTS: authorizes both ends of the request relay. The leader never reads a request's body.
+
+use std::time::Duration;
+
+use axum::response::Response;
+use hyper::{StatusCode, Uri};
+use tepui_http::{HttpError, budget};
+use tepui_proto::MediaType;
+use tepui_proto::tepui::operator::call::{SendRequest, Type};
+use tepui_proto::tepui::operator::{Call, RelayedMessage, Response as Message};
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::{Action, Object, driver_requirements, task_requirements};
+use tepui_scheduler_core::registry::DriverRecord;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::register_reads::{redirect_to_leader, wait_for_other_role};
+use super::require_field;
+use crate::http::App;
+use crate::http::access::Caller;
+use crate::http::response::respond;
+use crate::runtime::request_relay::Recipient;
+use crate::runtime::role::Role;
+use crate::view::viewer::{Identity, Viewer, driver_object};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_REQUEST_BYTES: usize = 512 << 10;
+const MAX_RESPONSES: usize = 1024;
+
+/// Serves either call on the leader.
+pub(super) async fn serve(
+    app: &App,
+    caller: &Caller,
+    call: Call,
+    token: Option<&str>,
+    uri: &Uri,
+    media: MediaType,
+) -> Result<Response, HttpError> {
+    let role = app.role.borrow().clone();
+    if !matches!(role, Role::Serving { .. }) {
+        return redirect_to_leader(&role, uri);
+    }
+    let r#type = call.r#type;
+    let exchange = async {
+        match call.r#type() {
+            Type::SendRequest => send(app, caller, call).await,
+            _ => poll(app, caller, call, token.unwrap_or_default()).await,
+        }
+    };
+    tokio::select! {
+        relayed = exchange => Ok(respond::message(media, &Message { r#type, relayed: relayed?, ..Message::default() })),
+        // Not a redirect, because the request may have been delivered.
+        () = wait_for_other_role(app, &role) => Err(respond::unavailable()),
+        () = app.stop.cancelled() => Err(respond::unavailable()),
+    }
+}
+
+async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<RelayedMessage>, HttpError> {
+    let request = require_field(call.send_request.as_ref(), "send_request")?;
+    if request.body().len() > MAX_REQUEST_BYTES {
+        let reason = format!("'send_request.body' has more than {MAX_REQUEST_BYTES} bytes");
+        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+    }
+    let latest = app.applied_state.latest();
+    let mut mailbox = app.relay.open(authorize(app, caller, &latest.registry, request)?);
+    let response = mailbox.send(latest.registry.epoch, request.body(), request.read_only());
+    let response =
+        response.ok_or_else(|| HttpError::too_many_requests("too many requests wait for drivers"))?;
+    drop((call, latest));
+    budget::release_call();
+    let Ok(Ok(body)) = timeout(RESPONSE_TIMEOUT, response).await else { return Ok(Vec::new()) };
+    Ok(vec![RelayedMessage { id: Some(String::new()), body: Some(body), read_only: None }])
+}
+
+/// A request can make a driver do whatever its submitter may, so it needs the same rights as an update of the driver.
+fn authorize(
+    app: &App,
+    caller: &Caller,
+    registry: &Registry,
+    request: &SendRequest,
+) -> Result<Recipient, HttpError> {
+    let name = request.name();
+    let detail = format!("a request to driver {}", tepui_proto::text::truncate(name, 255));
+    let Some(driver) = registry.driver(name) else {
+        caller.authorize_all(app, Action::ViewCluster, &[], &detail)?;
+        return Err(HttpError::not_found(format!("there is no driver named '{name}'")));
+    };
+    let object = driver_object(registry, name);
+    caller.ensure_valid(registry)?;
+    // Clients poll with reads, which would flood the audit log.
+    if !request.read_only() || !caller.viewer.allows(registry, Action::ManageDrivers, &object) {
+        caller.authorize_all(app, Action::ManageDrivers, &[object], &detail)?;
+    }
+    if !request.read_only() && driver.principal() != caller.principal() {
+        for (action, object) in driver.spec.iter().flat_map(driver_requirements) {
+            caller.authorize_all(app, action, &[object], &detail)?;
+        }
+    }
+    if driver.has_ended() {
+        return Err(HttpError::new(
+            StatusCode::CONFLICT,
+            format!("driver '{name}' has ended: {}", driver.message),
+        ));
+    }
+    let submitter = Viewer { identity: Identity::Driver(name.to_owned()), security: app.security.clone() };
+    let authorizer = submitter.authorizer(registry);
+    let base = Object { owner: None, ..object };
+    for (action, object) in request.sample_tasks.iter().flat_map(|task| task_requirements(task, base)) {
+        let decision = authorizer.decide(action, &object);
+        if !decision.is_allowed() {
+            return Err(caller.deny(app, &detail, &authorizer.describe_denial(action, &object, decision)));
+        }
+    }
+    Ok(to_recipient(driver))
+}
+
+async fn poll(app: &App, caller: &Caller, call: Call, token: &str) -> Result<Vec<RelayedMessage>, HttpError> {
+    let poll = require_field(call.poll_requests, "poll_requests")?;
+    let authenticate = || {
+        let registry = &app.applied_state.latest().registry;
+        let driver =
+            registry.driver(poll.name()).filter(|driver| driver.has_token(token) && !driver.has_ended());
+        let reason = "this call needs the token of the driver's current generation";
+        driver.map(|driver| to_recipient(driver)).ok_or_else(|| caller.deny(app, "POLL_REQUESTS", reason))
+    };
+    let mut mailbox = app.relay.open(authenticate()?);
+    if poll.responses.len() > MAX_RESPONSES {
+        return Err(HttpError::bad_request(format!("expecting at most {MAX_RESPONSES} responses")));
+    }
+    if !poll.responses.is_empty() {
+        poll.responses.into_iter().for_each(|response| mailbox.respond(response));
+        return Ok(Vec::new());
+    }
+    budget::check_may_wait()?;
+    let deadline = Instant::now() + POLL_TIMEOUT;
+    loop {
+        let requests = mailbox.take_requests();
+        if !requests.is_empty() || timeout_at(deadline, mailbox.arrivals.changed()).await.is_err() {
+            return Ok(requests);
+        }
+        authenticate()?;
+    }
+}
+
+fn to_recipient(driver: &DriverRecord) -> Recipient {
+    (driver.name().to_owned(), driver.principal().map(str::to_owned))
+}
