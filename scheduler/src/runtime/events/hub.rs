@@ -312,9 +312,9 @@ impl EventHub {
         let mut keys: Vec<Change> = registry.agents.keys().cloned().map(Change::Agent).collect();
         keys.extend(registry.frameworks.keys().cloned().map(Change::Framework));
         keys.extend(registry.drivers.keys().map(|name| Change::Driver(name.to_string())));
-        keys.extend(view::registers::list_displayed(registry).map(|register| Change::Register {
-            scope: register.scope.to_string(),
-            key: register.key.to_string(),
+        let is_large = |scope| registry.driver(scope).is_some_and(|driver| driver.has_large_scope());
+        keys.extend(registry.registers.keys().filter(|key| !is_large(&key.scope)).map(|register| {
+            Change::Register { scope: register.scope.to_string(), key: register.key.to_string() }
         }));
         let ended = registry
             .history
