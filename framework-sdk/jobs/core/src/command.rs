@@ -1,0 +1,75 @@
+//! Users' commands and their responses.
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::JobSpec;
+use crate::status::{JobStatus, JobSummary, Plan};
+
+/// A request to the job scheduler.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Command {
+    /// Creates or updates a job. A batch job without a schedule starts a new run unless one is in progress.
+    Run { spec: Box<JobSpec> },
+    /// Describes what `Run` would do.
+    Plan { spec: Box<JobSpec> },
+    /// Lists a page of the jobs whose names sort after `after`. An empty page ends the list.
+    List { after: Option<String> },
+    /// Describes a job, with the tasks of one index if that is given.
+    Status { name: String, index: Option<u32> },
+    /// Sets the count of a service.
+    Scale { name: String, count: u32 },
+    /// Returns a service to its previous healthy version.
+    Rollback { name: String },
+    /// Runs the unsuccessful indexes of the latest run again: those in `indexes`, or all if that is empty.
+    Rerun { name: String, indexes: Vec<u32> },
+    /// Stops a job's tasks and schedule. `purge` then deletes the job and its persistent volumes.
+    Stop { name: String, purge: bool },
+}
+
+impl Command {
+    /// Returns whether the command changes nothing.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Self::Plan { .. } | Self::List { .. } | Self::Status { .. })
+    }
+}
+
+/// The result of a command. It describes only committed state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Response {
+    /// A change was committed.
+    Applied(Applied),
+    /// The result of [`Command::Plan`].
+    Plan(Plan),
+    /// The result of [`Command::List`].
+    Jobs(Vec<JobSummary>),
+    /// The result of [`Command::Status`].
+    Status(Box<JobStatus>),
+}
+
+/// A committed change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    /// The job's version after the change.
+    pub version: u64,
+    /// The batch run to wait for.
+    pub run: Option<u64>,
+    /// False if the job already was as requested.
+    pub changed: bool,
+}
+
+/// Why a command had no effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Rejection {
+    /// The job does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The command is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The job's state, or a limit, does not allow the command.
+    #[error("{0}")]
+    Conflict(String),
+}

@@ -1,0 +1,90 @@
+//! State that all jobs share: the clock, timers, what is known about agents, and output that awaits the next commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tepui_proto::resources::Resources;
+use tepui_proto::v1::scheduler::call::reconcile;
+
+use crate::io::{Config, Effect};
+use crate::records::SchedulerRecord;
+use crate::store::RecordStore;
+
+pub(crate) type JobName = Arc<str>;
+
+/// Output that is released when the state that caused it is committed.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    pub(crate) effects: Vec<Effect>,
+    /// Tasks that the commit removes from the endpoints. Their shutdown delay starts then.
+    pub(crate) unlisted: Vec<(JobName, u64)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Context {
+    pub(crate) config: Config,
+    pub(crate) now_ms: u64,
+    /// Start of the current subscription.
+    pub(crate) subscribed_at_ms: Option<u64>,
+    pub(crate) record: SchedulerRecord,
+    pub(crate) store: RecordStore,
+    pub(crate) outbox: Outbox,
+    /// One cursor for all agents, because several may share a host.
+    pub(crate) next_port: u16,
+    pub(crate) to_reconcile: Vec<reconcile::Task>,
+    /// Deadline, job, and the launch number if the timer is a task's.
+    pub(crate) timers: BTreeSet<(u64, JobName, Option<u64>)>,
+    /// Agents to vacate, with the time at which the request lapses.
+    pub(crate) draining: BTreeMap<String, u64>,
+    /// Agent, job and launch number of each task of a service.
+    pub(crate) instances: BTreeSet<(String, JobName, u64)>,
+    /// Resources of batch tasks by agent: what becomes free by waiting.
+    pub(crate) batch_usage: BTreeMap<String, Resources>,
+}
+
+impl Context {
+    /// Moves the timer whose deadline is kept in `armed`.
+    pub(crate) fn set_timer(
+        &mut self,
+        job: &JobName,
+        launch: Option<u64>,
+        armed: &mut Option<u64>,
+        at_ms: Option<u64>,
+    ) {
+        if let Some(before) = std::mem::replace(armed, at_ms) {
+            self.timers.remove(&(before, job.clone(), launch));
+        }
+        self.timers.extend(at_ms.map(|at_ms| (at_ms, job.clone(), launch)));
+    }
+
+    pub(crate) fn is_draining(&self, agent: &str) -> bool {
+        self.draining.get(agent).is_some_and(|until_ms| *until_ms > self.now_ms)
+    }
+}
+
+/// Compares deadlines with the clock, and remembers the earliest that has not passed.
+pub(crate) struct Deadlines {
+    now_ms: u64,
+    pub(crate) next_ms: Option<u64>,
+}
+
+impl Deadlines {
+    pub(crate) fn new(now_ms: u64) -> Self {
+        Self { now_ms, next_ms: None }
+    }
+
+    pub(crate) fn add(&mut self, at_ms: u64) {
+        self.next_ms = Some(self.next_ms.map_or(at_ms, |next_ms| next_ms.min(at_ms)));
+    }
+
+    pub(crate) fn is_due(&mut self, at_ms: u64) -> bool {
+        if at_ms > self.now_ms {
+            self.add(at_ms);
+        }
+        at_ms <= self.now_ms
+    }
+
+    pub(crate) fn has_elapsed(&mut self, since_ms: u64, duration_ms: u64) -> bool {
+        self.is_due(since_ms.saturating_add(duration_ms))
+    }
+}

@@ -1,0 +1,259 @@
+//! Command handlers. A command is validated completely before it changes anything.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use crate::command::{Applied, Command, Rejection, Response};
+use crate::context::{Context, JobName};
+use crate::job::Job;
+use crate::records::{RecordId, hash, push_bounded};
+use crate::scheduler::JobScheduler;
+use crate::spec::{JobKind, JobSpec, MAX_SERVICE_COUNT};
+use crate::store::DEFINITION_LIMIT_PERCENT;
+
+const MAX_JOBS: usize = 4_000;
+const JOBS_PER_PAGE: usize = 250;
+const MAX_REMEMBERED_REQUESTS: usize = 32;
+
+type JobChange<'a> = dyn Fn(&mut Job, &mut Context) -> Result<bool, Rejection> + 'a;
+
+fn not_found(name: &str) -> Rejection {
+    Rejection::NotFound(format!("job '{name}' does not exist; `tepui job status` lists the jobs"))
+}
+
+fn being_purged(name: &str) -> Rejection {
+    Rejection::Conflict(format!("job '{name}' is being purged; wait until it is gone"))
+}
+
+impl JobScheduler {
+    pub(crate) fn on_command(&mut self, key: &str, command: Command) -> Result<Response, Rejection> {
+        let key = (!key.is_empty()).then(|| hash(key));
+        match command {
+            Command::List { after } => {
+                let jobs = self
+                    .jobs
+                    .range::<str, _>((Bound::Excluded(after.as_deref().unwrap_or("")), Bound::Unbounded));
+                Ok(Response::Jobs(
+                    jobs.take(JOBS_PER_PAGE).map(|(_, job)| job.summarize(&self.context)).collect(),
+                ))
+            }
+            Command::Status { name, index } => {
+                let job = self.jobs.get(name.as_str()).ok_or_else(|| not_found(&name))?;
+                Ok(Response::Status(Box::new(job.describe(&self.context, index))))
+            }
+            Command::Plan { spec } => {
+                self.validate_spec(&spec)?;
+                let new = Job::default();
+                let job = self.jobs.get(spec.name.as_str()).map_or(&new, |job| job);
+                Ok(Response::Plan(job.plan(&spec, self.context.now_ms)))
+            }
+            Command::Run { spec } => {
+                if self.find_request(&spec.name, key).is_none() {
+                    self.validate_spec(&spec)?;
+                    let name = JobName::from(spec.name.as_str());
+                    self.jobs.entry(name.clone()).or_insert_with(|| Box::new(Job { name, ..Job::default() }));
+                }
+                self.apply(&spec.name, key, &|job, context| Ok(job.submit(context, &spec)))
+            }
+            Command::Stop { name, purge } => {
+                self.apply(&name, key, &|job, context| Ok(job.stop(context, purge)))
+            }
+            Command::Scale { name, count } => {
+                self.apply(&name, key, &|job, context| job.scale(context.now_ms, count))
+            }
+            Command::Rollback { name } => {
+                self.apply(&name, key, &|job, context| job.roll_back(context.now_ms))
+            }
+            Command::Rerun { name, indexes } => {
+                self.apply(&name, key, &|job, context| match job.record.purge {
+                    true => Err(being_purged(&name)),
+                    false => job.rerun(context.now_ms, &indexes).map(|()| true),
+                })
+            }
+        }
+    }
+
+    fn find_request(&self, name: &str, key: Option<u64>) -> Option<Applied> {
+        let requests = self.jobs.get(name).map_or(&self.context.record.purges, |job| &job.record.requests);
+        requests.iter().find(|(known, _)| Some(*known) == key).map(|(_, applied)| *applied)
+    }
+
+    fn apply(&mut self, name: &str, key: Option<u64>, change: &JobChange<'_>) -> Result<Response, Rejection> {
+        if let Some(applied) = self.find_request(name, key) {
+            return Ok(Response::Applied(applied));
+        }
+        let job = self.jobs.get_mut(name).ok_or_else(|| not_found(name))?;
+        let changed = change(job, &mut self.context)?;
+        let run = job.record.runs.last().filter(|run| run.is_active()).map(|run| run.status.run);
+        let applied = Applied { version: job.record.version, run, changed };
+        if let Some(key) = key {
+            push_bounded(&mut job.edit().requests, (key, applied), MAX_REMEMBERED_REQUESTS);
+        }
+        self.changed.insert(job.name.clone());
+        Ok(Response::Applied(applied))
+    }
+
+    fn validate_spec(&self, spec: &JobSpec) -> Result<(), Rejection> {
+        spec.validate().map_err(|error| Rejection::Invalid(error.to_string()))?;
+        if !spec.task.persistent_volumes.is_empty() && self.context.config.role == "*" {
+            return Err(Rejection::Invalid(
+                "persistent volumes need a role other than '*'; pass --role".to_owned(),
+            ));
+        }
+        self.validate_dependencies(spec).map_err(Rejection::Invalid)?;
+        let job = self.jobs.get(spec.name.as_str());
+        let layout = |spec: &JobSpec| {
+            Vec::from_iter(
+                spec.task.persistent_volumes.iter().map(|volume| (volume.path.clone(), volume.size_mb)),
+            )
+        };
+        let problem = match job.map(|job| (job, job.spec())) {
+            Some((job, _)) if job.record.purge => return Err(being_purged(&spec.name)),
+            Some((_, old)) if (old.kind, old.per_agent) != (spec.kind, spec.per_agent) => {
+                "its kind and per_agent cannot change; purge it first, or use another name"
+            }
+            Some((job, old))
+                if layout(old) != layout(spec)
+                    && (!job.pins.is_empty()
+                        || !job.tasks.is_empty()
+                        || job.record.stable_version.is_some()) =>
+            {
+                "its persistent volumes cannot change; use another name, or purge it, which deletes their data"
+            }
+            Some((job, old))
+                if spec.schedule.is_none() && job.active_runs().any(|run| old != spec || run.canceled) =>
+            {
+                "a run is in progress; wait until it has ended, or stop it"
+            }
+            Some((_, old)) if old == spec => return Ok(()),
+            None if self.jobs.len() >= MAX_JOBS => {
+                &format!("there are {MAX_JOBS} jobs in this role; purge some")
+            }
+            _ if self.context.store.used_percent() >= DEFINITION_LIMIT_PERCENT => {
+                crate::placement::STORE_FULL
+            }
+            _ => return Ok(()),
+        };
+        Err(Rejection::Conflict(format!("cannot run job '{}': {problem}", spec.name)))
+    }
+
+    fn validate_dependencies(&self, spec: &JobSpec) -> Result<(), String> {
+        let mut visited = BTreeSet::new();
+        for dependency in &spec.after {
+            if self.spec(dependency).is_none_or(|other| other.kind != JobKind::Batch) {
+                return Err(format!(
+                    "after: there is no batch job '{dependency}' in this role; run it first"
+                ));
+            }
+            let mut pending = vec![dependency];
+            while let Some(name) = pending.pop() {
+                if *name == spec.name {
+                    return Err(format!(
+                        "after: job '{dependency}' depends on '{name}', which makes a cycle"
+                    ));
+                }
+                if let Some(other) = self.spec(name).filter(|_| visited.insert(name)) {
+                    pending.extend(&other.after);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Each method returns whether it changed the job.
+impl Job {
+    fn submit(&mut self, context: &mut Context, spec: &JobSpec) -> bool {
+        let (old, now_ms) = (self.specs.get(&self.record.version), context.now_ms);
+        let is_new = old.is_none_or(|old| **old != *spec);
+        let reschedules = self.record.stopped || old.is_none_or(|old| old.schedule != spec.schedule);
+        let retries = self.record.failed_version == Some(self.record.version);
+        let changed = is_new || retries || self.record.stopped || self.record.count != spec.count;
+        if changed {
+            let mut version = self.record.version;
+            if is_new {
+                self.keep_serving_version();
+                version = self.record.last_version + 1;
+                self.record.last_version = version;
+                self.specs.insert(version, Box::new(spec.clone()));
+                self.unsaved.insert(RecordId::Spec { version });
+                // Charged at once, because many commands can share a commit.
+                context.store.account(&RecordId::Spec { version }.key(&self.name), Some(spec.encode().len()));
+            }
+            (self.record.stopped, self.record.count) = (false, spec.count);
+            self.switch_version(now_ms, version);
+            self.log(now_ms, &format!("version {version} was submitted"));
+        }
+        if reschedules {
+            self.schedule_after(now_ms);
+        }
+        let starts =
+            spec.kind == JobKind::Batch && spec.schedule.is_none() && self.active_runs().count() == 0;
+        if starts {
+            self.start_run(now_ms, None);
+        }
+        changed || starts
+    }
+
+    fn stop(&mut self, context: &mut Context, purge: bool) -> bool {
+        let changed = !self.record.stopped
+            || (purge && !self.record.purge)
+            || self.active_runs().any(|run| !run.canceled);
+        if changed {
+            self.edit().stopped = true;
+            self.edit().purge |= purge;
+            (self.next_run_at_ms, self.endpoints_changed) = (None, true);
+            self.cancel_runs(context);
+            self.log(context.now_ms, "stopped");
+        }
+        changed
+    }
+
+    fn require_running_service(&self) -> Result<(), Rejection> {
+        let problem = match self.is_service() {
+            false => "is not a service",
+            true if self.record.stopped => "is stopped; run its file to start it",
+            true => return Ok(()),
+        };
+        Err(Rejection::Conflict(format!("job '{}' {problem}", self.name)))
+    }
+
+    fn scale(&mut self, now_ms: u64, count: u32) -> Result<bool, Rejection> {
+        self.require_running_service()?;
+        if self.spec().per_agent {
+            return Err(Rejection::Conflict(format!(
+                "job '{}' has one instance on each agent, not a count",
+                self.name
+            )));
+        }
+        if count > MAX_SERVICE_COUNT {
+            return Err(Rejection::Invalid(format!("a service has at most {MAX_SERVICE_COUNT} instances")));
+        }
+        let before = std::mem::replace(&mut self.edit().count, count);
+        self.edit().stable_count = count;
+        if before != count {
+            self.log(now_ms, &format!("scaled from {before} to {count}"));
+        }
+        Ok(before != count)
+    }
+
+    fn roll_back(&mut self, now_ms: u64) -> Result<bool, Rejection> {
+        self.require_running_service()?;
+        let (record, current) = (&self.record, self.record.version);
+        let Some(target) =
+            record.stable_version.filter(|stable| *stable != current).or(record.previous_version)
+        else {
+            return Err(Rejection::Conflict(format!(
+                "job '{}' has no earlier version that was healthy",
+                self.name
+            )));
+        };
+        // A count from `scale` stays, unless the versions differ in theirs.
+        if self.specs[&target].count != self.spec().count {
+            self.edit().count = self.specs[&target].count;
+        }
+        self.switch_version(now_ms, target);
+        self.log(now_ms, &format!("rolling back from version {current} to version {target}"));
+        Ok(true)
+    }
+}

@@ -1,0 +1,169 @@
+//! One job in memory: its records, what is derived from them, and which of them are unsaved.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use tepui_proto::discovery::{self, Instance, Service, ServicePort};
+use tepui_proto::text::truncate;
+
+use crate::context::{Context, Deadlines, JobName};
+use crate::indexes::IndexTable;
+use crate::placement::Demand;
+use crate::records::{JobRecord, PINS_PER_PAGE, PinRecord, RecordId, TASKS_PER_PAGE, encode, push_bounded};
+use crate::service::ServiceState;
+use crate::spec::{JobKind, JobSpec, RestartPolicy};
+use crate::status::JobEvent;
+use crate::store::{Change, HISTORY_LIMIT_PERCENT, RecordStore};
+use crate::tasks::{Task, format_task_id};
+
+pub(crate) const MAX_MESSAGE_BYTES: usize = 400;
+const MAX_EVENTS: usize = 12;
+const INSTANCES_PER_PAGE: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Job {
+    pub(crate) name: JobName,
+    pub(crate) record: JobRecord,
+    /// Every version that a record refers to. Boxed, because a map node has room for eleven.
+    pub(crate) specs: BTreeMap<u64, Box<JobSpec>>,
+    /// By launch number.
+    pub(crate) tasks: BTreeMap<u64, Box<Task>>,
+    /// By run, for the active runs and for the latest if it can be rerun.
+    pub(crate) tables: BTreeMap<u64, IndexTable>,
+    /// By index.
+    pub(crate) pins: BTreeMap<u32, PinRecord>,
+    pub(crate) service: ServiceState,
+    pub(crate) demand: Demand,
+    /// Why tasks wait, if not for an offer.
+    pub(crate) blocked_reason: Option<String>,
+    pub(crate) next_run_at_ms: Option<u64>,
+    pub(crate) unsaved: BTreeSet<RecordId>,
+    pub(crate) endpoints_changed: bool,
+    pub(crate) timer_ms: Option<u64>,
+}
+
+impl Job {
+    pub(crate) fn spec(&self) -> &JobSpec {
+        &self.specs[&self.record.version]
+    }
+
+    pub(crate) fn is_service(&self) -> bool {
+        self.spec().kind == JobKind::Service
+    }
+
+    pub(crate) fn is_purged(&self) -> bool {
+        self.record.purge && self.tasks.is_empty() && self.pins.is_empty()
+    }
+
+    /// Returns the job's record for a change that must be saved.
+    pub(crate) fn edit(&mut self) -> &mut JobRecord {
+        self.unsaved.insert(RecordId::State);
+        &mut self.record
+    }
+
+    pub(crate) fn log(&mut self, at_ms: u64, message: &str) {
+        let message = truncate(message, MAX_MESSAGE_BYTES).into_owned();
+        push_bounded(&mut self.edit().events, JobEvent { at_ms, message }, MAX_EVENTS);
+    }
+
+    /// Compares the job with its spec: stops tasks, starts and finishes runs, and computes the demand.
+    pub(crate) fn advance(&mut self, context: &mut Context) {
+        let mut deadlines = Deadlines::new(context.now_ms);
+        self.blocked_reason = None;
+        let tasks = if self.is_service() {
+            self.advance_service(context, &mut deadlines)
+        } else {
+            self.advance_batch(context, &mut deadlines)
+        };
+        self.update_demand(context, tasks, &mut deadlines);
+        context.set_timer(&self.name, None, &mut self.timer_ms, deadlines.next_ms);
+    }
+
+    /// Returns the unsaved changes, in an order in which every prefix can be recovered.
+    pub(crate) fn take_changes(&mut self, store: &RecordStore) -> Vec<Change> {
+        self.drop_unused_versions();
+        if store.used_percent() >= HISTORY_LIMIT_PERCENT && self.unsaved.contains(&RecordId::State) {
+            self.record.terminated.clear();
+            self.record.events.clear();
+        }
+        if self.is_purged() {
+            self.unsaved.insert(RecordId::State);
+            self.unsaved.extend(self.specs.keys().map(|&version| RecordId::Spec { version }));
+            self.drop_tables(|_| true);
+        }
+        let unsaved = std::mem::take(&mut self.unsaved);
+        let records = unsaved.into_iter().map(|id| (id.key(&self.name), self.encode_record(id)));
+        let (puts, deletes): (Vec<_>, Vec<_>) = records.partition(|(_, value)| value.is_some());
+        let endpoints = std::mem::take(&mut self.endpoints_changed).then(|| self.encode_endpoints(store));
+        endpoints.into_iter().flatten().chain(puts).chain(deletes.into_iter().rev()).collect()
+    }
+
+    fn drop_unused_versions(&mut self) {
+        let record = &self.record;
+        let mut used = BTreeSet::from([record.version]);
+        if self.is_service() {
+            used.extend(record.stable_version.into_iter().chain(record.previous_version));
+            used.extend(self.tasks.values().map(|task| task.record.version));
+        }
+        used.extend(
+            record.runs.iter().filter(|run| self.tables.contains_key(&run.status.run)).map(|run| run.version),
+        );
+        let unused = self.specs.extract_if(.., |version, _| !used.contains(version));
+        self.unsaved.extend(unused.map(|(version, _)| RecordId::Spec { version }));
+    }
+
+    fn encode_record(&self, id: RecordId) -> Option<Bytes> {
+        match id {
+            _ if self.is_purged() => None,
+            RecordId::Spec { version } => Some(encode(&self.specs.get(&version)?.encode())),
+            RecordId::State => Some(encode(&self.record)),
+            RecordId::Indexes { run, page } => Some(encode(&self.tables.get(&run)?.save_page(page)?)),
+            RecordId::Pins { page } => {
+                let pins: Vec<_> =
+                    self.pins.range(page * PINS_PER_PAGE..(page + 1) * PINS_PER_PAGE).collect();
+                (!pins.is_empty()).then(|| encode(&pins))
+            }
+            RecordId::Tasks { page } => {
+                let tasks = self.tasks.range(page * TASKS_PER_PAGE..(page + 1) * TASKS_PER_PAGE);
+                let tasks: Vec<_> = tasks.map(|(_, task)| &task.record).collect();
+                (!tasks.is_empty()).then(|| encode(&tasks))
+            }
+        }
+    }
+
+    fn encode_endpoints(&self, store: &RecordStore) -> Vec<Change> {
+        let listed: Vec<_> =
+            self.tasks.values().filter(|task| task.is_listed()).map(|task| &task.record).collect();
+        // During a rollout, instances may have ports that the current version lacks.
+        let versions: BTreeSet<u64> = listed.iter().map(|task| task.version).collect();
+        let mut ports: Vec<ServicePort> = Vec::new();
+        for spec in [self.record.version].iter().chain(&versions).map(|version| &self.specs[version]) {
+            for name in &spec.task.ports {
+                if ports.iter().all(|port| port.name != *name) {
+                    ports.push(ServicePort::new(name, spec.routes.get(name).map(String::as_str)));
+                }
+            }
+        }
+        let mut instances = listed.iter().map(|task| {
+            let named = || self.specs[&task.version].task.ports.iter().zip(&task.ports);
+            let number = |port: &ServicePort| {
+                named().find(|(name, _)| **name == port.name).map_or(0, |(_, n)| (*n).into())
+            };
+            Instance::new(&format_task_id(&self.name, task), &task.host, ports.iter().map(number).collect())
+        });
+        let is_published = self.is_service() && !ports.is_empty() && !self.record.stopped;
+        let pages = (0..).map_while(|page| {
+            let key = format!("{}{}.{page}", discovery::KEY_PREFIX, self.name);
+            let instances: Vec<_> = instances.by_ref().take(INSTANCES_PER_PAGE).collect();
+            let exists = is_published && (page == 0 || !instances.is_empty());
+            let value = exists.then(|| Service::new(&self.name, ports.clone(), instances).to_bytes());
+            (exists || store.contains(&key)).then_some((key, value))
+        });
+        pages.collect()
+    }
+}
+
+/// Returns the delay after a failure that followed `failures` others.
+pub(crate) fn backoff_ms(policy: RestartPolicy, failures: u16) -> u64 {
+    policy.delay_ms.saturating_mul(1 << failures.min(32)).min(policy.max_delay_ms)
+}

@@ -1,0 +1,41 @@
+//! Core of the job framework: services, batch jobs and schedules as a state machine without I/O.
+//!
+//! ```text
+//! commands, offers, updates ──► JobScheduler ──► Write ──committed──► calls, acknowledgements, responses
+//! ```
+//!
+//! Every decision is committed before it has an effect, so a successor continues from the records alone.
+//! `docs/internals/jobs.md` describes the design.
+
+mod batch;
+mod calls;
+mod command;
+mod context;
+mod dispatch;
+mod indexes;
+mod io;
+mod job;
+mod offers;
+mod placement;
+mod records;
+mod recovery;
+pub mod schedule;
+mod scheduler;
+mod service;
+pub mod spec;
+mod status;
+mod store;
+pub mod task_info;
+mod tasks;
+#[cfg(test)]
+mod tests;
+mod trigger;
+mod views;
+mod volumes;
+
+pub use calls::framework_info;
+pub use command::{Applied, Command, Rejection, Response};
+pub use io::{Config, Effect, Input, Write};
+pub use records::{RECORD_PREFIX, RecordError};
+pub use scheduler::JobScheduler;
+pub use status::{Counts, Endpoint, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};

@@ -1,0 +1,204 @@
+//! Offer pool: the offers at hand, merged by agent, and the calls that control their flow.
+//!
+//! Offers are held briefly, so that a gang or a spread sees many agents at once. Nothing is held while waiting for
+//! more, so gangs cannot deadlock.
+
+use std::collections::BTreeMap;
+
+use tepui_proto::resources::{Amount, Identity, Millis, Ranges, Resources};
+use tepui_proto::v1;
+use tepui_proto::v1::offer::{Operation, operation};
+
+use crate::calls;
+use crate::context::{Context, Deadlines};
+use crate::placement::Claim;
+use crate::spec::{TaskTemplate, offer_attributes};
+use crate::volumes::reserved_volume_id;
+
+const PORT_CYCLE: u16 = 1024;
+const HOLD_MS: u64 = 300;
+const MAX_HOLD_MS: u64 = 1_000;
+const REVIVE_INTERVAL_MS: u64 = 20;
+/// Suppressing costs a log entry, so a short pause between tasks does not cause it.
+const SUPPRESS_DELAY_MS: u64 = 1_000;
+const REFUSE_SECONDS: f64 = 5.0;
+/// While no task waits, only new agents are of interest.
+const IDLE_REFUSE_SECONDS: f64 = 120.0;
+/// An agent is vacated this long before its maintenance.
+const MAINTENANCE_LEAD_MS: u64 = 600_000;
+
+#[derive(Default)]
+pub(crate) struct AgentOffer {
+    ids: Vec<v1::OfferId>,
+    pub(crate) host: String,
+    pub(crate) attributes: Vec<v1::Attribute>,
+    pub(crate) unavailable: bool,
+    pub(crate) free: Resources,
+    /// The pool's generation when this offer last grew.
+    pub(crate) generation: u64,
+    pub(crate) claim: Option<Claim>,
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) tasks: Vec<v1::TaskInfo>,
+}
+
+#[derive(Default)]
+pub(crate) struct OfferPool {
+    pub(crate) agents: BTreeMap<String, AgentOffer>,
+    pub(crate) generation: u64,
+    pub(crate) needs_revive: bool,
+    pub(crate) deadline_ms: Option<u64>,
+    opened_at_ms: u64,
+    release_at_ms: u64,
+    revived_at_ms: u64,
+    idle_at_ms: Option<u64>,
+    suppressed: bool,
+}
+
+/// Returns whether a maintenance window is near or in progress.
+pub(crate) fn is_imminent(window: Option<v1::Unavailability>, now_ms: u64) -> bool {
+    let to_ms = |nanoseconds: i64| u64::try_from(nanoseconds / 1_000_000).unwrap_or(0);
+    window.is_some_and(|window| {
+        let start_ms = to_ms(window.start.unwrap_or_default().nanoseconds());
+        let is_over =
+            window.duration.is_some_and(|duration| start_ms + to_ms(duration.nanoseconds()) < now_ms);
+        start_ms <= now_ms + MAINTENANCE_LEAD_MS && !is_over
+    })
+}
+
+impl OfferPool {
+    /// Forgets the offers and the suppression of a subscription that has ended.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { generation: self.generation, needs_revive: true, ..Self::default() };
+    }
+
+    pub(crate) fn insert(&mut self, context: &mut Context, offer: v1::Offer) {
+        if self.agents.is_empty() {
+            (self.opened_at_ms, self.release_at_ms) = (context.now_ms, context.now_ms + HOLD_MS);
+        }
+        self.generation += 1;
+        let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value);
+        let held = self.agents.entry(agent.to_owned()).or_default();
+        held.unavailable = is_imminent(offer.unavailability, context.now_ms);
+        if !held.unavailable {
+            context.draining.remove(agent);
+        }
+        held.attributes = offer_attributes(&offer);
+        held.free += &Resources::from_proto(&offer.resources).unwrap_or_default();
+        (held.generation, held.claim) = (self.generation, None);
+        held.host = offer.hostname.unwrap_or_default();
+        held.ids.extend(offer.id);
+    }
+
+    /// Drops an offer, and declines those that it was merged with.
+    pub(crate) fn rescind(&mut self, context: &mut Context, id: &v1::OfferId) {
+        for (_, mut offer) in self.agents.extract_if(.., |_, offer| offer.ids.contains(id)) {
+            offer.ids.retain(|other| other != id);
+            context.outbox.effects.extend((!offer.ids.is_empty()).then(|| calls::decline(offer.ids, 0.0)));
+        }
+    }
+
+    /// Requests every free resource, and keeps the offers at hand until those arrive.
+    pub(crate) fn gather(&mut self, now_ms: u64) {
+        self.needs_revive = true;
+        self.release_at_ms = (now_ms + HOLD_MS).min(self.opened_at_ms + MAX_HOLD_MS);
+    }
+
+    /// Has the claimed offers, held or declined, offered again.
+    pub(crate) fn release_claimed(&mut self, context: &mut Context) {
+        let claimed = self.agents.extract_if(.., |_, offer| offer.claim.is_some());
+        context.outbox.effects.extend(claimed.map(|(_, offer)| calls::decline(offer.ids, 0.0)));
+        self.needs_revive = true;
+    }
+
+    pub(crate) fn accept_used(&mut self, context: &mut Context) {
+        let is_used = |offer: &AgentOffer| !offer.tasks.is_empty() || !offer.operations.is_empty();
+        for (_, mut offer) in self.agents.extract_if(.., |_, offer| is_used(offer)) {
+            if !offer.tasks.is_empty() {
+                let launch = Some(operation::Launch { task_infos: offer.tasks });
+                offer.operations.push(Operation { launch, ..calls::operation(operation::Type::Launch) });
+            }
+            context.outbox.effects.push(calls::accept(offer.ids, offer.operations));
+        }
+    }
+
+    /// Declines, revives and suppresses.
+    pub(crate) fn control_flow(&mut self, context: &mut Context, wants_offers: bool, tasks_wait: bool) {
+        let (now_ms, effects) = (context.now_ms, &mut context.outbox.effects);
+        let mut deadlines = Deadlines::new(now_ms);
+        // The wall clock may have been set back.
+        self.revived_at_ms = self.revived_at_ms.min(now_ms);
+        self.release_at_ms = self.release_at_ms.min(now_ms + HOLD_MS);
+        if !self.agents.is_empty() && deadlines.is_due(self.release_at_ms) {
+            let ids = std::mem::take(&mut self.agents).into_values().flat_map(|offer| offer.ids).collect();
+            effects.push(calls::decline(ids, if tasks_wait { REFUSE_SECONDS } else { IDLE_REFUSE_SECONDS }));
+        }
+        self.idle_at_ms = (!wants_offers).then(|| self.idle_at_ms.unwrap_or(now_ms));
+        if let Some(idle_at_ms) = self.idle_at_ms {
+            if !self.suppressed && deadlines.has_elapsed(idle_at_ms, SUPPRESS_DELAY_MS) {
+                effects.push(calls::suppress());
+                (self.suppressed, self.needs_revive) = (true, true);
+            }
+        } else if self.needs_revive && deadlines.has_elapsed(self.revived_at_ms, REVIVE_INTERVAL_MS) {
+            effects.push(calls::revive());
+            (self.suppressed, self.needs_revive, self.revived_at_ms) = (false, false, now_ms);
+        }
+        self.deadline_ms = deadlines.next_ms;
+    }
+}
+
+fn usable<'a>(free: &'a Resources, name: &'a str) -> impl Iterator<Item = (&'a Identity, &'a Amount)> {
+    free.iter().filter(move |(identity, _)| {
+        identity.name() == name && identity.disk().is_none() && reserved_volume_id(identity).is_none()
+    })
+}
+
+/// Returns for how many tasks the scalars in `free` and `extra` suffice.
+pub(crate) fn count_fitting(task: &TaskTemplate, free: &Resources, extra: &Resources) -> u32 {
+    let counts = task.scalars().map(|(name, needed)| {
+        (usable(free, name).map(|(_, amount)| amount.total()).sum::<Millis>() + extra.scalar(name)).0
+            / needed.0
+    });
+    counts.min().and_then(|count| count.try_into().ok()).unwrap_or(u32::MAX)
+}
+
+/// Selects a task's scalars, reserved ones first, and its ports. Fails with what is lacking.
+///
+/// Ports are taken in a cycle from `next_port`, so that a proxy with a stale list does not reach the next task on a
+/// freed port.
+pub(crate) fn select_resources(
+    task: &TaskTemplate,
+    free: &Resources,
+    next_port: u16,
+) -> Result<(Resources, Vec<u16>), String> {
+    let mut selected = Resources::new();
+    for (name, needed) in task.scalars() {
+        let mut sources: Vec<_> =
+            usable(free, name).filter(|(_, amount)| matches!(amount, Amount::Scalar(_))).collect();
+        sources.sort_by_key(|(identity, _)| identity.reservations().is_empty());
+        let mut missing = needed;
+        for (identity, amount) in sources {
+            let part = amount.total().min(missing);
+            selected.insert(identity.clone(), Amount::Scalar(part));
+            missing -= part;
+        }
+        if !missing.is_zero() {
+            return Err(format!("not enough {name} (a task needs {needed})"));
+        }
+    }
+    let mut ports = Vec::new();
+    for (identity, amount) in usable(free, "ports") {
+        let (Amount::Ranges(ranges), missing @ 1..) = (amount, task.ports.len() - ports.len()) else {
+            continue;
+        };
+        let mut taken: Vec<u16> =
+            ranges.numbers().map_while(|port| port.try_into().ok()).take(PORT_CYCLE.into()).collect();
+        taken.sort_by_key(|port| port.wrapping_sub(next_port) % PORT_CYCLE);
+        taken.truncate(missing);
+        selected.insert(
+            identity.clone(),
+            Amount::Ranges(Ranges::new(taken.iter().map(|&port| (port.into(), port.into())))),
+        );
+        ports.extend(taken);
+    }
+    if ports.len() < task.ports.len() { Err("not enough ports".to_owned()) } else { Ok((selected, ports)) }
+}

@@ -1,0 +1,457 @@
+//! Placement: assigns a job's waiting tasks to offers, and records why agents were rejected.
+//!
+//! Assignments are planned on copies of the offers and then committed, so a gang gets all of them or none.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use tepui_proto::drain::NOTICE_LABEL;
+use tepui_proto::resources::Resources;
+use tepui_proto::v1;
+
+use crate::context::{Context, Deadlines, JobName};
+use crate::job::Job;
+use crate::offers::{AgentOffer, OfferPool, count_fitting, select_resources};
+use crate::records::{PinRecord, TaskRecord, hash};
+use crate::spec::{JobKind, JobSpec, attribute_value};
+use crate::task_info::{self, TaskLaunch};
+use crate::tasks::format_task_id;
+use crate::volumes::take_volumes;
+
+pub(crate) const STORE_FULL: &str = "the job store is nearly full; purge jobs that are no longer needed";
+/// Time for offers to arrive before a job with `spread` chooses among them.
+const GATHER_MS: u64 = 150;
+/// Interval at which a waiting gang requests all offers at once.
+const GANG_INTERVAL_MS: u64 = 2_000;
+/// How long a drain should leave an instance to the scheduler.
+const DRAIN_NOTICE_MS: u64 = 300_000;
+const MAX_REJECTIONS: usize = 4;
+/// A rejection that no offer has repeated for this long is no longer shown.
+const REJECTION_TTL_MS: u64 = 12_000;
+
+/// Position in the queue: by priority, then services before batch runs, then by age.
+pub(crate) type QueueKey = (Reverse<u32>, u64, JobName);
+
+/// Keeps later jobs off an offer, so that their small tasks do not starve a large task or a gang.
+pub(crate) struct Claim {
+    owner: QueueKey,
+    is_gang: bool,
+}
+
+/// What a job needs from offers.
+#[derive(Default)]
+pub(crate) struct Demand {
+    pub(crate) tasks: u32,
+    /// Present while the job wants offers.
+    pub(crate) key: Option<QueueKey>,
+    /// Offers that were declined may now fit.
+    pub(crate) renewed: bool,
+    /// The newest generation of offers that did not fit.
+    pub(crate) seen_generation: u64,
+    pub(crate) has_claimed: bool,
+    renewed_at_ms: u64,
+    gathered_at_ms: u64,
+    /// Recent reasons, each with a host that it applied to and the time.
+    rejections: BTreeMap<String, (String, u64)>,
+}
+
+struct Assignment {
+    agent: String,
+    /// Of a service. A batch run's indexes are taken at the commit.
+    index: Option<u32>,
+    resources: Resources,
+    ports: Vec<u16>,
+    volume_id: Option<String>,
+    operations: Vec<v1::offer::Operation>,
+}
+
+struct Planner<'a> {
+    job: &'a Job,
+    spec: &'a JobSpec,
+    context: &'a Context,
+    pool: &'a OfferPool,
+    /// What the assignments leave of the offers that they use.
+    remaining: BTreeMap<String, Resources>,
+    tasks_by_agent: BTreeMap<&'a str, u32>,
+    tasks_by_domain: BTreeMap<u64, u32>,
+    assignments: Vec<Assignment>,
+    rejections: BTreeMap<String, &'a str>,
+}
+
+/// Returns the agent's domain for each attribute of `spread`. Services also prefer distinct agents.
+fn find_domains(spec: &JobSpec, agent: &str, offer: &AgentOffer) -> Vec<u64> {
+    let value = |name| attribute_value(name, &offer.host, &offer.attributes).unwrap_or_default();
+    let named = spec.spread.iter().map(|name| hash(&format!("{name}={}", value(name))));
+    named.chain((spec.kind == JobKind::Service || !spec.spread.is_empty()).then(|| hash(agent))).collect()
+}
+
+fn check_constraints(spec: &JobSpec, offer: &AgentOffer) -> Result<(), String> {
+    match spec.task.constraints.iter().find(|constraint| !constraint.matches(&offer.host, &offer.attributes))
+    {
+        Some(constraint) => Err(format!("constraint `{constraint}` is not met")),
+        None if offer.unavailable => Err("maintenance is due".to_owned()),
+        None => Ok(()),
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(job: &'a Job, spec: &'a JobSpec, context: &'a Context, pool: &'a OfferPool) -> Self {
+        let (mut tasks_by_agent, mut tasks_by_domain) = (BTreeMap::new(), BTreeMap::new());
+        if job.is_service() || !spec.spread.is_empty() || spec.max_per_agent.is_some() {
+            for task in job.tasks.values().map(|task| &task.record) {
+                *tasks_by_agent.entry(task.agent.as_str()).or_default() += 1;
+                // Only tasks that stay count, so that the spread is even after a rollout.
+                if task.stop.is_none()
+                    && (!job.is_service() || task.version == job.record.version)
+                    && !context.is_draining(&task.agent)
+                {
+                    task.domains.iter().for_each(|domain| *tasks_by_domain.entry(*domain).or_default() += 1);
+                }
+            }
+        }
+        let (remaining, assignments, rejections) = Default::default();
+        Self { job, spec, context, pool, remaining, tasks_by_agent, tasks_by_domain, assignments, rejections }
+    }
+
+    fn plan(&mut self, limit: usize) {
+        let (job, pool) = (self.job, self.pool);
+        let mut unpinned = Vec::new();
+        for index in &job.service.wanted {
+            match job.pins.get(index) {
+                Some(pin) if self.assignments.len() < limit => _ = self.assign(&pin.agent, Some(*index)),
+                Some(_) => {}
+                None => unpinned.push(Some(*index)),
+            }
+        }
+        let seen = if self.spec.gang { 0 } else { job.demand.seen_generation };
+        let agents =
+            pool.agents.iter().filter(|(_, offer)| offer.generation > seen).map(|(agent, _)| agent.as_str());
+        if self.spec.per_agent {
+            let covered: BTreeSet<&str> = job.pins.values().map(|pin| pin.agent.as_str()).collect();
+            let mut indexes = (0..).filter(|index| !job.pins.contains_key(index));
+            let mut index = indexes.next();
+            for agent in agents.filter(|agent| !covered.contains(agent)) {
+                if self.assignments.len() < limit && self.assign(agent, index) {
+                    index = indexes.next();
+                }
+            }
+            return;
+        }
+        if !job.is_service() {
+            unpinned = vec![None; limit.min(job.demand.tasks as usize)];
+        }
+        // Scores only rise, so a stale one is corrected when it reaches the top.
+        let mut candidates: BinaryHeap<_> = agents.map(|agent| Reverse((self.score(agent), agent))).collect();
+        for index in unpinned.into_iter().take(limit - self.assignments.len()) {
+            while let Some(Reverse((queued_score, agent))) = candidates.pop() {
+                let score = self.score(agent);
+                if score != queued_score {
+                    candidates.push(Reverse((score, agent)));
+                } else if self.assign(agent, index) {
+                    candidates.push(Reverse((score, agent)));
+                    break;
+                }
+            }
+        }
+    }
+
+    fn score(&self, agent: &str) -> Vec<u32> {
+        let domains = find_domains(self.spec, agent, &self.pool.agents[agent]);
+        domains.iter().map(|domain| self.tasks_by_domain.get(domain).copied().unwrap_or(0)).collect()
+    }
+
+    fn assign(&mut self, agent: &'a str, index: Option<u32>) -> bool {
+        let Some(offer) = self.pool.agents.get(agent) else { return false };
+        self.try_assign(agent, offer, index)
+            .map_err(|reason| self.rejections.insert(reason, &offer.host))
+            .is_ok()
+    }
+
+    fn try_assign(&mut self, agent: &'a str, offer: &AgentOffer, index: Option<u32>) -> Result<(), String> {
+        let (job, spec, config) = (self.job, self.spec, &self.context.config);
+        check_constraints(spec, offer)?;
+        if self.context.is_draining(agent) {
+            return Err("the agent is draining".to_owned());
+        }
+        if spec
+            .max_per_agent
+            .is_some_and(|max| self.tasks_by_agent.get(agent).is_some_and(|tasks| *tasks >= max))
+        {
+            return Err("max_per_agent is reached".to_owned());
+        }
+        if let Some((Claim { owner, is_gang }, key)) = offer.claim.as_ref().zip(job.demand.key.as_ref())
+            && (owner.0 < key.0 || (*is_gang && owner < key))
+        {
+            return Err(format!("job '{}' is ahead in the queue", owner.2));
+        }
+        let launch = self.context.record.last_launch + self.assignments.len() as u64;
+        let free = self.remaining.get(agent).unwrap_or(&offer.free);
+        let last_port = self.assignments.last().and_then(|last| last.ports.last());
+        let next_port = last_port.map_or(self.context.next_port, |port| port.wrapping_add(1));
+        let (mut resources, ports) = select_resources(&spec.task, free, next_port)?;
+        let mut free = free.saturating_sub(&resources);
+        let (mut volume_id, mut operations) = (None, Vec::new());
+        if let Some(index) = index.filter(|_| !spec.task.persistent_volumes.is_empty()) {
+            let pin = job.pins.get(&index);
+            // Volume IDs are unique within a role, which principals share.
+            let owner = hash(config.principal.as_deref().unwrap_or_default());
+            let id = pin.and_then(|pin| pin.volume_id.clone());
+            let id = id.unwrap_or_else(|| format!("{}.{index}.{launch}.{owner:016x}", job.name));
+            let may_create = pin.is_none_or(|pin| !pin.created);
+            let problem = if may_create {
+                "not enough unreserved disk for the volumes"
+            } else {
+                "a volume is not offered"
+            };
+            let taken = take_volumes(&mut free, config, &spec.task.persistent_volumes, &id, may_create)
+                .ok_or(problem)?;
+            resources += &taken.0;
+            (volume_id, operations) = (Some(id), taken.1);
+        }
+        self.remaining.insert(agent.to_owned(), free);
+        *self.tasks_by_agent.entry(agent).or_default() += 1;
+        for domain in find_domains(spec, agent, offer) {
+            *self.tasks_by_domain.entry(domain).or_default() += 1;
+        }
+        self.assignments.push(Assignment {
+            agent: agent.to_owned(),
+            index,
+            resources,
+            ports,
+            volume_id,
+            operations,
+        });
+        Ok(())
+    }
+}
+
+impl Job {
+    fn version_to_place(&self) -> u64 {
+        self.next_startable_run().map_or(self.record.version, |(run, _)| run.version)
+    }
+
+    pub(crate) fn update_demand(&mut self, context: &Context, tasks: u32, deadlines: &mut Deadlines) {
+        let (spec, now_ms) = (&self.specs[&self.version_to_place()], context.now_ms);
+        let tasks = if self.record.purge && self.tasks.is_empty() { self.pins.len() as u32 } else { tasks };
+        let age = self.next_startable_run().map_or(0, |(run, _)| run.status.started_at_ms);
+        let wants_offers = tasks > 0 || (spec.per_agent && !self.record.stopped);
+        let key = wants_offers.then(|| (Reverse(spec.priority), age, self.name.clone()));
+        let demand = &mut self.demand;
+        if demand.tasks == 0 || key != demand.key {
+            demand.renewed |= tasks > 0 || key != demand.key;
+            demand.gathered_at_ms =
+                if spec.spread.is_empty() || spec.per_agent { 0 } else { now_ms + GATHER_MS };
+        }
+        demand.renewed |= tasks > demand.tasks && !self.pins.is_empty();
+        if tasks > 0 {
+            deadlines.is_due(demand.gathered_at_ms);
+            if spec.gang && (demand.renewed || deadlines.has_elapsed(demand.renewed_at_ms, GANG_INTERVAL_MS))
+            {
+                (demand.renewed, demand.renewed_at_ms) = (true, now_ms);
+                deadlines.add(now_ms + GANG_INTERVAL_MS);
+            }
+        }
+        if key != demand.key {
+            demand.rejections.clear();
+        }
+        (demand.tasks, demand.key) = (tasks, key);
+    }
+
+    /// Returns why no offer has met the demand.
+    pub(crate) fn explain_demand(&self) -> Option<String> {
+        if self.demand.tasks == 0 && (self.demand.key.is_none() || !self.pins.is_empty()) {
+            return None;
+        }
+        if let Some(pin) = self.pins.values().next().filter(|_| self.record.purge) {
+            return Some(format!("waiting for an offer from {} to destroy a volume", pin.host));
+        }
+        let pinned = self.service.wanted.iter().find_map(|index| self.pins.get_key_value(index));
+        let mut reasons =
+            Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
+        if self.specs[&self.version_to_place()].gang {
+            reasons.push(format!("the gang needs room for {} tasks at once", self.demand.tasks));
+        }
+        reasons.extend(
+            self.demand
+                .rejections
+                .iter()
+                .map(|(reason, (host, _))| format!("{reason}, for example on {host}")),
+        );
+        if self.demand.rejections.is_empty() {
+            reasons.push(
+                "no offers: the agents are full or unavailable, or the role is at its quota".to_owned(),
+            );
+        }
+        Some(reasons.join("; "))
+    }
+
+    /// Launches up to `limit` tasks, or a whole gang. Returns how many.
+    pub(crate) fn place(&mut self, context: &mut Context, pool: &mut OfferPool, limit: usize) -> usize {
+        if self.demand.seen_generation == pool.generation {
+            return 0;
+        }
+        if self.record.purge {
+            self.release_volumes(pool);
+            return 0;
+        }
+        let (version, now_ms) = (self.version_to_place(), context.now_ms);
+        if now_ms < self.demand.gathered_at_ms {
+            self.claim_offers(context, pool, version);
+            return 0;
+        }
+        self.unpin_excluded_agents(pool);
+        let (spec, wanted) = (&self.specs[&version], self.demand.tasks as usize);
+        let mut planner = Planner::new(self, spec, context, pool);
+        planner.plan(if spec.gang { wanted } else { limit });
+        let Planner { mut assignments, mut remaining, rejections, .. } = planner;
+        let rejections: Vec<_> =
+            rejections.into_iter().map(|(reason, host)| (reason, (host.to_owned(), now_ms))).collect();
+        let known = &mut self.demand.rejections;
+        known.retain(|_, (_, at_ms)| rejections.is_empty() || *at_ms + REJECTION_TTL_MS > now_ms);
+        known.extend(rejections);
+        while known.len() > MAX_REJECTIONS {
+            known.pop_first();
+        }
+        if spec.gang && assignments.len() < wanted {
+            (assignments, remaining) = Default::default();
+        }
+        for (agent, free) in remaining {
+            pool.agents.entry(agent).and_modify(|offer| offer.free = free);
+        }
+        let placed = assignments.len();
+        self.launch(context, pool, version, assignments);
+        self.demand.tasks = self.demand.tasks.saturating_sub(placed as u32);
+        if placed < limit {
+            self.demand.seen_generation = pool.generation;
+            self.claim_offers(context, pool, version);
+        }
+        placed
+    }
+
+    /// Gives up the agents that a service with an instance on each no longer matches.
+    fn unpin_excluded_agents(&mut self, pool: &OfferPool) {
+        for index in std::mem::take(&mut self.service.wanted) {
+            let offer = self
+                .pins
+                .get(&index)
+                .filter(|pin| pin.volume_id.is_none())
+                .and_then(|pin| pool.agents.get(&pin.agent));
+            if offer.is_some_and(|offer| check_constraints(self.spec(), offer).is_err()) {
+                self.set_pin(index, None);
+            } else {
+                self.service.wanted.push(index);
+            }
+        }
+    }
+
+    /// Claims the offers on which the waiting tasks will fit once this scheduler's batch tasks have ended. A job that
+    /// would not fit even then blocks no other.
+    fn claim_offers(&mut self, context: &Context, pool: &mut OfferPool, version: u64) {
+        let Some(key) = self.demand.key.as_ref().filter(|_| self.demand.tasks > 0 && self.pins.is_empty())
+        else {
+            return;
+        };
+        let (spec, none, wanted) = (&self.specs[&version], Resources::new(), self.demand.tasks);
+        let count = |free: &Resources, used: &Resources| {
+            count_fitting(&spec.task, free, used).min(spec.max_per_agent.unwrap_or(wanted))
+        };
+        let (mut now, mut later, mut suitable) = (0, 0, Vec::new());
+        if spec.gang {
+            let full = context.batch_usage.iter().filter(|(agent, _)| !pool.agents.contains_key(*agent));
+            later = full.map(|(_, used)| count(&none, used)).sum();
+        }
+        let is_gathering = context.now_ms < self.demand.gathered_at_ms;
+        for (agent, offer) in
+            pool.agents.iter_mut().filter(|(_, offer)| check_constraints(spec, offer).is_ok())
+        {
+            let fitting =
+                [&none, context.batch_usage.get(agent).unwrap_or(&none)].map(|used| count(&offer.free, used));
+            now = fitting[0].saturating_add(now);
+            later = fitting[1].saturating_add(later);
+            // An offer with enough scalars was rejected for a reason that waiting does not remove.
+            if fitting[1] > 0 && (fitting[0] == 0 || spec.gang || is_gathering) {
+                suitable.push(offer);
+            }
+        }
+        if !spec.gang || (later >= wanted && (now < wanted || is_gathering)) {
+            for offer in suitable.into_iter().take(if spec.gang { usize::MAX } else { wanted as usize }) {
+                self.demand.has_claimed = true;
+                offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), is_gang: spec.gang });
+            }
+        }
+    }
+
+    fn launch(
+        &mut self,
+        context: &mut Context,
+        pool: &mut OfferPool,
+        version: u64,
+        assignments: Vec<Assignment>,
+    ) {
+        let status = self.next_startable_run().map(|(run, _)| &run.status);
+        let (run, scheduled_at_ms) =
+            status.map_or((version, None), |status| (status.run, status.scheduled_at_ms));
+        let count = status.map_or(self.record.count, |status| status.counts.desired);
+        let mut hosts = vec![""; if self.specs[&version].gang { count as usize } else { 0 }];
+        let indexed = assignments.into_iter().filter_map(|assignment| {
+            let index = assignment.index.or_else(|| self.tables.get_mut(&run)?.start_next())?;
+            if let Some(host) = hosts.get_mut(index as usize) {
+                *host = &pool.agents[&assignment.agent].host;
+            }
+            Some((index, assignment))
+        });
+        let indexed: Vec<_> = indexed.collect();
+        let gang_hosts = hosts.join(",");
+        for (index, Assignment { agent, resources, ports, volume_id, operations, .. }) in indexed {
+            let (spec, Some(offer)) = (&self.specs[&version], pool.agents.get_mut(&agent)) else { continue };
+            context.record.last_launch += 1;
+            context.next_port = ports.last().map_or(context.next_port, |port| port.wrapping_add(1));
+            let (launch, host) = (context.record.last_launch, offer.host.clone());
+            let restarts = self.service.backoffs.remove(&index).map_or(0, |(failures, _)| failures);
+            let failures = self.tables.get(&run).map_or(restarts, |table| table.get(index));
+            let domains = find_domains(spec, &agent, offer);
+            let task = TaskRecord {
+                launch,
+                run,
+                version,
+                index,
+                failures,
+                agent,
+                host,
+                ports,
+                domains,
+                ..Default::default()
+            };
+            let details = TaskLaunch {
+                task_id: &format_task_id(&self.name, &task),
+                agent_id: &task.agent,
+                host: &task.host,
+                version,
+                run,
+                index,
+                attempt: u32::from(failures) + 1,
+                count,
+                scheduled_at_ms,
+                ports: &task.ports,
+                gang_hosts: &gang_hosts,
+                resources: resources.to_proto(),
+            };
+            let mut info = task_info::build(spec, details);
+            if spec.kind == JobKind::Service && !spec.task.labels.contains_key(NOTICE_LABEL) {
+                let label = v1::Label {
+                    key: Some(NOTICE_LABEL.to_owned()),
+                    value: Some(DRAIN_NOTICE_MS.to_string()),
+                };
+                info.labels.get_or_insert_default().labels.push(label);
+            }
+            offer.operations.extend(operations);
+            offer.tasks.push(info);
+            if crate::service::is_pinned(spec) && !self.pins.contains_key(&index) {
+                let (agent, host) = (task.agent.clone(), task.host.clone());
+                self.set_pin(index, Some(PinRecord { agent, host, volume_id, created: false }));
+            }
+            self.insert_task(context, task);
+            self.mark_task(launch);
+        }
+    }
+}

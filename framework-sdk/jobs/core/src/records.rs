@@ -1,0 +1,187 @@
+//! Stored format of jobs: one format byte, then postcard.
+//!
+//! Postcard is positional. A change to a type here, or to a status type inside one, needs a new format number, a reader
+//! for the old one and a fixture.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::command::Applied;
+use crate::status::{JobEvent, RunStatus, TaskSummary};
+
+/// Prefix of the keys of all records except the published endpoints.
+pub const RECORD_PREFIX: &str = "job.";
+pub(crate) const SCHEDULER_KEY: &str = "job.scheduler";
+pub(crate) const TASKS_PER_PAGE: u64 = 32;
+pub(crate) const PINS_PER_PAGE: u32 = 64;
+const FORMAT: u8 = 1;
+
+/// A record that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the job record '{key}': {reason}")]
+pub struct RecordError {
+    pub(crate) key: String,
+    pub(crate) reason: String,
+}
+
+/// Identifies one record of a job. A record refers only to records that sort before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RecordId {
+    Spec { version: u64 },
+    State,
+    Indexes { run: u64, page: u32 },
+    Pins { page: u32 },
+    Tasks { page: u64 },
+}
+
+impl RecordId {
+    pub(crate) fn key(self, job: &str) -> String {
+        match self {
+            Self::Spec { version } => format!("{RECORD_PREFIX}{job}.spec.{version}"),
+            Self::State => format!("{RECORD_PREFIX}{job}.state"),
+            Self::Indexes { run, page } => format!("{RECORD_PREFIX}{job}.indexes.{run}.{page}"),
+            Self::Pins { page } => format!("{RECORD_PREFIX}{job}.pins.{page}"),
+            Self::Tasks { page } => format!("{RECORD_PREFIX}{job}.tasks.{page}"),
+        }
+    }
+
+    pub(crate) fn parse(key: &str) -> Option<(&str, Self)> {
+        let (job, rest) = key.strip_prefix(RECORD_PREFIX)?.split_once('.')?;
+        let id = match rest.split('.').collect::<Vec<_>>()[..] {
+            ["spec", version] => Self::Spec { version: version.parse().ok()? },
+            ["state"] => Self::State,
+            ["indexes", run, page] => Self::Indexes { run: run.parse().ok()?, page: page.parse().ok()? },
+            ["pins", page] => Self::Pins { page: page.parse().ok()? },
+            ["tasks", page] => Self::Tasks { page: page.parse().ok()? },
+            _ => return None,
+        };
+        Some((job, id))
+    }
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SchedulerRecord {
+    /// Number of the latest launch. It keeps task IDs unique, even if a job is purged and created again.
+    pub(crate) last_launch: u64,
+    /// Hashed idempotency keys of recent purges, which outlive their jobs.
+    pub(crate) purges: VecDeque<(u64, Applied)>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct JobRecord {
+    pub(crate) version: u64,
+    /// The highest version so far. It exceeds `version` after a rollback.
+    pub(crate) last_version: u64,
+    /// The latest version of a service whose rollout completed, and the one before it.
+    pub(crate) stable_version: Option<u64>,
+    pub(crate) previous_version: Option<u64>,
+    pub(crate) failed_version: Option<u64>,
+    pub(crate) rollout_failures: u32,
+    /// Instances of a service, and the number that an automatic rollback restores.
+    pub(crate) count: u32,
+    pub(crate) stable_count: u32,
+    pub(crate) stopped: bool,
+    pub(crate) purge: bool,
+    /// Every scheduled time up to this one has been started or skipped.
+    pub(crate) scheduled_until_ms: u64,
+    /// The next scheduled time has passed, and its run waits for an earlier one.
+    pub(crate) queued: bool,
+    /// End of the latest outage in which runs were missed.
+    pub(crate) missed_until_ms: u64,
+    pub(crate) runs: Vec<RunRecord>,
+    /// Hashed idempotency keys of recent changes.
+    pub(crate) requests: VecDeque<(u64, Applied)>,
+    pub(crate) terminated: VecDeque<TaskSummary>,
+    pub(crate) events: VecDeque<JobEvent>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RunRecord {
+    /// Its state, counts and failed indexes are filled in when the run finishes.
+    pub(crate) status: RunStatus,
+    pub(crate) version: u64,
+    /// The jobs in `after` have succeeded.
+    pub(crate) released: bool,
+    pub(crate) canceled: bool,
+    /// The run fails once its tasks have terminated.
+    pub(crate) aborted: bool,
+}
+
+impl RunRecord {
+    pub(crate) fn is_active(&self) -> bool {
+        self.status.finished_at_ms.is_none()
+    }
+}
+
+/// A task that may exist. It is committed before the launch is sent.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct TaskRecord {
+    pub(crate) launch: u64,
+    /// The batch run, or the version that a service's task was launched with.
+    pub(crate) run: u64,
+    pub(crate) version: u64,
+    pub(crate) index: u32,
+    /// Failed attempts of the index before this one.
+    pub(crate) failures: u16,
+    pub(crate) agent: String,
+    pub(crate) host: String,
+    pub(crate) ports: Vec<u16>,
+    /// Hashes of the agent's values of the attributes that the job spreads over.
+    pub(crate) domains: Vec<u64>,
+    /// A master has reported the task, so its launch was not lost.
+    pub(crate) delivered: bool,
+    pub(crate) running_at_ms: Option<u64>,
+    pub(crate) healthy_at_ms: Option<u64>,
+    pub(crate) stop: Option<StopCause>,
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum StopCause {
+    Unwanted,
+    Gang,
+}
+
+/// Binds an index of a service to an agent, for its volumes or because the service runs on every agent.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PinRecord {
+    pub(crate) agent: String,
+    pub(crate) host: String,
+    /// Names the index's volumes and their reservation, if it has any.
+    pub(crate) volume_id: Option<String>,
+    /// The volumes are known to exist, so an offer without them is no reason to create them or to forget them.
+    pub(crate) created: bool,
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    postcard::to_extend(value, vec![FORMAT]).expect("records hold only sized collections").into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, String> {
+    match value {
+        [FORMAT, body @ ..] => match postcard::take_from_bytes(body) {
+            Ok((record, [])) => Ok(record),
+            _ => Err("it is corrupt".to_owned()),
+        },
+        [format, ..] => {
+            Err(format!("it has format {format}, and this build reads {FORMAT}; upgrade the agent"))
+        }
+        [] => Err("it is empty".to_owned()),
+    }
+}
+
+/// FNV-1a. Hashes are stored, so the function must not depend on the Rust version.
+pub(crate) fn hash(text: &str) -> u64 {
+    text.bytes()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+/// Appends to a history, and drops its oldest entry beyond `limit`.
+pub(crate) fn push_bounded<T>(history: &mut VecDeque<T>, entry: T, limit: usize) {
+    if history.len() >= limit {
+        history.pop_front();
+    }
+    history.push_back(entry);
+}

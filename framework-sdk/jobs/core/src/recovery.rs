@@ -1,0 +1,107 @@
+//! Recovery: rebuilds the jobs from their records.
+//!
+//! A job's changes are one atomic write unless they exceed its limits. A predecessor may then have committed only a
+//! prefix, so records that the job's state has superseded are dropped here.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::context::{Context, JobName};
+use crate::indexes::IndexTable;
+use crate::job::Job;
+use crate::records::{
+    PinRecord, RECORD_PREFIX, RecordError, RecordId, SCHEDULER_KEY, StopCause, TaskRecord, decode,
+};
+use crate::spec::JobSpec;
+use crate::status::JobState;
+
+pub(crate) fn load_jobs(
+    context: &mut Context,
+    records: Vec<(String, Bytes)>,
+) -> Result<BTreeMap<JobName, Box<Job>>, RecordError> {
+    let mut by_job: BTreeMap<JobName, BTreeMap<RecordId, Bytes>> = BTreeMap::new();
+    for (key, value) in records {
+        context.store.account(&key, Some(value.len()));
+        if key == SCHEDULER_KEY {
+            context.record = decode(&value).map_err(|reason| RecordError { key, reason })?;
+        } else if let Some((name, id)) = RecordId::parse(&key) {
+            by_job.entry(name.into()).or_default().insert(id, value);
+        } else if key.starts_with(RECORD_PREFIX) {
+            return Err(RecordError {
+                key,
+                reason: "this build does not know the key; upgrade the agent".to_owned(),
+            });
+        }
+    }
+    let mut jobs = BTreeMap::new();
+    for (name, records) in by_job {
+        let mut job = Box::new(Job { name: name.clone(), ..Job::default() });
+        for (id, value) in records {
+            job.load_record(context, id, &value)
+                .map_err(|reason| RecordError { key: id.key(&name), reason })?;
+        }
+        // Specs alone are the rest of a purge.
+        if job.specs.contains_key(&job.record.version) {
+            job.schedule_after(0);
+            jobs.insert(name, job);
+        }
+    }
+    Ok(jobs)
+}
+
+impl Job {
+    fn load_record(&mut self, context: &mut Context, id: RecordId, value: &[u8]) -> Result<(), String> {
+        match id {
+            RecordId::Spec { version } => {
+                let spec = JobSpec::decode(&decode::<String>(value)?).map_err(|error| error.to_string())?;
+                self.specs.insert(version, Box::new(spec));
+            }
+            RecordId::State => self.load_state(value)?,
+            _ if !self.specs.contains_key(&self.record.version) => {
+                return Err("its job is missing".to_owned());
+            }
+            RecordId::Indexes { run, page } => match self.tables.get_mut(&run) {
+                Some(table) => table.load_page(page, decode(value)?)?,
+                None => _ = self.unsaved.insert(id),
+            },
+            RecordId::Pins { .. } => self.pins.extend(decode::<Vec<(u32, PinRecord)>>(value)?),
+            RecordId::Tasks { .. } => {
+                for mut task in decode::<Vec<TaskRecord>>(value)? {
+                    let canceled =
+                        self.active_runs().find(|run| run.status.run == task.run).map(|run| run.canceled);
+                    task.stop = task.stop.or((canceled == Some(true)).then_some(StopCause::Unwanted));
+                    let table = canceled.and(self.tables.get_mut(&task.run));
+                    if table.is_some_and(|table| table.adopt(task.index, task.failures)) || self.is_service()
+                    {
+                        self.require_version(task.version)?;
+                        self.insert_task(context, task);
+                    } else {
+                        self.unsaved.insert(id);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn load_state(&mut self, value: &[u8]) -> Result<(), String> {
+        self.record = decode(value)?;
+        let record = &self.record;
+        for version in
+            [Some(record.version), record.stable_version, record.previous_version].into_iter().flatten()
+        {
+            self.require_version(version)?;
+        }
+        let latest = record.runs.last().filter(|run| run.status.state != JobState::Succeeded);
+        for run in record.runs.iter().filter(|run| run.is_active()).chain(latest) {
+            self.require_version(run.version)?;
+            self.tables.insert(run.status.run, IndexTable::new(self.specs[&run.version].count));
+        }
+        Ok(())
+    }
+
+    fn require_version(&self, version: u64) -> Result<(), String> {
+        self.specs.get(&version).map(|_| ()).ok_or_else(|| format!("version {version} of its job is missing"))
+    }
+}

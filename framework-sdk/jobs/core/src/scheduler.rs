@@ -1,0 +1,336 @@
+//! The job scheduler: routes inputs to jobs, orders jobs for placement, and commits state before it releases output.
+//!
+//! Inputs that arrive during a write are committed together by the next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use tepui_proto::v1;
+use tepui_proto::v1::scheduler::call;
+
+use crate::calls;
+use crate::context::{Context, JobName, Outbox};
+use crate::io::{Config, Effect, Input};
+use crate::job::Job;
+use crate::offers::{OfferPool, is_imminent};
+use crate::placement::QueueKey;
+use crate::records::{RecordError, SCHEDULER_KEY, SchedulerRecord, encode, hash, push_bounded};
+use crate::spec::JobSpec;
+use crate::status::JobState;
+use crate::store::LAUNCH_LIMIT_PERCENT;
+use crate::tasks::{TaskOutcome, parse_task_id};
+use crate::volumes::PROBE_LAUNCH;
+
+const MAX_LAUNCHES_PER_COMMIT: usize = 1_000;
+const MAX_TASKS_PER_RECONCILE: usize = 500;
+const MAX_REMEMBERED_PURGES: usize = 64;
+const RECONCILE_INTERVAL_MS: u64 = 600_000;
+/// The masters repeat an inverse offer at this interval. An agent counts as draining while they do.
+const INVERSE_REFUSE_SECONDS: f64 = 5.0;
+const DRAIN_TTL_MS: u64 = 60_000;
+
+/// Schedules the jobs of one principal and role. Times are Unix milliseconds.
+#[derive(Default)]
+pub struct JobScheduler {
+    pub(crate) context: Context,
+    pub(crate) jobs: BTreeMap<JobName, Box<Job>>,
+    /// Jobs that must be advanced, and those that may have unsaved records.
+    pub(crate) changed: BTreeSet<JobName>,
+    unsaved: BTreeSet<JobName>,
+    saved_record: SchedulerRecord,
+    /// Jobs that want offers.
+    queue: BTreeSet<QueueKey>,
+    /// Jobs with a run that waits for the key's job.
+    dependents: BTreeMap<JobName, BTreeSet<JobName>>,
+    pool: OfferPool,
+    needs_placement: bool,
+    reconcile_at_ms: u64,
+    /// The output of the commit in progress.
+    committing: Option<Outbox>,
+    ready: Vec<Effect>,
+}
+
+impl JobScheduler {
+    /// Creates a scheduler from all registers of its predecessors.
+    ///
+    /// # Errors
+    /// A record is corrupt or from a newer release.
+    pub fn recover(config: Config, records: Vec<(String, Bytes)>, now_ms: u64) -> Result<Self, RecordError> {
+        let next_port = hash(&format!("{config:?}{now_ms}")) as u16;
+        let mut context = Context { config, now_ms, next_port, ..Context::default() };
+        let jobs = crate::recovery::load_jobs(&mut context, records)?;
+        let (changed, saved_record) = (jobs.keys().cloned().collect(), context.record.clone());
+        Ok(Self { context, jobs, changed, saved_record, ..Self::default() })
+    }
+
+    /// Returns the current version of a job.
+    pub fn spec(&self, name: &str) -> Option<&JobSpec> {
+        self.jobs.get(name).map(|job| job.spec())
+    }
+
+    /// Applies an input. [`Self::poll`] returns the effects.
+    pub fn handle(&mut self, now_ms: u64, input: Input) {
+        self.context.now_ms = now_ms;
+        match input {
+            Input::Subscribed => {
+                self.context.subscribed_at_ms = Some(now_ms);
+                self.context.draining.values_mut().for_each(|until_ms| *until_ms = now_ms + DRAIN_TTL_MS);
+                self.pool.reset();
+                self.reconcile_at_ms = now_ms;
+                self.jobs.values_mut().for_each(|job| job.reconcile_tasks(&mut self.context));
+                self.changed.extend(self.jobs.keys().cloned());
+            }
+            Input::Disconnected => {
+                self.context.subscribed_at_ms = None;
+                self.pool.reset();
+            }
+            Input::Offers(offers) => {
+                offers.into_iter().for_each(|offer| self.pool.insert(&mut self.context, offer));
+                self.needs_placement = true;
+            }
+            Input::Rescind(id) => self.pool.rescind(&mut self.context, &id),
+            Input::InverseOffers(offers) => self.on_inverse_offers(offers),
+            Input::Update(status) => self.on_update(status),
+            Input::CallFailed { call: call::Type::Accept, task_ids, refusal } => {
+                task_ids.iter().for_each(|id| self.on_launch_failed(id.value(), refusal.as_deref()));
+            }
+            // Kills and reconciliations are repeated until they have an effect.
+            Input::CallFailed { call, .. } => self.pool.needs_revive |= call == call::Type::Revive,
+            Input::Written => self.continue_commit(),
+            Input::Command { id, key, command } => {
+                self.advance_jobs();
+                let result = self.on_command(&key, *command);
+                self.context.outbox.effects.push(Effect::Respond { id, result });
+            }
+        }
+    }
+
+    /// Makes all decisions that are due and returns the effects.
+    pub fn poll(&mut self, now_ms: u64) -> Vec<Effect> {
+        self.context.now_ms = now_ms;
+        if self.committing.is_none() {
+            self.fire_timers();
+            self.advance_jobs();
+            if self.context.subscribed_at_ms.is_some() {
+                self.place_jobs();
+                self.reconcile();
+            }
+            self.start_commit();
+        }
+        std::mem::take(&mut self.ready)
+    }
+
+    /// Returns when to poll again if no input arrives.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.context.subscribed_at_ms.filter(|_| self.committing.is_none())?;
+        let has_work = self.needs_placement || !self.changed.is_empty();
+        let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
+        let deadlines = [has_work.then_some(self.context.now_ms), timer_ms, self.pool.deadline_ms];
+        deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
+    }
+
+    fn on_update(&mut self, status: Box<v1::TaskStatus>) {
+        let (id, state) = (status.task_id.as_ref().map_or("", v1::TaskId::value), status.state());
+        let (name, index, launch) = parse_task_id(id).unwrap_or_default();
+        if let Some(job) =
+            self.jobs.get_mut(name).filter(|job| launch == PROBE_LAUNCH || job.tasks.contains_key(&launch))
+        {
+            match launch {
+                PROBE_LAUNCH => job.on_probe_result(self.context.now_ms, index, &status),
+                _ => job.on_update(&mut self.context, launch, &status),
+            }
+            self.changed.insert(job.name.clone());
+        } else if !state.is_terminal() && !state.needs_partition_awareness() {
+            // A task that was given up has returned with its agent.
+            let task =
+                call::reconcile::Task { task_id: status.task_id.clone(), agent_id: status.agent_id.clone() };
+            self.context.outbox.effects.push(calls::kill(task));
+        }
+        if status.uuid.is_some() {
+            // Reconciliation can repeat any state but an acknowledged terminal one.
+            let effects =
+                if state.is_terminal() { &mut self.context.outbox.effects } else { &mut self.ready };
+            effects.push(Effect::Acknowledge(status));
+        }
+    }
+
+    fn on_launch_failed(&mut self, id: &str, refusal: Option<&str>) {
+        let (name, _, launch) = parse_task_id(id).unwrap_or_default();
+        let Some(job) = self.jobs.get_mut(name) else { return };
+        if let Some(message) = refusal {
+            job.end_task(&mut self.context, launch, TaskOutcome::Failed, message);
+        } else if let Some(task) = job.tasks.get_mut(&launch) {
+            task.reconcile_at_ms = self.context.now_ms;
+            job.check_task(&mut self.context, launch);
+        }
+        self.changed.insert(job.name.clone());
+    }
+
+    fn on_inverse_offers(&mut self, offers: Vec<v1::InverseOffer>) {
+        let context = &mut self.context;
+        for offer in offers.iter().filter(|offer| is_imminent(offer.unavailability, context.now_ms)) {
+            let agent = offer.agent_id.as_ref().map_or("", v1::AgentId::value);
+            context.draining.insert(agent.to_owned(), context.now_ms + DRAIN_TTL_MS);
+            let instances = context.instances.range((agent.to_owned(), JobName::default(), 0)..);
+            self.changed
+                .extend(instances.take_while(|(other, ..)| other == agent).map(|(_, job, _)| job.clone()));
+        }
+        let ids = offers.into_iter().filter_map(|offer| offer.id).collect();
+        context.outbox.effects.push(calls::accept_inverse_offers(ids, INVERSE_REFUSE_SECONDS));
+    }
+
+    fn fire_timers(&mut self) {
+        while self.context.timers.first().is_some_and(|(at_ms, ..)| *at_ms <= self.context.now_ms)
+            && let Some((_, name, launch)) = self.context.timers.pop_first()
+        {
+            if let Some((job, launch)) = self.jobs.get_mut(&name).zip(launch) {
+                job.check_task(&mut self.context, launch);
+            }
+            self.changed.insert(name);
+        }
+    }
+
+    fn advance_jobs(&mut self) {
+        while !self.changed.is_empty() {
+            let mut blocked = BTreeSet::new();
+            for name in std::mem::take(&mut self.changed) {
+                self.advance_job(&name);
+                blocked.extend(self.dependents.remove(&name).unwrap_or_default());
+                blocked.insert(name);
+            }
+            // Last, so that a run sees a dependency's run that was scheduled for the same time.
+            blocked.iter().for_each(|name| self.check_dependencies(name));
+        }
+    }
+
+    fn advance_job(&mut self, name: &JobName) {
+        let Some(job) = self.jobs.get_mut(name) else { return };
+        let before = job.demand.key.clone();
+        job.advance(&mut self.context);
+        let renewed = std::mem::take(&mut job.demand.renewed);
+        if let Some(before) = before.filter(|before| Some(before) != job.demand.key.as_ref()) {
+            self.queue.remove(&before);
+            // What was declined under its claims is of use to the jobs behind it.
+            if std::mem::take(&mut job.demand.has_claimed) {
+                self.pool.release_claimed(&mut self.context);
+            }
+        }
+        if let Some(key) = &job.demand.key {
+            self.queue.insert(key.clone());
+            if renewed {
+                job.demand.seen_generation = 0;
+                self.pool.gather(self.context.now_ms);
+            }
+            self.needs_placement |= job.demand.seen_generation != self.pool.generation;
+        }
+        self.unsaved.insert(name.clone());
+    }
+
+    /// Releases or fails the job's oldest run that waits for `after`.
+    fn check_dependencies(&mut self, name: &JobName) {
+        let Some(job) = self.jobs.get(name) else { return };
+        let Some(position) = job.record.runs.iter().position(|run| run.is_active() && !run.released) else {
+            return;
+        };
+        let run = &job.record.runs[position];
+        let (mut awaited, mut failed) = (None, None);
+        for dependency in &job.specs[&run.version].after {
+            let other = self.jobs.get(dependency.as_str());
+            match other.map_or(JobState::Failed, |other| other.result_for(run.status.started_at_ms)) {
+                JobState::Succeeded => {}
+                JobState::Pending => {
+                    self.dependents.entry(dependency.as_str().into()).or_default().insert(name.clone());
+                    awaited = Some(format!("waiting for job '{dependency}' to succeed"));
+                }
+                _ => {
+                    failed =
+                        Some(format!("run {} failed: job '{dependency}' did not succeed", run.status.run))
+                }
+            }
+        }
+        let Some(job) = self.jobs.get_mut(name) else { return };
+        if let Some(message) = failed {
+            job.edit().runs[position].aborted = true;
+            job.log(self.context.now_ms, &message);
+        } else if awaited.is_some() {
+            job.blocked_reason = awaited;
+            return;
+        } else {
+            job.edit().runs[position].released = true;
+        }
+        self.changed.insert(name.clone());
+    }
+
+    fn place_jobs(&mut self) {
+        if std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
+            let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
+            let mut limit = if is_full { 0 } else { MAX_LAUNCHES_PER_COMMIT };
+            for (.., name) in &self.queue {
+                let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.record.purge) else {
+                    continue;
+                };
+                let placed = job.place(&mut self.context, &mut self.pool, limit);
+                limit = limit.saturating_sub(placed);
+                if !job.unsaved.is_empty() {
+                    self.changed.insert(name.clone());
+                }
+            }
+            self.needs_placement = limit == 0 && !is_full;
+            self.pool.accept_used(&mut self.context);
+            self.advance_jobs();
+        }
+        let tasks_wait = self.queue.iter().any(|(.., name)| self.jobs[name].demand.tasks > 0);
+        self.pool.control_flow(&mut self.context, !self.queue.is_empty(), tasks_wait);
+    }
+
+    fn reconcile(&mut self) {
+        let context = &mut self.context;
+        if self.reconcile_at_ms <= context.now_ms {
+            self.reconcile_at_ms = context.now_ms + RECONCILE_INTERVAL_MS;
+            context.outbox.effects.push(calls::reconcile(Vec::new()));
+        }
+        context.draining.retain(|_, until_ms| *until_ms > context.now_ms);
+        for tasks in std::mem::take(&mut context.to_reconcile).chunks(MAX_TASKS_PER_RECONCILE) {
+            context.outbox.effects.push(calls::reconcile(tasks.to_vec()));
+        }
+    }
+
+    fn start_commit(&mut self) {
+        let context = &mut self.context;
+        let mut changes = Vec::new();
+        for name in std::mem::take(&mut self.unsaved) {
+            let Some(job) = self.jobs.get_mut(&name) else { continue };
+            changes.push(job.take_changes(&context.store));
+            if job.is_purged() {
+                if let Some(request) = job.record.requests.pop_back() {
+                    push_bounded(&mut context.record.purges, request, MAX_REMEMBERED_PURGES);
+                }
+                context.set_timer(&name, None, &mut job.timer_ms, None);
+                self.jobs.remove(&name);
+                self.changed.insert(name);
+            }
+        }
+        // First, so that no stored task has a launch number that a successor would assign again.
+        if self.saved_record != context.record {
+            self.saved_record.clone_from(&context.record);
+            context.store.enqueue(vec![(SCHEDULER_KEY.to_owned(), Some(encode(&context.record)))]);
+        }
+        changes.into_iter().for_each(|changes| context.store.enqueue(changes));
+        self.committing = Some(std::mem::take(&mut context.outbox));
+        self.continue_commit();
+    }
+
+    fn continue_commit(&mut self) {
+        if let Some(write) = self.context.store.pop_write() {
+            return self.ready.push(Effect::Write(write));
+        }
+        let outbox = self.committing.take().unwrap_or_default();
+        self.ready.extend(outbox.effects);
+        for (name, launch) in outbox.unlisted {
+            let Some(job) = self.jobs.get_mut(&name) else { continue };
+            job.tasks.entry(launch).and_modify(|task| task.unlisted_at_ms = Some(self.context.now_ms));
+            job.check_task(&mut self.context, launch);
+            self.changed.insert(name);
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Views of jobs for users. Times are Unix milliseconds.
+
+use serde::{Deserialize, Serialize};
+
+/// State of a job or of one run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    /// A batch run has no task, or a service lacks healthy instances.
+    Pending,
+    /// A batch run has tasks, or all instances of a service are healthy and current.
+    Running,
+    /// A service is in a rollout or a rollback.
+    Updating,
+    /// The job waits for its next scheduled time.
+    Scheduled,
+    /// Every index succeeded.
+    Succeeded,
+    /// An index or a dependency failed.
+    Failed,
+    /// Tasks or volumes of a stopped job remain.
+    Stopping,
+    /// The job or run was stopped.
+    Stopped,
+}
+
+/// Numbers of indexes or instances.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    pub desired: u32,
+    pub waiting: u32,
+    /// Launched and not terminated.
+    pub active: u32,
+    /// Published instances of a service, of any version.
+    pub healthy: u32,
+    /// Healthy instances of the current version.
+    pub updated: u32,
+    pub succeeded: u32,
+    pub failed: u32,
+}
+
+/// One line of the job list.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobSummary {
+    pub name: String,
+    /// `service` or `batch`.
+    pub kind: String,
+    pub version: u64,
+    pub state: JobState,
+    /// Of the service, or of the latest run.
+    pub counts: Counts,
+    /// Why tasks wait.
+    pub waiting_reason: Option<String>,
+    pub next_run_at_ms: Option<u64>,
+}
+
+/// Details of a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobStatus {
+    pub summary: JobSummary,
+    /// The version whose rollout failed, until the next change.
+    pub failed_version: Option<u64>,
+    /// Recent runs, oldest first.
+    pub runs: Vec<RunStatus>,
+    /// Recently terminated tasks, oldest first, then active ones. Both are bounded.
+    pub tasks: Vec<TaskSummary>,
+    pub endpoints: Vec<Endpoint>,
+    /// Recent events, oldest first.
+    pub events: Vec<JobEvent>,
+}
+
+/// One run of a batch job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RunStatus {
+    pub run: u64,
+    pub state: JobState,
+    pub counts: Counts,
+    /// Such as `3,7-9`; ends with `...` if truncated.
+    pub failed_indexes: String,
+    pub scheduled_at_ms: Option<u64>,
+    pub started_at_ms: u64,
+    pub finished_at_ms: Option<u64>,
+}
+
+/// One attempt of an index.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TaskSummary {
+    pub task_id: String,
+    pub index: u32,
+    /// Counts from 1.
+    pub attempt: u32,
+    pub version: u64,
+    pub agent_id: String,
+    pub host: String,
+    /// `starting`, `running`, `healthy`, `unreachable`, `stopping`, `succeeded`, `failed`, `lost` or `stopped`.
+    pub state: String,
+    pub message: String,
+}
+
+/// A named port of a healthy instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    pub host: String,
+    pub port: u16,
+    /// The port's name.
+    pub name: String,
+    pub index: u32,
+}
+
+/// An entry of a job's history.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobEvent {
+    pub at_ms: u64,
+    pub message: String,
+}
+
+/// What running a job file would do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// Absent for a new job.
+    pub current_version: Option<u64>,
+    /// Keys of the job file that differ from the current version.
+    pub changes: Vec<String>,
+    /// Tasks to start now. A service with one instance for each agent counts only the agents that it runs on.
+    pub start: u32,
+    pub replace: u32,
+    pub stop: u32,
+    pub next_run_at_ms: Option<u64>,
+}

@@ -1,0 +1,236 @@
+//! Task life cycle, common to services and batch jobs: status updates, reconciliation and kills.
+
+use tepui_proto::resources::Resources;
+use tepui_proto::text::truncate;
+use tepui_proto::v1::task_status::Reason;
+use tepui_proto::v1::{TaskState, TaskStatus};
+
+use crate::calls;
+use crate::context::{Context, Deadlines};
+use crate::job::{Job, MAX_MESSAGE_BYTES};
+use crate::records::{RecordId, StopCause, TASKS_PER_PAGE, TaskRecord};
+use crate::spec::JobKind;
+
+/// Interval at which a kill or a reconciliation without effect is repeated.
+pub(crate) const RETRY_INTERVAL_MS: u64 = 15_000;
+/// Time that implicit reconciliation gets after a subscription, before tasks are reconciled by ID.
+const RECONCILE_DELAY_MS: u64 = 2_000;
+const MAX_TERMINATED_TASKS: usize = 20;
+/// The masters' message for a task that is not in the registry. State and reason do not distinguish it from a lost one.
+const UNKNOWN_TASK_MESSAGE: &str = "reconciliation: the task is unknown";
+
+#[derive(Default)]
+pub(crate) struct Task {
+    pub(crate) record: TaskRecord,
+    /// An update has arrived during this subscription.
+    pub(crate) confirmed: bool,
+    pub(crate) unreachable_at_ms: Option<u64>,
+    /// Start of the shutdown delay of a stopping task. Absent until its removal from the endpoints is committed.
+    pub(crate) unlisted_at_ms: Option<u64>,
+    pub(crate) message: String,
+    pub(crate) reconcile_at_ms: u64,
+    kill_at_ms: u64,
+    timer_ms: Option<u64>,
+}
+
+impl Task {
+    pub(crate) fn is_listed(&self) -> bool {
+        self.record.healthy_at_ms.is_some() && self.record.stop.is_none()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum TaskOutcome {
+    Succeeded,
+    Failed,
+    /// The cluster ended or lost the task. It may have run.
+    Lost,
+    /// The task never ran, so it is not an attempt.
+    NotStarted,
+}
+
+pub(crate) fn format_task_id(job: &str, task: &TaskRecord) -> String {
+    format!("{job}.{}.{}.{}", task.run, task.index, task.launch)
+}
+
+/// Returns the job, index and launch number.
+pub(crate) fn parse_task_id(id: &str) -> Option<(&str, u32, u64)> {
+    let mut parts = id.split('.');
+    Some((parts.next()?, parts.nth(1)?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+fn classify(task: &TaskRecord, status: &TaskStatus) -> Option<TaskOutcome> {
+    Some(match status.state() {
+        TaskState::TaskFinished => TaskOutcome::Succeeded,
+        TaskState::TaskDropped if task.running_at_ms.is_none() => TaskOutcome::NotStarted,
+        // The masters commit a launch before they send it, and keep the task until its end is acknowledged.
+        TaskState::TaskGone if !task.delivered && status.message() == UNKNOWN_TASK_MESSAGE => {
+            TaskOutcome::NotStarted
+        }
+        TaskState::TaskKilled if status.reason() == Reason::AgentDraining => TaskOutcome::Lost,
+        TaskState::TaskFailed | TaskState::TaskError | TaskState::TaskKilled => TaskOutcome::Failed,
+        state if state.is_terminal() || state == TaskState::TaskUnknown => TaskOutcome::Lost,
+        _ => return None,
+    })
+}
+
+impl Job {
+    pub(crate) fn mark_task(&mut self, launch: u64) {
+        self.unsaved.insert(RecordId::Tasks { page: launch / TASKS_PER_PAGE });
+    }
+
+    /// Tracks a new or recovered task.
+    pub(crate) fn insert_task(&mut self, context: &mut Context, record: TaskRecord) {
+        let spec = &self.specs[&record.version];
+        if spec.kind == JobKind::Service {
+            context.instances.insert((record.agent.clone(), self.name.clone(), record.launch));
+        } else {
+            *context.batch_usage.entry(record.agent.clone()).or_default() +=
+                &Resources::from_scalars(spec.task.scalars());
+        }
+        let (launch, unlisted_at_ms) = (record.launch, record.stop.map(|_| context.now_ms));
+        let reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
+        self.tasks
+            .insert(launch, Box::new(Task { record, unlisted_at_ms, reconcile_at_ms, ..Task::default() }));
+        self.check_task(context, launch);
+    }
+
+    /// Distrusts every task's state, because updates from the masters are not resent.
+    pub(crate) fn reconcile_tasks(&mut self, context: &mut Context) {
+        for (launch, task) in &mut self.tasks {
+            task.confirmed = false;
+            task.kill_at_ms = 0;
+            task.reconcile_at_ms =
+                context.now_ms + if task.record.delivered { RECONCILE_DELAY_MS } else { 0 };
+            context.set_timer(&self.name, Some(*launch), &mut task.timer_ms, Some(context.now_ms));
+        }
+    }
+
+    pub(crate) fn on_update(&mut self, context: &mut Context, launch: u64, status: &TaskStatus) {
+        let Some(task) = self.tasks.get_mut(&launch) else { return };
+        if let Some(outcome) = classify(&task.record, status) {
+            let message = status.message.as_deref().unwrap_or(status.state().as_str_name());
+            return self.end_task(context, launch, outcome, message);
+        }
+        let (now_ms, state, was_listed) = (context.now_ms, status.state(), task.is_listed());
+        let spec = &self.specs[&task.record.version];
+        task.confirmed = true;
+        task.reconcile_at_ms = now_ms + RETRY_INTERVAL_MS;
+        task.unreachable_at_ms = state.is_unreachable().then(|| task.unreachable_at_ms.unwrap_or(now_ms));
+        if status.reason() != Reason::Reconciliation {
+            task.message = truncate(status.message(), MAX_MESSAGE_BYTES).into_owned();
+        }
+        let record = &mut task.record;
+        let before = (record.delivered, record.running_at_ms, record.healthy_at_ms);
+        // A launch that is only proposed is also reported as staging.
+        record.delivered |= state != TaskState::TaskStaging;
+        let is_running = state == TaskState::TaskRunning;
+        record.running_at_ms = record.running_at_ms.or(is_running.then_some(now_ms));
+        let passes = status.healthy.unwrap_or(spec.task.health.is_none() || record.healthy_at_ms.is_some());
+        let is_healthy = spec.kind == JobKind::Service && is_running && passes;
+        record.healthy_at_ms = is_healthy.then(|| record.healthy_at_ms.unwrap_or(now_ms));
+        let changed = before != (record.delivered, record.running_at_ms, record.healthy_at_ms);
+        let index = record.index;
+        self.endpoints_changed |= was_listed != task.is_listed();
+        if changed {
+            self.mark_task(launch);
+        }
+        if is_running {
+            self.set_volumes_created(index, true);
+        }
+        self.check_task(context, launch);
+    }
+
+    pub(crate) fn stop_task(&mut self, context: &mut Context, launch: u64, cause: StopCause) {
+        let Some(task) = self.tasks.get_mut(&launch).filter(|task| task.record.stop.is_none()) else {
+            return;
+        };
+        self.endpoints_changed |= task.is_listed();
+        task.record.stop = Some(cause);
+        context.outbox.unlisted.push((self.name.clone(), launch));
+        self.mark_task(launch);
+    }
+
+    /// Acts on the deadlines of a task that have passed, and arms its timer for the next.
+    pub(crate) fn check_task(&mut self, context: &mut Context, launch: u64) {
+        let (Some(task), Some(subscribed_at_ms)) = (self.tasks.get_mut(&launch), context.subscribed_at_ms)
+        else {
+            return;
+        };
+        let spec = &self.specs[&task.record.version];
+        let mut deadlines = Deadlines::new(context.now_ms);
+        let reference =
+            || calls::task_reference(format_task_id(&self.name, &task.record), &task.record.agent);
+        if let Some(since_ms) = task.unreachable_at_ms.filter(|_| task.confirmed)
+            && deadlines.has_elapsed(since_ms, spec.lost_after_ms)
+        {
+            // The masters deliver the kill if the agent returns.
+            context.outbox.effects.push(calls::kill(reference()));
+            return self.end_task(context, launch, TaskOutcome::Lost, "its agent is unreachable");
+        }
+        let is_uncertain = !task.confirmed || !task.record.delivered || task.unreachable_at_ms.is_some();
+        if is_uncertain && deadlines.is_due(task.reconcile_at_ms) {
+            context.to_reconcile.push(reference());
+            task.reconcile_at_ms = context.now_ms + RETRY_INTERVAL_MS;
+            deadlines.add(task.reconcile_at_ms);
+        }
+        // The delay restarts with a subscription, because proxies may not have reached the masters either.
+        let may_serve = spec.kind == JobKind::Service
+            && task.record.running_at_ms.is_some()
+            && !task.record.ports.is_empty();
+        let delay_ms = if may_serve { spec.shutdown_delay_ms } else { 0 };
+        if let Some(since_ms) = task.unlisted_at_ms
+            && deadlines.has_elapsed(since_ms.max(subscribed_at_ms), delay_ms)
+            && deadlines.is_due(task.kill_at_ms)
+        {
+            context.outbox.effects.push(calls::kill(reference()));
+            task.kill_at_ms = context.now_ms + RETRY_INTERVAL_MS;
+            deadlines.add(task.kill_at_ms);
+        }
+        context.set_timer(&self.name, Some(launch), &mut task.timer_ms, deadlines.next_ms);
+    }
+
+    pub(crate) fn end_task(
+        &mut self,
+        context: &mut Context,
+        launch: u64,
+        outcome: TaskOutcome,
+        message: &str,
+    ) {
+        let Some(mut task) = self.tasks.remove(&launch) else { return };
+        context.set_timer(&self.name, Some(launch), &mut task.timer_ms, None);
+        self.mark_task(launch);
+        self.endpoints_changed |= task.is_listed();
+        self.remember_task(&task, outcome, message);
+        let (record, spec) = (&task.record, &self.specs[&task.record.version]);
+        if spec.kind == JobKind::Service {
+            context.instances.remove(&(record.agent.clone(), self.name.clone(), launch));
+            self.on_instance_ended(context, record, outcome);
+        } else {
+            let usage = context.batch_usage.remove(&record.agent).unwrap_or_default();
+            let usage = usage.saturating_sub(&Resources::from_scalars(spec.task.scalars()));
+            context.batch_usage.extend((!usage.is_empty()).then(|| (record.agent.clone(), usage)));
+            self.on_attempt_ended(context, record, outcome);
+        }
+    }
+
+    fn remember_task(&mut self, task: &Task, outcome: TaskOutcome, message: &str) {
+        let (state, message) = match (outcome, task.record.stop) {
+            (TaskOutcome::NotStarted, _) => return,
+            (TaskOutcome::Succeeded, _) => ("succeeded", message),
+            (_, Some(StopCause::Gang)) => ("stopped", "another task of its gang failed"),
+            (_, Some(StopCause::Unwanted)) => ("stopped", message),
+            (TaskOutcome::Failed, None) => ("failed", message),
+            (TaskOutcome::Lost, None) => ("lost", message),
+        };
+        let summary = self.summarize_task(&task.record, state, &truncate(message, MAX_MESSAGE_BYTES));
+        let history = &mut self.edit().terminated;
+        if history.len() >= MAX_TERMINATED_TASKS {
+            // Half of the history is kept for failures, which many successes would otherwise displace.
+            let mut older = history.iter().take(MAX_TERMINATED_TASKS / 2 + 1);
+            let evicted = older.position(|task| task.state != "failed" && task.state != "lost");
+            history.remove(evicted.unwrap_or(0));
+        }
+        history.push_back(summary);
+    }
+}

@@ -1,0 +1,159 @@
+//! Tests of batch runs, the queue and schedules.
+
+use super::*;
+use crate::schedule::{MissedPolicy, OverlapPolicy, Schedule};
+use crate::spec::Constraint;
+use TaskState::{TaskFailed, TaskFinished, TaskGone};
+
+fn batch(name: &str, count: u32, cpus: f64) -> JobSpec {
+    job(name, JobKind::Batch, count, cpus)
+}
+
+#[test]
+fn an_array_retries_within_its_limits_and_reruns_only_what_failed() {
+    let mut cluster = TestCluster::new(1, 8);
+    cluster.run(&JobSpec { max_parallel: Some(2), retries: 1, ..batch("a", 3, 1.0) });
+    assert_eq!(cluster.reason("a"), "max_parallel is reached");
+    cluster.end("a.1.0", TaskFinished);
+    assert_eq!(cluster.running(), ["a.1.1", "a.1.2"]);
+    cluster.end("a", TaskGone);
+    assert_eq!(cluster.reason("a"), "backing off before a retry");
+    cluster.restart();
+    cluster.advance(1_000);
+    cluster.end("a", TaskFailed);
+    cluster.restart();
+    let run = cluster.status("a").runs.remove(0);
+    assert_eq!((run.state, run.failed_indexes.as_str()), (JobState::Failed, "1-2"));
+
+    let rerun = |indexes: &[u32]| Command::Rerun { name: "a".to_owned(), indexes: indexes.to_vec() };
+    assert!(cluster.send("", rerun(&[0])).is_err() && cluster.send("", rerun(&[3])).is_err());
+    for (indexes, task) in [(&[2][..], "a.1.2"), (&[], "a.1.1")] {
+        cluster.apply(rerun(indexes));
+        assert_eq!(cluster.running(), [task]);
+        cluster.end("a", TaskFinished);
+    }
+    cluster.advance(1_000);
+    assert_eq!((cluster.state("a"), cluster.suppressed), (JobState::Succeeded, true));
+}
+
+#[test]
+fn a_lost_launch_is_no_attempt_but_a_lost_task_is() {
+    let mut cluster = TestCluster { loses_accepts: true, ..TestCluster::new(1, 8) };
+    cluster.run(&batch("a", 1, 1.0));
+    cluster.loses_accepts = false;
+    cluster.restart();
+    cluster.advance(500);
+    assert!(cluster.tasks.remove("a.1.0.2").is_some());
+    cluster.restart();
+    cluster.advance(3_000);
+    assert_eq!(cluster.state("a"), JobState::Failed);
+}
+
+#[test]
+fn a_dependent_follows_the_result_of_its_dependency() {
+    let mut cluster = TestCluster::new(1, 8);
+    let after = |name, other: &str| JobSpec { after: vec![other.to_owned()], ..batch(name, 1, 1.0) };
+    cluster.run(&batch("a", 1, 1.0));
+    cluster.run(&after("b", "a"));
+    cluster.restart();
+    assert_eq!(cluster.reason("b"), "waiting for job 'a' to succeed");
+    cluster.end("a", TaskFailed);
+    assert_eq!(cluster.state("b"), JobState::Failed);
+    for (other, problem) in [("b", "cycle"), ("c", "no batch job 'c'")] {
+        let rejection = cluster.send("", Command::Run { spec: Box::new(after("a", other)) }).unwrap_err();
+        assert!(rejection.to_string().contains(problem), "{rejection}");
+    }
+    cluster.run(&batch("a", 1, 1.0));
+    cluster.apply(Command::Rerun { name: "b".to_owned(), indexes: Vec::new() });
+    assert_eq!(cluster.running(), ["a.2.0"]);
+    cluster.end("a", TaskFinished);
+    assert_eq!(cluster.running(), ["b.1.0"]);
+}
+
+#[test]
+fn small_tasks_do_not_starve_a_higher_priority_and_an_impossible_job_blocks_none() {
+    let mut cluster = TestCluster::new(1, 2);
+    let mut misplaced = JobSpec { priority: 90, ..batch("misplaced", 1, 1.0) };
+    misplaced.task.constraints.push(Constraint::parse("zone == c").unwrap());
+    cluster.run(&misplaced);
+    cluster.run(&JobSpec { priority: 90, ..batch("huge", 1, 3.0) });
+    cluster.run(&JobSpec { priority: 90, gang: true, ..batch("wide", 3, 1.0) });
+    assert_eq!(cluster.reason("misplaced"), "constraint `zone == c` is not met, for example on h0");
+    assert_eq!(cluster.reason("huge"), "not enough cpus (a task needs 3), for example on h0");
+    cluster.run(&batch("low", 9, 1.0));
+    cluster.run(&JobSpec { priority: 60, ..batch("high", 1, 2.0) });
+    cluster.end("low.1.0", TaskFinished);
+    assert!(cluster.reason("low").contains("job 'high' is ahead"));
+    cluster.end("low.1.1", TaskFinished);
+    assert_eq!(cluster.running(), ["high.1.0"]);
+}
+
+#[test]
+fn gangs_start_whole_in_order_and_restart_together() {
+    let mut cluster = TestCluster::new(3, 1);
+    cluster.run(&batch("first", 2, 1.0));
+    for name in ["x", "y"] {
+        cluster.run(&JobSpec { gang: true, retries: 1, ..batch(name, 2, 1.0) });
+    }
+    cluster.run(&batch("small", 1, 1.0));
+    assert_eq!(cluster.running(), ["first.1.0", "first.1.1"]);
+    cluster.end("first.1.0", TaskFinished);
+    cluster.advance(2_500);
+    assert_eq!(cluster.running(), ["first.1.1", "x.1.0", "x.1.1"]);
+    cluster.end("x.1.0", TaskFailed);
+    cluster.advance(2_500);
+    assert_eq!(cluster.running(), ["first.1.1", "y.1.0", "y.1.1"]);
+    cluster.end("y", TaskFinished);
+    assert_eq!(cluster.running(), ["first.1.1", "x.1.0", "x.1.1"]);
+}
+
+fn every_minute(
+    overlap: OverlapPolicy,
+    missed: MissedPolicy,
+    starting_deadline_ms: Option<u64>,
+) -> TestCluster {
+    let mut cluster = TestCluster::new(1, 8);
+    let schedule = Schedule { overlap, missed, starting_deadline_ms, ..Schedule::new("* * * * *") };
+    cluster.run(&JobSpec { schedule: Some(schedule), ..batch("a", 1, 1.0) });
+    cluster
+}
+
+/// Finishes all runs, and returns the minutes that they were scheduled for.
+fn finish_runs(cluster: &mut TestCluster) -> Vec<u64> {
+    cluster.advance(500);
+    while !cluster.tasks.is_empty() {
+        cluster.end("a", TaskFinished);
+    }
+    cluster.status("a").runs.iter().map(|run| (run.scheduled_at_ms.unwrap() - START_MS) / 60_000).collect()
+}
+
+#[test]
+fn missed_runs_follow_their_policy_and_a_clock_that_goes_back_repeats_none() {
+    use MissedPolicy::{All, Latest, Skip};
+    for (missed, deadline_ms, minutes) in
+        [(Skip, None, &[][..]), (Latest, None, &[3]), (All, None, &[1, 2, 3]), (All, Some(100_000), &[2, 3])]
+    {
+        let mut cluster = every_minute(OverlapPolicy::Skip, missed, deadline_ms);
+        for seconds in [210, 179, 180] {
+            cluster.now_ms = START_MS + seconds * 1_000;
+            cluster.restart();
+            assert_eq!(finish_runs(&mut cluster), minutes, "{missed:?}");
+        }
+    }
+}
+
+#[test]
+fn overlapping_runs_follow_their_policy() {
+    for (overlap, running, minutes) in [
+        (OverlapPolicy::Skip, &["a.1.0"][..], &[1][..]),
+        (OverlapPolicy::Queue, &["a.1.0"], &[1, 3]),
+        (OverlapPolicy::Replace, &["a.3.0"], &[1, 2, 3]),
+        (OverlapPolicy::Allow, &["a.1.0", "a.2.0", "a.3.0"], &[1, 2, 3]),
+    ] {
+        let mut cluster = every_minute(overlap, MissedPolicy::Skip, None);
+        cluster.advance(210_000);
+        cluster.restart();
+        assert_eq!(cluster.running(), running, "{overlap:?}");
+        assert_eq!(finish_runs(&mut cluster), minutes, "{overlap:?}");
+    }
+}

@@ -1,0 +1,222 @@
+//! Scenario tests on a minimal cluster model. `tests/sim` runs the scheduler against the real cores.
+
+mod batch;
+mod services;
+mod storage;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tepui_proto::registers::MAX_BATCH_WRITES;
+use tepui_proto::resources::{Resources, parse_attributes};
+use tepui_proto::v1::scheduler::{Call, call};
+use tepui_proto::v1::{self, TaskState};
+
+use crate::spec::{JobKind, JobSpec};
+use crate::{Command, Config, Effect, Input, JobScheduler, JobState, JobStatus, Rejection, Response};
+
+/// On a full hour.
+const START_MS: u64 = 1_800_000_000_000;
+
+/// Agent `hN` is in zone `b` if N is 0, and otherwise in `a`. Tasks start and die at once.
+#[derive(Default)]
+struct TestCluster {
+    scheduler: JobScheduler,
+    now_ms: u64,
+    registers: BTreeMap<String, Bytes>,
+    /// Resources that are neither offered nor used, by agent.
+    free: BTreeMap<String, Resources>,
+    offered: BTreeMap<String, (String, Resources)>,
+    /// Declined resources, which only a revive or a larger offer brings back.
+    filters: BTreeMap<String, Resources>,
+    tasks: BTreeMap<String, v1::TaskInfo>,
+    suppressed: bool,
+    loses_accepts: bool,
+    response: Option<Result<Response, Rejection>>,
+}
+
+fn config() -> Config {
+    Config { role: "web".to_owned(), principal: Some("alice".to_owned()) }
+}
+
+fn job(name: &str, kind: JobKind, count: u32, cpus: f64) -> JobSpec {
+    let mut spec = JobSpec { count, ..JobSpec::new(name, kind, "true") };
+    spec.task.resources = BTreeMap::from([("cpus".to_owned(), cpus), ("mem".to_owned(), 32.0)]);
+    spec
+}
+
+impl TestCluster {
+    fn new(agents: u32, cpus: u32) -> Self {
+        let total =
+            Resources::parse(&format!("cpus:{cpus};mem:999999;disk:100;ports:[31000-31099]")).unwrap();
+        let free = (0..agents).map(|agent| (format!("h{agent}"), total.allocate("web"))).collect();
+        let mut cluster = Self { now_ms: START_MS, free, ..Self::default() };
+        cluster.restart();
+        cluster
+    }
+
+    fn restart(&mut self) {
+        self.scheduler =
+            JobScheduler::recover(config(), self.registers.clone().into_iter().collect(), self.now_ms)
+                .unwrap();
+        for (agent, resources) in std::mem::take(&mut self.offered).into_values() {
+            *self.free.get_mut(&agent).unwrap() += &resources;
+        }
+        self.input(Input::Subscribed);
+        self.settle();
+    }
+
+    fn input(&mut self, input: Input) {
+        self.scheduler.handle(self.now_ms, input);
+    }
+
+    fn settle(&mut self) {
+        loop {
+            let effects = self.scheduler.poll(self.now_ms);
+            if effects.is_empty() && self.scheduler.next_deadline_ms().is_none_or(|at_ms| at_ms > self.now_ms)
+            {
+                return;
+            }
+            effects.into_iter().for_each(|effect| self.perform(effect));
+        }
+    }
+
+    fn perform(&mut self, effect: Effect) {
+        match effect {
+            Effect::Write(write) => {
+                assert!((1..=MAX_BATCH_WRITES).contains(&write.records.len()));
+                for (key, value) in write.records {
+                    self.registers.remove(&key);
+                    self.registers.extend(value.map(|value| (key, value)));
+                }
+                self.input(Input::Written);
+            }
+            Effect::Call(call) => self.on_call(*call),
+            Effect::Acknowledge(_) => {}
+            Effect::Respond { result, .. } => self.response = Some(result),
+        }
+    }
+
+    fn on_call(&mut self, call: Call) {
+        self.suppressed |= call.r#type() == call::Type::Suppress;
+        if call.r#type() == call::Type::Revive {
+            (self.suppressed, self.filters) = Default::default();
+        }
+        let (accept, decline) = (call.accept.unwrap_or_default(), call.decline.unwrap_or_default());
+        for id in accept.offer_ids.iter().chain(&decline.offer_ids) {
+            let (agent, resources) = self.offered.remove(id.value()).unwrap();
+            *self.free.get_mut(&agent).unwrap() += &resources;
+            self.filters.extend(
+                decline.filters.filter(|filters| filters.refuse_seconds() > 0.0).map(|_| (agent, resources)),
+            );
+        }
+        let operations = if self.loses_accepts { Vec::new() } else { accept.operations };
+        for task in
+            operations.into_iter().flat_map(|operation| operation.launch.unwrap_or_default().task_infos)
+        {
+            let id = task.task_id.as_ref().unwrap().value().to_owned();
+            let free = self.free.get_mut(task.agent_id.as_ref().unwrap().value()).unwrap();
+            let used =
+                Resources::from_proto(&task.resources).unwrap().filter(|identity| identity.disk().is_none());
+            *free = free.checked_sub(&used).unwrap();
+            self.tasks.insert(id.clone(), task);
+            self.report(&id, TaskState::TaskRunning, "");
+        }
+        if let Some(kill) = call.kill {
+            self.report(kill.task_id.unwrap().value(), TaskState::TaskKilled, "");
+        }
+        for id in call.reconcile.unwrap_or_default().tasks.into_iter().filter_map(|task| task.task_id?.value)
+        {
+            match self.tasks.contains_key(&id) {
+                true => self.report(&id, TaskState::TaskRunning, ""),
+                false => self.report(&id, TaskState::TaskGone, "reconciliation: the task is unknown"),
+            }
+        }
+    }
+
+    fn report(&mut self, id: &str, state: TaskState, message: &str) {
+        if state.is_terminal()
+            && let Some(task) = self.tasks.remove(id)
+        {
+            *self.free.get_mut(task.agent_id.unwrap().value()).unwrap() +=
+                &Resources::from_proto(&task.resources).unwrap();
+        }
+        self.input(Input::Update(Box::new(v1::TaskStatus {
+            task_id: Some(v1::TaskId { value: Some(id.to_owned()) }),
+            state: Some(state as i32),
+            message: Some(message.to_owned()),
+            uuid: Some(Bytes::new()),
+            ..Default::default()
+        })));
+    }
+
+    fn advance(&mut self, duration_ms: u64) {
+        for _ in 0..duration_ms / 50 {
+            self.now_ms += 50;
+            let mut offers = Vec::new();
+            for (agent, free) in self.free.iter_mut().filter(|(_, free)| !self.suppressed && !free.is_empty())
+            {
+                if self.filters.get(agent).is_none_or(|declined| !declined.contains(free)) {
+                    let id = format!("{agent}-{}", self.now_ms);
+                    offers.push(v1::Offer {
+                        id: Some(v1::OfferId { value: Some(id.clone()) }),
+                        agent_id: Some(v1::AgentId { value: Some(agent.clone()) }),
+                        hostname: Some(agent.clone()),
+                        attributes: parse_attributes(if agent == "h0" { "zone:b" } else { "zone:a" })
+                            .unwrap(),
+                        resources: free.to_proto(),
+                        ..Default::default()
+                    });
+                    self.offered.insert(id, (agent.clone(), std::mem::take(free)));
+                }
+            }
+            if !offers.is_empty() {
+                self.input(Input::Offers(offers));
+            }
+            self.settle();
+        }
+    }
+
+    fn send(&mut self, key: &str, command: Command) -> Result<Response, Rejection> {
+        self.input(Input::Command { id: 0, key: key.to_owned(), command: Box::new(command) });
+        self.settle();
+        self.response.take().unwrap()
+    }
+
+    fn apply(&mut self, command: Command) {
+        self.send("", command).unwrap();
+        self.advance(500);
+    }
+
+    fn run(&mut self, spec: &JobSpec) {
+        self.apply(Command::Run { spec: Box::new(spec.clone()) });
+    }
+
+    fn status(&mut self, name: &str) -> JobStatus {
+        match self.send("", Command::Status { name: name.to_owned(), index: None }) {
+            Ok(Response::Status(status)) => *status,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn state(&mut self, name: &str) -> JobState {
+        self.status(name).summary.state
+    }
+
+    fn reason(&mut self, name: &str) -> String {
+        self.status(name).summary.waiting_reason.unwrap_or_default()
+    }
+
+    /// Ends the tasks whose IDs have a prefix.
+    fn end(&mut self, prefix: &str, state: TaskState) {
+        let ids: Vec<String> = self.tasks.keys().filter(|id| id.starts_with(prefix)).cloned().collect();
+        assert!(!ids.is_empty(), "no task {prefix}");
+        ids.iter().for_each(|id| self.report(id, state, "exited"));
+        self.advance(500);
+    }
+
+    /// Returns the tasks as `JOB.RUN.INDEX`.
+    fn running(&self) -> Vec<&str> {
+        self.tasks.keys().map(|id| id.rsplit_once('.').unwrap().0).collect()
+    }
+}

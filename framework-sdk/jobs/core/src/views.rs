@@ -1,0 +1,167 @@
+//! Builds the summary, the status and the plan of a job.
+
+use std::collections::BTreeSet;
+
+use crate::context::Context;
+use crate::job::Job;
+use crate::placement::STORE_FULL;
+use crate::records::{RunRecord, TaskRecord};
+use crate::spec::{JobKind, JobSpec};
+use crate::status::{Counts, Endpoint, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
+use crate::store::LAUNCH_LIMIT_PERCENT;
+use crate::tasks::format_task_id;
+
+const MAX_LISTED_ITEMS: usize = 1_000;
+
+impl Job {
+    pub(crate) fn summarize(&self, context: &Context) -> JobSummary {
+        let run = self.active_runs().last().or(self.record.runs.last());
+        let (state, counts) = match run {
+            _ if self.is_service() => self.service_progress(),
+            Some(run) => self.run_progress(run),
+            None => (JobState::Scheduled, Counts::default()),
+        };
+        let state = match self.record.stopped {
+            _ if run.is_some_and(RunRecord::is_active) => state,
+            true if self.record.purge || !self.tasks.is_empty() => JobState::Stopping,
+            true => JobState::Stopped,
+            false if self.next_run_at_ms.is_some() => JobState::Scheduled,
+            false => state,
+        };
+        let waiting_reason = self.explain_demand().map(|reason| match context.subscribed_at_ms {
+            None => "the job driver is connecting to the masters".to_owned(),
+            _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => STORE_FULL.to_owned(),
+            _ => reason,
+        });
+        JobSummary {
+            name: self.name.to_string(),
+            kind: self.spec().kind.as_str().to_owned(),
+            version: self.record.version,
+            state,
+            counts,
+            waiting_reason: waiting_reason.or_else(|| self.blocked_reason.clone()),
+            next_run_at_ms: self.next_run_at_ms,
+        }
+    }
+
+    fn service_progress(&self) -> (JobState, Counts) {
+        let (version, desired) = (self.record.version, self.desired_indexes());
+        let live = || self.tasks.values().filter(|task| task.record.stop.is_none());
+        let occupied: BTreeSet<u32> = live().map(|task| task.record.index).collect();
+        let updated = live().filter(|task| task.is_listed() && task.record.version == version);
+        let counts = Counts {
+            desired: desired.len() as u32,
+            waiting: desired.difference(&occupied).count().max(self.service.wanted.len()) as u32,
+            active: self.tasks.len() as u32,
+            healthy: live().filter(|task| task.is_listed()).count() as u32,
+            updated: updated.map(|task| task.record.index).collect::<BTreeSet<_>>().len() as u32,
+            ..Counts::default()
+        };
+        let is_unproven =
+            !desired.is_empty() && self.record.stable_version.is_some_and(|stable| stable != version);
+        let state = if is_unproven || live().any(|task| task.record.version != version) {
+            JobState::Updating
+        } else if counts.updated < counts.desired || (self.spec().per_agent && desired.is_empty()) {
+            JobState::Pending
+        } else if !desired.is_empty()
+            && self.record.stable_version.is_none()
+            && self.spec().task.health.is_none()
+        {
+            // Without a health check, only time shows that the command does not exit at once.
+            JobState::Pending
+        } else {
+            JobState::Running
+        };
+        (state, counts)
+    }
+
+    fn run_progress(&self, run: &RunRecord) -> (JobState, Counts) {
+        match self.tables.get(&run.status.run).filter(|_| run.is_active()).map(|table| table.counts()) {
+            None => (run.status.state, run.status.counts),
+            Some(counts) if run.canceled => (JobState::Stopping, counts),
+            Some(counts) => (if counts.active > 0 { JobState::Running } else { JobState::Pending }, counts),
+        }
+    }
+
+    pub(crate) fn summarize_task(&self, task: &TaskRecord, state: &str, message: &str) -> TaskSummary {
+        TaskSummary {
+            task_id: format_task_id(&self.name, task),
+            index: task.index,
+            attempt: u32::from(task.failures) + 1,
+            version: task.version,
+            agent_id: task.agent.clone(),
+            host: task.host.clone(),
+            state: state.to_owned(),
+            message: message.to_owned(),
+        }
+    }
+
+    pub(crate) fn describe(&self, context: &Context, index: Option<u32>) -> JobStatus {
+        let is_selected = |other: u32| index.is_none_or(|index| index == other);
+        let terminated = self.record.terminated.iter().filter(|task| is_selected(task.index)).cloned();
+        let active = self.tasks.values().filter(|task| is_selected(task.record.index)).map(|task| {
+            let state = match &task.record {
+                _ if task.unreachable_at_ms.is_some() => "unreachable",
+                TaskRecord { stop: Some(_), .. } => "stopping",
+                TaskRecord { healthy_at_ms: Some(_), .. } => "healthy",
+                TaskRecord { running_at_ms: Some(_), .. } => "running",
+                _ => "starting",
+            };
+            self.summarize_task(&task.record, state, &task.message)
+        });
+        let endpoints =
+            self.tasks.values().filter(|task| task.is_listed()).map(|task| &task.record).flat_map(|task| {
+                let ports = self.specs[&task.version].task.ports.iter().zip(&task.ports);
+                ports.map(|(name, &port)| Endpoint {
+                    host: task.host.clone(),
+                    port,
+                    name: name.clone(),
+                    index: task.index,
+                })
+            });
+        let runs = self.record.runs.iter().map(|run| {
+            let (state, counts) = self.run_progress(run);
+            let failed = self.tables.get(&run.status.run).map(|table| table.describe_failed());
+            RunStatus {
+                state,
+                counts,
+                failed_indexes: failed.unwrap_or_else(|| run.status.failed_indexes.clone()),
+                ..run.status
+            }
+        });
+        JobStatus {
+            summary: self.summarize(context),
+            failed_version: self.record.failed_version,
+            runs: runs.collect(),
+            tasks: terminated.chain(active.take(MAX_LISTED_ITEMS)).collect(),
+            endpoints: endpoints.take(MAX_LISTED_ITEMS).collect(),
+            events: self.record.events.iter().cloned().collect(),
+        }
+    }
+
+    /// Describes what submitting `spec` would do. The job may have no version yet.
+    pub(crate) fn plan(&self, spec: &JobSpec, now_ms: u64) -> Plan {
+        let current = self.specs.get(&self.record.version);
+        let scaled = current.map(|current| JobSpec { count: self.record.count, ..(**current).clone() });
+        let mut plan = Plan {
+            current_version: current.map(|_| self.record.version),
+            changes: scaled.map(|current| current.changed_keys(spec)).unwrap_or_default(),
+            next_run_at_ms: spec.schedule.as_ref().and_then(|schedule| schedule.next_after(now_ms)),
+            ..Plan::default()
+        };
+        if spec.kind == JobKind::Batch {
+            plan.start =
+                if spec.schedule.is_none() && self.active_runs().count() == 0 { spec.count } else { 0 };
+            return plan;
+        }
+        let (mut occupied, mut matching) = (BTreeSet::new(), BTreeSet::new());
+        for task in self.tasks.values().map(|task| &task.record).filter(|task| task.stop.is_none()) {
+            let is_kept = (spec.per_agent || task.index < spec.count) && occupied.insert(task.index);
+            plan.stop += u32::from(!is_kept);
+            matching.extend((self.specs[&task.version].task == spec.task).then_some(task.index));
+        }
+        plan.replace = occupied.difference(&matching).count() as u32;
+        plan.start = if spec.per_agent { 0 } else { spec.count - occupied.len() as u32 };
+        plan
+    }
+}
