@@ -1,0 +1,274 @@
+//! Client of a job driver: finds or starts it, and repeats a command under one idempotency key until it responds.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tepui_jobs_core::spec::JobSpec;
+use tepui_jobs_core::task_info::{self, TaskLaunch};
+use tepui_jobs_core::{Command, Rejection, Response};
+use tepui_proto::discovery::{self, Endpoint};
+use tepui_proto::registers::MAX_SCOPE_REGISTERS;
+use tepui_proto::{job_driver, role};
+use tepui_sdk::leader_call::{CallError, Repeat};
+use tepui_sdk::operator::{Client, OperatorError};
+use tepui_sdk::tepui::operator::{Driver, DriverSpec, Supervise, call, supervise};
+use tepui_sdk::transport::Request;
+use tepui_sdk::v1;
+use tokio::time::Instant;
+
+use super::CommandRequest;
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const DRIVER_RESOURCES: [(&str, f64); 2] = [("cpus", 0.1), ("mem", 256.0)];
+const DRIVER_LEASE_MS: u64 = 10_000;
+
+/// Why a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum JobClientError {
+    /// The masters denied the request, or could not be reached.
+    #[error("the request to the masters failed")]
+    Operator(#[from] OperatorError),
+    /// The driver rejected the command, which had no effect.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The driver did not respond.
+    #[error(
+        "job driver {driver} did not respond, so the outcome is unknown: {reason}; see `tepui drivers {driver}`"
+    )]
+    Timeout {
+        /// Name of the driver.
+        driver: String,
+        /// What is known about the cause.
+        reason: String,
+    },
+    /// Another principal's driver is not running.
+    #[error("job driver {0} is not running, and only its owner can start it")]
+    NotRunning(String),
+}
+
+/// The part of `whoami` that selects a driver.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+struct Identity {
+    principal: Option<String>,
+    roles: Vec<String>,
+    unix_users: Vec<String>,
+}
+
+/// Client for the jobs of one principal in one role.
+#[derive(Clone)]
+pub struct JobClient {
+    client: Client,
+    identity: Identity,
+    owner: Option<String>,
+    role: String,
+    name: String,
+}
+
+impl JobClient {
+    /// Selects a driver without starting it. `role` defaults to the user's first role, or else `*`. `owner` defaults to
+    /// the user; an empty one is the anonymous client.
+    pub async fn connect(
+        client: Client,
+        role: Option<&str>,
+        owner: Option<&str>,
+    ) -> Result<Self, JobClientError> {
+        let mut this = Self::identify(client, role, owner).await?;
+        // A driver from before the cluster was secured keeps its name when a principal adopts it.
+        let anonymous = job_driver::derive_name(None, &this.role);
+        if this.owner.is_some()
+            && this.find_driver(&this.name).await?.is_none()
+            && this.find_driver(&anonymous).await?.is_some()
+        {
+            this.name = anonymous;
+        }
+        Ok(this)
+    }
+
+    /// Returns a client for each existing driver of `owner` that the user may view.
+    pub async fn connect_all(client: Client, owner: Option<&str>) -> Result<Vec<Self>, JobClientError> {
+        let this = Self::identify(client, None, owner).await?;
+        let specs = this.client.get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
+        let own = specs
+            .filter(|spec| spec.principal == this.owner && spec.name().starts_with(job_driver::NAME_PREFIX));
+        Ok(own
+            .map(|spec| Self { role: spec.role().to_owned(), name: spec.name().to_owned(), ..this.clone() })
+            .collect())
+    }
+
+    /// Returns the role of the jobs.
+    pub fn role(&self) -> &str {
+        &self.role
+    }
+
+    /// Returns the name of the driver.
+    pub fn driver_name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the ID of the framework that runs the jobs' tasks.
+    pub async fn framework_id(&self) -> Result<Option<String>, JobClientError> {
+        Ok(self.find_driver(&self.name).await?.and_then(|driver| driver.framework_id?.value))
+    }
+
+    /// Returns the healthy endpoints of a service. This works while the driver is down.
+    pub async fn endpoints(&self, job: &str, port: Option<&str>) -> Result<Vec<Endpoint>, JobClientError> {
+        let job: String = job.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        let path = format!("{}?driver={}&service={job}", discovery::PATH, self.name);
+        let mut endpoints: Vec<Endpoint> = get_json(&self.client, &path).await?;
+        endpoints.retain(|endpoint| port.is_none_or(|port| endpoint.port_name == port));
+        Ok(endpoints)
+    }
+
+    /// Sends a command, which takes effect once across failovers and restarts. `Run` and `Plan` create the driver;
+    /// other commands return `None` if there is none. Any command of the owner resubmits a driver that has ended.
+    pub async fn send(&self, command: &Command) -> Result<Option<Response>, JobClientError> {
+        let job = match command {
+            Command::Run { spec } | Command::Plan { spec } => Some(&**spec),
+            _ => None,
+        };
+        let body =
+            CommandRequest { key: uuid::Uuid::new_v4().simple().to_string(), command: command.clone() };
+        let request = call::SendRequest {
+            name: Some(self.name.clone()),
+            body: Some(serde_json::to_vec(&body).map_err(to_malformed)?.into()),
+            read_only: Some(command.is_read_only()),
+            sample_tasks: job.map(build_sample_task).into_iter().collect(),
+        };
+        let (deadline, mut has_submitted) = (Instant::now() + COMMAND_TIMEOUT, false);
+        let mut last_reason = String::new();
+        while Instant::now() < deadline {
+            let reason = match Box::pin(self.client.send_request(request.clone())).await {
+                Ok(Some(body)) => {
+                    let result: Result<Response, Rejection> =
+                        serde_json::from_slice(&body).map_err(to_malformed)?;
+                    return Ok(Some(result?));
+                }
+                Ok(None) => self.describe_driver().await,
+                Err(OperatorError::Call(CallError::Refused { status: 404, .. })) if job.is_none() => {
+                    return Ok(None);
+                }
+                Err(OperatorError::Call(CallError::Refused { status: 404 | 409, .. })) if !has_submitted => {
+                    if self.owner != self.identity.principal {
+                        return Err(JobClientError::NotRunning(self.name.clone()));
+                    }
+                    match Box::pin(self.submit_driver(job)).await {
+                        Ok(()) => {
+                            has_submitted = true;
+                            continue;
+                        }
+                        Err(error) => describe_if_transient(error)?,
+                    }
+                }
+                Err(error) => describe_if_transient(error)?,
+            };
+            if reason != last_reason {
+                tracing::warn!(driver = self.name, reason, "waiting for the job driver");
+                last_reason = reason;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(JobClientError::Timeout { driver: self.name.clone(), reason: last_reason })
+    }
+
+    async fn identify(
+        client: Client,
+        role: Option<&str>,
+        owner: Option<&str>,
+    ) -> Result<Self, OperatorError> {
+        let identity: Identity = get_json(&client, "/tepui/v1/auth/whoami").await?;
+        let first_role = identity.roles.iter().map(String::as_str).find(|role| !role.contains('%'));
+        let role = role.or(first_role).unwrap_or(role::ANY).to_owned();
+        let owner =
+            owner.or(identity.principal.as_deref()).filter(|owner| !owner.is_empty()).map(str::to_owned);
+        let name = job_driver::derive_name(owner.as_deref(), &role);
+        Ok(Self { client, identity, owner, role, name })
+    }
+
+    /// Returns the named driver if it belongs to the owner.
+    async fn find_driver(&self, name: &str) -> Result<Option<Driver>, OperatorError> {
+        let driver = Box::pin(self.client.get_drivers(Some(name))).await?.pop();
+        Ok(driver.filter(|driver| {
+            self.owner.is_none() || driver.spec.as_ref().is_some_and(|spec| spec.principal == self.owner)
+        }))
+    }
+
+    async fn describe_driver(&self) -> String {
+        let Ok(Some(driver)) = self.find_driver(&self.name).await else {
+            return "its state is unknown".to_owned();
+        };
+        let [(_, cpus), (_, mem)] = DRIVER_RESOURCES;
+        match (driver.state().as_str_name().trim_start_matches("DRIVER_"), driver.message()) {
+            ("QUEUED", "") => format!("it waits for an agent with {cpus} CPUs and {mem} MiB free"),
+            (state, "") => format!("it is {state}"),
+            (state, message) => format!("it is {state}: {message}"),
+        }
+    }
+
+    /// The driver's Unix user is also the default for its jobs. It is the principal's first one, or else the agents'
+    /// own, or, where that is forbidden, the first job's.
+    async fn submit_driver(&self, job: Option<&JobSpec>) -> Result<(), OperatorError> {
+        let previous = self.find_driver(&self.name).await?.and_then(|driver| driver.spec?.command?.user);
+        let user = self.identity.unix_users.first().cloned().or(previous);
+        let fallback = job.and_then(|job| job.task.user.clone());
+        let mut result = self.client.submit_driver(self.build_spec(user)).await;
+        if fallback.is_some()
+            && matches!(result, Err(OperatorError::Call(CallError::Refused { status: 403, .. })))
+        {
+            result = self.client.submit_driver(self.build_spec(fallback)).await;
+        }
+        // Another client may have been faster.
+        let is_conflict = matches!(result, Err(OperatorError::Call(CallError::Refused { status: 409, .. })));
+        if is_conflict && self.find_driver(&self.name).await?.is_some() { Ok(()) } else { result.map(drop) }
+    }
+
+    fn build_spec(&self, user: Option<String>) -> DriverSpec {
+        let resources = DRIVER_RESOURCES.map(|(name, amount)| v1::Resource {
+            name: Some(name.to_owned()),
+            r#type: Some(v1::value::Type::Scalar as i32),
+            scalar: Some(v1::value::Scalar { value: Some(amount) }),
+            ..v1::Resource::default()
+        });
+        let value = Some(r#"exec "$TEPUI_BIN" job-driver"#.to_owned());
+        DriverSpec {
+            name: Some(self.name.clone()),
+            role: Some(self.role.clone()),
+            command: Some(v1::CommandInfo { value, user, ..v1::CommandInfo::default() }),
+            resources: resources.into(),
+            // More restarts than this backoff allows within the window, so the masters never give up.
+            supervise: Some(Supervise {
+                policy: Some(supervise::Policy::Always as i32),
+                max_restarts: Some(100),
+                backoff_initial_ms: Some(200),
+                backoff_max_ms: Some(10_000),
+                ..Supervise::default()
+            }),
+            lease_ms: Some(DRIVER_LEASE_MS),
+            max_registers: Some(MAX_SCOPE_REGISTERS as u32),
+            retain_registers: Some(true),
+            ..DriverSpec::default()
+        }
+    }
+}
+
+fn build_sample_task(job: &JobSpec) -> v1::TaskInfo {
+    task_info::build(job, TaskLaunch { ports: &vec![1; job.task.ports.len()], ..TaskLaunch::default() })
+}
+
+fn describe_if_transient(error: OperatorError) -> Result<String, OperatorError> {
+    match error {
+        OperatorError::Call(CallError::Unknown(_) | CallError::Unreachable(_)) => Ok(error.to_string()),
+        _ => Err(error),
+    }
+}
+
+async fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, OperatorError> {
+    let response = client.caller().call(&Request::get(path), Repeat::Idempotent, client.deadline()).await?;
+    serde_json::from_slice(&response.body).map_err(to_malformed)
+}
+
+fn to_malformed(error: serde_json::Error) -> OperatorError {
+    CallError::Malformed(error.to_string()).into()
+}

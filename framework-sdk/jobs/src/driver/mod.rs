@@ -1,0 +1,24 @@
+//! The job driver: the supervised process that runs the jobs of one principal in one role, and its client.
+//!
+//! ```text
+//! JobClient ──SEND_REQUEST──► leader ◄──POLL_REQUESTS── driver ──STATE_BATCH──► registers
+//!                           (authorizes)                  └─────scheduler API──► tasks
+//! ```
+
+mod client;
+mod event_loop;
+mod process;
+
+use serde::{Deserialize, Serialize};
+use tepui_jobs_core::Command;
+
+pub use self::client::{JobClient, JobClientError};
+pub use self::process::run;
+
+/// The JSON body of a request. The response is a `Result<Response, Rejection>`.
+#[derive(Serialize, Deserialize)]
+struct CommandRequest {
+    /// Idempotency key.
+    key: String,
+    command: Command,
+}
