@@ -472,6 +472,9 @@ fn core_config(config: &Config, host: IpAddr, info: v1::AgentInfo) -> tepui_agen
     let mut core = tepui_agent_core::Config::new(info, host.to_string(), seed);
     core.version = PRODUCT_VERSION.to_owned();
     core.has_namespaces = namespaces::can_unshare();
+    if let Ok(devices) = std::env::var(tepui_agent_core::GPU_VARIABLE) {
+        core.gpu_devices = devices.split_terminator(',').map(|id| id.trim().to_owned()).collect();
+    }
     core.boot_id = uuid::Uuid::new_v4().to_string();
     core.default_grace_ms = milliseconds(timers.kill_grace);
     core.update_retry_min_ms = milliseconds(timers.update_retry_min);

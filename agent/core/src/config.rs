@@ -2,6 +2,11 @@
 
 use tepui_proto::v1;
 
+use crate::count_gpus;
+
+/// Far more than any host has.
+const MAX_GPUS: usize = 65_536;
+
 /// Configuration of an [`crate::Agent`], fixed at construction.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -43,6 +48,8 @@ pub struct Config {
     pub max_history_bytes: usize,
     /// Whether containers can have their own root file system, mounts and hostname.
     pub has_namespaces: bool,
+    /// Indexes or UUIDs of the GPUs to assign to tasks.
+    pub gpu_devices: Vec<String>,
     /// Maximum number of tasks (running or awaiting an acknowledgement). Further launches are rejected.
     pub max_tasks: usize,
 }
@@ -51,6 +58,9 @@ impl Config {
     /// Returns a configuration with the default timeouts and limits.
     pub fn new(agent_info: v1::AgentInfo, ip: impl Into<String>, seed: [u8; 32]) -> Self {
         Self {
+            gpu_devices: (0..count_gpus(&agent_info.resources).min(MAX_GPUS))
+                .map(|index| index.to_string())
+                .collect(),
             agent_info,
             ip: ip.into(),
             version: String::new(),

@@ -58,6 +58,7 @@ pub use reconfiguration::{ReconfigurationError, ReconfigurationPolicy};
 pub use resources::{is_volume, volume_of};
 pub use tasks::checks::{CheckKind, CheckResult, CheckState, CheckVerdict, Probe, ProbeKind};
 pub use tasks::exit::terminal_status;
+pub use tasks::gpus::{GPU_VARIABLE, count_gpus};
 pub use tasks::key::TaskKey;
 pub use tasks::task::KillReason;
 pub use tasks::validation::{UnsupportedFeature, validate_features};

@@ -60,7 +60,7 @@ impl Agent {
             turn.warn(format!("ignored task group launch {first}: task {} is still active", task.key));
             return;
         }
-        let rejection = self.group_rejection(&new);
+        let rejection = self.group_rejection(&new).or_else(|| self.assign_gpus(&mut new));
         let keys: Vec<TaskKey> = new.iter().map(|task| task.key.clone()).collect();
         let executor = new.iter().find_map(|task| ExecutorKey::of_task(&task.key.framework_id, &task.info));
         self.accept(turn, framework, new, rejection.is_none());

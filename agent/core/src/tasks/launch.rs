@@ -42,8 +42,9 @@ impl Agent {
         }
         let rejection = self.task_rejection(&key, &info, false);
         let executor = ExecutorKey::of_task(&key.framework_id, &info);
-        let new = NewTask { key: key.clone(), info, launch_seq, group: None };
-        self.accept(turn, framework, vec![new], rejection.is_none());
+        let mut new = vec![NewTask { key: key.clone(), info, launch_seq, group: None }];
+        let rejection = rejection.or_else(|| self.assign_gpus(&mut new));
+        self.accept(turn, framework, new, rejection.is_none());
         if let Some(rejection) = rejection {
             turn.log(LogEvent::TaskRejected { task: key.clone(), message: rejection.message.clone() });
             self.report(

@@ -4,6 +4,7 @@
 
 mod checks;
 mod executors;
+mod gpus;
 mod messages;
 mod random;
 mod reported_status;

@@ -31,6 +31,7 @@ pub(crate) struct Rig {
 
 pub(crate) fn config(start: u8) -> Config {
     let mut config = Config::new(v1::AgentInfo::default(), "10.0.0.1", [start; 32]);
+    config.gpu_devices = ["0", "1", "2", "3"].map(String::from).to_vec();
     config.max_completed_tasks = 3;
     config.max_completed_executors = 2;
     config.max_completed_frameworks = 2;
