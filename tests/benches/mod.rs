@@ -8,6 +8,7 @@ mod elections;
 mod failover;
 mod handshakes;
 mod inputs;
+mod jobs;
 mod launches;
 mod machine;
 mod memory;
@@ -89,7 +90,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 23] = [
+pub const BENCHMARKS: [(&str, &str); 25] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -103,6 +104,8 @@ pub const BENCHMARKS: [(&str, &str); 23] = [
     ("raft", "P13"),
     ("streams", "P14"),
     ("stream-recovery", "P15"),
+    ("jobs", "jobs"),
+    ("job-memory", "job-memory"),
     ("kafka", "kafka"),
     ("nexmark", "nexmark"),
     ("receivers", "receivers"),
@@ -143,6 +146,8 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P13" => raft::throughput(settings).await?,
         "P14" => streams::throughput(settings).await?,
         "P15" => recovery::pauses(settings).await?,
+        "jobs" => Box::pin(jobs::compare(settings)).await?,
+        "job-memory" => Box::pin(jobs::memory(settings)).await?,
         "kafka" => inputs::kafka(settings).await?,
         "receivers" => inputs::receivers(settings).await?,
         "nexmark" => nexmark::queries(settings).await?,
