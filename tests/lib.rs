@@ -10,8 +10,17 @@ pub mod harness;
 pub mod points;
 
 /// The `tepui` subcommands with which the processes of a test cluster are started.
-const SUBCOMMANDS: [&str; 8] =
-    ["master", "agent", "supervise", "executor", "stream-driver", "stream-executor", "local", "demo"];
+const SUBCOMMANDS: [&str; 9] = [
+    "master",
+    "agent",
+    "supervise",
+    "executor",
+    "job-driver",
+    "stream-driver",
+    "stream-executor",
+    "local",
+    "demo",
+];
 
 /// Returns whether this process was started as the `tepui` binary.
 ///

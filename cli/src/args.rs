@@ -25,6 +25,7 @@ const DURATION_UNITS: &str = "ns, us, ms, s, secs, m, mins, h, hrs, d, days or w
 const EXAMPLES: &str = "Examples:
   tepui local                  start a cluster on this host
   tepui run -- echo hello      run one command as a task
+  tepui job run web.toml       run a service or a batch job
   tepui submit job.toml        submit a streaming job
   tepui tasks --output json    list tasks as JSON
   tepui demo                   run a streaming job through injected failures
@@ -55,6 +56,8 @@ pub(crate) enum Command {
     Demo(DemoArgs),
     /// Run one command as a task and stream its output.
     Run(Box<commands::run::RunArgs>),
+    /// Run and manage services, batch jobs and scheduled jobs.
+    Job(Box<commands::job::JobArgs>),
     /// Submit a streaming job, or any command, as a supervised driver.
     Submit(Box<commands::submit::SubmitArgs>),
     /// Inspect and manage streaming jobs.
@@ -112,6 +115,9 @@ pub(crate) enum Command {
     /// Run the default executor for task groups (started by the agent).
     #[command(hide = true)]
     Executor(commands::executor::ExecutorArgs),
+    /// Run the driver of one principal's services and batch jobs (started by the masters' supervisor).
+    #[command(hide = true)]
+    JobDriver(LogArgs),
     /// Run the driver of a streaming job (started by the masters' supervisor).
     #[command(hide = true)]
     StreamDriver(commands::stream::process::ProcessArgs),
@@ -223,8 +229,8 @@ pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     tepui_sdk::transport::install_crypto();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if matches!(cli.command, Command::Executor(_)) {
-        // The executor lives as long as its tasks and is mostly idle.
+    if matches!(cli.command, Command::Executor(_) | Command::JobDriver(_)) {
+        // These live as long as their tasks and are mostly idle.
         runtime.worker_threads(1);
     }
     if matches!(cli.command, Command::Agent(_)) {
@@ -244,6 +250,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Master(args) => args.log.start(SERVER_LOG)?,
         Command::Agent(args) => args.log.start(SERVER_LOG)?,
         Command::StreamDriver(args) | Command::StreamExecutor(args) => args.log.start("info")?,
+        Command::JobDriver(log) => log.start("info")?,
         _ => LogArgs { log: std::env::var("TEPUI_LOG").ok(), log_file: None }.start("warn")?,
     };
     match command {
@@ -252,6 +259,8 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Local(args) => Box::pin(commands::local::run(args)).await,
         Command::Demo(args) => Box::pin(crate::demo::run(args)).await,
         Command::Run(args) => Box::pin(commands::run::run(*args)).await,
+        Command::Job(args) => Box::pin(commands::job::run(*args)).await,
+        Command::JobDriver(_) => Box::pin(tepui_jobs::driver::run()).await.map(|()| ExitCode::SUCCESS),
         Command::Submit(args) => Box::pin(commands::submit::run(*args)).await,
         Command::Drivers(args) => Box::pin(commands::drivers::run(args)).await,
         Command::Stream(args) => Box::pin(commands::stream::run(args)).await,

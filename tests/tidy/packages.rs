@@ -35,7 +35,7 @@ fn packages_depend_only_on_what_they_may() {
     ];
     let servers =
         ["tepui-scheduler", "tepui-scheduler-core", "tepui-agent", "tepui-agent-core", "tepui-raft-store"];
-    for core in ["scheduler/core/Cargo.toml", "agent/core/Cargo.toml"] {
+    for core in ["scheduler/core/Cargo.toml", "agent/core/Cargo.toml", "framework-sdk/jobs/core/Cargo.toml"] {
         assert_never(core, &io_crates);
         assert_never(
             core,
@@ -62,7 +62,9 @@ fn packages_depend_only_on_what_they_may() {
         "agent/Cargo.toml",
         &["tepui-scheduler", "tepui-scheduler-core", "tepui-raft-store", "tepui-sdk"],
     );
-    for client in ["framework-sdk/Cargo.toml", "framework-sdk/streaming/Cargo.toml"] {
+    for client in
+        ["framework-sdk/Cargo.toml", "framework-sdk/streaming/Cargo.toml", "framework-sdk/jobs/Cargo.toml"]
+    {
         assert_never(client, &servers);
         assert_never(client, &["tepui-http"]);
     }

@@ -12,6 +12,10 @@ use crate::output::{self, Format};
 use crate::signals::ShutdownSignals;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_RESOURCES: &str = "cpus:2;mem:2048;disk:4096;ports:[31000-32000]";
+/// Marks a directory whose agents have distinct ports. Those of an older one must keep their resources.
+const DISTINCT_PORTS_FILE: &str = "distinct-ports";
+const PORTS_PER_AGENT: usize = 400;
 
 /// Flags of `tepui local`.
 #[derive(Clone, Debug, clap::Args)]
@@ -27,8 +31,9 @@ pub struct LocalArgs {
     /// Number of agents, from 0 to 50.
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=50))]
     agents: u8,
-    /// Resources of each agent, with mem and disk in MiB.
-    #[arg(long, default_value = "cpus:2;mem:2048;disk:4096;ports:[31000-32000]", value_name = "RESOURCES")]
+    /// Resources of each agent, with mem and disk in MiB. By default, each agent after the first gets 400 ports of its
+    /// own below 31000.
+    #[arg(long, default_value = DEFAULT_RESOURCES, value_name = "RESOURCES")]
     resources: String,
     /// Directory for data and logs. A later run with the same directory resumes the cluster [default: a temporary
     /// directory, removed on exit].
@@ -70,7 +75,16 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     options.resources = args.resources.clone();
     options.log = args.log.clone();
     options.secure = args.secure;
+    let marker = options.dir.join(DISTINCT_PORTS_FILE);
+    let is_new = !options.dir.join("ports").exists();
+    let has_distinct_ports = args.resources == DEFAULT_RESOURCES && (is_new || marker.exists());
+    if has_distinct_ports {
+        options.agent_variants = (0..options.agents).map(|index| (assign_ports(index), Vec::new())).collect();
+    }
     let mut cluster = LocalCluster::prepare(options)?;
+    if has_distinct_ports {
+        std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
+    }
     let start = async {
         cluster.start_all(START_TIMEOUT).await?;
         print_addresses(&cluster, cluster.wait_for_leader(START_TIMEOUT).await?, args.output)
@@ -85,6 +99,13 @@ pub async fn run(args: LocalArgs) -> anyhow::Result<ExitCode> {
     cluster.stop_all();
     outcome?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the default resources with ports that no other agent has, since all share one host.
+fn assign_ports(agent_index: usize) -> String {
+    let first = 31_000 - agent_index * PORTS_PER_AGENT;
+    let last = if agent_index == 0 { 32_000 } else { first + PORTS_PER_AGENT - 1 };
+    DEFAULT_RESOURCES.replace("31000-32000", &format!("{first}-{last}"))
 }
 
 fn print_addresses(cluster: &LocalCluster, leader: usize, format: Format) -> anyhow::Result<bool> {

@@ -14,6 +14,7 @@ pub mod executor;
 pub mod explain;
 pub mod flink;
 pub mod frameworks;
+pub mod job;
 pub mod local;
 pub mod logs;
 pub mod maintenance;

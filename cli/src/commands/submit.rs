@@ -65,6 +65,12 @@ pub struct SubmitArgs {
     /// Role whose resources the driver uses, for a command [default: *, or a submitter's first role].
     #[arg(long, requires = "command")]
     role: Option<String>,
+    /// Maximum number of registers of a command's driver, up to 32768 [default: 64].
+    #[arg(long, requires = "command", value_name = "N")]
+    max_registers: Option<u32>,
+    /// Never evict the registers of a command's driver after it has ended.
+    #[arg(long, requires = "command")]
+    retain_registers: bool,
     /// User to run the driver and a job's executors as, on agents that run as root [default: the job's `user`, a
     /// submitter's first Unix user, or the agent's user].
     #[arg(long)]
@@ -274,6 +280,8 @@ fn command_spec(args: &SubmitArgs) -> anyhow::Result<DriverSpec> {
         resources: Resources::parse(DEFAULT_RESOURCES).context("parse the default resources")?.to_proto(),
         // No lease by default: most programs do not renew one and would be treated as hung.
         lease_ms: Some(0),
+        max_registers: args.max_registers,
+        retain_registers: args.retain_registers.then_some(true),
         ..DriverSpec::default()
     })
 }

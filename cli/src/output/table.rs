@@ -92,7 +92,8 @@ fn is_address(cell: &str) -> bool {
 fn colorize(cell: &str, is_heading: bool) -> String {
     let code = match cell {
         _ if is_heading => "1",
-        "RUNNING" | "TASK_RUNNING" | "FINISHED" | "TASK_FINISHED" | "leader" | "yes" | "registered" => "32",
+        "RUNNING" | "TASK_RUNNING" | "FINISHED" | "TASK_FINISHED" | "SUCCEEDED" | "HEALTHY" | "leader"
+        | "yes" | "registered" => "32",
         "FAILED" | "TASK_FAILED" | "TASK_LOST" | "TASK_ERROR" | "TASK_DROPPED" | "TASK_GONE"
         | "unreachable" | "unresponsive" => "31",
         "BACKOFF" | "UNREACHABLE" | "TASK_UNREACHABLE" | "disconnected" | "KILLED" | "TASK_KILLED" => "33",

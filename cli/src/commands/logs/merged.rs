@@ -19,7 +19,7 @@ const MAX_CONCURRENT_READS: usize = 16;
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// Read state of one task: its file and its incomplete last line.
-struct TaskLog {
+pub(crate) struct TaskLog {
     file: SandboxFile,
     line: Vec<u8>,
     terminated: bool,
@@ -40,18 +40,18 @@ pub(crate) async fn run(client: &Client, framework: &str, name: &str, follow: bo
         let tasks = tasks.map(|task| (SandboxId::of(task), task));
         let mut terminations = BTreeMap::new();
         for (sandbox, task) in tasks.filter(|(sandbox, _)| sandbox.framework_id == framework) {
-            let file = || SandboxFile::new(client.caller(), &sandbox, name);
-            let log = || TaskLog { file: file(), line: Vec::new(), terminated: false };
+            let log = || TaskLog::new(SandboxFile::new(client.caller(), &sandbox, name));
             logs.entry(sandbox.task_id.clone()).or_insert_with(log);
             // If a task ID was reused, the running task is listed first and takes precedence.
             terminations.entry(sandbox.task_id).or_insert_with(|| termination_message(task));
         }
         let reads = logs.iter_mut().map(|(task_id, log)| log.copy(task_id));
-        let results: Vec<anyhow::Result<()>> = futures::stream::iter(reads)
+        let results: Vec<anyhow::Result<_>> = futures::stream::iter(reads)
             .buffer_unordered(if follow { MAX_CONCURRENT_READS } else { 1 })
             .collect()
             .await;
-        results.into_iter().collect::<anyhow::Result<()>>()?;
+        // An agent that does not respond is retried in the next round.
+        results.into_iter().try_for_each(|result| result.map(drop))?;
         for (task_id, log) in logs.iter_mut().filter(|_| follow) {
             log.report_termination(task_id, terminations.remove(task_id).flatten())?;
         }
@@ -81,13 +81,17 @@ async fn is_live(client: &Client, id: &str) -> anyhow::Result<bool> {
 }
 
 impl TaskLog {
-    async fn copy(&mut self, task_id: &str) -> anyhow::Result<()> {
+    pub(crate) fn new(file: SandboxFile) -> Self {
+        Self { file, line: Vec::new(), terminated: false }
+    }
+
+    /// Prints the new complete lines. The inner error is a read error, the outer one a write error.
+    pub(crate) async fn copy(&mut self, task_id: &str) -> anyhow::Result<anyhow::Result<()>> {
         loop {
-            // An agent that does not respond is retried in the next round.
-            let Ok(data) = self.file.read().await else { return Ok(()) };
-            if data.is_empty() {
-                return Ok(());
-            }
+            let data = match self.file.read().await {
+                Ok(data) if !data.is_empty() => data,
+                end => return Ok(end.map(drop)),
+            };
             self.line.extend_from_slice(&data);
             self.print_lines(task_id, false)?;
         }
@@ -104,7 +108,7 @@ impl TaskLog {
     }
 
     /// Prints the buffered complete lines, or the whole buffer if `all` is set.
-    fn print_lines(&mut self, task_id: &str, all: bool) -> anyhow::Result<()> {
+    pub(crate) fn print_lines(&mut self, task_id: &str, all: bool) -> anyhow::Result<()> {
         let length = match self.line.iter().rposition(|byte| *byte == b'\n') {
             _ if all || self.line.len() > MAX_LINE_BYTES => self.line.len(),
             Some(end) => end + 1,

@@ -1,33 +1,6 @@
 //! Job file validation errors. All problems are reported together, each with its key.
 
-use std::fmt;
-
-use tepui_proto::redact::redact_text;
-
-/// One problem in a job file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// Dotted path of the key, empty for the document as a whole.
-    pub key: String,
-    pub message: String,
-}
-
-impl Problem {
-    /// Redacts the message, which may quote a line or a value with a password.
-    pub(crate) fn new(key: String, message: &str) -> Self {
-        Self { key, message: redact_text(message).into_owned() }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.key.is_empty() {
-            f.write_str(&self.message)
-        } else {
-            write!(f, "{}: {}", self.key, self.message)
-        }
-    }
-}
+pub use tepui_job_file::Problem;
 
 /// An invalid job file, with every problem that was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::job::parse::read_zone;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::DAY;
 use crate::time::Zone;
@@ -49,7 +50,7 @@ pub(super) fn read_window(section: &mut Section<'_>) -> (Window, Option<Zone>) {
     }
     let is_hopping = section.has("every");
     section.choice("kind", &[(if is_hopping { "hopping" } else { "tumbling" }, ())], Some(()));
-    let zone = section.zone("zone");
+    let zone = read_zone(section);
     if let Some(size) = section.months("size", MAX_WINDOW_MONTHS) {
         return (read_months(section, size), zone);
     }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::TimeFormat;
+use crate::job::parse::read_zone;
 use crate::job::parse::section::Section;
 use crate::time::{TimeParser, Zone};
 use crate::value::number::Separators;
@@ -37,7 +38,7 @@ impl Notation {
         Self {
             separators: Separators { decimal_comma, thousands },
             trusts_epoch_unit: !section.boolean("check_epoch_unit", true),
-            zone: section.zone("zone"),
+            zone: read_zone(section),
             times: BTreeMap::new(),
         }
     }
@@ -55,7 +56,7 @@ impl Notation {
     /// Reads `format` and `zone` for `column`, which must agree with any read before. Returns the column's format.
     pub(super) fn read_time_keys(&mut self, section: &mut Section<'_>, column: &str) -> TimeFormat {
         let parser = self.times.entry(column.to_owned()).or_default();
-        let zones = [parser.zone.clone(), section.zone("zone")];
+        let zones = [parser.zone.clone(), read_zone(section)];
         match section.optional_text("format").map(|name| TimeParser::new(&name)) {
             Some(Ok(found)) if parser.format == TimeFormat::Rfc3339 => *parser = found,
             Some(Ok(found)) if found.name != parser.name => {

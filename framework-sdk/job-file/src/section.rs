@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
-use super::units;
-use crate::job::error::Problem;
-use crate::time::Zone;
+use crate::{Problem, units};
 
 /// A table being read, and the list that collects its problems.
-pub(crate) struct Section<'a> {
+pub struct Section<'a> {
     path: String,
     table: Table,
     /// The keys that readers asked for. An unknown key may be a misspelling of one.
@@ -21,23 +19,34 @@ pub(crate) struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    pub(crate) fn root(table: Table, problems: &'a mut Vec<Problem>) -> Self {
+    pub fn root(table: Table, problems: &'a mut Vec<Problem>) -> Self {
         Self { path: String::new(), table, known_keys: RefCell::default(), problems }
     }
 
     /// Returns the full dotted path of `key`.
-    pub(crate) fn full_key(&self, key: &str) -> String {
+    pub fn full_key(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    pub(crate) fn report(&mut self, key: &str, message: impl Into<String>) {
+    pub fn report(&mut self, key: &str, message: impl Into<String>) {
         let key = if key.is_empty() { self.path.clone() } else { self.full_key(key) };
         self.problems.push(Problem::new(key, &message.into()));
     }
 
-    pub(crate) fn has(&self, key: &str) -> bool {
+    /// Reports a key and discards its value.
+    pub fn reject(&mut self, key: &str, message: &str) {
+        self.table.remove(key);
+        self.report(key, message);
+    }
+
+    pub fn has(&self, key: &str) -> bool {
         self.known_keys.borrow_mut().insert(key.to_owned());
         self.table.contains_key(key)
+    }
+
+    /// Returns a value without reading it, for a key that has several forms.
+    pub fn peek(&self, key: &str) -> Option<&Value> {
+        self.table.get(key)
     }
 
     fn take(&mut self, key: &str) -> Option<Value> {
@@ -46,12 +55,12 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the keys that have not been read yet.
-    pub(crate) fn unread_keys(&self) -> Vec<String> {
+    pub fn unread_keys(&self) -> Vec<String> {
         self.table.keys().cloned().collect()
     }
 
     /// Reads the sub-table `key`. A missing table reads as empty, so that its required keys are reported.
-    pub(crate) fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
+    pub fn section<T>(&mut self, key: &str, read: impl FnOnce(&mut Section<'_>) -> T) -> T {
         let table = match self.take(key) {
             None => Table::new(),
             Some(Value::Table(table)) => table,
@@ -72,7 +81,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a table of named sub-tables. A missing table reads as empty.
-    pub(crate) fn named_sections<T>(
+    pub fn named_sections<T>(
         &mut self,
         key: &str,
         limit: usize,
@@ -92,7 +101,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads an array of tables. A missing array reads as empty.
-    pub(crate) fn sections<T>(
+    pub fn sections<T>(
         &mut self,
         key: &str,
         limit: usize,
@@ -125,7 +134,7 @@ impl<'a> Section<'a> {
         results
     }
 
-    pub(crate) fn optional_text(&mut self, key: &str) -> Option<String> {
+    pub fn optional_text(&mut self, key: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(text) => Some(text),
             other => {
@@ -136,7 +145,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a required, non-empty string. Returns an empty string after recording a problem.
-    pub(crate) fn text(&mut self, key: &str) -> String {
+    pub fn text(&mut self, key: &str) -> String {
         let present = self.has(key);
         match self.optional_text(key) {
             Some(text) if !text.is_empty() => return text,
@@ -148,7 +157,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads one of `choices`. A missing key yields `default`, or a problem if there is no default.
-    pub(crate) fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)], default: Option<T>) -> T {
+    pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)], default: Option<T>) -> T {
         let fallback = default.unwrap_or(choices[0].1);
         if !self.has(key) {
             if default.is_none() {
@@ -166,7 +175,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    pub(crate) fn boolean(&mut self, key: &str, default: bool) -> bool {
+    pub fn boolean(&mut self, key: &str, default: bool) -> bool {
         match self.take(key) {
             None => default,
             Some(Value::Boolean(value)) => value,
@@ -177,7 +186,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    pub(crate) fn integer(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
+    pub fn integer(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
         let value = match self.take(key) {
             None => return default,
             Some(Value::Integer(value)) => u64::try_from(value).ok(),
@@ -195,7 +204,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    pub(crate) fn number(&mut self, key: &str, default: f64, min: f64, max: f64) -> f64 {
+    pub fn number(&mut self, key: &str, default: f64, min: f64, max: f64) -> f64 {
         let value = match self.take(key) {
             None => return default,
             #[expect(clippy::cast_precision_loss, reason = "the accepted range is far below 2^53")]
@@ -214,7 +223,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a size in bytes: an integer, or a string such as `8MiB`.
-    pub(crate) fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
+    pub fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
         if let Some(Value::String(text)) = self.table.get(key) {
             let parsed = units::parse_bytes(text);
             self.take(key);
@@ -234,7 +243,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a duration such as `500ms`, `10s`, `1h` or `1d`. Returns `None` if it is missing or invalid.
-    pub(crate) fn duration(&mut self, key: &str, min: Duration, max: Duration) -> Option<Duration> {
+    pub fn duration(&mut self, key: &str, min: Duration, max: Duration) -> Option<Duration> {
         let text = self.optional_text(key)?;
         match units::parse_duration(&text) {
             None => self.report_invalid_duration(key, &text),
@@ -247,7 +256,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a duration that may be negative, such as `-8h`. Returns `None` if it is missing or invalid.
-    pub(crate) fn signed_duration_ms(&mut self, key: &str, max: Duration) -> Option<i64> {
+    pub fn signed_duration_ms(&mut self, key: &str, max: Duration) -> Option<i64> {
         let text = self.optional_text(key)?;
         match units::parse_signed_duration_ms(&text) {
             None => self.report_invalid_duration(key, &text),
@@ -267,7 +276,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a number of calendar months, such as `1 month` or `1 year`. Leaves any other value unread.
-    pub(crate) fn months(&mut self, key: &str, max: u32) -> Option<u32> {
+    pub fn months(&mut self, key: &str, max: u32) -> Option<u32> {
         let months = units::parse_months(self.table.get(key)?.as_str()?)?;
         self.take(key);
         let months = u32::try_from(months).ok().filter(|months| (1..=max).contains(months));
@@ -277,17 +286,7 @@ impl<'a> Section<'a> {
         months.or(Some(1))
     }
 
-    /// Reads a time zone. Returns `None` if it is missing or invalid.
-    pub(crate) fn zone(&mut self, key: &str) -> Option<Zone> {
-        let name = self.optional_text(key)?;
-        let zone = Zone::from_name(&name);
-        if zone.is_none() {
-            self.report(key, format!("unknown time zone `{name}`, {}", Zone::EXPECTED));
-        }
-        zone
-    }
-
-    pub(crate) fn texts(&mut self, key: &str, limit: usize) -> Option<Vec<String>> {
+    pub fn texts(&mut self, key: &str, limit: usize) -> Option<Vec<String>> {
         let items = match self.take(key)? {
             Value::Array(items) => items,
             other => {
@@ -312,7 +311,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reports every unread key as unknown.
-    pub(crate) fn finish(self) {
+    pub fn finish(self) {
         let known = self.known_keys.take();
         for key in self.table.keys() {
             let message = format!("unknown key{}", suggest_name(key, known.iter().map(String::as_str)));
@@ -323,7 +322,7 @@ impl<'a> Section<'a> {
 }
 
 /// Names the closest of the `known` names, if one is close to `name`, as a suffix for an error message.
-pub(crate) fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone) -> String {
+pub fn suggest_name<'n>(name: &str, known: impl Iterator<Item = &'n str> + Clone) -> String {
     if known.clone().any(|other| other == name) {
         return String::new();
     }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use crate::value::number::split_digits;
-
 /// Parses `500ms`, `1 day`, sums such as `1h30m`, and the Mesos units that flags use: `10secs` to `2weeks`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let total = sum_quantities(text, |unit| {
         Some(match unit {
             "ms" | "millis" | "millisecond" | "milliseconds" => 1,
@@ -21,7 +19,7 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses a duration with an optional sign, which applies to all of it.
-pub(crate) fn parse_signed_duration_ms(text: &str) -> Option<i64> {
+pub fn parse_signed_duration_ms(text: &str) -> Option<i64> {
     let text = text.trim();
     let ms =
         i64::try_from(parse_duration(text.strip_prefix(['-', '+']).unwrap_or(text))?.as_millis()).ok()?;
@@ -29,7 +27,7 @@ pub(crate) fn parse_signed_duration_ms(text: &str) -> Option<i64> {
 }
 
 /// Parses a number of calendar months, such as `1 month` or `2 years`.
-pub(crate) fn parse_months(text: &str) -> Option<u64> {
+pub fn parse_months(text: &str) -> Option<u64> {
     sum_quantities(text, |unit| match unit {
         "mo" | "month" | "months" => Some(1),
         "quarter" | "quarters" => Some(3),
@@ -42,7 +40,7 @@ pub(crate) fn parse_months(text: &str) -> Option<u64> {
 fn sum_quantities(text: &str, unit_size: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     let (mut rest, mut total) = (text.trim(), 0u64);
     loop {
-        let (number, after) = split_digits(rest);
+        let (number, after) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
         // `M` is a month in some tools and a minute in others.
         let size = unit_size(&unit.trim().to_ascii_lowercase()).filter(|_| unit.trim() != "M")?;
@@ -55,7 +53,7 @@ fn sum_quantities(text: &str, unit_size: impl Fn(&str) -> Option<u64>) -> Option
 }
 
 /// Parses `65536`, `64KiB`, `8MiB`, `1GiB`.
-pub(crate) fn parse_bytes(text: &str) -> Option<u64> {
+pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let number: u64 = text.get(..digits)?.parse().ok()?;
@@ -99,24 +97,5 @@ mod tests {
             ["1 month", "1 quarter", "2y", "1m"].map(parse_months),
             [Some(1), Some(3), Some(24), None]
         );
-    }
-
-    #[test]
-    fn mesos_units_mean_the_same_and_keep_the_topology_hash() {
-        let hash = |size: &str| {
-            let text = format!(
-                "name = 'a'\n[source]\nkind = 'generator'\n[window]\nsize = '{size}'\n\
-                 [aggregate]\nvalues = [{{ function = 'count', as = 'n' }}]\n\
-                 [sink]\nkind = 'files'\npath = '/out'\n[checkpoint]\npath = '/state'\n"
-            );
-            crate::Job::from_toml_str(&text).unwrap().topology_hash()
-        };
-        for (mesos, short) in
-            [("10secs", "10s"), ("5mins", "5m"), ("2hrs", "2h"), ("3days", "3d"), ("2weeks", "14d")]
-        {
-            assert_eq!(parse_duration(mesos).unwrap(), parse_duration(short).unwrap());
-            assert_eq!(hash(mesos), hash(short));
-        }
-        assert_ne!(hash("10secs"), hash("10mins"));
     }
 }

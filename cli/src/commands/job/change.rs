@@ -1,0 +1,103 @@
+//! `tepui job run`, `scale`, `rollback`, `rerun` and `stop`: sends a change, and optionally waits for its result.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use serde_json::json;
+use tepui_jobs_core::spec::MAX_BATCH_COUNT;
+use tepui_jobs_core::{Applied, Command, Response};
+
+use super::file;
+use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing};
+use super::wait::{self, WaitGoal};
+use crate::args::parse_duration;
+use crate::output::{self, print_status};
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct ChangeArgs {
+    /// Show progress until the change or the batch run is complete, and exit with 1 if it fails. Ctrl-C ends only the
+    /// waiting.
+    #[arg(long, short)]
+    wait: bool,
+    /// Stop waiting after this long, and exit with 1.
+    #[arg(long, requires = "wait", value_parser = parse_duration, value_name = "DURATION")]
+    wait_timeout: Option<Duration>,
+    #[command(flatten)]
+    driver: DriverArgs,
+}
+
+impl ChangeArgs {
+    pub(super) async fn run_file(&self, path: &Path) -> anyhow::Result<()> {
+        let file = file::read(path)?;
+        let job = self.driver.select_for_file(&file).await?;
+        self.apply(&job, &Command::Run { spec: Box::new(file.spec) }).await
+    }
+
+    pub(super) async fn change(&self, name: &str, command: Command) -> anyhow::Result<()> {
+        self.apply(&self.driver.find_job(name).await?, &command).await
+    }
+
+    async fn apply(&self, job: &JobHandle, command: &Command) -> anyhow::Result<()> {
+        let (name, format) = (&job.name, self.driver.client.output);
+        let Response::Applied(applied) = job.send(command).await?.with_context(|| describe_missing(name))?
+        else {
+            bail!(UNEXPECTED_RESPONSE)
+        };
+        let text = format!("job {name}: {}", describe_change(command, applied));
+        let mut result =
+            json!({"name": name, "version": applied.version, "run": applied.run, "changed": applied.changed});
+        let is_scheduled = matches!(command, Command::Run { spec } if spec.schedule.is_some());
+        if !self.wait || is_scheduled {
+            if self.wait {
+                print_status("--wait does not wait for scheduled runs");
+            }
+            return output::print(format, &result, || text);
+        }
+        print_status(&text);
+        let goal = match (command, applied.run) {
+            (Command::Stop { purge, .. }, _) => WaitGoal::Stopped { purge: *purge },
+            (_, Some(run)) => WaitGoal::Run(run),
+            (_, None) => WaitGoal::Version(applied.version),
+        };
+        let outcome =
+            tokio::time::timeout(self.wait_timeout.unwrap_or(Duration::MAX), wait::wait(job, goal)).await;
+        let outcome = outcome.map_err(|_| {
+            anyhow!("--wait-timeout expired; job {name} continues, see `tepui job status {name}`")
+        })??;
+        result["succeeded"] = outcome.succeeded.into();
+        result["status"] = json!(outcome.status);
+        let text = format!("job {name}: {}", outcome.message);
+        let printed =
+            output::print(format, &result, || if outcome.succeeded { text.clone() } else { String::new() });
+        // A closed pipe must not hide the job's failure.
+        anyhow::ensure!(outcome.succeeded, text);
+        printed
+    }
+}
+
+fn describe_change(command: &Command, Applied { version, run, changed }: Applied) -> String {
+    match (command, run) {
+        (Command::Stop { .. }, _) => if changed { "stopping" } else { "already stopped" }.to_owned(),
+        (Command::Rerun { .. }, Some(run)) => format!("run {run} resumed"),
+        (_, Some(run)) if !changed => format!("run {run} is already in progress"),
+        _ if !changed => format!("version {version} is unchanged"),
+        (Command::Run { spec }, _) if spec.schedule.is_some() => {
+            format!("version {version} scheduled\n{}", file::describe_schedule(spec))
+        }
+        (Command::Scale { count, .. }, _) => format!("scaling to {count}"),
+        (Command::Rollback { .. }, _) => format!("rolling back, now version {version}"),
+        (_, Some(run)) => format!("run {run} submitted"),
+        (_, None) => format!("version {version} submitted"),
+    }
+}
+
+/// Parses `3` or `7-9`.
+pub(super) fn parse_range(text: &str) -> anyhow::Result<RangeInclusive<u32>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.trim().parse(), last.trim().parse()) {
+        (Ok(first), Ok(last)) if first <= last && last < MAX_BATCH_COUNT => Ok(first..=last),
+        _ => bail!("expected indexes below {MAX_BATCH_COUNT}, such as 3,7-9"),
+    }
+}

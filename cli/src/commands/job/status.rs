@@ -1,0 +1,161 @@
+//! `tepui job status` and `tepui job endpoints`.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use serde_json::json;
+use tepui_jobs::driver::JobClient;
+use tepui_jobs_core::schedule::format_utc;
+use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
+
+use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
+use crate::output::{self, Table};
+
+/// How long `endpoints` waits for a driver to confirm that a job without endpoints exists.
+const EXISTENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<()> {
+    let mut table = Table::new(["NAME", "ROLE", "KIND", "VERSION", "STATE", "TASKS", "DETAILS"], "no jobs");
+    let mut jobs = Vec::new();
+    for driver in args.list_drivers().await? {
+        let mut after = None;
+        while let Some(response) = Box::pin(driver.send(&Command::List { after: after.take() })).await? {
+            let Response::Jobs(page) = response else { bail!(UNEXPECTED_RESPONSE) };
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            for job in page {
+                let mut object = json!(job);
+                object["role"] = driver.role().into();
+                jobs.push(object);
+                let tasks = format_tasks(&job);
+                let details = job
+                    .waiting_reason
+                    .or(job.next_run_at_ms.map(|ms| format!("next run {}", format_utc(ms))));
+                table.row([
+                    job.name,
+                    driver.role().to_owned(),
+                    job.kind,
+                    job.version.to_string(),
+                    format_state(job.state),
+                    tasks,
+                    details.unwrap_or_default(),
+                ]);
+            }
+        }
+    }
+    output::print(args.client.output, &jobs, || table.render())
+}
+
+pub(super) async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<()> {
+    let job = args.find_job(name).await?;
+    let status = job.get_status(index).await?;
+    output::print(args.client.output, &status, || format_status(&status, job.driver.role()))
+}
+
+/// The masters serve endpoints, so this works without the driver and without the right to send it commands.
+pub(super) async fn list_endpoints(name: &str, port: Option<&str>, args: &DriverArgs) -> anyhow::Result<()> {
+    let drivers = args.list_drivers().await?;
+    let (mut endpoints, mut roles) = (Vec::new(), Vec::new());
+    for driver in &drivers {
+        let found = Box::pin(driver.endpoints(name, None)).await?;
+        roles.extend((!found.is_empty()).then(|| driver.role()));
+        endpoints.extend(found);
+    }
+    ensure_one_role(name, &roles)?;
+    if endpoints.is_empty() {
+        let is_missing = tokio::time::timeout(EXISTENCE_TIMEOUT, is_missing(name, drivers)).await;
+        anyhow::ensure!(is_missing != Ok(true), describe_missing(name));
+    } else if let Some(port) = port {
+        endpoints.retain(|endpoint| endpoint.port_name == port);
+        anyhow::ensure!(
+            !endpoints.is_empty(),
+            "job {name} has no port named {port}; omit --port to list all"
+        );
+    }
+    output::print(args.client.output, &endpoints, || {
+        let mut table = Table::new(["HOST", "PORT", "NAME", "TASK"], "no healthy endpoints");
+        for endpoint in &endpoints {
+            table.row([
+                endpoint.host.clone(),
+                endpoint.port.to_string(),
+                endpoint.port_name.clone(),
+                endpoint.task_id.clone(),
+            ]);
+        }
+        table.render()
+    })
+}
+
+async fn is_missing(name: &str, drivers: Vec<JobClient>) -> bool {
+    for driver in drivers {
+        if !matches!(JobHandle { driver, name: name.to_owned() }.find_status(None).await, Ok(None)) {
+            return false;
+        }
+    }
+    true
+}
+
+fn format_state(state: JobState) -> String {
+    format!("{state:?}").to_uppercase()
+}
+
+fn format_tasks(job: &JobSummary) -> String {
+    let (done, word) = if job.kind == "service" {
+        (job.counts.healthy, "healthy")
+    } else {
+        (job.counts.succeeded, "succeeded")
+    };
+    format!("{done}/{} {word}", job.counts.desired)
+}
+
+fn format_status(status: &JobStatus, role: &str) -> String {
+    let job = &status.summary;
+    let fields = [
+        ("job", Some(format!("{} ({}, version {}, role {role})", job.name, job.kind, job.version))),
+        ("state", Some(format_state(job.state))),
+        (
+            "tasks",
+            Some(format!(
+                "{}, {} active, {} waiting",
+                format_tasks(job),
+                job.counts.active,
+                job.counts.waiting
+            )),
+        ),
+        ("waiting", job.waiting_reason.clone()),
+        ("failed", status.failed_version.map(|version| format!("version {version}"))),
+        ("next run", job.next_run_at_ms.map(format_utc)),
+    ];
+    let mut runs = Table::new(["RUN", "STATE", "STARTED", "DURATION", "SUCCEEDED", "FAILED INDEXES"], "");
+    for run in &status.runs {
+        let duration =
+            run.finished_at_ms.map(|ms| output::milliseconds(ms.saturating_sub(run.started_at_ms)));
+        let succeeded = format!("{}/{}", run.counts.succeeded, run.counts.desired);
+        runs.row([
+            run.run.to_string(),
+            format_state(run.state),
+            format_utc(run.started_at_ms),
+            duration.unwrap_or_default(),
+            succeeded,
+            run.failed_indexes.clone(),
+        ]);
+    }
+    let mut tasks = Table::new(["TASK", "INDEX", "VERSION", "HOST", "STATE", "MESSAGE"], "");
+    for task in &status.tasks {
+        tasks.row([
+            task.task_id.clone(),
+            task.index.to_string(),
+            task.version.to_string(),
+            task.host.clone(),
+            task.state.to_uppercase(),
+            task.message.clone(),
+        ]);
+    }
+    let mut events = Table::new(["TIME", "EVENT"], "");
+    for event in &status.events {
+        events.row([format_utc(event.at_ms), event.message.clone()]);
+    }
+    let fields = fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<10}{}\n", value?)));
+    let tables = [runs, tasks, events].into_iter().filter(|table| !table.is_empty());
+    fields.chain(tables.map(|table| format!("\n{}", table.render()))).collect()
+}

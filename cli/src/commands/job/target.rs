@@ -1,0 +1,103 @@
+//! Selection of the job driver that a command goes to. A principal has one driver for each role.
+
+use anyhow::{Context, bail};
+use futures::future::LocalBoxFuture;
+use tepui_jobs::driver::{JobClient, JobClientError};
+use tepui_jobs::job_file::JobFile;
+use tepui_jobs_core::{Command, JobStatus, Rejection, Response};
+
+use crate::args::ClientArgs;
+
+pub(super) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct DriverArgs {
+    /// Role of the job [default: for a job file, its `role`, a submitter's first role, or *; else any role].
+    #[arg(long)]
+    role: Option<String>,
+    /// Principal that owns the job, for administrators [default: you].
+    #[arg(long, value_name = "PRINCIPAL")]
+    owner: Option<String>,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
+
+/// A job's name and its driver.
+pub(super) struct JobHandle {
+    pub(super) driver: JobClient,
+    pub(super) name: String,
+}
+
+impl DriverArgs {
+    /// Returns the existing drivers that the flags select.
+    pub(super) async fn list_drivers(&self) -> anyhow::Result<Vec<JobClient>> {
+        let mut drivers =
+            Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await?;
+        drivers.retain(|driver| self.role.as_ref().is_none_or(|role| role == driver.role()));
+        Ok(drivers)
+    }
+
+    pub(super) async fn select_for_file(&self, file: &JobFile) -> anyhow::Result<JobHandle> {
+        let role = self.role.as_deref().or(file.role.as_deref());
+        let driver = Box::pin(JobClient::connect(self.client.client()?, role, self.owner.as_deref())).await?;
+        Ok(JobHandle { driver, name: file.spec.name.clone() })
+    }
+
+    /// Finds the driver of an existing job. The drivers are asked only if there are several.
+    pub(super) async fn find_job(&self, name: &str) -> anyhow::Result<JobHandle> {
+        let drivers = self.list_drivers().await?;
+        let (is_only, mut found) = (drivers.len() == 1, Vec::new());
+        for driver in drivers {
+            let job = JobHandle { driver, name: name.to_owned() };
+            if is_only || job.find_status(None).await?.is_some() {
+                found.push(job);
+            }
+        }
+        ensure_one_role(name, &found.iter().map(|job| job.driver.role()).collect::<Vec<_>>())?;
+        found.pop().with_context(|| describe_missing(name))
+    }
+}
+
+impl JobHandle {
+    /// Returns `None` if the job does not exist.
+    pub(super) fn send<'a>(
+        &'a self,
+        command: &'a Command,
+    ) -> LocalBoxFuture<'a, anyhow::Result<Option<Response>>> {
+        Box::pin(async move {
+            match Box::pin(self.driver.send(command)).await {
+                Err(JobClientError::Rejected(Rejection::NotFound(_)))
+                    if matches!(command, Command::Status { .. }) =>
+                {
+                    Ok(None)
+                }
+                result => Ok(result?),
+            }
+        })
+    }
+
+    pub(super) async fn find_status(&self, index: Option<u32>) -> anyhow::Result<Option<Box<JobStatus>>> {
+        match self.send(&Command::Status { name: self.name.clone(), index }).await? {
+            Some(Response::Status(status)) => Ok(Some(status)),
+            Some(_) => bail!(UNEXPECTED_RESPONSE),
+            None => Ok(None),
+        }
+    }
+
+    pub(super) async fn get_status(&self, index: Option<u32>) -> anyhow::Result<Box<JobStatus>> {
+        self.find_status(index).await?.with_context(|| describe_missing(&self.name))
+    }
+}
+
+pub(super) fn ensure_one_role(name: &str, roles: &[&str]) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        roles.len() <= 1,
+        "job {name} exists in the roles {}; choose one with --role",
+        roles.join(", ")
+    );
+    Ok(())
+}
+
+pub(super) fn describe_missing(name: &str) -> String {
+    format!("job '{name}' does not exist; `tepui job status` lists the jobs")
+}

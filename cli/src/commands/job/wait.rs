@@ -1,0 +1,161 @@
+//! `--wait`: polls a job until a change has a result, with a progress bar on standard error.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use tepui_jobs_core::{Counts, JobState, JobStatus};
+use tepui_proto::text::escape_control;
+
+use super::target::JobHandle;
+use crate::output::print_status;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between progress lines if standard error is not a terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_REPORTED_FAILURES: usize = 5;
+const BAR_COLUMNS: usize = 20;
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+#[derive(Clone, Copy)]
+pub(super) enum WaitGoal {
+    /// A batch run has finished.
+    Run(u64),
+    /// All instances of a service are healthy in this version.
+    Version(u64),
+    Stopped {
+        purge: bool,
+    },
+}
+
+pub(super) struct WaitOutcome {
+    pub(super) succeeded: bool,
+    pub(super) message: String,
+    /// Absent for a deleted job.
+    pub(super) status: Option<Box<JobStatus>>,
+}
+
+pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<WaitOutcome> {
+    let started = Instant::now();
+    let mut progress = ProgressLine { logged: String::new(), logged_at: started };
+    let mut reported = BTreeSet::new();
+    loop {
+        let Some(status) = job.find_status(None).await? else {
+            let succeeded = matches!(goal, WaitGoal::Stopped { .. });
+            return Ok(WaitOutcome { succeeded, message: "deleted".to_owned(), status: None });
+        };
+        for (position, task) in status.tasks.iter().enumerate() {
+            let is_relevant = match goal {
+                WaitGoal::Run(run) => task.task_id.starts_with(&format!("{}.{run}.", job.name)),
+                WaitGoal::Version(version) => task.version == version,
+                WaitGoal::Stopped { .. } => false,
+            };
+            let is_replaced = || {
+                status.tasks[position + 1..]
+                    .iter()
+                    .any(|later| (later.index, later.version) == (task.index, task.version))
+            };
+            let has_failed =
+                is_relevant && matches!(task.state.as_str(), "failed" | "lost") && !is_replaced();
+            if has_failed && reported.len() < MAX_REPORTED_FAILURES && reported.insert(task.task_id.clone()) {
+                draw("");
+                print_status(&format!("{} {}: {}", task.task_id, task.state, task.message));
+            }
+        }
+        if let Some((succeeded, message)) = find_result(&status, goal) {
+            return Ok(WaitOutcome { succeeded, message, status: Some(status) });
+        }
+        progress.show(format_progress(&status, goal));
+        tokio::time::sleep((started.elapsed() / 50).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+    }
+}
+
+/// Returns whether the goal was reached and a message, once that is decided.
+fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
+    let (summary, name) = (&status.summary, &status.summary.name);
+    let last_event = status.events.last().map_or("", |event| &event.message);
+    let failure = match (goal, summary.state) {
+        (WaitGoal::Stopped { purge: false }, JobState::Stopped) => return Some((true, "stopped".to_owned())),
+        (WaitGoal::Stopped { .. }, JobState::Stopping | JobState::Stopped) => return None,
+        (WaitGoal::Stopped { .. }, _) => "another command started it again".to_owned(),
+        (WaitGoal::Run(number), _) => {
+            let Some(run) = status.runs.iter().find(|run| run.run == number) else {
+                return Some((false, format!("the result of run {number} is no longer stored")));
+            };
+            run.finished_at_ms?;
+            let done = format!("{}/{} succeeded", run.counts.succeeded, run.counts.desired);
+            match run.state {
+                JobState::Succeeded => return Some((true, done)),
+                JobState::Failed if run.counts.failed > 0 => format!(
+                    "{done}; failed indexes: {}\nsee `tepui job logs {name} --index N`; run them again with `tepui job rerun {name}`",
+                    run.failed_indexes
+                ),
+                _ => format!("{done}; {last_event}"),
+            }
+        }
+        (WaitGoal::Version(version), state)
+            if status.failed_version == Some(version) || state == JobState::Failed =>
+        {
+            let cause =
+                status.events.iter().rfind(|event| event.message.contains(&format!("version {version} ")));
+            format!("{}\nsee `tepui job logs {name} --all`", cause.map_or(last_event, |event| &event.message))
+        }
+        (WaitGoal::Version(version), _) if summary.version != version => {
+            format!("version {version} was replaced by version {}", summary.version)
+        }
+        (WaitGoal::Version(version), JobState::Running) => {
+            return Some((
+                true,
+                format!("version {version}, {}/{} healthy", summary.counts.updated, summary.counts.desired),
+            ));
+        }
+        (WaitGoal::Version(_), JobState::Stopping | JobState::Stopped) => "it is stopped".to_owned(),
+        (WaitGoal::Version(_), _) => return None,
+    };
+    Some((false, failure))
+}
+
+fn format_progress(status: &JobStatus, goal: WaitGoal) -> String {
+    let Counts { desired, active, updated, succeeded, failed, .. } = status.summary.counts;
+    let (done, details) = match goal {
+        WaitGoal::Run(_) => (succeeded + failed, format!("done, {active} running, {failed} failed")),
+        WaitGoal::Version(_) => (updated, "healthy".to_owned()),
+        WaitGoal::Stopped { .. } => return format!("{active} still running"),
+    };
+    let bar = "#".repeat(BAR_COLUMNS * done.min(desired) as usize / desired.max(1) as usize);
+    let reason =
+        status.summary.waiting_reason.as_ref().map(|reason| format!("; {reason}")).unwrap_or_default();
+    format!("[{bar:-<BAR_COLUMNS$}] {done}/{desired} {details}{reason}")
+}
+
+/// A line that is redrawn on a terminal and erased on drop. Elsewhere, its changes are logged at a limited rate.
+struct ProgressLine {
+    logged: String,
+    logged_at: Instant,
+}
+
+impl ProgressLine {
+    fn show(&mut self, line: String) {
+        draw(&line);
+        if !io::stderr().is_terminal() && line != self.logged && self.logged_at.elapsed() >= LOG_INTERVAL {
+            print_status(&line);
+            (self.logged, self.logged_at) = (line, Instant::now());
+        }
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        draw("");
+    }
+}
+
+/// Replaces the current line, if standard error is a terminal. A line that wrapped could not be replaced again.
+fn draw(line: &str) {
+    let Ok(size) = rustix::termios::tcgetwinsize(io::stderr()) else { return };
+    let line: String =
+        escape_control(line).chars().take(size.ws_col.checked_sub(1).unwrap_or(79).into()).collect();
+    // A failure to write to standard error cannot be reported.
+    let _ = io::stderr().write_all(format!("{CLEAR_LINE}{line}").as_bytes());
+}

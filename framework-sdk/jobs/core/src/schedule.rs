@@ -1,0 +1,210 @@
+//! Cron schedules in a time zone, with the rules of the database in the executable.
+//!
+//! A schedule that names its times of day runs once when the clock repeats one, and at the end of the gap when the
+//! clock skips one. A schedule with `*` or a step in its time fields runs whenever the clock matches.
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{Timestamp, ZonedDateTime};
+use serde::{Deserialize, Serialize};
+
+use crate::spec::SpecError;
+
+/// What happens when a run is due while an earlier one is in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OverlapPolicy {
+    /// The new run is dropped.
+    Skip,
+    /// The new run starts when the earlier one has finished.
+    Queue,
+    /// The earlier run is stopped.
+    Replace,
+    /// Both run.
+    Allow,
+}
+
+/// What happens to the runs that were due during an outage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MissedPolicy {
+    /// None is started.
+    Skip,
+    /// The most recent one is started.
+    Latest,
+    /// All are started, oldest first.
+    All,
+}
+
+/// When a batch job runs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Five fields, or six with seconds first.
+    pub cron: String,
+    pub time_zone: String,
+    pub overlap: OverlapPolicy,
+    pub missed: MissedPolicy,
+    /// A run that is later than this is dropped.
+    pub starting_deadline_ms: Option<u64>,
+}
+
+impl Schedule {
+    /// Returns a schedule in UTC with the default policies.
+    pub fn new(cron: &str) -> Self {
+        Self {
+            cron: cron.to_owned(),
+            time_zone: "UTC".to_owned(),
+            overlap: OverlapPolicy::Skip,
+            missed: MissedPolicy::Latest,
+            starting_deadline_ms: None,
+        }
+    }
+
+    /// Returns the first scheduled time after a Unix time.
+    pub fn next_after(&self, time_ms: u64) -> Option<u64> {
+        let next = self.parse_cron().ok()?.find_next_occurrence(&self.to_local(time_ms)?, false).ok()?;
+        next.timestamp().as_millisecond().try_into().ok()
+    }
+
+    /// Returns the last scheduled time at or before a Unix time.
+    pub fn latest_until(&self, time_ms: u64) -> Option<u64> {
+        let latest = self.parse_cron().ok()?.find_previous_occurrence(&self.to_local(time_ms)?, true).ok()?;
+        latest.timestamp().as_millisecond().try_into().ok()
+    }
+
+    /// Formats a Unix time in the schedule's time zone, as in RFC 3339.
+    pub fn format_time(&self, time_ms: u64) -> String {
+        self.to_local(time_ms)
+            .map(|time| time.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), SpecError> {
+        let (key, message) = if self.find_zone().is_none() {
+            (
+                "time_zone",
+                format!("unknown time zone `{}`, expected a name such as \"Europe/Berlin\"", self.time_zone),
+            )
+        } else if let Err(error) = self.parse_cron() {
+            let error = error.to_string();
+            (
+                "cron",
+                format!(
+                    "{}; expected minute, hour, day, month and weekday, such as \"30 2 * * *\"",
+                    error.trim_end_matches('.')
+                ),
+            )
+        } else if self.next_after(0).is_none() {
+            ("cron", "no date matches; check the day and the month".to_owned())
+        } else {
+            return Ok(());
+        };
+        Err(SpecError { key: format!("schedule.{key}"), message })
+    }
+
+    fn parse_cron(&self) -> Result<Cron, croner::errors::CronError> {
+        // By the default rule, `30 2,14 * * *` would lose a run in spring and gain one in autumn.
+        CronParser::builder()
+            .year(Year::Disallowed)
+            .fixed_time_rule(FixedTimeRule::NoWildcard)
+            .build()
+            .parse(&self.cron)
+    }
+
+    fn find_zone(&self) -> Option<TimeZone> {
+        TimeZoneDatabase::bundled().get(&self.time_zone).ok().filter(|zone| !zone.is_unknown())
+    }
+
+    fn to_local(&self, time_ms: u64) -> Option<ZonedDateTime> {
+        Some(
+            Timestamp::from_second((time_ms / 1000).cast_signed()).ok()?.to_zoned_datetime(self.find_zone()?),
+        )
+    }
+}
+
+/// Formats a Unix time in whole seconds of UTC, as in RFC 3339.
+pub fn format_utc(time_ms: u64) -> String {
+    Timestamp::from_second((time_ms / 1000).cast_signed()).map(|time| time.to_string()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks that `runs` are consecutive, searching in both directions from times between them.
+    fn assert_runs(cron: &str, zone: &str, runs: &[&str]) {
+        let schedule = Schedule { time_zone: zone.to_owned(), ..Schedule::new(cron) };
+        let parse =
+            |run| format!("2026-{run}").parse::<Timestamp>().unwrap().as_millisecond().cast_unsigned();
+        for pair in runs.windows(2) {
+            let (earlier, later) = (parse(pair[0]), parse(pair[1]));
+            for time in (earlier..later).step_by(600_000).chain([earlier + 1, earlier + 1000, later - 1]) {
+                let found = (schedule.latest_until(time), schedule.next_after(time));
+                assert_eq!(found, (Some(earlier), Some(later)), "{cron} at {}", schedule.format_time(time));
+            }
+        }
+    }
+
+    #[test]
+    fn a_skipped_time_of_day_runs_once_after_the_gap() {
+        assert_runs("30 2 * * *", "Europe/Berlin", &["03-28T02:30+01", "03-29T03:00+02", "03-30T02:30+02"]);
+        assert_runs(
+            "0,30 2,3 * * *",
+            "Europe/Berlin",
+            &["03-28T03:30+01", "03-29T03:00+02", "03-29T03:30+02"],
+        );
+        assert_runs(
+            "30 2,14 * * *",
+            "America/New_York",
+            &["03-07T14:30-05", "03-08T03:00-04", "03-08T14:30-04"],
+        );
+        assert_runs("@daily", "America/Santiago", &["09-05T00:00-04", "09-06T01:00-03", "09-07T00:00-03"]);
+        assert_runs(
+            "15 2 * * *",
+            "Australia/Lord_Howe",
+            &["10-03T02:15+10:30", "10-04T02:30+11", "10-05T02:15+11"],
+        );
+    }
+
+    #[test]
+    fn a_repeated_time_of_day_runs_once() {
+        assert_runs("30 2 * * *", "Europe/Berlin", &["10-24T02:30+02", "10-25T02:30+02", "10-26T02:30+01"]);
+        assert_runs(
+            "10,40 1 * * *",
+            "America/New_York",
+            &["11-01T01:10-04", "11-01T01:40-04", "11-02T01:10-05"],
+        );
+    }
+
+    #[test]
+    fn an_hourly_schedule_keeps_its_interval() {
+        assert_runs("30 * * * *", "Europe/Berlin", &["03-29T01:30+01", "03-29T03:30+02"]);
+        assert_runs(
+            "30 * * * *",
+            "Europe/Berlin",
+            &["10-25T01:30+02", "10-25T02:30+02", "10-25T02:30+01", "10-25T03:30+01"],
+        );
+    }
+
+    #[test]
+    fn either_the_day_or_the_weekday_must_match() {
+        assert_runs("0 0 3 * sun", "UTC", &["02-01T00:00Z", "02-03T00:00Z", "02-08T00:00Z"]);
+    }
+
+    #[test]
+    fn a_schedule_that_cannot_run_is_rejected() {
+        for cron in [
+            "",
+            "* * * *",
+            "61 * * * *",
+            "*/0 * * * *",
+            "0 0 30 2 *",
+            "@reboot",
+            "0 0 0 * * * 2020",
+            "é * * é *",
+        ] {
+            assert_eq!(Schedule::new(cron).validate().unwrap_err().key, "schedule.cron", "{cron}");
+        }
+    }
+}

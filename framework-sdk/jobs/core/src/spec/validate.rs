@@ -1,0 +1,323 @@
+//! Rules and limits of a job specification. The client checks them to report lines, and the scheduler checks again.
+
+use std::collections::BTreeSet;
+
+use tepui_proto::secret;
+
+use super::{JobKind, JobSpec, TaskTemplate};
+use crate::task_info::{RESERVED_VARIABLES, port_variable};
+
+/// Maximum size of an array.
+pub const MAX_BATCH_COUNT: u32 = 100_000;
+/// Maximum size of a service or a gang.
+pub const MAX_SERVICE_COUNT: u32 = 1000;
+/// Maximum size of the stored form. Two versions fit in one register.
+pub const MAX_SPEC_BYTES: usize = 24 << 10;
+const MAX_DURATION_MS: u64 = 366 * 86_400_000;
+const NAME_RULE: &str =
+    "a name has 1 to 63 lowercase letters, digits, `-` and `_`, and begins with a letter or digit";
+
+/// A mistake in a job, under its key in the job file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {message}")]
+pub struct SpecError {
+    pub key: String,
+    pub message: String,
+}
+
+impl JobSpec {
+    /// Checks all rules and limits.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub fn validate(&self) -> Result<(), SpecError> {
+        self.find_errors().into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Returns all mistakes.
+    pub fn find_errors(&self) -> Vec<SpecError> {
+        let mut validator = Validator(Vec::new());
+        validator.check_job(self);
+        validator.check_durations(self);
+        validator.check_command(&self.task);
+        validator.check_resources(&self.task);
+        validator.check_ports(self);
+        if self.encode().len() > MAX_SPEC_BYTES {
+            validator.require(
+                false,
+                "job",
+                &format!("larger than {MAX_SPEC_BYTES} bytes; deliver long scripts with `fetch`"),
+            );
+        }
+        validator.0
+    }
+}
+
+struct Validator(Vec<SpecError>);
+
+impl Validator {
+    fn require(&mut self, holds: bool, key: &str, message: &str) {
+        if !holds {
+            self.0.push(SpecError { key: key.to_owned(), message: message.to_owned() });
+        }
+    }
+
+    fn check_range(&mut self, key: &str, value: u32, min: u32, max: u32) {
+        self.require((min..=max).contains(&value), key, &format!("must be between {min} and {max}"));
+    }
+
+    fn check_job(&mut self, job: &JobSpec) {
+        let (task, is_service) = (&job.task, job.kind == JobKind::Service);
+        self.require(is_name(&job.name), "name", NAME_RULE);
+        let max_count = if is_service || job.gang { MAX_SERVICE_COUNT } else { MAX_BATCH_COUNT };
+        self.check_range("count", job.count, u32::from(!is_service), max_count);
+        self.check_range("priority", job.priority, 0, 100);
+        self.check_range("retries", job.retries, 0, 100);
+        self.check_range("max_parallel", job.max_parallel.unwrap_or(1), 1, MAX_BATCH_COUNT);
+        self.check_range("max_per_agent", job.max_per_agent.unwrap_or(1), 1, MAX_BATCH_COUNT);
+        self.check_range("update.max_parallel", job.update.max_parallel, 1, MAX_SERVICE_COUNT);
+        let starts_together = job.max_parallel.is_none_or(|max| max >= job.count);
+        self.require(
+            !job.gang || starts_together,
+            "max_parallel",
+            "a gang starts all tasks together; remove this key",
+        );
+        self.require(job.after.iter().all(|name| is_name(name)), "after", NAME_RULE);
+        self.require(!job.after.contains(&job.name), "after", "a job cannot wait for itself");
+        for (key, length, max) in [
+            ("after", job.after.len(), 64),
+            ("spread", job.spread.len(), 4),
+            ("constraints", task.constraints.len(), 16),
+            ("ports", task.ports.len(), 16),
+            ("persistent_volumes", task.persistent_volumes.len(), 8),
+            (
+                "secrets",
+                task.secrets.len() + usize::from(task.image_secret.is_some()),
+                secret::MAX_PER_CONTAINER,
+            ),
+        ] {
+            self.require(length <= max, key, &format!("has {length} entries, at most {max} are allowed"));
+        }
+        for (key, is_set, kind) in [
+            ("per_agent", job.per_agent, JobKind::Service),
+            ("routes", !job.routes.is_empty(), JobKind::Service),
+            ("health", task.health.is_some(), JobKind::Service),
+            ("persistent_volumes", !task.persistent_volumes.is_empty(), JobKind::Service),
+            ("max_parallel", job.max_parallel.is_some(), JobKind::Batch),
+            ("retries", job.retries > 0, JobKind::Batch),
+            ("timeout", task.timeout_ms.is_some(), JobKind::Batch),
+            ("after", !job.after.is_empty(), JobKind::Batch),
+            ("gang", job.gang, JobKind::Batch),
+            ("schedule", job.schedule.is_some(), JobKind::Batch),
+        ] {
+            self.require(!is_set || job.kind == kind, key, &format!("needs kind = \"{}\"", kind.as_str()));
+        }
+        self.0.extend(job.schedule.as_ref().and_then(|schedule| schedule.validate().err()));
+    }
+
+    fn check_durations(&mut self, job: &JobSpec) {
+        let (task, update) = (&job.task, &job.update);
+        let health = task.health.clone().unwrap_or_default();
+        let deadline_ms = job.schedule.as_ref().and_then(|schedule| schedule.starting_deadline_ms);
+        for (key, value, min) in [
+            ("lost_after", Some(job.lost_after_ms), 0),
+            ("shutdown_delay", Some(job.shutdown_delay_ms), 0),
+            ("restart.delay", Some(job.restart.delay_ms), 10),
+            ("restart.max_delay", Some(job.restart.max_delay_ms), job.restart.delay_ms),
+            ("update.min_healthy_time", Some(update.min_healthy_time_ms), 0),
+            ("update.healthy_deadline", Some(update.healthy_deadline_ms), 100),
+            ("health.interval", Some(health.interval_ms), 10),
+            ("health.timeout", Some(health.timeout_ms), 10),
+            ("health.grace_period", Some(health.grace_period_ms), 0),
+            ("kill_grace_period", task.kill_grace_period_ms, 0),
+            ("timeout", task.timeout_ms, 1),
+            ("schedule.starting_deadline", deadline_ms, 1000),
+        ] {
+            let holds = value.is_none_or(|value| (min..=MAX_DURATION_MS).contains(&value));
+            self.require(holds, key, &format!("must be between {min}ms and 366d"));
+        }
+        self.require(
+            update.min_healthy_time_ms < update.healthy_deadline_ms,
+            "update",
+            "`healthy_deadline` must be longer than `min_healthy_time`",
+        );
+    }
+
+    fn check_command(&mut self, task: &TaskTemplate) {
+        let has_image = task.image.is_some();
+        self.require(
+            task.command.is_some() || !task.args.is_empty() || has_image,
+            "command",
+            "missing; set `command`, `args` or `image`",
+        );
+        self.require(
+            task.command.is_none() || task.args.is_empty(),
+            "args",
+            "`command` is a whole shell command; set only one of the two",
+        );
+        for (key, text) in [
+            ("command", &task.command),
+            ("image", &task.image),
+            ("user", &task.user),
+            ("network", &task.network),
+        ] {
+            let holds = text.as_ref().is_none_or(|text| !text.trim().is_empty() && !text.contains('\0'));
+            self.require(holds, key, "must not be empty or contain NUL");
+        }
+        for (key, is_set) in [
+            ("force_pull", task.force_pull),
+            ("image_secret", task.image_secret.is_some()),
+            ("network", task.network.is_some()),
+        ] {
+            self.require(!is_set || has_image, key, "needs `image`");
+        }
+        if let Some(Err(error)) = task.image_secret.as_deref().map(secret::validate_name) {
+            self.require(false, "image_secret", &error.to_string());
+        }
+        let mut variables: BTreeSet<String> = RESERVED_VARIABLES.map(str::to_owned).into();
+        for (index, port) in task.ports.iter().enumerate() {
+            let name = port_variable(port);
+            variables.insert(format!("HOST_{name}"));
+            self.require(variables.insert(name), &format!("ports[{index}]"), "another port has this name");
+        }
+        for (name, value) in &task.env {
+            let key = format!("env.{name}");
+            self.require(
+                !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'),
+                &key,
+                "invalid name, or a value with NUL",
+            );
+            self.require(variables.insert(name.clone()), &key, "Tepui sets this variable; use another name");
+        }
+        for (index, binding) in task.secrets.iter().enumerate() {
+            let key = format!("secrets[{index}]");
+            match secret::parse_binding(binding) {
+                Ok(variable) => self.require(
+                    variables.insert(variable.name().to_owned()),
+                    &key,
+                    "its variable or file is already set",
+                ),
+                Err(error) => self.require(false, &key, &error.to_string()),
+            }
+        }
+        for (index, file) in task.fetch.iter().enumerate() {
+            self.require(
+                file.uri.contains(':') || file.uri.starts_with('/'),
+                &format!("fetch[{index}].uri"),
+                "expected a URL, or an absolute path on the agents",
+            );
+            let is_inside = file
+                .output_file
+                .as_ref()
+                .is_none_or(|path| secret::is_file_path(path) && !path.starts_with('/'));
+            self.require(
+                is_inside,
+                &format!("fetch[{index}].output_file"),
+                "expected a relative path without `..`",
+            );
+        }
+    }
+
+    fn check_resources(&mut self, task: &TaskTemplate) {
+        for (name, amount) in &task.resources {
+            let key = format!("resources.{name}");
+            self.require(
+                !name.is_empty() && name != "ports",
+                &key,
+                "not a scalar resource; request ports with ports = [\"http\"]",
+            );
+            self.require(
+                *amount == 0.0 || (0.001..=1e12).contains(amount),
+                &key,
+                "must be 0, or between 0.001 and 1e12",
+            );
+            self.require(name != "gpus" || amount.fract() == 0.0, &key, "must be a whole number");
+        }
+        self.require(task.scalars().next().is_some(), "resources", "a task needs some resources");
+        let mut paths = BTreeSet::new();
+        for (index, volume) in task.volumes.iter().enumerate() {
+            self.require(
+                secret::is_file_path(&volume.path) && paths.insert(&volume.path),
+                &format!("volumes[{index}].path"),
+                "expected a path without `..` that no other volume has",
+            );
+            self.require(
+                volume.host_path.starts_with('/'),
+                &format!("volumes[{index}].host_path"),
+                "expected an absolute path",
+            );
+        }
+        for (index, volume) in task.persistent_volumes.iter().enumerate() {
+            let key = |name| format!("persistent_volumes[{index}].{name}");
+            let is_file_name = secret::is_file_path(&volume.path) && !volume.path.contains('/');
+            self.require(
+                is_file_name && paths.insert(&volume.path),
+                &key("path"),
+                "expected a unique directory name such as \"data\"; put an absolute path in `mount`",
+            );
+            self.require(volume.size_mb > 0, &key("size"), "expected a size in MiB, such as 1024");
+            let is_absolute = volume
+                .mount
+                .as_ref()
+                .is_none_or(|path| path.starts_with('/') && secret::is_file_path(path) && paths.insert(path));
+            self.require(is_absolute, &key("mount"), "expected an absolute path that no other volume has");
+        }
+    }
+
+    fn check_ports(&mut self, job: &JobSpec) {
+        let task = &job.task;
+        let unknown = format!("no such port; `ports` is {:?}", task.ports);
+        self.require(task.ports.iter().all(|port| is_name(port)), "ports", NAME_RULE);
+        self.require(
+            !task.ports.iter().any(|port| port.parse::<u64>().is_ok()),
+            "ports",
+            "ports are assigned dynamically; give each a name such as \"http\"",
+        );
+        self.require(
+            task.ports.is_empty() || task.network.as_deref() != Some("none"),
+            "ports",
+            "the network `none` has no ports",
+        );
+        self.require(
+            task.container_ports.is_empty() || task.network.is_some(),
+            "container_ports",
+            "needs network = \"bridge\" or a CNI network",
+        );
+        for (name, number) in &task.container_ports {
+            let key = format!("container_ports.{name}");
+            self.require(task.ports.contains(name), &key, &unknown);
+            self.check_range(&key, (*number).into(), 1, u16::MAX.into());
+        }
+        for (name, rule) in &job.routes {
+            self.require(
+                rule.is_ascii() && rule.contains('('),
+                &format!("routes.{name}"),
+                "expected a Traefik rule in ASCII, such as \"Host(`example.com`)\"",
+            );
+            self.require(task.ports.contains(name), &format!("routes.{name}"), &unknown);
+        }
+        let Some(health) = &task.health else { return };
+        self.check_range("health.failures", health.failures, 1, 1000);
+        self.require(
+            health.http.as_ref().is_none_or(|path| path.starts_with('/')),
+            "health.http",
+            "expected a path such as \"/health\"",
+        );
+        if health.command.is_some() {
+            self.require(
+                health.http.is_none() && health.port.is_none(),
+                "health.command",
+                "a command check has neither `http` nor `port`",
+            );
+        } else {
+            let port = health.port.as_ref().or(task.ports.first());
+            self.require(port.is_some_and(|port| task.ports.contains(port)), "health.port", &unknown);
+        }
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=63).contains(&name.len())
+        && !name.starts_with(['-', '_'])
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
+}

@@ -1,0 +1,9 @@
+//! Services, batch jobs and schedules on real processes.
+
+mod batch;
+mod cluster;
+mod driver;
+mod schedules;
+mod services;
+mod tenants;
+mod traffic;
