@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::images::ImageStore;
 use crate::layout::Layout;
-use crate::runtime::{AgentStats, Counter, LoopHandle};
+use crate::runtime::{AgentStats, Counter, LoopHandle, container_metrics};
 
 /// Threads per sweep. Removing a directory may wait for the disk, so one thread cannot keep up with a busy agent.
 const SWEEP_THREADS: usize = 4;
@@ -25,7 +25,7 @@ const SWEEP_THREADS: usize = 4;
 pub(crate) struct GarbageCollector {
     pub(crate) layout: Layout,
     /// Unused images are removed at the same age as sandboxes.
-    pub(crate) images: Option<ImageStore>,
+    pub(crate) images: ImageStore,
     /// Maximum age of a sandbox, before it is scaled down by disk usage.
     pub(crate) delay: Duration,
     pub(crate) interval: Duration,
@@ -56,7 +56,7 @@ impl GarbageCollector {
             let images = self.images.clone();
             let swept = tokio::task::spawn_blocking(move || {
                 let delay = allowed_age(delay, disk_used_fraction(layout.work_dir()), headroom);
-                images.inspect(|images| images.sweep(delay));
+                images.sweep(delay);
                 sweep(&layout, &known, listed_at, delay)
             });
             let Ok(SweepResult { removed, failed }) = swept.await else { continue };
@@ -96,14 +96,18 @@ pub(crate) fn sweep(
     listed_at: SystemTime,
     delay: Duration,
 ) -> SweepResult {
+    let pending = AtomicU64::new(0);
     let is_removable = |run: &Path| {
         let name = run.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let is_old = |changed: SystemTime| {
             changed < listed_at && SystemTime::now().duration_since(changed).is_ok_and(|age| age >= delay)
         };
-        !known.contains(name)
-            && fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir())
-            && last_modified(run).is_some_and(is_old)
+        if known.contains(name) || !fs::symlink_metadata(run).is_ok_and(|metadata| metadata.is_dir()) {
+            return false;
+        }
+        let is_due = last_modified(run).is_some_and(is_old);
+        pending.fetch_add(u64::from(!is_due), Ordering::Relaxed);
+        is_due
     };
     let frameworks = || entries(&layout.sandboxes()).flat_map(|agent| entries(&agent.join("frameworks")));
     // Iterate lazily: each command has an executor directory, and many thousands may be waiting for collection.
@@ -135,6 +139,7 @@ pub(crate) fn sweep(
         let _guard = layout.lock_parents_exclusive();
         remove_empty([&framework.join("executors"), &framework]);
     }
+    container_metrics::SANDBOXES_PENDING.set(pending.into_inner());
     SweepResult { removed: removed.into_inner(), failed: failed.into_inner() }
 }
 

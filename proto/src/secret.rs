@@ -12,6 +12,8 @@ pub const MAX_PER_CONTAINER: usize = 64;
 /// A secret variable whose name is this prefix and a path is delivered as a file at that path. Unlike a volume, it
 /// needs no `ContainerInfo`, which a driver cannot have.
 pub const FILE_PREFIX: &str = "TEPUI_SECRET_FILE:";
+/// The variable with the credentials for pulling a task's image. The agent does not pass it to the container.
+pub const REGISTRY_AUTH_VARIABLE: &str = "TEPUI_REGISTRY_AUTH";
 const MAX_NAME_BYTES: usize = 128;
 
 /// An invalid name or binding. The messages do not quote the input, which may be a value that was given by mistake.
@@ -97,16 +99,18 @@ pub fn is_secret_volume(volume: &v1::Volume) -> bool {
     volume.source.as_ref().is_some_and(|source| source.r#type() == v1::volume::source::Type::Secret)
 }
 
-/// Returns the names of the secrets that the variables and volumes of a task and of its executor reference.
+/// Returns the names of the secrets that the variables, volumes and images of a task and of its executor reference.
 pub fn referenced_names(task: &v1::TaskInfo) -> impl Iterator<Item = &str> {
     let commands = task.command.iter().chain(task.executor.iter().flat_map(|executor| &executor.command));
     let variables = commands.flat_map(|command| &command.environment).flat_map(|all| &all.variables);
     let containers =
         task.container.iter().chain(task.executor.iter().flat_map(|executor| &executor.container));
+    let images = containers.clone().filter_map(|container| container.mesos.as_ref()?.image.as_ref());
+    let logins = images.filter_map(|image| image.docker.as_ref()?.config.as_ref());
     let sources = containers.flat_map(|container| &container.volumes).flat_map(|volume| &volume.source);
     let secrets =
         variables.flat_map(|variable| &variable.secret).chain(sources.flat_map(|source| &source.secret));
-    secrets.filter_map(|secret| Some(secret.reference.as_ref()?.name()))
+    secrets.chain(logins).filter_map(|secret| Some(secret.reference.as_ref()?.name()))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use crate::tasks::kill::ShutdownState;
 use crate::tasks::task::{Phase, Task};
 use crate::timers::{Timer, Timers};
 use crate::updates::outbox::Outbox;
+use crate::updates::status::ContainerNetworks;
 use crate::{Config, Effect, ExecutorKey, Input, LogEvent, Now, TaskKey, VolumeName};
 
 /// The agent's state and decision logic.
@@ -45,6 +46,7 @@ pub struct Agent {
     pub(crate) frameworks: BTreeMap<String, v1::FrameworkInfo>,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,
     pub(crate) executors: BTreeMap<ExecutorKey, Executor>,
+    pub(crate) networks: ContainerNetworks,
     /// Reconciliation updates for tasks that this agent does not have. Dropped when the registration ends.
     pub(crate) reconciliations: BTreeMap<TaskKey, Outbox>,
     /// Completed tasks, executors and frameworks, for state queries.
@@ -175,6 +177,7 @@ impl Agent {
             ready: tasks.is_empty() && executors.is_empty(),
             tasks,
             executors,
+            networks: BTreeMap::new(),
             reconciliations: BTreeMap::new(),
             history,
             unverified_volumes: recovered.resources.volumes(),
@@ -204,6 +207,10 @@ impl Agent {
             Input::MasterEvent(event) => self.on_event(turn, *event),
             Input::CallAccepted(call) => self.on_call_accepted(turn, &call),
             Input::Checkpointed { id } => self.on_checkpointed(turn, id),
+            Input::LaunchProgress { task, message } => self.on_launch_progress(turn, &task, message),
+            Input::NetworkAttached { container_id, networks } => {
+                self.networks.insert(container_id, networks);
+            }
             Input::Launched { task, pid } => self.on_launched(turn, &task, pid),
             Input::LaunchFailed { task, message } => self.on_launch_failed(turn, &task, message),
             Input::Exited { task, exit } => self.on_exited(turn, &task, exit),
@@ -270,6 +277,7 @@ impl Agent {
                 }
                 Some((_, DeferredAction::ExecutorExited { executor, container_id, status })) => {
                     self.report_executor_exit(turn, &executor, status);
+                    self.networks.remove(&container_id);
                     turn.push(Effect::ExecutorForgotten { executor, container_id });
                 }
                 Some((_, DeferredAction::ExecutorRejected { executor })) => {

@@ -37,6 +37,10 @@ pub enum Input {
     CallAccepted(Box<agent_link::Call>),
     /// All records up to and including this one are durable.
     Checkpointed { id: u64 },
+    /// A slow step of a launch, such as an image pull, has made progress.
+    LaunchProgress { task: TaskKey, message: String },
+    /// A container has addresses of its own. Precedes its launch result or, after a restart, `Recovered`.
+    NetworkAttached { container_id: String, networks: Vec<v1::NetworkInfo> },
     /// The task's shim has started the command.
     Launched { task: TaskKey, pid: u32 },
     /// The command was not started and never will be.

@@ -31,7 +31,8 @@ impl Agent {
             return;
         }
         let state = details.state;
-        let mut status = build_task_status(&self.agent_id, &self.config, task, details, turn.now);
+        let mut status =
+            build_task_status(&self.agent_id, &self.config, &self.networks, task, details, turn.now);
         status.uuid = Some(self.ids.uuid());
         turn.log(LogEvent::TaskState { task: key.clone(), state });
         if state.is_terminal() {
@@ -168,6 +169,7 @@ impl Agent {
         let forgotten = Forgotten { framework_id: key.framework_id.clone(), task_id: key.task_id.clone() };
         self.checkpoint(turn, Kind::Forgotten(forgotten));
         if task.executor.is_none() {
+            self.networks.remove(&task.container_id);
             turn.push(Effect::Forgotten { task: key.clone(), container_id: task.container_id.clone() });
         }
         let executor = task.executor.as_ref().and_then(|key| self.executors.get(key));

@@ -1,43 +1,51 @@
-//! Image store: unpacks container images from a local directory of `docker save` archives and OCI layouts. Each image
-//! is unpacked once and never modified afterwards. Nothing is pulled over the network; operators copy images to the
-//! host with any tool.
+//! Image store: provides the root file systems of containers, from the image directory or else from a registry. Each
+//! image is unpacked once and never modified afterwards.
 //!
 //! ```text
-//! <dir>/<name>.tar                  an archive; `alpine:3.20` is alpine:3.20.tar
-//! <dir>/<name>/index.json           an OCI layout; the tag selects one of its manifests
-//! <work_dir>/images/<key>/root      unpacked; the key changes when the source does
-//!                         config    the image's runtime configuration
+//! in the agent   image_dir, reference, credentials, options ──► cache ──miss──► jobs
+//! in a helper    helper ──► registry or source ──► layers
 //! ```
+//!
+//! A pull is two jobs. Resolving the name proves that the caller's credentials may read the image, and is shared only
+//! by callers with the same credentials. The download is shared by all who resolved to the same manifest.
 
+mod cache;
+mod credentials;
+mod helper;
+mod image_dir;
+mod jobs;
 mod layers;
+mod options;
+mod reference;
+mod registry;
 mod source;
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
-use tokio::sync::Mutex;
+use tepui_agent_core::container::{ContainerOptions, ImageOptions};
+use tepui_proto::secret::REGISTRY_AUTH_VARIABLE;
+use tepui_proto::v1;
+use tepui_proto::v1::environment::Variable;
+use tokio_util::task::TaskTracker;
 
-use crate::error::format_error_chain;
-use crate::layout::{Layout, reset_age};
-use crate::runtime_dir::nested::with_descendants;
-use crate::runtime_dir::records;
-use source::ImageSource;
+use self::cache::{ImageCache, Lease, hash_key};
+use self::credentials::Credentials;
+use self::helper::Job;
+pub(crate) use self::helper::run_helper;
+use self::jobs::{JobRunner, ProgressTarget};
+pub use self::options::PullOptions;
+use self::reference::ImageReference;
+use crate::error::{Error, format_error_chain};
+use crate::layout::Layout;
+use crate::secrets::{OwnerIds, SecretResolver};
 
-/// Longer than unpacking any image takes.
-const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
-/// Minimum time to keep an image after its last use, however full the disk is: its container may still be waiting to
-/// launch.
-const MIN_RETENTION: Duration = Duration::from_secs(10 * 60);
-
-/// Runtime configuration of an image: environment, command and working directory.
+/// Runtime configuration of an image: environment, command, user and working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct RuntimeConfig {
@@ -46,6 +54,8 @@ pub(crate) struct RuntimeConfig {
     pub(crate) entrypoint: Option<Vec<String>>,
     pub(crate) cmd: Option<Vec<String>>,
     pub(crate) working_dir: Option<String>,
+    pub(crate) user: Option<String>,
+    pub(crate) stop_signal: Option<String>,
 }
 
 impl RuntimeConfig {
@@ -56,213 +66,217 @@ impl RuntimeConfig {
     }
 }
 
-/// An unpacked image.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// An unpacked image. It stays in the cache while this value exists, or a container's spec names its root.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Image {
     pub(crate) root: PathBuf,
     pub(crate) runtime: RuntimeConfig,
+    pub(crate) lease: Lease,
 }
 
 /// Why an image is not available.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ImageError {
-    #[error("this agent has no image directory; start it with --image-dir")]
-    NoImageDir,
-    #[error("image '{name}': {}", format_error_chain(.cause))]
-    Unpack { name: String, cause: io::Error },
-    #[error("image '{name}' was not unpacked within {UNPACK_TIMEOUT:?}")]
-    Timeout { name: String },
-    #[error("the agent is stopping")]
-    AgentStopping,
+#[error("image '{name:.400}': {reason}")]
+pub(crate) struct ImageError {
+    name: String,
+    reason: String,
+}
+
+/// Why a step failed. The message contains no credentials and no text of a response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Failure {
+    kind: FailureKind,
+    message: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum FailureKind {
+    Permanent,
+    Transient,
+    Denied,
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self { kind: FailureKind::Permanent, message }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        let is_limit = error.kind() == io::ErrorKind::QuotaExceeded;
+        (format_error_chain(&error) + if is_limit { "; see the agent's --max-image-size" } else { "" }).into()
+    }
+}
+
+/// The image of a container, and the secret with the credentials for it.
+pub(crate) struct ImageRequest {
+    image: ImageOptions,
+    secret: Option<Variable>,
+}
+
+impl ImageRequest {
+    /// Returns what a validated container requests, and removes the credentials from the command's environment.
+    pub(crate) fn take(command: &mut v1::CommandInfo, container: Option<&v1::ContainerInfo>) -> Option<Self> {
+        let mut image = ContainerOptions::parse(Some(container?)).ok()?.image?;
+        let variable = command.environment.as_mut().and_then(|environment| {
+            environment.variables.extract_if(.., |variable| variable.name() == REGISTRY_AUTH_VARIABLE).last()
+        });
+        let config = image.config.take().map(|secret| Variable {
+            name: Some("image.docker.config".to_owned()),
+            secret: Some(secret),
+            ..Default::default()
+        });
+        Some(Self { image, secret: config.or(variable) })
+    }
 }
 
 /// The image store of an agent. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ImageStore {
-    dir: PathBuf,
-    layout: Layout,
-    /// Only one image is unpacked at a time, since several would only compete for the disk.
-    unpacking: Arc<Mutex<()>>,
+    image_dir: Option<PathBuf>,
+    options: Arc<PullOptions>,
+    cache: Arc<ImageCache>,
+    jobs: Arc<JobRunner>,
 }
 
 impl ImageStore {
-    pub(crate) fn new(dir: PathBuf, layout: Layout) -> Self {
-        Self { dir, layout, unpacking: Arc::default() }
-    }
-
-    /// Returns an image, unpacking it if necessary.
-    ///
     /// # Errors
-    /// The image does not exist, is corrupt, or took too long to unpack.
-    pub(crate) async fn get(&self, name: &str) -> Result<Image, ImageError> {
-        let result = tokio::time::timeout(UNPACK_TIMEOUT, self.get_serialized(name)).await;
-        result.unwrap_or_else(|_| Err(ImageError::Timeout { name: name.to_owned() }))
+    /// An option, or a file that it names, is invalid.
+    pub(crate) fn new(
+        image_dir: Option<PathBuf>,
+        options: PullOptions,
+        layout: Layout,
+        shim_command: Vec<OsString>,
+        tracker: TaskTracker,
+    ) -> Result<Self, Error> {
+        options.validate().map_err(Error::Config)?;
+        let cache = Arc::new(ImageCache::new(layout, options.cache_bytes));
+        let jobs = Arc::new(JobRunner::new(cache.clone(), &options, shim_command, tracker));
+        Ok(Self { image_dir, options: Arc::new(options), cache, jobs })
     }
 
-    /// Removes images that no container uses and that were last used more than `delay` ago. Does nothing while an image
-    /// is being unpacked. Blocking.
+    /// Returns an image, pulling and unpacking it if necessary. The work stops when no caller waits for it.
+    pub(crate) fn get<'a>(
+        &'a self,
+        request: ImageRequest,
+        secrets: &'a SecretResolver,
+        owner: OwnerIds,
+        progress: ProgressTarget<'a>,
+    ) -> BoxFuture<'a, Result<Image, ImageError>> {
+        Box::pin(async move {
+            let timeout = self.options.timeout;
+            let reason =
+                match tokio::time::timeout(timeout, self.find(&request, secrets, owner, progress)).await {
+                    Ok(Ok(image)) => return Ok(image),
+                    Ok(Err(failure)) => failure.message,
+                    Err(_) => format!("not ready within {timeout:?}; see the agent's --image-pull-timeout"),
+                };
+            Err(ImageError { name: request.image.name, reason })
+        })
+    }
+
+    /// Removes what was last used more than `delay` ago or exceeds the cache's size. Blocking.
     pub(crate) fn sweep(&self, delay: Duration) {
-        if let Ok(_guard) = self.unpacking.try_lock() {
-            sweep(&self.layout, delay.max(MIN_RETENTION));
-        }
+        self.cache.sweep(delay);
     }
 
-    async fn get_serialized(&self, name: &str) -> Result<Image, ImageError> {
-        // Held until the blocking work is done, even if the caller stops waiting.
-        let guard = self.unpacking.clone().lock_owned().await;
-        let (dir, layout, image) = (self.dir.clone(), self.layout.clone(), name.to_owned());
-        let work = move || {
-            let _guard = guard;
-            get(&dir, &layout, &image)
-        };
-        let result = tokio::task::spawn_blocking(work).await;
-        let result = result.map_err(|_| ImageError::AgentStopping)?;
-        result.map_err(|cause| ImageError::Unpack { name: name.to_owned(), cause })
-    }
-}
-
-/// Returns an image, unpacking it if necessary. Blocking.
-fn get(dir: &Path, layout: &Layout, name: &str) -> io::Result<Image> {
-    let source = find_source(dir, name)?;
-    let store = layout.images();
-    let image_dir = store.join(cache_key(&source)?);
-    if !image_dir.exists() {
-        // Images contain setuid programs, which must not be reachable from outside a container.
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
-        let temp = store.join(format!("draft-{}", uuid::Uuid::new_v4()));
-        let result = unpack(&source, &temp).and_then(|()| fs::rename(&temp, &image_dir));
-        if let Err(error) = result {
-            let _ignored = fs::remove_dir_all(&temp);
-            return Err(error);
-        }
-        tracing::info!(name, source = %source.path.display(), "image unpacked");
-    }
-    // Mark it as recently used.
-    reset_age(&image_dir);
-    let runtime = serde_json::from_slice(&fs::read(image_dir.join("config"))?)?;
-    Ok(Image { root: image_dir.join("root"), runtime })
-}
-
-fn unpack(source: &ImageSource, image_dir: &Path) -> io::Result<()> {
-    let root = image_dir.join("root");
-    fs::create_dir_all(&root)?;
-    let runtime = source.open(image_dir, |layer, digest| layers::apply(layer, digest, &root))?;
-    fs::write(image_dir.join("config"), serde_json::to_vec(&runtime)?)
-}
-
-/// Finds the archive or layout for an image name.
-fn find_source(dir: &Path, name: &str) -> io::Result<ImageSource> {
-    let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-    if name.is_empty() || !is_inside {
-        return Err(io::Error::other("invalid image name"));
-    }
-    // A colon before the last slash separates a registry's port.
-    let after_slash = name.rfind('/').map_or(0, |slash| slash + 1);
-    let (repository, tag) = match name[after_slash..].rfind(':') {
-        Some(colon) => (&name[..after_slash + colon], &name[after_slash + colon + 1..]),
-        None => (name, "latest"),
-    };
-    for archive in [format!("{name}.tar"), format!("{repository}:{tag}.tar")] {
-        let path = dir.join(archive);
-        if path.is_file() {
-            return Ok(ImageSource { path, tag: tag.to_owned() });
-        }
-    }
-    for layout in [name, repository] {
-        let path = dir.join(layout);
-        if path.join("index.json").is_file() {
-            return Ok(ImageSource { path, tag: tag.to_owned() });
-        }
-    }
-    let dir = dir.display();
-    Err(io::Error::other(format!("found neither {dir}/{name}.tar nor {dir}/{repository}/index.json")))
-}
-
-/// Returns a cache key that changes whenever the source does.
-fn cache_key(source: &ImageSource) -> io::Result<String> {
-    let file = if source.path.is_dir() { source.path.join("index.json") } else { source.path.clone() };
-    let metadata = fs::metadata(&file)?;
-    let stamp = format!(
-        "{}\n{}\n{}\n{}\n{}",
-        file.display(),
-        source.tag,
-        metadata.len(),
-        metadata.mtime(),
-        metadata.mtime_nsec()
-    );
-    let digest = Sha256::digest(stamp.as_bytes());
-    Ok(hex::encode(&digest[..16]))
-}
-
-/// Returns the root directories of the images that containers use. Blocking.
-fn images_in_use(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
-    let mut used = BTreeSet::new();
-    for entry in fs::read_dir(layout.containers())? {
-        for dir in with_descendants(entry?.path()) {
-            match records::read_spec(&dir) {
-                Ok(spec) => used
-                    .extend(spec.namespaces.and_then(|view| view.root).map(|root| PathBuf::from(root.image))),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
+    async fn find(
+        &self,
+        request: &ImageRequest,
+        secrets: &SecretResolver,
+        owner: OwnerIds,
+        progress: ProgressTarget<'_>,
+    ) -> Result<Image, Failure> {
+        let mut missing = "this agent has no --image-dir".to_owned();
+        if let Some(dir) = self.image_dir.clone() {
+            let name = request.image.name.clone();
+            let found = run_blocking(move || {
+                let source = image_dir::find_source(&dir, &name)?;
+                Ok((image_dir::cache_key(&source)?, Job::Unpack { path: source.path, tag: source.tag }))
+            });
+            match found.await {
+                Ok((key, job)) => return self.open_or_create(&key, job, None).await,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => missing = error.to_string(),
+                Err(error) => return Err(error.into()),
             }
         }
-    }
-    Ok(used)
-}
-
-/// Removes images unused for longer than `delay`, and the leftovers of interrupted unpacking. Blocking.
-fn sweep(layout: &Layout, delay: Duration) {
-    let unpacked: Vec<_> = fs::read_dir(layout.images()).into_iter().flatten().flatten().collect();
-    if unpacked.is_empty() {
-        return;
-    }
-    let used = match images_in_use(layout) {
-        Ok(used) => used,
-        Err(error) => return tracing::warn!(%error, "failed to list the images in use; keeping all"),
-    };
-    for entry in unpacked {
-        let path = entry.path();
-        let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        let age = modified.ok().and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-        let is_temp = entry.file_name().to_string_lossy().starts_with("draft-");
-        if is_temp || (age > delay && !used.contains(&path.join("root"))) {
-            tracing::info!(path = %path.display(), "removing an unused image");
-            // Rename first, so that a partly deleted image is never mistaken for a complete one.
-            let temp = layout.images().join(format!("draft-{}", uuid::Uuid::new_v4()));
-            if let Err(error) = fs::rename(&path, &temp).and_then(|()| fs::remove_dir_all(&temp)) {
-                tracing::warn!(path = %path.display(), %error, "failed to remove an image");
+        if !self.options.enabled {
+            return Err(format!("{missing}, and pulls are disabled (--image-pulls)").into());
+        }
+        let credentials = match (&request.secret, &request.image.credential) {
+            (Some(secret), _) => {
+                let value = secrets.read(owner, secret).await.map_err(|error| error.to_string())?;
+                Credentials::parse_secret(&value)
+                    .map_err(|error| format!("invalid registry secret: {error}"))?
             }
+            (None, Some(login)) => Credentials::for_origin(login.principal(), login.secret()),
+            (None, None) => Credentials::default(),
+        };
+        self.pull(&request.image, credentials, progress).await
+    }
+
+    async fn pull(
+        &self,
+        wanted: &ImageOptions,
+        credentials: Credentials,
+        progress: ProgressTarget<'_>,
+    ) -> Result<Image, Failure> {
+        let reference = ImageReference::parse(&wanted.name, &self.options.default_host()?)?;
+        let (options, cache, force_pull) = (self.options.clone(), self.cache.clone(), wanted.force_pull);
+        let (mut remote, grant, cached) = run_blocking(move || {
+            let remote = options.locate(reference, &credentials).map_err(io::Error::other)?;
+            let grant = remote.grant_key();
+            let cached = if force_pull { None } else { cache.open_granted(&grant) };
+            Ok((remote, grant, cached))
+        })
+        .await?;
+        if let Some(image) = cached {
+            return Ok(image);
         }
+        let cache = self.cache.clone();
+        let resolved = match self.jobs.run(&grant, Job::Resolve(remote.clone()), progress).await {
+            Err(failure) if failure.kind == FailureKind::Denied => {
+                let _never_granted = run_blocking(move || cache.revoke(&grant)).await;
+                return Err(failure);
+            }
+            result => result?.ok_or_else(|| "the pull helper returned no manifest".to_owned())?,
+        };
+        // Anyone can serve a copy of a private manifest, so its digest alone must not select the tree.
+        let key = hash_key(&[&remote.reference.registry, &remote.reference.repository, &resolved.digest]);
+        remote.endpoints.drain(..resolved.endpoint);
+        let image = self.open_or_create(&key, Job::Download(remote, resolved), progress).await?;
+        if let Err(error) = run_blocking(move || cache.grant(&grant, &key)).await {
+            tracing::warn!(%error, "failed to record a pull; the next task will ask the registry again");
+        }
+        Ok(image)
+    }
+
+    async fn open_or_create(
+        &self,
+        key: &str,
+        job: Job,
+        progress: ProgressTarget<'_>,
+    ) -> Result<Image, Failure> {
+        let _lease = self.cache.lease(key);
+        let open = || {
+            let (cache, key) = (self.cache.clone(), key.to_owned());
+            run_blocking(move || cache.open(&key))
+        };
+        if let Ok(image) = open().await {
+            return Ok(image);
+        }
+        self.jobs.run(key, job, progress).await?;
+        Ok(open().await?)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
 
-    #[test]
-    fn names_resolve_only_to_archives_and_layouts_in_the_image_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
-        for path in ["alpine:3.20.tar", "plain:latest.tar", "host:5000/team/app:1.tar"] {
-            fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
-            fs::write(dir.join(path), "").unwrap();
-        }
-        fs::create_dir_all(dir.join("oci/tool")).unwrap();
-        fs::write(dir.join("oci/tool/index.json"), "{}").unwrap();
-        let found = |name: &str| {
-            find_source(dir, name)
-                .map(|source| (source.path.strip_prefix(dir).unwrap().display().to_string(), source.tag))
-                .map_err(|error| error.to_string())
-        };
-        let good = |path: &str, tag: &str| Ok((path.to_owned(), tag.to_owned()));
-        assert_eq!(found("alpine:3.20"), good("alpine:3.20.tar", "3.20"));
-        assert_eq!(found("plain"), good("plain:latest.tar", "latest"));
-        assert_eq!(found("host:5000/team/app:1"), good("host:5000/team/app:1.tar", "1"));
-        assert_eq!(found("oci/tool:2"), good("oci/tool", "2"));
-        assert!(found("alpine").unwrap_err().contains("alpine.tar"));
-        for name in ["", "../alpine:3.20", "/etc", "a/../../b"] {
-            assert!(found(name).unwrap_err().contains("invalid image name"), "{name}");
-        }
-    }
+fn format_size(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / 1_048_576.0)
 }

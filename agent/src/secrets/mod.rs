@@ -78,6 +78,23 @@ pub(crate) fn is_secret(variable: &Variable) -> bool {
 }
 
 impl SecretResolver {
+    /// Returns the value of a secret variable that the agent itself uses.
+    pub(crate) async fn read(
+        &self,
+        [agent_id, framework_id, executor_id]: OwnerIds,
+        variable: &Variable,
+    ) -> Result<Vec<u8>, SecretError> {
+        let Some(name) = validate(variable)? else {
+            let value = variable.secret.as_ref().and_then(|secret| secret.value.as_ref());
+            return Ok(value.map(|value| value.data().to_vec()).unwrap_or_default());
+        };
+        let request = ReleaseRequest { agent_id, framework_id, executor_id, names: vec![name.to_owned()] };
+        self.fetch(&request)
+            .await?
+            .remove(name)
+            .ok_or_else(|| invalid(variable, "the master did not return it"))
+    }
+
     /// Replaces the secrets of a normalized command with placeholders, and returns their values.
     pub(crate) async fn resolve(
         &self,

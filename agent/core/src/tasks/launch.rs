@@ -85,6 +85,19 @@ impl Agent {
         turn.push(Effect::Launch(Box::new(launch)));
     }
 
+    /// Reports progress unless an update is unacknowledged, so that a slow framework gets no backlog.
+    pub(crate) fn on_launch_progress(&mut self, turn: &mut Turn<'_>, key: &TaskKey, message: String) {
+        let Some(task) = self.tasks.get(key) else { return };
+        let is_new = task.outbox.latest().is_none_or(|status| status.message() != message);
+        if task.phase == Phase::Launching && task.kill.is_none() && task.outbox.is_empty() && is_new {
+            self.report(
+                turn,
+                key,
+                StatusDetails::executor(v1::TaskState::TaskStarting).with_message(message),
+            );
+        }
+    }
+
     pub(crate) fn on_launched(&mut self, turn: &mut Turn<'_>, key: &TaskKey, pid: u32) {
         let Some(task) = self.tasks.get_mut(key).filter(|task| task.phase == Phase::Launching) else {
             turn.warn(format!("unexpected start of task {key}, which is not launching"));

@@ -140,6 +140,7 @@ impl Agent {
         let former = std::mem::replace(&mut task.container_id, container_id);
         let launch_seq = task.launch_seq;
         self.defer_until_durable(record, DeferredAction::Accepted { task: key.clone(), launch_seq });
+        self.networks.remove(&former);
         turn.push(Effect::Forgotten { task: key.clone(), container_id: former });
     }
 

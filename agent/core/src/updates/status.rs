@@ -1,10 +1,15 @@
 //! Builds status updates, and fills in the fields common to all updates that the agent generates.
 
+use std::collections::BTreeMap;
+
 use tepui_proto::v1;
 use v1::task_status::{Reason, Source};
 
 use crate::tasks::task::Task;
-use crate::{Config, ExceededLimit, LimitedResource, Now, TaskKey};
+use crate::{Agent, Config, ExceededLimit, LimitedResource, Now, TaskKey};
+
+/// The networks of the containers that have a network namespace, by container ID.
+pub(crate) type ContainerNetworks = BTreeMap<String, Vec<v1::NetworkInfo>>;
 
 /// The fields that vary between status updates.
 pub(crate) struct StatusDetails {
@@ -100,6 +105,7 @@ pub(crate) fn build_status(
 pub(crate) fn build_task_status(
     agent_id: &str,
     config: &Config,
+    networks: &ContainerNetworks,
     task: &Task,
     details: StatusDetails,
     now: Now,
@@ -109,18 +115,41 @@ pub(crate) fn build_task_status(
         status.executor_id = Some(executor.wire_executor_id());
     }
     task.checks.add_to(&mut status);
-    v1::TaskStatus { container_status: Some(Box::new(build_container_status(config, task))), ..status }
+    status.container_status = Some(Box::new(build_container_status(config, networks, task)));
+    status
 }
 
-pub(crate) fn build_container_status(config: &Config, task: &Task) -> v1::ContainerStatus {
-    let address = v1::network_info::IpAddress {
-        protocol: Some(v1::network_info::Protocol::IPv4.into()),
-        ip_address: Some(config.ip.clone()),
-    };
+pub(crate) fn build_container_status(
+    config: &Config,
+    networks: &ContainerNetworks,
+    task: &Task,
+) -> v1::ContainerStatus {
     v1::ContainerStatus {
-        network_infos: vec![v1::NetworkInfo { ip_addresses: vec![address], ..Default::default() }],
+        network_infos: find_networks(config, networks, &task.container_id),
         executor_pid: task.pid,
         container_id: Some(v1::ContainerId { value: Some(task.container_id.clone()), parent: None }),
         ..Default::default()
+    }
+}
+
+fn find_networks(config: &Config, networks: &ContainerNetworks, container_id: &str) -> Vec<v1::NetworkInfo> {
+    match networks.get(container_id) {
+        // Frameworks read the first entry without checking that it exists.
+        Some(own) if own.is_empty() => vec![v1::NetworkInfo::default()],
+        Some(own) => own.clone(),
+        None => {
+            let address = v1::network_info::IpAddress {
+                protocol: Some(v1::network_info::Protocol::IPv4.into()),
+                ip_address: Some(config.ip.clone()),
+            };
+            vec![v1::NetworkInfo { ip_addresses: vec![address], ..Default::default() }]
+        }
+    }
+}
+
+impl Agent {
+    /// Returns the networks of a container, or the host's address if it has no network namespace.
+    pub fn network_infos(&self, container_id: &str) -> Vec<v1::NetworkInfo> {
+        find_networks(&self.config, &self.networks, container_id)
     }
 }

@@ -1,0 +1,240 @@
+//! Image cache: unpacked images and compressed layers on disk, with LRU eviction. Most functions block.
+//!
+//! ```text
+//! <work_dir>/images/<key>/root, config, size    an image, renamed into place when complete
+//!                   blobs/<key>                 a verified layer, for other images that contain it
+//!                   grants/<key>                the image to which a name resolved for one set of credentials
+//!                   draft-<uuid>/               being written or deleted
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use sha2::{Digest, Sha256};
+
+use super::{Image, RuntimeConfig, format_size};
+use crate::layout::{Layout, reset_age};
+use crate::runtime_dir::nested::with_descendants;
+use crate::runtime_dir::records;
+
+/// Part of every key. Increase it when layers are applied differently, so that older trees are not reused.
+const FORMAT_VERSION: u8 = 2;
+/// An image does not expire sooner than this after its last use, however full the disk is.
+const MIN_RETENTION: Duration = Duration::from_secs(10 * 60);
+const MAX_GRANTS: usize = 10_000;
+const DRAFT_PREFIX: &str = "draft-";
+const GRANTS: &str = "grants";
+/// Name of the directory of compressed layers, in the cache and in a draft.
+pub(super) const BLOBS: &str = "blobs";
+
+/// Protects a directory of the cache from eviction.
+pub(crate) type Lease = Arc<()>;
+
+pub(super) fn hash_key(parts: &[&str]) -> String {
+    let mut hash = Sha256::new_with_prefix([FORMAT_VERSION]);
+    for part in parts {
+        hash.update(part.len().to_le_bytes());
+        hash.update(part);
+    }
+    hex::encode(hash.finalize())
+}
+
+/// Completes a draft whose root is unpacked, and makes it durable.
+pub(super) fn finish_draft(draft: &Path, runtime: &RuntimeConfig, size_bytes: u64) -> io::Result<()> {
+    fs::write(draft.join("config"), serde_json::to_vec(runtime)?)?;
+    fs::write(draft.join("size"), size_bytes.to_string())?;
+    Ok(rustix::fs::syncfs(File::open(draft)?)?)
+}
+
+pub(super) struct ImageCache {
+    layout: Layout,
+    dir: PathBuf,
+    max_bytes: u64,
+    leases: Mutex<BTreeMap<PathBuf, Lease>>,
+    /// Held while entries are added or evicted.
+    updating: Mutex<()>,
+}
+
+struct Entry {
+    path: PathBuf,
+    age: Duration,
+    /// `None` for a directory that is not an image of this format.
+    size_bytes: Option<u64>,
+}
+
+impl ImageCache {
+    pub(super) fn new(layout: Layout, max_bytes: u64) -> Self {
+        Self { dir: layout.images(), layout, max_bytes, leases: Mutex::default(), updating: Mutex::default() }
+    }
+
+    pub(super) fn lease(&self, key: &str) -> Lease {
+        lock(&self.leases).entry(self.dir.join(key)).or_default().clone()
+    }
+
+    /// Returns an image and marks it as recently used.
+    pub(super) fn open(&self, key: &str) -> io::Result<Image> {
+        let (lease, dir) = (self.lease(key), self.dir.join(key));
+        let runtime = serde_json::from_slice(&fs::read(dir.join("config"))?)?;
+        reset_age(&dir);
+        Ok(Image { root: dir.join("root"), runtime, lease })
+    }
+
+    /// A torn grant names no image, so it only causes another request to the registry.
+    pub(super) fn open_granted(&self, grant: &str) -> Option<Image> {
+        let file = File::open(self.dir.join(GRANTS).join(grant)).ok()?;
+        let _expires_early = file.set_modified(SystemTime::now());
+        self.open(&io::read_to_string(file).ok()?).ok()
+    }
+
+    pub(super) fn grant(&self, grant: &str, key: &str) -> io::Result<()> {
+        fs::create_dir_all(self.dir.join(GRANTS))?;
+        fs::write(self.dir.join(GRANTS).join(grant), key)
+    }
+
+    pub(super) fn revoke(&self, grant: &str) -> io::Result<()> {
+        fs::remove_file(self.dir.join(GRANTS).join(grant))
+    }
+
+    /// Returns an unused path in the cache.
+    pub(super) fn reserve_draft(&self) -> (PathBuf, Lease) {
+        let name = format!("{DRAFT_PREFIX}{}", uuid::Uuid::new_v4());
+        (self.dir.join(&name), self.lease(&name))
+    }
+
+    pub(super) fn create_dir(&self) -> io::Result<()> {
+        // Images contain setuid programs, which must not be reachable from outside a container.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)
+    }
+
+    /// Moves a finished draft into the cache. With `must_fit`, fails if the images in use leave no room for it.
+    pub(super) fn publish(&self, draft: &Path, key: &str, must_fit: bool) -> io::Result<()> {
+        let _guard = lock(&self.updating);
+        if self.open(key).is_ok() {
+            return Ok(());
+        }
+        let (unused, used_bytes) = self.list_images();
+        let size_bytes = read_size(draft).unwrap_or(0);
+        if must_fit && used_bytes + size_bytes > self.max_bytes {
+            let [size, used, max] = [size_bytes, used_bytes, self.max_bytes].map(format_size);
+            return Err(io::Error::other(format!(
+                "it needs {size}, but images in use take {used} of the cache's {max}; see the agent's --image-cache-size"
+            )));
+        }
+        for blob in fs::read_dir(draft.join(BLOBS)).into_iter().flatten().flatten() {
+            fs::create_dir_all(self.dir.join(BLOBS))?;
+            fs::rename(blob.path(), self.dir.join(BLOBS).join(blob.file_name()))?;
+        }
+        // Renaming a hard link onto the same file leaves both names.
+        let _absent = fs::remove_dir_all(draft.join(BLOBS));
+        fs::rename(draft, self.dir.join(key))?;
+        self.evict(unused, used_bytes + size_bytes, Duration::MAX);
+        Ok(())
+    }
+
+    /// Removes entries that are older than `max_age` or exceed the size limit, and the leftovers of a crash.
+    pub(super) fn sweep(&self, max_age: Duration) {
+        let _guard = lock(&self.updating);
+        let (unused, used_bytes) = self.list_images();
+        self.evict(unused, used_bytes, max_age.max(MIN_RETENTION));
+        for (index, grant) in list(&self.dir.join(GRANTS)).into_iter().enumerate() {
+            let is_evicted = fs::read_to_string(&grant.path).is_ok_and(|key| !self.dir.join(key).exists());
+            if index >= MAX_GRANTS || is_evicted {
+                let _gone = fs::remove_file(grant.path);
+            }
+        }
+    }
+
+    /// Returns the unused directories, most recent first, and the size of the images in use.
+    fn list_images(&self) -> (Vec<Entry>, u64) {
+        // A lease that ends after this line still counts, because its container's spec may be missed below.
+        lock(&self.leases).retain(|_, lease| Arc::strong_count(lease) > 1);
+        let mut entries = list(&self.dir);
+        entries.retain(|entry| !entry.path.ends_with(BLOBS) && !entry.path.ends_with(GRANTS));
+        if entries.is_empty() {
+            return (entries, 0);
+        }
+        let roots = find_used_roots(&self.layout)
+            .inspect_err(|error| tracing::warn!(%error, "failed to list the images in use; keeping all"))
+            .ok();
+        let used = entries.extract_if(.., |entry| {
+            roots.as_ref().is_none_or(|roots| roots.contains(&entry.path.join("root")))
+                || lock(&self.leases).contains_key(&entry.path)
+        });
+        let used_bytes = used.filter_map(|entry| entry.size_bytes).sum();
+        (entries, used_bytes)
+    }
+
+    /// Keeps the most recent entries that fit. Images come first, because only they start without a registry.
+    fn evict(&self, unused: Vec<Entry>, mut total_bytes: u64, max_age: Duration) {
+        for Entry { path, age, size_bytes } in unused.into_iter().chain(list(&self.dir.join(BLOBS))) {
+            if let Some(bytes) =
+                size_bytes.filter(|bytes| age <= max_age && total_bytes + bytes <= self.max_bytes)
+            {
+                total_bytes += bytes;
+            } else if let Err(error) = self.remove(&path) {
+                tracing::warn!(path = %path.display(), %error, "failed to remove an image");
+            }
+        }
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        if !path.is_dir() {
+            return fs::remove_file(path);
+        }
+        let (draft, _lease) = self.reserve_draft();
+        let leases = lock(&self.leases);
+        if leases.contains_key(path) {
+            return Ok(());
+        }
+        // Rename first, so that a partly deleted image is never mistaken for a complete one.
+        fs::rename(path, &draft)?;
+        drop(leases);
+        tracing::info!(path = %path.display(), "removing an unused image");
+        fs::remove_dir_all(draft)
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn read_size(image: &Path) -> Option<u64> {
+    fs::read_to_string(image.join("size")).ok()?.parse().ok()
+}
+
+/// Lists a directory, most recently used first.
+fn list(dir: &Path) -> Vec<Entry> {
+    let (mut entries, now) = (Vec::new(), SystemTime::now());
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
+        let is_draft = entry.file_name().to_string_lossy().starts_with(DRAFT_PREFIX);
+        let size_bytes =
+            if metadata.is_dir() { read_size(&path).filter(|_| !is_draft) } else { Some(metadata.len()) };
+        let age = metadata.modified().ok().and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
+        entries.push(Entry { path, age, size_bytes });
+    }
+    entries.sort_by_key(|entry| entry.age);
+    entries
+}
+
+/// Returns the image roots of the containers that have not exited.
+fn find_used_roots(layout: &Layout) -> io::Result<BTreeSet<PathBuf>> {
+    let mut used = BTreeSet::new();
+    for entry in fs::read_dir(layout.containers())? {
+        for dir in with_descendants(entry?.path()) {
+            match records::read_spec(&dir) {
+                Ok(_) if matches!(records::read_exit(&dir), Ok(Some(_))) => {}
+                Ok(spec) => used
+                    .extend(spec.namespaces.and_then(|view| view.root).map(|root| PathBuf::from(root.image))),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(used)
+}

@@ -1,0 +1,136 @@
+//! Settings for pulling and caching images. The files that they name are read for every launch, so they can be rotated.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use super::credentials::{Credentials, Login};
+use super::layers::UnpackLimits;
+use super::reference::{DOCKER_HUB, ImageReference, parse_host, strip_port, strip_scheme};
+use super::registry::{Endpoint, RemoteImage};
+use crate::error::format_error_chain;
+
+/// Settings for pulling and caching images. A registry is `HOST[:PORT]` or a URL; `http://` marks it as insecure.
+#[derive(Clone, Debug)]
+pub struct PullOptions {
+    /// Whether images outside the image directory are pulled. Off by default; `tepui agent` turns it on.
+    pub enabled: bool,
+    /// The registry of names without a host.
+    pub default_registry: String,
+    /// A Docker `config.json` whose credentials every task may use.
+    pub docker_config: Option<PathBuf>,
+    /// Entries of the form `[REGISTRY=]MIRROR`, in order of preference.
+    pub mirrors: Vec<String>,
+    /// Registries that may use plain HTTP, besides those on loopback.
+    pub insecure_registries: Vec<String>,
+    /// PEM files of CAs to trust besides the system's.
+    pub ca_files: Vec<PathBuf>,
+    pub stall_timeout: Duration,
+    /// Delay before the first retry. It doubles with each one.
+    pub retry_delay: Duration,
+    /// Time limit for pulling and unpacking an image.
+    pub timeout: Duration,
+    pub cache_bytes: u64,
+    pub max_image_bytes: u64,
+}
+
+impl Default for PullOptions {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            default_registry: DOCKER_HUB.to_owned(),
+            docker_config: None,
+            mirrors: Vec::new(),
+            insecure_registries: Vec::new(),
+            ca_files: Vec::new(),
+            stall_timeout: Duration::from_secs(30),
+            retry_delay: Duration::from_secs(1),
+            timeout: Duration::from_secs(30 * 60),
+            cache_bytes: 50 << 30,
+            max_image_bytes: UnpackLimits::default().max_bytes,
+        }
+    }
+}
+
+impl PullOptions {
+    pub(super) fn validate(&self) -> Result<(), String> {
+        if self.stall_timeout.is_zero() || self.timeout.is_zero() {
+            return Err("--registry-stall-timeout and --image-pull-timeout must be positive".to_owned());
+        }
+        self.locate(ImageReference::parse("any", &self.default_host()?)?, &Credentials::default()).map(drop)
+    }
+
+    pub(super) fn default_host(&self) -> Result<String, String> {
+        parse_registry("--docker-registry", &self.default_registry)
+    }
+
+    /// Returns the endpoints of an image, each with the task's credentials for it or else the agent's. Blocking.
+    pub(super) fn locate(
+        &self,
+        reference: ImageReference,
+        task: &Credentials,
+    ) -> Result<RemoteImage, String> {
+        let (mut hosts, mut insecure_hosts) = (Vec::new(), Vec::new());
+        for registry in &self.insecure_registries {
+            insecure_hosts.push(parse_registry("--insecure-registry", registry)?);
+        }
+        if self.default_registry.starts_with("http://") {
+            insecure_hosts.push(self.default_host()?);
+        }
+        for entry in &self.mirrors {
+            let (registry, mirror) = entry.split_once('=').unwrap_or((&self.default_registry, entry));
+            let host = parse_registry("--registry-mirror", mirror)?;
+            insecure_hosts.extend(mirror.trim().starts_with("http://").then(|| host.clone()));
+            hosts.extend(
+                (parse_registry("--registry-mirror", registry)? == reference.registry).then_some(host),
+            );
+        }
+        hosts.push(reference.registry.clone());
+        let agent = self.read_credentials().map_err(|error| format!("--docker-config: {error}"))?;
+        let endpoints = hosts.into_iter().map(|host| {
+            let login = task.find(&host, host == reference.registry).or_else(|| agent.find(&host, false));
+            let name = strip_port(&host);
+            let is_loopback = name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+            let allows_http = is_loopback || insecure_hosts.contains(&host);
+            Endpoint { login: login.cloned().unwrap_or(Login::Anonymous), allows_http, host }
+        });
+        Ok(RemoteImage {
+            endpoints: endpoints.collect(),
+            reference,
+            insecure_hosts,
+            ca_certs: self.read_ca_certs().map_err(|error| format!("--registry-ca: {error}"))?,
+            stall_timeout: self.stall_timeout,
+            retry_delay: self.retry_delay,
+        })
+    }
+
+    fn read_credentials(&self) -> Result<Credentials, String> {
+        let Some(path) = &self.docker_config else { return Ok(Credentials::default()) };
+        let text = tepui_tls::read_text(path).map_err(|error| format_error_chain(&error))?;
+        Credentials::parse_config(&text).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    fn read_ca_certs(&self) -> Result<Vec<Vec<u8>>, String> {
+        let mut all = Vec::new();
+        for path in &self.ca_files {
+            let text = tepui_tls::read_text(path).map_err(|error| format_error_chain(&error))?;
+            let pem = text.split(['\r', '\n', '\u{feff}']).map(str::trim).collect::<Vec<_>>().join("\n");
+            let certs: Vec<_> =
+                CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().unwrap_or_default();
+            let (valid, invalid) = rustls::RootCertStore::empty().add_parsable_certificates(certs.clone());
+            if valid == 0 || invalid > 0 {
+                return Err(format!("{}: expected certificates in PEM format", path.display()));
+            }
+            all.extend(certs.iter().map(|cert| cert.to_vec()));
+        }
+        Ok(all)
+    }
+}
+
+fn parse_registry(flag: &str, text: &str) -> Result<String, String> {
+    parse_host(strip_scheme(text.trim()).trim_end_matches('/'))
+        .ok_or_else(|| format!("{flag}: expected HOST[:PORT], or a URL without a path or credentials"))
+}
