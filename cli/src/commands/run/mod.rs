@@ -3,12 +3,14 @@
 //! ```text
 //! mod       flags, and setup of the scheduler driver
 //! spec      the task's command and resources
+//! container the flags for running in an image
 //! runner    handling of offers, status updates and Ctrl-C
 //! output    copying of the task's stdout and stderr
 //! input     forwarding of input to a task with a terminal
 //! exit_code mapping of the terminal status to an exit code
 //! ```
 
+mod container;
 mod exit_code;
 mod input;
 mod output;
@@ -45,6 +47,8 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
   tepui run --env LEVEL=3 --name nightly -- ./job.sh
   tepui run --file job.sh --file in.csv -- ./job.sh in.csv  upload files that the agents lack
   tepui run --tty -- bash                                   open a shell on any agent
+  tepui run --image python:3.13 -- python -V                run in a container image
+  tepui run --image nginx -p 80                             run the image's own command and publish a port
 
 Exits with the task's exit code, or 128 + n if signal n terminated it. Ctrl-C kills the task and exits with 130.")]
 pub struct RunArgs {
@@ -87,9 +91,12 @@ pub struct RunArgs {
     quiet: bool,
     #[command(flatten)]
     client: ClientArgs,
-    /// Command to run. A single argument is run by a shell; several are a program and its arguments.
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    /// Command to run. A single argument is run by a shell; several are a program and its arguments. With --image,
+    /// they replace the image's command, and only a single argument that contains white space is run by a shell.
+    #[arg(required_unless_present = "image", trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
+    #[command(flatten)]
+    container: container::ContainerFlags,
 }
 
 /// Runs the command to completion and returns its exit code.

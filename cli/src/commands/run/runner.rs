@@ -9,6 +9,7 @@ use tepui_sdk::v1;
 use tepui_sdk::v1::scheduler::call::Type;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::container::port_mappings;
 use super::exit_code::{exit_code, never_started};
 use super::input::InputForwarder;
 use super::output::{CopyResult, OutputRelay};
@@ -45,6 +46,7 @@ struct LaunchedTask {
     task_id: v1::TaskId,
     agent_id: Option<v1::AgentId>,
     agent: String,
+    container: Option<v1::ContainerInfo>,
 }
 
 impl LaunchedTask {
@@ -120,6 +122,9 @@ impl Runner {
                     is_hinted = true;
                     if self.launches == 0 && !self.framework_id.is_empty() {
                         self.print_status(&format!("waiting for an agent with {} free", self.spec.format_resources()));
+                        if self.spec.has_fixed_port() {
+                            self.print_status("agents offer ports 31000-32000 by default; `-p PORT` picks one");
+                        }
                     }
                 }
             }
@@ -148,17 +153,18 @@ impl Runner {
         let mut declined = Vec::new();
         for offer in offers {
             let Some(offer_id) = offer.id.clone() else { continue };
-            if self.task.is_some() || self.interrupts > 0 || !self.spec.fits(&offer) {
+            let task_id = format!("run-{}", uuid::Uuid::new_v4().simple());
+            let is_wanted = self.task.is_none() && self.interrupts == 0;
+            let Some(task) = self.spec.task(&task_id, &offer).filter(|_| is_wanted) else {
                 declined.push(offer_id);
                 continue;
-            }
+            };
             self.launches += 1;
-            let task_id = format!("run-{}", uuid::Uuid::new_v4().simple());
-            let task = self.spec.task(&task_id, &offer);
             self.task = Some(LaunchedTask {
                 task_id: v1::TaskId { value: Some(task_id) },
                 agent_id: offer.agent_id.clone(),
                 agent: agent_address(&offer),
+                container: task.container.clone(),
             });
             self.handle.launch(vec![offer_id], vec![task]).await?;
             self.handle.suppress(Vec::new()).await?;
@@ -175,11 +181,25 @@ impl Runner {
             return Ok(None);
         };
         let state = status.state();
+        if state == v1::TaskState::TaskStarting && self.spec.has_image() {
+            if !status.message().is_empty() {
+                self.print_status(status.message());
+            }
+            return Ok(None);
+        }
         if self.output.is_none() && matches!(state, v1::TaskState::TaskStarting | v1::TaskState::TaskRunning)
         {
             let id = task.task_id.value();
             self.output = Some(OutputRelay::new(&self.masters, &task.sandbox(&self.framework_id)));
             self.print_status(&format!("task {id} is running on {}", task.agent));
+            let host = task.agent.rsplit_once(':').map_or("", |(host, _)| host);
+            for mapping in port_mappings(task.container.as_ref()) {
+                let (port, protocol) = (mapping.container_port(), mapping.protocol());
+                self.print_status(&format!(
+                    "port {port}/{protocol} is published at {host}:{}",
+                    mapping.host_port()
+                ));
+            }
         }
         if state == v1::TaskState::TaskRunning && self.spec.has_terminal() {
             let agent_id = task.sandbox(&self.framework_id).agent_id;

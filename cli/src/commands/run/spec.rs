@@ -5,6 +5,7 @@ use tepui_proto::resources::{Millis, Resources};
 use tepui_sdk::v1;
 
 use super::RunArgs;
+use super::container::port_mappings;
 use crate::terminal;
 
 /// A validated task specification.
@@ -14,13 +15,13 @@ pub(super) struct TaskSpec {
     pub(super) user: String,
     resources: Resources,
     pub(super) command: v1::CommandInfo,
-    /// Set if the task needs a terminal.
+    /// Set if the task needs a terminal or an image.
     container: Option<v1::ContainerInfo>,
 }
 
 impl TaskSpec {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
-        let resources = match &args.resources {
+        let mut resources = match &args.resources {
             Some(text) => Resources::parse(text).context("parse --resources")?,
             None => Resources::from_scalars([
                 ("cpus", parse_amount("--cpus", args.cpus)?),
@@ -33,51 +34,95 @@ impl TaskSpec {
             Some(user) => user.clone(),
             None => current_user(),
         };
-        let base = base_name(args.command.first().context("no command given")?);
+        let base =
+            args.container.short_name().or_else(|| args.command.first().map(|program| base_name(program)));
+        let base = base.context("no command given")?;
         // `TERM` comes first, so that `--env TERM=...` overrides it.
         let term = std::env::var("TERM").ok().filter(|_| args.tty).map(|term| format!("TERM={term}"));
         let variables: Vec<String> = term.into_iter().chain(args.env.iter().cloned()).collect();
-        Ok(TaskSpec {
-            name: args.name.clone().unwrap_or_else(|| base.to_owned()),
-            user,
-            resources,
-            command: command(&args.command, &variables)?,
-            container: args.tty.then(|| v1::ContainerInfo {
-                r#type: Some(v1::container_info::Type::Mesos.into()),
-                tty_info: Some(terminal::tty_info()),
-                ..Default::default()
-            }),
-        })
+        let mut command = command(&args.command, &variables)?;
+        let mut container = args.container.build(&mut command, !args.file.is_empty())?;
+        if container.is_some() {
+            // The command's user overrides the image's; the framework's does not.
+            command.user.clone_from(&args.user);
+        }
+        if args.tty {
+            let container = container.get_or_insert_default();
+            container.r#type.get_or_insert(v1::container_info::Type::Mesos.into());
+            container.tty_info = Some(terminal::tty_info());
+        }
+        for port in port_mappings(container.as_ref()).iter().filter_map(|mapping| mapping.host_port) {
+            resources += &port_resource(port)?;
+        }
+        let name = args.name.clone().unwrap_or_else(|| base.to_owned());
+        Ok(TaskSpec { name, user, resources, command, container })
     }
 
     /// Returns whether the task has a terminal.
     pub(super) fn has_terminal(&self) -> bool {
-        self.container.is_some()
+        self.container.as_ref().is_some_and(|container| container.tty_info.is_some())
     }
 
-    /// Returns whether an offer's unreserved resources cover the task's.
-    pub(super) fn fits(&self, offer: &v1::Offer) -> bool {
-        Resources::from_proto(&offer.resources)
-            .is_ok_and(|offered| offered.unallocated().contains(&self.resources))
+    pub(super) fn has_image(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| container.docker.is_some())
     }
 
-    pub(super) fn task(&self, task_id: &str, offer: &v1::Offer) -> v1::TaskInfo {
-        v1::TaskInfo {
+    /// Returns the task for an offer, if its unreserved resources cover the task's.
+    pub(super) fn task(&self, task_id: &str, offer: &v1::Offer) -> Option<v1::TaskInfo> {
+        let offered = Resources::from_proto(&offer.resources).ok()?.unallocated();
+        let (mut resources, mut container) = (self.resources.clone(), self.container.clone());
+        let ranges = offer
+            .resources
+            .iter()
+            .filter(|resource| resource.name() == "ports")
+            .flat_map(|ports| &ports.ranges);
+        let ports = ranges
+            .flat_map(|ranges| &ranges.range)
+            .flat_map(|range| range.begin().max(1)..=range.end().min(65_535));
+        let mut ports = ports.filter_map(|port| Some((port as u32, port_resource(port as u32).ok()?)));
+        let mappings = container
+            .iter_mut()
+            .flat_map(|container| &mut container.docker)
+            .flat_map(|docker| &mut docker.port_mappings);
+        for mapping in mappings.filter(|mapping| mapping.host_port.is_none()) {
+            let (number, port) =
+                ports.find(|(_, port)| offered.contains(port) && !resources.contains(port))?;
+            mapping.host_port = Some(number);
+            resources += &port;
+        }
+        offered.contains(&resources).then(|| v1::TaskInfo {
             name: Some(self.name.clone()),
             task_id: Some(v1::TaskId { value: Some(task_id.to_owned()) }),
             agent_id: offer.agent_id.clone(),
-            resources: self.resources.to_proto(),
+            resources: resources.to_proto(),
             command: Some(self.command.clone()),
-            container: self.container.clone(),
+            container,
             ..Default::default()
-        }
+        })
     }
 
-    /// Formats the task's scalar resources for display.
+    /// Formats the task's scalar resources and published ports for display.
     pub(super) fn format_resources(&self) -> String {
         let scalars = self.resources.scalars();
-        scalars.iter().map(|(name, amount)| format!("{name}:{amount}")).collect::<Vec<_>>().join(";")
+        let ports = port_mappings(self.container.as_ref()).iter();
+        let ports = ports
+            .map(|mapping| mapping.host_port.map_or("port:any".to_owned(), |port| format!("port:{port}")));
+        scalars
+            .iter()
+            .map(|(name, amount)| format!("{name}:{amount}"))
+            .chain(ports)
+            .collect::<Vec<_>>()
+            .join(";")
     }
+
+    /// Returns whether the task needs a specific host port.
+    pub(super) fn has_fixed_port(&self) -> bool {
+        port_mappings(self.container.as_ref()).iter().any(|mapping| mapping.host_port.is_some())
+    }
+}
+
+fn port_resource(port: u32) -> anyhow::Result<Resources> {
+    Ok(Resources::parse(&format!("ports:[{port}-{port}]"))?)
 }
 
 fn parse_amount(flag: &str, value: f64) -> anyhow::Result<Millis> {
@@ -153,16 +198,44 @@ mod tests {
             let resources = Resources::parse(text).unwrap().allocate("*").to_proto();
             v1::Offer { resources, ..Default::default() }
         };
-        assert!(spec.fits(&offer("cpus:1;mem:100;disk:5")));
-        assert!(!spec.fits(&offer("cpus:0.9;mem:100")));
-        assert!(!spec.fits(&offer("cpus:2")));
+        assert!(spec.task("t", &offer("cpus:1;mem:100;disk:5")).is_some());
+        assert!(spec.task("t", &offer("cpus:0.9;mem:100")).is_none());
+        assert!(spec.task("t", &offer("cpus:2")).is_none());
         assert_eq!(spec.format_resources(), "cpus:1;mem:100");
+
+        let spec = parse_spec(&["--image", "web", "-p", "80", "-p", "7:53/udp", "-p", "7:53"]).unwrap();
+        let task = |ports: &str| spec.task("t", &offer(&format!("cpus:1;mem:128;ports:[{ports}]")));
+        assert!(task("7-7").is_none() && task("8-20").is_none());
+        let task = task("7-20").unwrap();
+        let ports = port_mappings(task.container.as_ref())
+            .iter()
+            .map(|port| (port.host_port(), port.container_port()));
+        assert_eq!(ports.collect::<Vec<_>>(), [(8, 80), (7, 53), (7, 53)]);
+        assert_eq!(task.resources, Resources::parse("cpus:0.5;mem:128;ports:[7-8]").unwrap().to_proto());
+    }
+
+    #[test]
+    fn arguments_go_to_the_entrypoint_of_an_image() {
+        for (line, is_shell, expected) in [
+            (vec![], false, vec![]),
+            (vec!["--", "--version"], false, vec!["--version"]),
+            (vec!["ls", "-l"], false, vec!["ls", "-l"]),
+            (vec!["ls -l"], true, vec!["ls -l"]),
+            (vec!["--entrypoint", "echo", "a b"], false, vec!["a b"]),
+        ] {
+            let TaskSpec { name, command, .. } =
+                parse_spec(&[vec!["--image", "host:1/app:2"], line].concat()).unwrap();
+            assert_eq!((&*name, command.shell(), &command.user), ("app", is_shell, &None));
+            assert_eq!(command.value.iter().chain(&command.arguments).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]
     fn invalid_flags_are_rejected_with_a_specific_error() {
         for (line, expected) in [
             (vec!["--env", "A", "true"], "--env A"),
+            (vec!["--image", "a", "--network", "host", "-p", "80"], "--publish"),
+            (vec!["--image", "a", "--registry-secret", "user:password"], "--registry-secret"),
             (vec!["--cpus=-1", "true"], "--cpus"),
             (vec!["--cpus", "0", "--mem", "0", "true"], "needs some resources"),
         ] {
