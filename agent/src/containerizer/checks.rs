@@ -13,13 +13,16 @@ use tepui_proto::v1;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
 
 use super::launch::launcher::command_line;
+use super::network::namespace;
 use super::pidfd::PidFd;
 use crate::Error;
 use crate::shim::enter::EnterRequest;
 
 /// State shared by all probes.
+#[derive(Clone)]
 pub(crate) struct Checker {
     client: reqwest::Client,
 }
@@ -60,19 +63,43 @@ impl Checker {
                     let result = run_command(command, dir, enter()).await;
                     result.map_or_else(failed, |status| CheckResult::Exited(status.into_raw()))
                 }
-                CheckKind::Http { scheme, port, path, ipv6 } => {
-                    self.check_http(scheme, *port, path, *ipv6).await.unwrap_or_else(failed)
+                _ if namespace::pin_path(dir).exists() => {
+                    self.connect_inside(kind, dir).await.unwrap_or_else(failed)
                 }
-                CheckKind::Tcp { port, ipv6 } => {
-                    let port = u16::try_from(*port).unwrap_or_default();
-                    CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok())
-                }
+                _ => self.connect(kind).await,
             }
         };
         let Some(timeout_ms) = timeout_ms else { return check.await };
         let result = tokio::time::timeout(Duration::from_millis(timeout_ms), check).await;
         result
             .unwrap_or_else(|_| CheckResult::Failed { message: format!("no result within {timeout_ms} ms") })
+    }
+
+    /// Runs an HTTP or TCP probe in the network namespace of the current thread.
+    async fn connect(&self, kind: &CheckKind) -> CheckResult {
+        match kind {
+            CheckKind::Http { scheme, port, path, ipv6 } => {
+                self.check_http(scheme, *port, path, *ipv6).await.unwrap_or_else(failed)
+            }
+            CheckKind::Tcp { port, ipv6 } => {
+                let port = u16::try_from(*port).unwrap_or_default();
+                CheckResult::Connected(TcpStream::connect((loopback_host(*ipv6), port)).await.is_ok())
+            }
+            CheckKind::Command(_) => unreachable!("a command check opens no connection"),
+        }
+    }
+
+    /// Runs an HTTP or TCP probe in a container's network namespace. It gets its own runtime, because a socket belongs
+    /// to the namespace of the thread that opens it. Dropping the future stops the probe.
+    async fn connect_inside(&self, kind: &CheckKind, dir: &Path) -> io::Result<CheckResult> {
+        let (checker, kind, cancel) = (self.clone(), kind.clone(), CancellationToken::new());
+        let _guard = cancel.clone().drop_guard();
+        let probe = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let result = runtime.block_on(cancel.run_until_cancelled(checker.connect(&kind)));
+            result.ok_or_else(|| io::ErrorKind::Interrupted.into())
+        };
+        namespace::run_inside(dir, probe).await
     }
 
     async fn check_http(

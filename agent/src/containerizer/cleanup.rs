@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use tepui_agent_core::{ExceededLimit, Exit, LimitedResource};
 
 use crate::layout::reset_age;
+use crate::runtime::container_metrics::DESTROY_ERRORS;
 use crate::runtime_dir::nested::child_dirs;
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
 use crate::shim::{kill_cgroup, processes};
@@ -100,6 +101,7 @@ pub(super) fn kill_leftovers(dir: &Path, container_id: &str, started: Option<Sta
             return;
         }
         if Instant::now() > deadline {
+            DESTROY_ERRORS.increment();
             tracing::warn!(container_id, ?remaining, "failed to kill all processes of a container");
             return;
         }

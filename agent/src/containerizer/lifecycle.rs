@@ -1,29 +1,28 @@
 //! The containerizer: launches, monitors and kills the containers of tasks and executors, and orders these steps.
 
+mod monitors;
+mod start;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
 use tepui_agent_core::{
     CheckResult, ExecutorKey, Exit, ExposeVolumes, Input, Probe, ResourceLimits, VolumeName,
 };
 use tepui_proto::redact::redact_text;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::isolators::{self, Isolator};
 use super::launch::error::LaunchError;
 use super::launch::launcher;
-use super::launch::request::{ContainerOwner, LaunchRequest, requested_image};
+use super::launch::request::{ContainerOwner, LaunchRequest};
 use super::launch::warm_pool::{self, PoolKey, PooledContainer, WarmPool};
-use super::launch::zygote::{RunningShim, ShimOutcome, SpawnError, Zygote};
-use super::monitor::deleted_files::DeletedFiles;
-use super::monitor::output;
-use super::monitor::ports::{ListeningSockets, PortAllocations};
+use super::launch::zygote::{ShimOutcome, Zygote};
+use super::network::Networks;
 use super::pidfd::PidFd;
 use super::recovery::AdoptedContainer;
 use super::running::RunningContainer;
@@ -32,14 +31,12 @@ use crate::Error;
 use crate::config::Timers;
 use crate::fail_point;
 use crate::fetcher::Fetcher;
-use crate::images::{ImageError, ImageStore};
+use crate::images::ImageStore;
 use crate::isolation::Isolation;
 use crate::layout::Layout;
 use crate::runtime::LoopHandle;
-use crate::runtime_dir::records::{self, ExceededLimitRecord, KillRecord, StartRecord};
-use crate::runtime_dir::spec::ContainerSpec;
-use crate::secrets::store::ResolvedSecrets;
-use crate::secrets::{self, SecretError, SecretResolver};
+use crate::runtime_dir::records::{self, KillRecord, StartRecord};
+use crate::secrets::SecretResolver;
 use crate::security::Security;
 use crate::shim::processes;
 use crate::volumes;
@@ -47,6 +44,8 @@ use crate::volumes;
 /// Maximum number of concurrent launches; more would only compete for the disk. The same number of containers is
 /// cleaned up concurrently, because cleanup falls behind with fewer.
 const MAX_CONCURRENT_LAUNCHES: usize = 16;
+/// Delays before the retries of a failed network release. After the last, the agent's next start retries it.
+const RELEASE_RETRY_DELAYS_SECS: [u64; 7] = [1, 4, 15, 60, 300, 900, 3600];
 const NO_EXIT_RECORD: &str = "the shim exited without writing an exit record";
 
 /// The agent settings that containers need.
@@ -81,8 +80,8 @@ struct Shared {
     /// Cancellation tokens of the launches in progress, by container ID.
     launching: Mutex<BTreeMap<String, CancellationToken>>,
     fetcher: Fetcher,
-    /// `None` disables container images.
-    images: Option<ImageStore>,
+    images: ImageStore,
+    networks: Arc<Networks>,
     checker: checks::Checker,
     zygote: Zygote,
     warm_pool: Mutex<WarmPool>,
@@ -93,12 +92,14 @@ impl Containerizer {
     ///
     /// # Errors
     /// The isolation settings name something that does not exist.
+    #[expect(clippy::too_many_arguments, reason = "the server creates these parts and shares them")]
     pub(crate) fn new(
         settings: ContainerizerSettings,
         isolation: &Isolation,
         cgroups: Option<Cgroups>,
         fetcher: Fetcher,
-        images: Option<ImageStore>,
+        images: ImageStore,
+        networks: Arc<Networks>,
         handle: LoopHandle,
         tracker: TaskTracker,
         stop: CancellationToken,
@@ -119,35 +120,12 @@ impl Containerizer {
             warm_pool: Mutex::default(),
             fetcher,
             images,
+            networks,
             checker: checks::Checker::new()?,
         };
         let shared = Arc::new(shared);
         shared.tracker.spawn(shared.clone().expire_pooled());
-        let timers = &shared.settings.timers;
-        if isolation.enforce_disk {
-            let begin_round = || {
-                let deleted = DeletedFiles::scan();
-                move |owner: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
-                    running.enforce_disk_quota(owner, spec, &deleted)
-                }
-            };
-            shared.tracker.spawn(shared.clone().monitor_all(timers.disk_watch_interval, begin_round));
-        }
-        if isolation.enforce_ports {
-            shared.tracker.spawn(shared.clone().monitor_ports());
-        }
-        if let Some(max_bytes) = isolation.max_output_bytes {
-            let begin_round = move || {
-                let deleted = DeletedFiles::scan();
-                move |_: &ContainerOwner, running: &RunningContainer, spec: &ContainerSpec| {
-                    output::trim(Path::new(&spec.sandbox), max_bytes);
-                    for file in deleted.open_outputs(running.started.pid, spec) {
-                        output::trim_deleted(&file, max_bytes);
-                    }
-                }
-            };
-            shared.tracker.spawn(shared.clone().monitor_all(timers.output_watch_interval, begin_round));
-        }
+        shared.start_monitors(isolation);
         Ok(Self { shared })
     }
 
@@ -162,6 +140,7 @@ impl Containerizer {
 
     /// Monitors containers that an earlier run of the agent started.
     pub(crate) fn adopt(&self, adopted: Vec<AdoptedContainer>) {
+        self.shared.tracker.spawn(self.shared.clone().recover_networks(adopted.clone()));
         for container in adopted {
             let shared = self.shared.clone();
             shared.track(&container.owner, &container.container_id, container.started);
@@ -169,7 +148,7 @@ impl Containerizer {
         }
     }
 
-    /// Cancels the slow steps of a launch: unpacking the image and fetching files.
+    /// Cancels the slow steps of a launch: getting the image, setting up the network and fetching files.
     pub(crate) fn cancel_launch(&self, container_id: &str) {
         if let Some(cancel) = self.shared.launching().get(container_id) {
             cancel.cancel();
@@ -201,8 +180,9 @@ impl Containerizer {
         self.shared.tracker.spawn(async move {
             let enter = || launcher::helper_command(&shared.settings, &check.container_id);
             let result = tokio::select! {
-                result = shared.checker.check(&check.method, check.timeout_ms, &running.dir, enter) => result,
+                biased;
                 () = running.exited.cancelled() => return,
+                result = shared.checker.check(&check.method, check.timeout_ms, &running.dir, enter) => result,
             };
             if let CheckResult::Failed { message } = &result {
                 tracing::debug!(task = %check.task, message, "task check produced no result");
@@ -267,12 +247,29 @@ impl Shared {
     fn remove(self: &Arc<Self>, container_id: String) {
         let shared = self.clone();
         self.tracker.spawn(async move {
+            let mut delays = RELEASE_RETRY_DELAYS_SECS.into_iter().map(Duration::from_secs);
+            while !shared.networks.release(&container_id).await {
+                let Some(delay) = delays.next() else { return };
+                if shared.stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+                    return;
+                }
+            }
             let _permit = shared.removal_permits.acquire().await;
             let this = shared.clone();
             shared
                 .run_blocking(move || launcher::remove(&this.settings.layout, &this.isolators, &container_id))
                 .await;
         });
+    }
+
+    /// Recovers the networks, and then removes the orphan containers that recovery kept for their network records.
+    async fn recover_networks(self: Arc<Self>, adopted: Vec<AdoptedContainer>) {
+        for container_id in self.networks.recover(&adopted).await {
+            let spec = records::read_spec(&self.settings.layout.container(&container_id));
+            if spec.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+                self.remove(container_id);
+            }
+        }
     }
 
     /// Removes expired containers from the warm pool, and all of them when the agent stops.
@@ -284,66 +281,6 @@ impl Shared {
             let deadline = Instant::now() + if keep_running { Duration::ZERO } else { warm_pool::POOL_TTL };
             let expired = self.warm_pool().expire(deadline);
             expired.into_iter().for_each(|container_id| self.remove(container_id));
-        }
-    }
-
-    /// Periodically inspects all containers in turn. `begin_round` is called once per round and returns the function to
-    /// run on each container; both may block.
-    async fn monitor_all<L: Fn(&ContainerOwner, &RunningContainer, &ContainerSpec) + 'static>(
-        self: Arc<Self>,
-        interval: Duration,
-        begin_round: impl Fn() -> L + Clone + Send + 'static,
-    ) {
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(interval) => {}
-                () = self.stop.cancelled() => return,
-            }
-            let (containers, begin_round) = (self.running().clone(), begin_round.clone());
-            let inspect_all = move || {
-                let inspect = begin_round();
-                for (owner, running) in containers {
-                    if let Ok(spec) = records::read_spec(&running.dir) {
-                        inspect(&owner, &running, &spec);
-                    }
-                }
-            };
-            if self.run_blocking(inspect_all).await.is_none() {
-                return;
-            }
-        }
-    }
-
-    /// Periodically kills the containers that listen on a port that may be allocated to another container.
-    async fn monitor_ports(self: Arc<Self>) -> Option<()> {
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(self.settings.timers.ports_watch_interval) => {}
-                () = self.stop.cancelled() => return None,
-            }
-            // Tasks start and stop during the scan, so a port must be forbidden both before and after it.
-            let (before, containers) =
-                (self.handle.query(PortAllocations::of).await?, self.running().clone());
-            let scan = move || {
-                let listeners = ListeningSockets::scan();
-                containers
-                    .into_iter()
-                    .map(|(owner, running)| (running.listening_ports(&listeners), owner, running))
-                    .collect::<Vec<_>>()
-            };
-            let listening = self.run_blocking(scan).await?;
-            let after = self.handle.query(PortAllocations::of).await?;
-            for (ports, owner, running) in listening {
-                let id = running.dir.file_name().unwrap_or_default().to_string_lossy();
-                let port = ports
-                    .into_iter()
-                    .find(|port| before.is_forbidden(&id, *port) && after.is_forbidden(&id, *port));
-                if port.is_some() {
-                    tracing::info!(%owner, port, "killing a container that listens on an unallocated port");
-                    let exceeded = ExceededLimitRecord { port, disk: false, used_bytes: 0, allowed_bytes: 0 };
-                    running.kill(&owner, KillRecord { grace_ms: 0, exceeded: Some(exceeded) });
-                }
-            }
         }
     }
 
@@ -376,6 +313,7 @@ impl Shared {
             Ok(shim) => shim,
             Err(LaunchError::AgentStopping) => return,
             Err(error) => {
+                self.networks.release(&container_id).await;
                 self.handle
                     .send_input(owner.launch_failed(redact_text(&error.to_string()).into_owned()))
                     .await;
@@ -405,110 +343,6 @@ impl Shared {
             }
             // The zygote that forked the shim is gone.
             Err(_) => self.watch_adopted(AdoptedContainer { owner, container_id, started }).await,
-        }
-    }
-
-    /// Launches the container and returns its shim once the command is running.
-    async fn start_container(
-        self: &Arc<Self>,
-        mut request: LaunchRequest,
-        key: &PoolKey,
-        cancel: CancellationToken,
-    ) -> Result<RunningShim, LaunchError> {
-        if let Some(name) = requested_image(request.container.as_ref()) {
-            let images = self.images.as_ref().ok_or(ImageError::NoImageDir)?;
-            request.image = tokio::select! {
-                image = images.get(name) => Some(image?),
-                () = cancel.cancelled() => return Err(LaunchError::KilledWhileUnpacking),
-                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
-            };
-        }
-        let secrets = self.resolve_secrets(&mut request, &cancel).await?;
-        let container_id = request.container_id.clone();
-        let uris = request.command.uris.clone();
-        let mut permit = self.acquire_permit().await?;
-        let (shared, timeout) = (self.clone(), self.settings.timers.launch_timeout);
-        let mut pooled = None;
-        if matches!(request.owner, ContainerOwner::Task(_)) {
-            (pooled, request.should_pool) = self.warm_pool().on_launch(key, Instant::now());
-        }
-        let preparing = self.run_blocking(move || {
-            let Shared { settings, isolators, .. } = &*shared;
-            let pooled = pooled
-                .filter(|entry| launcher::reuse(settings, isolators, &entry.container_id, &mut request));
-            let spec = launcher::prepare(settings, isolators, &request)?;
-            let stored = secrets.store(&settings.layout.container(&request.container_id), &spec);
-            stored.map(|()| (spec, pooled.map(|entry| entry.shim)))
-        });
-        let (spec, idle) = match tokio::time::timeout(timeout, preparing).await {
-            Ok(Some(Ok(prepared))) => {
-                fail_point::hit("container-prepared");
-                prepared
-            }
-            Ok(Some(Err(error))) => return Err(LaunchError::Prepare(error)),
-            Ok(None) => return Err(LaunchError::AgentStopping),
-            // Preparation may hang on an unresponsive file system. Other launches continue meanwhile.
-            Err(_) => return Err(LaunchError::PrepareTimeout(timeout)),
-        };
-        if !uris.is_empty() {
-            // Fetching can be slow and does not count towards the limit on concurrent launches.
-            drop(permit);
-            let helper = || {
-                let mut command = launcher::helper_command(&self.settings, &container_id);
-                command.arg("fetch");
-                command
-            };
-            tokio::select! {
-                fetched = self.fetcher.fetch(&uris, &spec, helper) => fetched?,
-                () = cancel.cancelled() => return Err(LaunchError::KilledWhileFetching),
-                () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
-            }
-            permit = self.acquire_permit().await?;
-        }
-        let dir = self.settings.layout.container(&container_id);
-        let started = tokio::select! {
-            // The zygote client stops with the agent; that must not be reported as a launch failure.
-            biased;
-            () = self.stop.cancelled() => return Err(LaunchError::AgentStopping),
-            started = self.zygote.spawn_shim(&dir, idle, timeout) => started,
-        };
-        drop(permit);
-        let SpawnError { cause, pid } = match started {
-            Ok(shim) => {
-                fail_point::hit("command-started");
-                return Ok(shim);
-            }
-            Err(failed) => failed,
-        };
-        if let Some(pid) = pid {
-            // The shim may hang mid-launch. Nothing may be left running when the task is reported as failed.
-            processes::signal(pid, Signal::SIGKILL);
-        }
-        let reason = cause.to_string();
-        self.run_blocking(move || cleanup::abort_launch(&dir, &container_id, &reason)).await;
-        Err(LaunchError::Shim(cause))
-    }
-
-    async fn resolve_secrets(
-        &self,
-        request: &mut LaunchRequest,
-        cancel: &CancellationToken,
-    ) -> Result<ResolvedSecrets, LaunchError> {
-        if !secrets::normalize(&mut request.command, request.container.as_mut()) {
-            return Ok(ResolvedSecrets::default());
-        }
-        let owner = [&request.agent_id, &request.framework_id, &request.executor_id].map(String::clone);
-        tokio::select! {
-            resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),
-            () = cancel.cancelled() => Err(SecretError::Killed.into()),
-            () = self.stop.cancelled() => Err(LaunchError::AgentStopping),
-        }
-    }
-
-    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, LaunchError> {
-        tokio::select! {
-            permit = self.launch_permits.acquire() => permit.map_err(|_| LaunchError::AgentStopping),
-            () = self.stop.cancelled() => Err(LaunchError::AgentStopping),
         }
     }
 
@@ -544,10 +378,16 @@ impl Shared {
 
     async fn finalize(self: Arc<Self>, owner: ContainerOwner, container_id: String, reason: String) {
         let dir = self.settings.layout.container(&container_id);
-        let Some(exit) = self.run_blocking(move || cleanup::finalize(&dir, &container_id, &reason)).await
-        else {
+        let id = container_id.clone();
+        let Some(exit) = self.run_blocking(move || cleanup::finalize(&dir, &id, &reason)).await else {
             return;
         };
+        // Checks would fail during the release.
+        if let Some(running) = self.running().get(&owner) {
+            running.exited.cancel();
+        }
+        // Release first, because the terminal update lets the master offer the host ports again.
+        self.networks.release(&container_id).await;
         self.report_exit(owner, exit).await;
     }
 

@@ -32,12 +32,11 @@ use self::layout::{NestedLayout, container_exists, container_path, create_runtim
 use super::cgroups::{self, Cgroups};
 use super::isolators::ROOTFS_DIR;
 use super::launch::launcher;
-use super::launch::request::requested_image;
 use super::session::{OutputChunk, Session, SessionStreams};
 use super::{ContainerizerSettings, checks, cleanup, signal_container};
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
-use crate::images::{Image, ImageError, ImageStore};
+use crate::images::{Image, ImageRequest, ImageStore};
 use crate::runtime_dir::nested::child_dirs;
 use crate::runtime_dir::records;
 use crate::runtime_dir::spec::{ContainerSpec, StdioMode};
@@ -65,8 +64,7 @@ pub(crate) struct NestedContainers {
     /// `None` disables resource limits.
     cgroups: Option<Cgroups>,
     fetcher: Fetcher,
-    /// `None` disables container images.
-    images: Option<ImageStore>,
+    images: ImageStore,
     tracker: TaskTracker,
     stop: CancellationToken,
     launching: Mutex<PendingLaunches>,
@@ -102,7 +100,7 @@ impl NestedContainers {
         settings: ContainerizerSettings,
         artifacts: ArtifactResolver,
         cgroups: Option<Cgroups>,
-        images: Option<ImageStore>,
+        images: ImageStore,
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
@@ -306,22 +304,33 @@ impl NestedContainers {
         LaunchClaim { launching: &self.launching, dir, cancel }
     }
 
-    /// Returns the image that a container requests, unpacking it if necessary.
+    /// Returns the image that a container requests, pulling it if necessary. It inherits no registry credentials.
     async fn get_image(
         &self,
-        request: &NestedLaunch,
+        request: &mut NestedLaunch,
         claim: &LaunchClaim<'_>,
     ) -> Result<Option<Image>, NestedError> {
-        let Some(name) = requested_image(request.container.as_ref()) else { return Ok(None) };
-        let images = self.images.as_ref().ok_or(ImageError::NoImageDir)?;
+        let Some(wanted) = ImageRequest::take(&mut request.command, request.container.as_ref()) else {
+            return Ok(None);
+        };
         if !self.run_blocking(namespaces::can_unshare).await.ok_or(NestedError::AgentStopping)? {
             return Err(NestedError::CannotMount);
         }
+        let owner = self.read_owner(&request.id).await?;
         tokio::select! {
-            image = images.get(name) => Ok(Some(image?)),
+            image = self.images.get(wanted, &self.settings.secrets, owner, None) => Ok(Some(image?)),
             () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
             () = self.stop.cancelled() => Err(NestedError::AgentStopping),
         }
+    }
+
+    async fn read_owner(&self, id: &ContainerIdPath) -> Result<secrets::OwnerIds, NestedError> {
+        let top_dir = self.settings.layout.container(id.top_level());
+        let owner = self.run_blocking(move || secrets::read_owner(&top_dir)).await;
+        owner.ok_or(NestedError::AgentStopping)?.map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => NestedError::ParentNotRunning(id.parent()),
+            _ => NestedError::Prepare(error),
+        })
     }
 
     /// The masters release only those secrets that a task of the top-level container references.
@@ -333,9 +342,7 @@ impl NestedContainers {
         if !secrets::normalize(&mut request.command, request.container.as_mut()) {
             return Ok(ResolvedSecrets::default());
         }
-        let top_dir = self.settings.layout.container(request.id.top_level());
-        let owner = self.run_blocking(move || secrets::read_owner(&top_dir)).await;
-        let owner = owner.ok_or(NestedError::AgentStopping)?.map_err(NestedError::Prepare)?;
+        let owner = self.read_owner(&request.id).await?;
         tokio::select! {
             resolved = Box::pin(self.settings.secrets.resolve(owner, &mut request.command)) => Ok(resolved?),
             () = claim.cancel.cancelled() => Err(NestedError::KilledBeforeStart),
@@ -356,9 +363,9 @@ impl NestedContainers {
         if exists.map_err(NestedError::Prepare)? {
             return Ok(None);
         }
-        let image = self.get_image(request, &claim).await?;
         let in_sandbox = !streams.as_ref().is_some_and(StdioMode::is_session);
         let (settings, cgroups, mut launch) = (self.settings.clone(), self.cgroups.clone(), request.clone());
+        let image = self.get_image(&mut launch, &claim).await?;
         let secrets = self.resolve_secrets(&mut launch, &claim).await?;
         let work = move || create_runtime_dir(&settings, cgroups.as_ref(), &launch, image.as_ref(), streams);
         let prepared = self.run_blocking(work).await;
@@ -378,7 +385,7 @@ impl NestedContainers {
                 }
             }
             let created = created.and_then(|()| match needs_chown {
-                true => spec.confinement.chown(Path::new(&spec.sandbox)).map_err(SandboxError::Chown),
+                true => spec.confinement.chown_sandbox(&spec.sandbox).map_err(SandboxError::Chown),
                 false => Ok(()),
             });
             let created = created.and_then(|()| match needs_chown || spec.confinement.user.is_none() {

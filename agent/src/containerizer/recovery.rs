@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tepui_agent_core::checkpoint::{ExecutorRecord, State};
-use tepui_agent_core::{ExecutorKey, RecoveredProcess, TaskKey};
+use tepui_agent_core::{ExecutorKey, Input, RecoveredProcess, TaskKey};
 
 use super::cleanup::{self, exit_of};
 use super::launch::request::ContainerOwner;
+use super::network::record::{NetworkRecord, network_dir};
 use crate::Error;
 use crate::layout::{Layout, is_disk_full, write_atomically};
 use crate::runtime_dir::records::{self, ExitRecord, StartRecord};
@@ -35,6 +36,8 @@ pub(crate) struct RecoveredContainers {
     pub(crate) processes: Vec<(TaskKey, RecoveredProcess)>,
     pub(crate) executors: Vec<(ExecutorKey, RecoveredProcess)>,
     pub(crate) adopted: Vec<AdoptedContainer>,
+    /// Inputs that give the core the addresses of containers with their own networks.
+    pub(crate) networks: Vec<Input>,
 }
 
 /// Recovers the containers of all checkpointed tasks and executors. Kills containers that are not in the checkpoint or
@@ -45,12 +48,22 @@ pub(crate) struct RecoveredContainers {
 pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContainers, Error> {
     let rebooted = has_rebooted(layout);
     let (mut processes, mut executors, mut adopted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut networks = Vec::new();
     let mut recover_one = |owner: ContainerOwner, container_id: &str| -> Result<RecoveredProcess, Error> {
         let dir = layout.container(container_id);
         let (recovered, running) =
             recover_container(&dir, container_id, rebooted).map_err(Error::file("examine", &dir))?;
         tracing::info!(%owner, container_id, ?recovered, "recovered a container");
         let container_id = container_id.to_owned();
+        // The recovery of the network reports an unreadable record.
+        if recovered != RecoveredProcess::NeverStarted
+            && let Ok(Some(record)) = NetworkRecord::read(&dir)
+        {
+            networks.push(Input::NetworkAttached {
+                container_id: container_id.clone(),
+                networks: record.to_network_infos(),
+            });
+        }
         adopted.extend(running.map(|started| AdoptedContainer { owner, container_id, started }));
         Ok(recovered)
     };
@@ -72,7 +85,7 @@ pub(crate) fn recover(layout: &Layout, state: &State) -> Result<RecoveredContain
     kill_orphans(layout, state, rebooted).map_err(Error::file("clean up", &layout.containers()))?;
     // Do this last, so that the next attempt still detects the reboot if this one is interrupted.
     record_boot_id(layout, rebooted).map_err(Error::file("write", &layout.boot_id()))?;
-    Ok(RecoveredContainers { processes, executors, adopted })
+    Ok(RecoveredContainers { processes, executors, adopted, networks })
 }
 
 fn surviving_executors(state: &State) -> impl Iterator<Item = (&ExecutorKey, &ExecutorRecord)> {
@@ -199,7 +212,11 @@ fn kill_orphans(layout: &Layout, state: &State, rebooted: bool) -> io::Result<()
         if !rebooted {
             cleanup::finalize_nested(&dir);
         }
-        records::remove(&dir)?;
+        match network_dir(&dir).exists() {
+            // The containerizer removes the rest once it has released the network.
+            true => records::remove_spec(&dir)?,
+            false => records::remove(&dir)?,
+        }
     }
     Ok(())
 }

@@ -19,9 +19,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
+use tepui_agent_core::container::{ContainerOptions, NetworkMode};
 use tepui_agent_core::{
     CheckKind, CheckResult, CheckState, CheckVerdict, Exit, KillReason, ProbeKind, UnsupportedFeature,
-    has_own_limits, terminal_status, validate_features,
+    has_own_limits, terminal_status,
 };
 use tepui_proto::artifact::URI_PREFIX;
 use tepui_proto::v1;
@@ -245,18 +246,21 @@ impl GroupTask {
         container.and_then(|container| container.mesos.as_ref()?.image.as_ref()).is_some()
     }
 
-    /// Returns the container that the agent must launch, or `None` if the task shares its executor's file system and
-    /// limits and needs no artifact or secret, which only the agent can fetch.
+    /// Returns the container that the agent must launch, or `None` if the task shares its executor's file system,
+    /// rights and limits and needs no artifact or secret, which only the agent can fetch.
     ///
     /// # Errors
     /// The task requests an unsupported feature.
     fn agent_container(&self) -> Result<Option<ContainerClient>, TaskLaunchError> {
         let container = self.info.container.as_ref();
-        validate_features(container)?;
+        let options = ContainerOptions::parse(container)?;
         let mut uris = self.info.command.iter().flat_map(|command| &command.uris);
         let by_agent = uris.any(|uri| uri.value().starts_with(URI_PREFIX))
             || self.info.command.as_ref().is_some_and(crate::secrets::has_secrets)
             || self.has_image()
+|| options.changes_confinement()
+// Only the agent knows whether the executor is on that network.
+|| options.network.mode != NetworkMode::Host
             || has_own_limits(container)
             || self.volumes().iter().any(is_read_only);
         let client = by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone()));
@@ -415,6 +419,7 @@ impl GroupTask {
             streams: StdioMode::for_task(self.info.container.as_ref()),
             parent_dir: None,
             reuse_shim: false,
+            stop_signal: None,
         };
         records::write_spec(&self.runtime_dir, &spec)?;
         Ok(spec)

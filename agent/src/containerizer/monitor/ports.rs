@@ -1,5 +1,5 @@
-//! Port isolation (`network/ports`): finds containers that listen on ports not allocated to them. Containers share the
-//! host's network, so this scans `/proc` and maps listening sockets to containers.
+//! Port isolation (`network/ports`): finds containers that listen on ports not allocated to them. It scans `/proc` for
+//! the listening sockets of the host's network, so a container with its own network can use any port.
 //!
 //! Only ports that the agent offers are checked. Any container may listen on other ports, such as ephemeral ones.
 

@@ -33,6 +33,8 @@ pub(crate) enum NestedError {
     KilledBeforeStart,
     #[error("container '{0}' has not terminated yet")]
     StillRunning(ContainerIdPath),
+    #[error("container '{0}' is not running")]
+    ParentNotRunning(ContainerIdPath),
     #[error("the agent is stopping")]
     AgentStopping,
 }

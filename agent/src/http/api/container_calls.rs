@@ -2,6 +2,8 @@
 //! input and output. Validates the calls and builds the responses. Top-level containers of tasks and executors are only
 //! launched by the agent itself.
 
+mod declared;
+
 use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,8 @@ use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use axum::response::Response;
 use futures::stream;
 use nix::sys::signal::Signal;
-use tepui_agent_core::{Exit, ResourceLimits, has_own_limits, terminal_status, validate_features};
+use tepui_agent_core::container::ContainerOptions;
+use tepui_agent_core::{Exit, ResourceLimits, has_own_limits, terminal_status};
 use tepui_http::HttpError;
 use tepui_http::response::empty;
 use tepui_proto::resources::{Millis, Resources};
@@ -25,7 +28,6 @@ use v1::agent::call::attach_container_input::Type as InputType;
 use v1::agent::process_io::{self, control, data};
 use v1::agent::response::WaitContainer;
 use v1::agent::{Call, ProcessIo, call};
-use v1::volume::source::Type as SourceType;
 
 use super::negotiation::{BodyFraming, RecordReader};
 use super::{containers, operator};
@@ -77,13 +79,23 @@ async fn validate_launch(
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(HttpError::bad_request("expecting 'command.value' to be present"));
     }
-    validate_features(container.as_ref()).map_err(|error| HttpError::bad_request(error.to_string()))?;
+    let options = ContainerOptions::parse(container.as_ref())
+        .map_err(|error| HttpError::bad_request(error.to_string()))?;
+    if options.is_docker {
+        return Err(HttpError::bad_request("a nested container must have the type MESOS; use 'mesos.image'"));
+    }
     if has_own_limits(container.as_ref()) && limits.is_none() {
         let reason = "'container.linux_info.share_cgroups' can be false for LAUNCH_CONTAINER only";
         return Err(HttpError::bad_request(reason));
     }
-    if let Some(info) = &container {
-        validate_host_paths(app, &id, info).await?;
+    if let Some(info) = container.clone() {
+        let (id, is_protected) = (id.clone(), app.settings.security.is_protected());
+        let violation = app
+            .handle
+            .query(move |agent| declared::find_violation(agent, &id, &info, &options, is_protected));
+        if let Some(reason) = Box::pin(violation).await.ok_or_else(error::stopping)? {
+            return Err(HttpError::bad_request(reason));
+        }
     }
     let parent_id = container_id.and_then(|id| id.parent.as_deref());
     if id.to_id().parent.as_deref() != parent_id {
@@ -128,40 +140,6 @@ fn requested_limits(launch: &mut call::LaunchContainer) -> Result<Option<Resourc
         }
     }
     Ok(Some(ResourceLimits::from_resources(&launch.resources, &launch.limits)))
-}
-
-/// Rejects host volumes that no task of the top-level container declares. The framework decides which host paths are
-/// exposed, not any client that can reach this agent.
-async fn validate_host_paths(
-    app: &Arc<AppState>,
-    id: &ContainerIdPath,
-    info: &v1::ContainerInfo,
-) -> Result<(), HttpError> {
-    let is_host_volume = |volume: &&v1::Volume| {
-        let source = volume.source.as_ref().map(v1::volume::Source::r#type);
-        volume.host_path.is_some() || source == Some(SourceType::HostPath)
-    };
-    let host_volumes: Vec<v1::Volume> = info.volumes.iter().filter(is_host_volume).cloned().collect();
-    if host_volumes.is_empty() {
-        return Ok(());
-    }
-    let top_level = id.top_level().to_owned();
-    let undeclared = app.handle.query(move |agent| {
-        let tasks = agent.tasks().filter(|task| task.container_id == top_level);
-        let containers = tasks.filter_map(|task| task.info.container.as_ref());
-        let declared: Vec<&v1::Volume> = containers.flat_map(|container| &container.volumes).collect();
-        host_volumes
-            .iter()
-            .find(|volume| !declared.contains(volume))
-            .map(|volume| volume.container_path().to_owned())
-    });
-    match undeclared.await.ok_or_else(error::stopping)? {
-        None => Ok(()),
-        Some(at) => {
-            let reason = format!("volume at '{at}': no task of container '{id}' declares this host path");
-            Err(HttpError::bad_request(reason))
-        }
-    }
 }
 
 /// LAUNCH_CONTAINER and LAUNCH_NESTED_CONTAINER: responds 200 for a new container, 202 if the ID already exists.
