@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tepui_proto::v1;
 
 /// Specification of the command to run. The agent writes it before starting the shim.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ContainerSpec {
     pub(crate) container_id: String,
     /// The working directory. Output is appended to `stdout` and `stderr` in it.
@@ -42,6 +42,9 @@ pub(crate) struct ContainerSpec {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "stays")]
     pub(crate) reuse_shim: bool,
+    /// The signal that starts the grace period, if it is not SIGTERM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) stop_signal: Option<i32>,
 }
 
 impl ContainerSpec {
@@ -49,6 +52,15 @@ impl ContainerSpec {
     /// afterwards.
     pub(crate) fn is_plain(&self) -> bool {
         self.namespaces.is_none() && self.streams.is_none() && self.parent_dir.is_none()
+    }
+
+    pub(crate) fn has_image(&self) -> bool {
+        self.namespaces.as_ref().is_some_and(|namespaces| namespaces.root.is_some())
+    }
+
+    /// Returns the path of the pinned network namespace, unless the container is on the host's network.
+    pub(crate) fn network_namespace(&self) -> Option<&str> {
+        self.namespaces.as_ref()?.network.as_ref()?.namespace.as_deref()
     }
 }
 
@@ -101,6 +113,18 @@ pub(crate) struct Confinement {
     /// Whether setuid programs run without their privileges.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) no_new_privileges: bool,
+    /// Capabilities that a user other than root keeps. If set, no dropped capability survives in any other set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ambient_capabilities: Option<u64>,
+    /// Whether the seccomp filter applies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) seccomp: bool,
+    /// Whether the command sees its cgroups as the roots of their hierarchies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cgroup_namespace: bool,
+    /// Whether the command inherits no variable of the shim's environment.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) clean_environment: bool,
 }
 
 /// The user that a command runs as.
@@ -147,6 +171,56 @@ pub(crate) struct NamespaceSpec {
     /// Private directory in which mounts with a `subpath` are staged. Defaults to the overlay directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) staging_dir: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) network: Option<NetworkSpec>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ipc_namespace: bool,
+    #[serde(default)]
+    pub(crate) host_access: HostAccess,
+    /// Names and values of kernel parameters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sysctls: Vec<(String, String)>,
+    /// This and the following fields need `root`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) read_only_root: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shm_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) tmpfs: Vec<TmpfsMount>,
+    /// Additional devices: the host path and the mount point.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) devices: Vec<(String, String)>,
+}
+
+/// How much of the host's kernel interfaces and devices a container's mounts expose.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HostAccess {
+    /// Parts of `/proc` and `/sys` are masked or read-only, and devices in volumes cannot be opened.
+    Confined,
+    #[default]
+    Standard,
+    /// All devices, a writable `/sys`, and setuid programs in the image.
+    Privileged,
+}
+
+/// The network of a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NetworkSpec {
+    /// Path of the pinned network namespace; `None` uses the host's.
+    pub(crate) namespace: Option<String>,
+    /// Name resolution files: the host path and the mount point.
+    pub(crate) files: Vec<(String, String)>,
+    /// Applies if the container requests none.
+    pub(crate) hostname: Option<String>,
+}
+
+/// A file system in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TmpfsMount {
+    pub(crate) at: String,
+    /// Mount options for the kernel.
+    pub(crate) data: String,
+    pub(crate) executable: bool,
 }
 
 /// An overlay root file system: an image and the container's changes to it.

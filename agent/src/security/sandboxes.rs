@@ -1,8 +1,9 @@
 //! File permissions that keep the sandboxes and persistent volumes of a secure cluster private to their users. All
 //! functions block.
 
-use std::fs::{self, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -67,8 +68,10 @@ fn restrict(sandbox: &Path) -> io::Result<()> {
     if !is_owned_by_root(sandbox) {
         return make_private(sandbox);
     }
-    let parents = [GroupTask::SANDBOXES_DIR, NESTED_SANDBOXES_DIR].map(|name| sandbox.join(name));
-    let children: Vec<PathBuf> = parents.iter().flat_map(|parent| subdirs(parent)).collect();
+    // Root in a confined container can replace these with symlinks to the host.
+    let parents = [GroupTask::SANDBOXES_DIR, NESTED_SANDBOXES_DIR].map(|name| open_dir(&sandbox.join(name)));
+    let list = |parent: &File| subdirs(Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())));
+    let children: Vec<PathBuf> = parents.iter().flatten().flat_map(list).collect();
     children.iter().filter(|child| !is_private(child)).try_for_each(|child| make_private(child))?;
     match children.iter().all(|child| is_owned_by_root(child)) {
         // A concurrent launch may just have made it traversable.
@@ -82,9 +85,13 @@ fn is_owned_by_root(dir: &Path) -> bool {
     fs::symlink_metadata(dir).is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-fn set_mode(dir: &Path, mode: u32) -> io::Result<()> {
+fn open_dir(dir: &Path) -> io::Result<File> {
     let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
-    match OpenOptions::new().read(true).custom_flags(flags.bits()).open(dir) {
+    File::options().read(true).custom_flags(flags.bits()).open(dir)
+}
+
+fn set_mode(dir: &Path, mode: u32) -> io::Result<()> {
+    match open_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         opened => opened?.set_permissions(Permissions::from_mode(mode)),
     }

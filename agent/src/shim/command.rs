@@ -6,8 +6,10 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use nix::fcntl::{OFlag, open};
 use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, signal, sigprocmask};
-use nix::unistd::{Pid, setsid};
+use nix::sys::stat::Mode;
+use nix::unistd::{Pid, dup2_stdin, setsid};
 use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::PreparedConfinement;
@@ -30,9 +32,9 @@ impl NamespaceMode {
     fn for_spec(spec: &ContainerSpec) -> io::Result<Self> {
         match (&spec.namespaces, &spec.parent_dir) {
             (None, _) => Ok(Self::Inherited),
-            (Some(namespaces), None) => namespaces.prepare().map(Self::New),
+            (Some(namespaces), None) => namespaces.prepare(spec).map(Self::New),
             (Some(namespaces), Some(_)) if namespaces.top_sandbox.is_some() => {
-                namespaces.prepare().map(Self::New)
+                namespaces.prepare(spec).map(Self::New)
             }
             (Some(namespaces), Some(parent_dir)) => {
                 let started = records::read_started(Path::new(parent_dir))?;
@@ -51,12 +53,16 @@ impl NamespaceMode {
         }
     }
 
-    /// Enters the namespaces. Runs between fork and exec.
-    fn enter(&self, dir: &str) -> io::Result<()> {
+    /// Enters the namespaces and applies the confinement. Runs between fork and exec.
+    fn enter(&self, dir: &str, confinement: &PreparedConfinement) -> io::Result<()> {
         match self {
-            Self::Inherited => Ok(()),
-            Self::New(namespaces) => namespaces.enter(),
-            Self::Joined(joined) => joined.enter().and_then(|()| Ok(super::working_dir::enter(dir)?)),
+            Self::Inherited => confinement.apply(),
+            Self::New(namespaces) => namespaces.enter(dir, confinement),
+            Self::Joined(joined) => {
+                joined.enter()?;
+                super::working_dir::enter(dir)?;
+                confinement.apply()
+            }
         }
     }
 }
@@ -98,6 +104,9 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
     if let Some(name) = &spec.name {
         command.arg0(name);
     }
+    if spec.confinement.clean_environment {
+        command.env_clear();
+    }
     for name in &spec.confinement.hidden_variables {
         command.env_remove(name);
     }
@@ -112,7 +121,8 @@ fn build_command(spec: &ContainerSpec, streams: StdioFiles, mode: NamespaceMode)
         command.process_group(0);
     }
     let dir = spec.namespaces.as_ref().map_or("", |namespaces| &namespaces.working_dir).to_owned();
-    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir);
+    let reopens_stdin = spec.streams.is_none() && spec.has_image();
+    confine(&mut command, spec.confinement.prepare()?, streams.terminal, mode, dir, reopens_stdin);
     Ok(command)
 }
 
@@ -133,6 +143,7 @@ fn confine(
     terminal: Option<File>,
     mode: NamespaceMode,
     dir: String,
+    reopens_stdin: bool,
 ) {
     let setup = move || {
         reset_signals()?;
@@ -140,8 +151,12 @@ fn confine(
             setsid()?;
             ioctl_tiocsctty(terminal)?;
         }
-        mode.enter(&dir)?;
-        confinement.apply()
+        mode.enter(&dir, &confinement)?;
+        // Through the shim's descriptor, the container could change the owner and mode of the host's `/dev/null`.
+        if reopens_stdin {
+            dup2_stdin(open(c"/dev/null", OFlag::O_CLOEXEC | OFlag::O_NONBLOCK, Mode::empty())?)?;
+        }
+        Ok(())
     };
     // SAFETY: between fork and exec the child only makes system calls with prepared data and converts error numbers. It
     // does not allocate or take locks. The libc calls that change the user synchronize with other threads, but the

@@ -1,5 +1,5 @@
-//! Confinement that a process applies to itself just before it execs a task's program: cgroups, rlimits, capabilities
-//! and user. The steps that need the agent's privileges come first, and the last step is irreversible.
+//! Confinement that a process applies to itself just before it execs a task's program: cgroups, rlimits, capabilities,
+//! user and seccomp. The steps that need the agent's privileges come first.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -7,13 +7,18 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{
     Gid, Uid, getegid, geteuid, getgroups, setegid, seteuid, setgid, setgroups, setuid, write,
 };
-use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_new_privs};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
+    remove_capability_from_bounding_set, set_capabilities, set_no_new_privs,
+};
 
-use super::namespaces;
+use super::{namespaces, seccomp};
 use crate::runtime_dir::spec::{Confinement, Rlimit};
 
 /// A confinement with everything opened and resolved, so that applying it does not allocate.
@@ -25,6 +30,9 @@ pub(super) struct PreparedConfinement {
     read_only: Vec<CString>,
     no_new_privileges: bool,
     user: Option<(Uid, Gid, Vec<Gid>)>,
+    ambient_capabilities: Option<CapabilitySet>,
+    seccomp_filters: Vec<seccompiler::BpfProgram>,
+    cgroup_namespace: bool,
 }
 
 impl Confinement {
@@ -46,7 +54,15 @@ impl Confinement {
             let unknown = || io::Error::other(format!("unknown rlimit type {}", limit.kind));
             Ok((rlimit_resource(limit.kind).ok_or_else(unknown)?, limit.soft, limit.hard))
         };
+        let seccomp_filters = match self.seccomp {
+            true => seccomp::compile(CapabilitySet::from_bits_retain(!self.dropped_capabilities))
+                .map_err(|error| io::Error::other(format!("failed to build the seccomp filter: {error}")))?,
+            false => Vec::new(),
+        };
         Ok(PreparedConfinement {
+            seccomp_filters,
+            ambient_capabilities: self.ambient_capabilities.map(CapabilitySet::from_bits_retain),
+            cgroup_namespace: self.cgroup_namespace,
             cgroups: self.cgroups.enter.iter().map(open).collect::<io::Result<_>>()?,
             rlimits: self.rlimits.iter().map(rlimit).collect::<io::Result<_>>()?,
             dropped_capabilities: self.dropped_capabilities,
@@ -82,6 +98,13 @@ impl Confinement {
         result
     }
 
+    /// Gives a nested sandbox to the command's user, unless a symlink leads out of the top-level sandbox.
+    pub(crate) fn chown_sandbox(&self, sandbox: &str) -> io::Result<()> {
+        let Some(user) = &self.user else { return Ok(()) };
+        let (dir, flags) = (super::working_dir::open_checked(sandbox)?, nix::fcntl::AtFlags::empty());
+        Ok(nix::unistd::fchownat(dir, ".", Some(user.uid.into()), Some(user.gid.into()), flags)?)
+    }
+
     /// Changes the owner of a file that the agent created to the command's user.
     pub(crate) fn chown(&self, path: &Path) -> io::Result<()> {
         match &self.user {
@@ -98,6 +121,9 @@ impl PreparedConfinement {
         for cgroup in &self.cgroups {
             write(cgroup.as_fd(), b"0")?;
         }
+        if self.cgroup_namespace {
+            unshare(CloneFlags::CLONE_NEWCGROUP)?;
+        }
         namespaces::make_read_only(&self.read_only)?;
         for (resource, soft, hard) in &self.rlimits {
             setrlimit(*resource, *soft, *hard)?;
@@ -110,12 +136,29 @@ impl PreparedConfinement {
         if self.no_new_privileges {
             set_no_new_privs(true)?;
         }
+        if let Some(ambient) = self.ambient_capabilities {
+            // Until exec, this process has files of the host open, which the container must not reach through `/proc`.
+            prctl::set_dumpable(false)?;
+            prctl::set_keepcaps(!ambient.is_empty())?;
+        }
         if let Some((uid, gid, groups)) = &self.user {
             setgroups(groups)?;
             setgid(*gid)?;
             setuid(*uid)?;
         }
-        Ok(())
+        if let Some(ambient) = self.ambient_capabilities {
+            let permitted = match geteuid().is_root() {
+                true => {
+                    capabilities(None)?.permitted - CapabilitySet::from_bits_retain(self.dropped_capabilities)
+                }
+                false => ambient,
+            };
+            set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable: ambient })?;
+            ambient
+                .iter()
+                .try_for_each(|capability| configure_capability_in_ambient_set(capability, true))?;
+        }
+        self.seccomp_filters.iter().try_for_each(seccomp::install)
     }
 }
 

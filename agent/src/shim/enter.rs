@@ -44,12 +44,24 @@ fn enter(dir: &Path) -> io::Result<std::convert::Infallible> {
         Some(namespaces) => Some(join(dir, namespaces)?),
         None => None,
     };
+    let working_dir = spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir);
     // Do this before dropping privileges: the task's user may not be allowed to traverse the path.
-    super::working_dir::enter(
-        spec.namespaces.as_ref().map_or(&spec.sandbox, |namespaces| &namespaces.working_dir),
-    )?;
+    let has_entered = match spec.has_image() {
+        true => super::working_dir::enter_if_in_image(working_dir),
+        false => super::working_dir::enter(working_dir).map(|()| true)?,
+    };
     confinement.apply()?;
+    if !has_entered {
+        super::working_dir::enter(working_dir)?;
+    }
     let mut command = Command::new(&request.program);
+    if spec.confinement.clean_environment {
+        command.env_clear();
+    }
+    if spec.has_image() {
+        // The container's read-only mount of `/dev/null` replaces the host's.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+    }
     if let Some(name) = &request.name {
         command.arg0(name);
     }

@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
-use nix::sys::stat::{Mode, fstat};
-use nix::unistd::fchdir;
+use nix::sys::stat::{Mode, fstat, stat};
+use nix::unistd::{fchdir, mkdir};
 
 /// Maximum number of directories between a nested sandbox and the top-level one.
 const MAX_DEPTH: usize = 256;
@@ -20,7 +20,25 @@ pub(super) fn enter(path: &str) -> nix::Result<()> {
     fchdir(open_checked(path)?)
 }
 
-fn open_checked(path: &str) -> nix::Result<OwnedFd> {
+/// Changes into `path` if it is part of the image, and returns whether it did. An image chooses its working directory,
+/// so one in a volume is left to [`create_and_enter`], after the privileges are dropped.
+pub(super) fn enter_if_in_image(path: &str) -> bool {
+    let is_in_image =
+        |dir: &OwnedFd| matches!((fstat(dir), stat("/")), (Ok(dir), Ok(root)) if dir.st_dev == root.st_dev);
+    open_dir(path).is_ok_and(|dir| is_in_image(&dir) && fchdir(dir).is_ok())
+}
+
+/// Like [`enter`], and creates missing directories.
+pub(super) fn create_and_enter(path: &str) -> nix::Result<()> {
+    enter(path).or_else(|_| {
+        for end in path.match_indices('/').map(|(index, _)| index).chain([path.len()]) {
+            let _exists = mkdir(&path[..end], Mode::from_bits_truncate(0o755));
+        }
+        enter(path)
+    })
+}
+
+pub(super) fn open_checked(path: &str) -> nix::Result<OwnedFd> {
     let mut top = path;
     while let Some(parent) = top.rsplit_once('/').and_then(|(dir, _)| dir.strip_suffix("/containers")) {
         top = parent;

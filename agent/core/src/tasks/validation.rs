@@ -6,6 +6,8 @@ use tepui_proto::v1;
 use v1::task_status::Reason;
 
 use crate::TaskKey;
+use crate::container::ContainerOptions;
+pub use crate::container::UnsupportedFeature;
 
 const MAX_ID_BYTES: usize = 255;
 
@@ -81,12 +83,12 @@ fn validate_command(
     let Some(command) = command else {
         return Err(Rejection::error("no command specified"));
     };
-    let image = container.and_then(|container| container.mesos.as_ref()?.image.as_ref());
+    let options = ContainerOptions::parse(container).map_err(|error| Rejection::failed(error.to_string()))?;
+    let image = options.image;
     // An image has a default command.
     if command.value().is_empty() && (command.shell() || image.is_none()) {
         return Err(Rejection::error("command is empty"));
     }
-    validate_features(container).map_err(|error| Rejection::failed(error.to_string()))?;
     let Some(container) = container else { return Ok(()) };
     if container.linux_info.as_ref().is_some_and(|info| info.share_pid_namespace == Some(true)) {
         return Err(Rejection::failed("sharing the agent's PID namespace is not supported yet"));
@@ -99,59 +101,12 @@ fn validate_command(
     Ok(())
 }
 
-/// A feature that agents do not support.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnsupportedFeature {
-    #[error("docker containers are not supported by this agent yet")]
-    DockerContainer,
-    #[error("container images other than those of type DOCKER are not supported by this agent yet")]
-    ImageType,
-    #[error("container networks are not supported by this agent yet")]
-    Network,
-    #[error("linux settings of containers are not supported by this agent yet")]
-    LinuxSettings,
-}
-
 /// Rejects features that agents do not support, whether the agent or an executor runs the command.
 ///
 /// # Errors
 /// Returns the first unsupported feature.
 pub fn validate_features(container: Option<&v1::ContainerInfo>) -> Result<(), UnsupportedFeature> {
-    container.and_then(unsupported_feature).map_or(Ok(()), Err)
-}
-
-fn unsupported_feature(container: &v1::ContainerInfo) -> Option<UnsupportedFeature> {
-    let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref());
-    if container.docker.is_some() || container.r#type() == v1::container_info::Type::Docker {
-        Some(UnsupportedFeature::DockerContainer)
-    } else if image.is_some_and(|image| image.docker.is_none()) {
-        Some(UnsupportedFeature::ImageType)
-    } else if container.network_infos.iter().any(|network| network.name.is_some()) {
-        // As in Mesos, an unnamed network is the host network.
-        Some(UnsupportedFeature::Network)
-    } else if container
-        .linux_info
-        .as_ref()
-        .is_some_and(|info| has_unsupported_settings(info, image.is_some()))
-    {
-        Some(UnsupportedFeature::LinuxSettings)
-    } else {
-        None
-    }
-}
-
-/// Returns whether `info` requests an unsupported setting. Supported are `share_cgroups`, `share_pid_namespace`, and
-/// settings that restate the default: unconfined seccomp and, without an image, the parent's IPC namespace.
-fn has_unsupported_settings(info: &v1::LinuxInfo, has_image: bool) -> bool {
-    let mut rest = v1::LinuxInfo { share_cgroups: None, share_pid_namespace: None, ..info.clone() };
-    rest.seccomp = rest.seccomp.filter(|filter| *filter != unconfined());
-    let shared = v1::linux_info::IpcMode::ShareParent as i32;
-    rest.ipc_mode = rest.ipc_mode.filter(|mode| has_image || *mode != shared);
-    rest != v1::LinuxInfo::default()
-}
-
-fn unconfined() -> v1::SeccompInfo {
-    v1::SeccompInfo { unconfined: Some(true), ..Default::default() }
+    ContainerOptions::parse(container).map(drop)
 }
 
 /// Returns whether an ID is safe to use as a path component.
@@ -189,7 +144,7 @@ mod tests {
     fn settings_that_restate_the_defaults_are_accepted() {
         let shared = v1::LinuxInfo {
             ipc_mode: Some(v1::linux_info::IpcMode::ShareParent as i32),
-            seccomp: Some(unconfined()),
+            seccomp: Some(v1::SeccompInfo { unconfined: Some(true), ..Default::default() }),
             share_pid_namespace: Some(false),
             ..Default::default()
         };
@@ -199,7 +154,7 @@ mod tests {
         let rejection_of =
             |container| validate_features(Some(&container)).err().map(|error| error.to_string());
         assert_eq!(rejection_of(on(None)), None);
-        assert!(rejection_of(on(Some("own"))).is_some_and(|reason| reason.contains("networks")));
+        assert_eq!(rejection_of(on(Some("own"))), None);
         let image = v1::Image { docker: Some(Default::default()), ..Default::default() };
         let mesos = Some(v1::container_info::MesosInfo { image: Some(image) });
         // A container with an image has its own /dev/shm.

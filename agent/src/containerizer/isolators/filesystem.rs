@@ -12,15 +12,18 @@ use std::sync::Arc;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{Mode, mkdirat};
+use tepui_agent_core::container::ContainerOptions;
 use tepui_agent_core::{VolumeName, volume_of};
 use tepui_proto::v1;
 use v1::volume::source::{Type as SourceType, sandbox_path::Type as PathType};
 
-use super::Isolator;
+use super::privileges::is_confined;
+use super::{Isolator, devices, local_volumes};
+use crate::containerizer::launch::environment::allocation_role;
 use crate::containerizer::launch::request::{ContainerOwner, LaunchRequest};
 use crate::images::Image;
 use crate::layout::Layout;
-use crate::runtime_dir::spec::{ContainerSpec, Mount, NamespaceSpec, OverlayRoot};
+use crate::runtime_dir::spec::{ContainerSpec, HostAccess, Mount, NamespaceSpec, OverlayRoot, TmpfsMount};
 use crate::security::Security;
 use crate::shim::namespaces::SANDBOX_MOUNT_POINT;
 use crate::volumes;
@@ -33,31 +36,109 @@ pub(super) struct FilesystemIsolator {
     /// Each container gets a private `/tmp`, stored in its sandbox.
     pub(super) private_tmp: bool,
     pub(super) pid_namespace: bool,
+    pub(super) confine_tasks: bool,
     /// Whether this agent is allowed to mount.
     pub(super) can_mount: bool,
     pub(super) security: Arc<Security>,
 }
 
+impl FilesystemIsolator {
+    /// Returns the namespaces of a container, without its root and volumes.
+    fn plan_namespaces(
+        &self,
+        request: &LaunchRequest,
+        options: &ContainerOptions,
+        sandbox: &str,
+    ) -> io::Result<NamespaceSpec> {
+        let is_confined = is_confined(options, self.confine_tasks);
+        let network = request.network.as_ref();
+        let mut sysctls = Vec::new();
+        if options.is_docker && network.is_some_and(|network| network.namespace.is_some()) {
+            // As in Docker, any user can listen on any port of the container's own network.
+            sysctls.push(("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()));
+        }
+        sysctls.extend_from_slice(&options.sysctls);
+        let tmpfs = options.tmpfs.iter().cloned();
+        let tmpfs =
+            tmpfs.map(|tmpfs| TmpfsMount { at: tmpfs.path, data: tmpfs.data, executable: tmpfs.executable });
+        let mut mounts = Vec::new();
+        if options.is_docker && options.private_ipc == Some(false) {
+            let path = "/dev/shm".to_owned();
+            mounts.push(Mount { from: path.clone(), subpath: None, at: path, read_only: false });
+        }
+        Ok(NamespaceSpec {
+            pid_namespace: (self.pid_namespace || is_confined || request.image.is_some())
+                && !options.shares_pid_namespace,
+            ipc_namespace: options.private_ipc.unwrap_or(is_confined || options.is_docker),
+            hostname: options.hostname.clone().or_else(|| network?.hostname.clone()),
+            network: network.cloned(),
+            host_access: match (is_confined, options.privileged) {
+                (true, _) => HostAccess::Confined,
+                (false, true) => HostAccess::Privileged,
+                (false, false) => HostAccess::Standard,
+            },
+            sandbox: sandbox.to_owned(),
+            working_dir: sandbox.to_owned(),
+            read_only_root: options.read_only_root,
+            shm_bytes: options.shm_bytes,
+            devices: devices::list(options)?,
+            tmpfs: tmpfs.collect(),
+            sysctls,
+            mounts,
+            ..NamespaceSpec::default()
+        })
+    }
+
+    /// Creates the sources that Docker would create, a local volume or a missing host directory, and returns the volume
+    /// with that path.
+    fn create_source(
+        &self,
+        volume: &v1::Volume,
+        dirs: &SandboxDirs<'_>,
+        is_docker: bool,
+    ) -> io::Result<v1::Volume> {
+        let SandboxDirs { layout, request, spec, .. } = dirs;
+        let source = volume.source.as_ref().filter(|source| source.r#type() == SourceType::DockerVolume);
+        let host_path = Path::new(volume.host_path());
+        let may_create =
+            is_docker && (matches!(request.user(), "" | "root") || !self.security.restricts_users());
+        let path = if let Some(local) = source.and_then(|source| source.docker_volume.as_ref()) {
+            let role = self.security.is_protected().then(|| allocation_role(&request.resources));
+            let role = role.map(|role| role.ok_or_else(|| io::Error::other("the container has no role")));
+            let (at, user) = (volume.container_path(), spec.confinement.user.as_ref());
+            local_volumes::open(layout, request, role.transpose()?, local.name(), at, user)?
+        } else if may_create && host_path.is_absolute() && !host_path.exists() {
+            // A directory in place of a socket would keep the socket's server from starting.
+            let path = match host_path.extension().is_some_and(|extension| extension == "sock") {
+                true => layout.container(&request.container_id).join(ROOTFS_DIR).join("empty"),
+                false => host_path.to_owned(),
+            };
+            fs::create_dir_all(&path)?;
+            path
+        } else {
+            return Ok(volume.clone());
+        };
+        Ok(v1::Volume { host_path: Some(path.display().to_string()), source: None, ..volume.clone() })
+    }
+}
+
 impl Isolator for FilesystemIsolator {
     fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
-        let container = request.container.as_ref();
-        let mut namespaces = NamespaceSpec {
-            pid_namespace: self.pid_namespace || request.image.is_some(),
-            hostname: container.and_then(|container| container.hostname.clone()),
-            sandbox: spec.sandbox.clone(),
-            working_dir: spec.sandbox.clone(),
-            ..NamespaceSpec::default()
-        };
+        let options = request.options()?;
+        let mut namespaces = self.plan_namespaces(request, &options, &spec.sandbox)?;
         let dirs = SandboxDirs { layout, request, spec, follows_symlinks: !self.security.is_protected() };
         if !dirs.follows_symlinks {
             let staging_dir = layout.container(&request.container_id).join(ROOTFS_DIR);
             namespaces.staging_dir = Some(staging_dir.display().to_string());
         }
-        for volume in container.iter().flat_map(|container| &container.volumes) {
-            namespaces.mounts.push(prepare_mount(volume, &dirs, request.image.is_some())?);
+        for volume in &options.volumes {
+            let created = self.create_source(volume, &dirs, options.is_docker);
+            let volume =
+                created.or_else(|error| reject_volume(volume, &format!("failed to create it: {error}")))?;
+            namespaces.mounts.push(prepare_mount(&volume, &dirs, request.image.is_some())?);
         }
         if let Some(image) = &request.image {
-            let (root, dir) = rootfs_for(image, &layout.container(&request.container_id))?;
+            let (root, dir) = rootfs_for(image, &options, &layout.container(&request.container_id))?;
             (namespaces.root, namespaces.working_dir) = (Some(root), dir);
         } else if self.private_tmp {
             let (from, subpath, tmp) = dirs.create("tmp")?;
@@ -73,8 +154,10 @@ impl Isolator for FilesystemIsolator {
                 namespaces.mounts.push(Mount { from: path.clone(), subpath: None, at: path, read_only });
             }
         }
-        let needs_namespaces =
-            namespaces.root.is_some() || !namespaces.mounts.is_empty() || namespaces.hostname.is_some();
+        let needs_namespaces = namespaces.root.is_some()
+            || !namespaces.mounts.is_empty()
+            || namespaces.hostname.is_some()
+            || namespaces.network.is_some();
         spec.namespaces = (needs_namespaces || namespaces.pid_namespace).then_some(namespaces);
         Ok(())
     }
@@ -97,6 +180,7 @@ fn persistent_volumes(resources: &[v1::Resource]) -> BTreeMap<VolumeName, bool> 
 /// The path of the runtime directory cannot be used in overlayfs mount options.
 pub(in crate::containerizer) fn rootfs_for(
     image: &Image,
+    options: &ContainerOptions,
     container: &Path,
 ) -> io::Result<(OverlayRoot, String)> {
     let overlay_dir = container.join(ROOTFS_DIR).display().to_string();
@@ -105,9 +189,13 @@ pub(in crate::containerizer) fn rootfs_for(
             format!("images require a work directory without ':' and ',', but the path is {overlay_dir}");
         return Err(io::Error::other(reason));
     }
-    let working_dir = image.runtime.working_dir.clone().filter(|dir| !dir.is_empty());
+    let working_dir = match options.working_dir.as_ref().or(image.runtime.working_dir.as_ref()) {
+        Some(dir) if !dir.is_empty() => format!("/{}", dir.trim_start_matches('/')),
+        _ if options.is_docker => "/".to_owned(),
+        _ => SANDBOX_MOUNT_POINT.to_owned(),
+    };
     let root = OverlayRoot { image: image.root.display().to_string(), overlay_dir };
-    Ok((root, working_dir.unwrap_or_else(|| SANDBOX_MOUNT_POINT.to_owned())))
+    Ok((root, working_dir))
 }
 
 /// Source of a volume.

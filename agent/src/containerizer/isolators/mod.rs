@@ -2,7 +2,10 @@
 //! terminated. This module defines the order of preparation.
 
 mod cgroup;
+mod devices;
 mod filesystem;
+mod image_user;
+mod local_volumes;
 mod posix;
 mod privileges;
 mod volumes;
@@ -11,6 +14,8 @@ use std::io;
 use std::sync::Arc;
 
 pub(super) use filesystem::{ROOTFS_DIR, VolumeSource, reject_volume, rootfs_for, volume_source};
+pub(super) use image_user::ImageAccounts;
+pub(super) use privileges::{image_user, limit_capabilities};
 pub(crate) use privileges::{look_up_user, rlimits};
 use tepui_agent_core::ResourceLimits;
 
@@ -53,22 +58,30 @@ pub(crate) trait Isolator: Send + Sync {
 /// Returns all isolators in order of preparation.
 ///
 /// # Errors
-/// The settings name an unknown capability.
+/// The settings name an unknown capability, or need privileges that the agent lacks.
 pub(crate) fn create_all(
     isolation: &Isolation,
     cgroups: Option<Cgroups>,
     security: &Arc<Security>,
 ) -> Result<Vec<Box<dyn Isolator>>, Error> {
+    let (can_mount, confine_tasks) = (namespaces::can_unshare(), isolation.confine_tasks);
+    if confine_tasks && !can_mount {
+        return Err(Error::Config(
+            "--confine-tasks needs an agent that runs as root and can mount".to_owned(),
+        ));
+    }
     let privileges = privileges::PrivilegesIsolator {
         security: security.clone(),
         switch_user: isolation.switch_user,
+        confine_tasks,
         forbidden_capabilities: isolation.forbidden_capabilities()?,
     };
     let (private_tmp, pid_namespace) = (isolation.private_tmp, isolation.pid_namespace);
     let namespaces = filesystem::FilesystemIsolator {
         private_tmp,
         pid_namespace,
-        can_mount: namespaces::can_unshare(),
+        can_mount,
+        confine_tasks,
         security: security.clone(),
     };
     let mut isolators: Vec<Box<dyn Isolator>> = vec![

@@ -76,22 +76,7 @@ mod tests {
                     grace_ms: 0,
                     limits: Default::default(),
                 };
-                let mut spec = ContainerSpec {
-                    container_id,
-                    sandbox: String::new(),
-                    program: String::new(),
-                    name: None,
-                    arguments: Vec::new(),
-                    environment: Vec::new(),
-                    grace_ms: 0,
-                    ends_with_agent: false,
-                    confinement: Default::default(),
-                    disk_bytes: None,
-                    namespaces: None,
-                    streams: None,
-                    parent_dir: None,
-                    reuse_shim: false,
-                };
+                let mut spec = ContainerSpec { container_id, ..ContainerSpec::default() };
                 let prepared = PosixIsolator.prepare(&layout, &LaunchRequest::from(launch), &mut spec);
                 let failed = match prepared.and_then(|()| fs::metadata(runs.join("latest"))) {
                     Ok(_) => None,

@@ -1,4 +1,4 @@
-//! Privileges isolator: sets a command's user, rlimits and capabilities, and the owner of its sandbox.
+//! Privileges isolator: sets a command's user, rlimits, capabilities and seccomp filter, and the owner of its sandbox.
 
 use std::ffi::CString;
 use std::io;
@@ -6,32 +6,137 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use nix::unistd::{Uid, getgrouplist};
+use rustix::thread::{CapabilitySet, capabilities};
+use tepui_agent_core::container::{CapabilityOptions, ContainerOptions, capability_names};
 use tepui_agent_core::volume_of;
 use tepui_proto::v1;
 use tepui_tls::Mode;
 
-use super::Isolator;
+use super::{ImageAccounts, Isolator};
 use crate::containerizer::launch::environment::allocation_role;
 use crate::containerizer::launch::request::LaunchRequest;
+use crate::images::Image;
 use crate::layout::Layout;
-use crate::runtime_dir::spec::{ContainerSpec, Rlimit, User};
+use crate::runtime_dir::spec::{Confinement, ContainerSpec, Rlimit, User};
 use crate::security::{Security, sandboxes};
+use crate::shim::confinement::known_capabilities;
 
 pub(super) struct PrivilegesIsolator {
     pub(super) security: Arc<Security>,
     pub(super) switch_user: bool,
+    pub(super) confine_tasks: bool,
     pub(super) forbidden_capabilities: u64,
+}
+
+impl PrivilegesIsolator {
+    /// Returns the command's user. The masters have authorized only the task's user, so where they restrict users, an
+    /// image or a parameter can select other IDs only for a task of root.
+    fn select_user(&self, request: &LaunchRequest, options: &ContainerOptions) -> io::Result<Option<User>> {
+        let on_host = if self.switch_user { look_up_user(request.user()) } else { Ok(None) };
+        let is_root = matches!(on_host, Ok(None));
+        if is_root {
+            self.security.check_unswitched_user(request.user())?;
+        }
+        let Some(image) = &request.image else { return on_host };
+        let may_choose = is_root || !self.security.restricts_users();
+        let implied = match request.command.user() {
+            "" => image_user(image),
+            name => on_host.is_err().then_some(name),
+        };
+        let name = options.user.as_deref().or(implied.filter(|_| may_choose));
+        if name.is_none() && options.extra_groups.is_empty() {
+            return on_host;
+        }
+        let on_host = if may_choose && name.is_some() { None } else { on_host? };
+        let accounts = ImageAccounts::read(&image.root)?;
+        let mut user = match (name, &on_host) {
+            (None, Some(user)) => user.clone(),
+            (name, _) => accounts.resolve_user(name.unwrap_or("0"))?,
+        };
+        for group in &options.extra_groups {
+            user.groups.push(accounts.resolve_group(group)?);
+        }
+        let covers =
+            |own: User| own.uid == user.uid && user.groups.iter().all(|gid| own.groups.contains(gid));
+        if !may_choose && !on_host.is_some_and(covers) {
+            return Err(io::Error::other(format!(
+                "the parameters 'user' and 'group-add' may name only the UID and the groups of user '{}'",
+                request.user()
+            )));
+        }
+        let is_plain_root = (user.uid, user.gid) == (0, 0) && options.extra_groups.is_empty();
+        Ok((!is_plain_root).then_some(user))
+    }
+
+    fn confine(&self, options: &ContainerOptions, confinement: &mut Confinement) -> io::Result<()> {
+        let is_confined = is_confined(options, self.confine_tasks);
+        if is_confined
+            && !options.is_docker
+            && (options.seccomp_unconfined || options.private_ipc == Some(false))
+        {
+            let reason =
+                "this agent has --confine-tasks, so a task cannot disable seccomp or share the IPC namespace";
+            return Err(io::Error::other(reason));
+        }
+        confinement.seccomp = is_confined && !options.seccomp_unconfined;
+        // An image's `/etc` would control the setuid programs in a host volume.
+        let has_untrusted_root =
+            options.image.is_some() && !options.privileged && self.security.is_protected();
+        confinement.no_new_privileges = is_confined || has_untrusted_root || options.no_new_privileges;
+        confinement.clean_environment = options.is_docker;
+        confinement.dropped_capabilities = self.forbidden_capabilities;
+        let default = match (is_confined, confinement.seccomp) {
+            (true, true) => CapabilityOptions::docker_defaults(),
+            // Without the filter, nothing else prevents the creation of devices.
+            (true, false) => CapabilityOptions::docker_defaults() & !CapabilitySet::MKNOD.bits(),
+            (false, _) if options.changes_confinement() => u64::MAX,
+            (false, _) => return Ok(()),
+        };
+        limit_capabilities(confinement, &options.capabilities, default, "this agent")
+    }
+}
+
+/// Returns whether a top-level container gets Docker's confinement.
+pub(super) fn is_confined(options: &ContainerOptions, confine_tasks: bool) -> bool {
+    (options.is_docker || confine_tasks) && !options.privileged
+}
+
+/// Returns the `User` of an image, if it names one.
+pub(crate) fn image_user(image: &Image) -> Option<&str> {
+    image.runtime.user.as_deref().filter(|name| !name.is_empty())
+}
+
+/// Narrows a confinement to the requested capabilities.
+///
+/// # Errors
+/// The confinement, which is that of `holder`, lacks one of them.
+pub(crate) fn limit_capabilities(
+    confinement: &mut Confinement,
+    requested: &CapabilityOptions,
+    default: u64,
+    holder: &str,
+) -> io::Result<()> {
+    let own = capabilities(None)?.permitted;
+    if !own.contains(CapabilitySet::SETPCAP) {
+        return Err(io::Error::other("capabilities need an agent that runs as root"));
+    }
+    let missing = requested.required() & (confinement.dropped_capabilities | !own.bits());
+    if missing != 0 {
+        let names = capability_names(missing);
+        return Err(io::Error::other(format!("{holder} does not allow the capabilities {names}")));
+    }
+    confinement.dropped_capabilities |= known_capabilities() & !requested.bounding_set(default);
+    confinement.ambient_capabilities = Some(requested.ambient);
+    Ok(())
 }
 
 impl Isolator for PrivilegesIsolator {
     fn prepare(&self, layout: &Layout, request: &LaunchRequest, spec: &mut ContainerSpec) -> io::Result<()> {
-        let confinement = &mut spec.confinement;
-        confinement.dropped_capabilities = self.forbidden_capabilities;
+        let (confinement, options) = (&mut spec.confinement, request.options()?);
+        self.confine(&options, confinement)?;
         confinement.rlimits = rlimits(request.container.as_ref());
-        confinement.user = if self.switch_user { look_up_user(request.user())? } else { None };
-        if confinement.user.is_none() {
-            self.security.check_unswitched_user(request.user())?;
-        }
+        confinement.rlimits.extend(options.ulimits.iter().map(convert_rlimit));
+        confinement.user = self.select_user(request, &options)?;
         confinement.hidden_variables = self.security.hidden_variables().to_vec();
         let assign = |dir: &Path| {
             if self.security.mode() != Mode::Off {
@@ -55,15 +160,16 @@ impl Isolator for PrivilegesIsolator {
 /// Returns the rlimits that a container requests.
 pub(crate) fn rlimits(container: Option<&v1::ContainerInfo>) -> Vec<Rlimit> {
     let limits = container.and_then(|container| container.rlimit_info.as_ref()).into_iter();
-    limits
-        .flat_map(|info| &info.rlimits)
-        .map(|limit| Rlimit {
-            kind: limit.r#type.unwrap_or_default(),
-            // The master has validated that both or neither are set.
-            soft: limit.soft.unwrap_or(u64::MAX),
-            hard: limit.hard.unwrap_or(u64::MAX),
-        })
-        .collect()
+    limits.flat_map(|info| &info.rlimits).map(convert_rlimit).collect()
+}
+
+fn convert_rlimit(limit: &v1::r_limit_info::RLimit) -> Rlimit {
+    Rlimit {
+        kind: limit.r#type.unwrap_or_default(),
+        // The master has validated that both or neither are set.
+        soft: limit.soft.unwrap_or(u64::MAX),
+        hard: limit.hard.unwrap_or(u64::MAX),
+    }
 }
 
 /// Name of this process' user, if it has one. Cached because most commands run as this user and user lookups are slow.

@@ -147,6 +147,7 @@ mod tests {
             resources: vec![v1::Resource { allocation_info: Some(allocation), ..Default::default() }],
             container: None,
             image: None,
+            network: None,
             reuses_isolation: false,
             should_pool: false,
             limits: Default::default(),

@@ -15,6 +15,8 @@ pub(crate) enum LaunchError {
     Image(#[from] ImageError),
     #[error(transparent)]
     Secret(#[from] SecretError),
+    #[error(transparent)]
+    Network(#[from] crate::containerizer::network::NetworkError),
     #[error("killed while its image was being unpacked")]
     KilledWhileUnpacking,
     #[error("failed to prepare the container: {0}")]

@@ -13,6 +13,7 @@ use tokio::process::{Child, Command};
 
 use super::environment::{inherited, marker_variables, variables};
 use super::request::{ContainerOwner, LaunchRequest};
+use super::{docker, executable};
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::isolators::Isolator;
 use crate::fail_point;
@@ -52,9 +53,11 @@ pub(crate) fn prepare(
     isolators: &[Box<dyn Isolator>],
     request: &LaunchRequest,
 ) -> io::Result<ContainerSpec> {
+    let options = request.options()?;
     let (program, name, arguments) = match &request.owner {
         ContainerOwner::Executor(_) if request.is_built_in => default_executor_command(settings),
         _ => match &request.image {
+            Some(image) if options.is_docker => docker::command_line(image, &options, &request.command)?,
             Some(image) => image_command_line(image, &request.command)?,
             None => command_line(&request.command),
         },
@@ -74,16 +77,25 @@ pub(crate) fn prepare(
         streams: StdioMode::for_task(request.container.as_ref()),
         parent_dir: None,
         reuse_shim: false,
+        stop_signal: docker::stop_signal(request.image.as_ref(), &options)?,
     };
     for isolator in isolators {
         isolator.prepare(&settings.layout, request, &mut spec)?;
     }
+    spec.confinement.cgroup_namespace = spec.has_image() && !spec.confinement.cgroups.enter.is_empty();
     spec.reuse_shim = request.should_pool && spec.is_plain();
     let visible_sandbox = spec.namespaces.as_ref().map(|namespaces| namespaces.container_path(&spec.sandbox));
     let container_variables =
         variables(settings, request, visible_sandbox.as_deref().unwrap_or(&spec.sandbox));
     let image_variables = request.image.iter().flat_map(|image| image.runtime.variables());
-    spec.environment = image_variables.chain(container_variables).collect();
+    if let Some(image) = request.image.as_ref().filter(|_| options.is_docker) {
+        spec.environment = docker::default_variables(image, &spec);
+    }
+    spec.environment.extend(image_variables.chain(container_variables));
+    if !options.environment.is_empty() {
+        spec.environment.extend(options.environment);
+        spec.environment.extend(marker_variables(settings, &request.container_id));
+    }
     let dir = settings.layout.container(&request.container_id);
     fs::create_dir_all(&dir)?;
     records::write_spec(&dir, &spec)?;
@@ -201,8 +213,11 @@ pub(crate) async fn spawn_shim(
 pub(crate) fn helper_command(settings: &ContainerizerSettings, container_id: &str) -> Command {
     let empty = OsString::new();
     let (program, arguments) = settings.shim_command.split_first().unwrap_or((&empty, &[]));
-    let mut command = Command::new(program);
+    // With more arguments than the subcommand, the program is a wrapper.
+    let read_only = (arguments.len() == 1).then(|| executable::read_only_path(program.as_ref())).flatten();
+    let mut command = Command::new(read_only.unwrap_or_else(|| program.into()));
     command
+        .arg0(program)
         .args(arguments)
         .env_clear()
         .envs(inherited(std::env::vars_os()))

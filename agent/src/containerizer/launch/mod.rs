@@ -1,7 +1,9 @@
 //! Container launch: the request, its environment and runtime directory, the zygote client and the warm pool.
 
+pub(super) mod docker;
 pub(super) mod environment;
 pub(super) mod error;
+mod executable;
 pub(super) mod launcher;
 pub(super) mod request;
 pub(super) mod warm_pool;

@@ -1,11 +1,13 @@
 //! Launch request: the common form of launching a command task and launching an executor.
 
-use std::fmt;
+use std::{fmt, io};
 
+use tepui_agent_core::container::ContainerOptions;
 use tepui_agent_core::{ExecutorKey, Exit, Input, Launch, LaunchExecutor, ResourceLimits, TaskKey};
 use tepui_proto::v1;
 
 use crate::images::Image;
+use crate::runtime_dir::spec::NetworkSpec;
 
 /// The task or executor that a container belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,12 +48,6 @@ impl fmt::Display for ContainerOwner {
     }
 }
 
-/// Returns the name of the image that a container requests.
-pub(crate) fn requested_image(container: Option<&v1::ContainerInfo>) -> Option<&str> {
-    let image = container?.mesos.as_ref()?.image.as_ref()?;
-    Some(image.docker.as_ref().map_or("", v1::image::Docker::name))
-}
-
 /// A request to launch one container.
 #[derive(Clone, Debug)]
 pub(crate) struct LaunchRequest {
@@ -67,6 +63,8 @@ pub(crate) struct LaunchRequest {
     pub(crate) container: Option<v1::ContainerInfo>,
     /// The requested image, set once it is unpacked.
     pub(crate) image: Option<Image>,
+    /// `None` uses the host's network and name resolution.
+    pub(crate) network: Option<NetworkSpec>,
     pub(crate) limits: ResourceLimits,
     pub(crate) grace_ms: u64,
     /// Whether this is a command task or the default executor.
@@ -78,6 +76,10 @@ pub(crate) struct LaunchRequest {
 }
 
 impl LaunchRequest {
+    pub(crate) fn options(&self) -> io::Result<ContainerOptions> {
+        ContainerOptions::parse(self.container.as_ref()).map_err(io::Error::other)
+    }
+
     /// Returns the command's user, or else the framework's.
     pub(crate) fn user(&self) -> &str {
         self.command.user.as_deref().unwrap_or_else(|| self.framework.user())
@@ -102,6 +104,7 @@ impl From<Launch> for LaunchRequest {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
+            network: None,
             reuses_isolation: false,
             should_pool: false,
             limits: launch.limits,
@@ -125,6 +128,7 @@ impl From<LaunchExecutor> for LaunchRequest {
             resources: launch.info.resources,
             container: launch.info.container,
             image: None,
+            network: None,
             reuses_isolation: false,
             should_pool: false,
             limits: launch.limits,

@@ -7,13 +7,18 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use tepui_agent_core::container::{ContainerOptions, capability_names};
 use tepui_proto::v1;
 
 use super::NestedLaunch;
 use super::rootfs;
 use crate::containerizer::ContainerizerSettings;
 use crate::containerizer::cgroups::{self, Cgroups};
-use crate::containerizer::isolators::{VolumeSource, look_up_user, reject_volume, rlimits, volume_source};
+use crate::containerizer::isolators::{
+    ImageAccounts, VolumeSource, image_user, limit_capabilities, look_up_user, reject_volume, rlimits,
+    volume_source,
+};
+use crate::containerizer::launch::docker::{DEFAULT_PATH, stop_signal};
 use crate::containerizer::launch::environment::{TOKEN_VARIABLE, ca_variable, marker_variables};
 use crate::containerizer::launch::launcher::{command_line, image_command_line};
 use crate::containerizer::session::SessionStreams;
@@ -125,6 +130,10 @@ fn build_spec(
     parent: String,
     streams: Option<StdioMode>,
 ) -> io::Result<NestedLayout> {
+    let options = ContainerOptions::parse(request.container.as_ref()).map_err(io::Error::other)?;
+    if options.is_docker {
+        return Err(io::Error::other("a nested container must have the type MESOS; use 'mesos.image'"));
+    }
     let in_session = streams.as_ref().is_some_and(StdioMode::is_session);
     let sandbox = match in_session {
         true => parent_spec.sandbox.clone(),
@@ -137,7 +146,7 @@ fn build_spec(
     let namespaces = match image {
         Some(image) => {
             let (namespaces, extra_dirs) =
-                rootfs::plan_mounts(&settings.layout, request, image, &parent_spec, &sandbox)?;
+                rootfs::plan_mounts(&settings.layout, request, image, &options, &parent_spec, &sandbox)?;
             dirs.extend(extra_dirs);
             Some(namespaces)
         }
@@ -170,21 +179,32 @@ fn build_spec(
     // Operations on a whole cgroup are reserved for the container that it was created for.
     confinement.cgroups = CgroupPaths { enter: confinement.cgroups.enter, ..CgroupPaths::default() };
     confinement.rlimits.extend(rlimits(request.container.as_ref()));
+    confinement.cgroup_namespace |= image.is_some() && !confinement.cgroups.enter.is_empty();
+    narrow_confinement(&mut confinement, &options)?;
+    let may_choose = request.command.user().is_empty() && confinement.user.is_none();
+    let user = match image.filter(|_| may_choose).and_then(|image| Some((image, image_user(image)?))) {
+        Some((image, name)) => {
+            Some(ImageAccounts::read(&image.root)?.resolve_user(name)?).filter(|user| user.uid != 0)
+        }
+        None => look_up_user(request.command.user())?,
+    };
     let mut needs_chown = false;
-    if let Some(user) =
-        look_up_user(request.command.user())?.filter(|user| Some(user) != confinement.user.as_ref())
-    {
+    if let Some(user) = user.filter(|user| Some(user) != confinement.user.as_ref()) {
         if confinement.user.is_some() {
             let reason = "'command.user' must be the user of the parent container";
             return Err(io::Error::other(reason));
         }
         (confinement.user, needs_chown) = (Some(user), true);
+        // Another user keeps only the capabilities that it requests.
+        confinement.ambient_capabilities =
+            confinement.ambient_capabilities.map(|_| options.capabilities.ambient);
     }
     if confinement.user.is_none() {
         settings.security.check_unswitched_user(request.command.user())?;
     }
     // No master has authorized these mount points, and files mounted at `/etc` would control a setuid program.
     confinement.no_new_privileges |= image.is_some() && settings.security.is_protected();
+    let path = confinement.clean_environment.then(|| ("PATH".to_owned(), DEFAULT_PATH.to_owned()));
     let inherited =
         parent_spec.environment.into_iter().filter(|(name, _)| in_session && name != TOKEN_VARIABLE);
     let image_variables = image.into_iter().flat_map(|image| image.runtime.variables());
@@ -201,7 +221,9 @@ fn build_spec(
     };
     let spec = ContainerSpec {
         container_id: request.id.to_string(),
-        environment: inherited
+        environment: path
+            .into_iter()
+            .chain(inherited)
             .chain(image_variables)
             .chain(sandbox_variables)
             .chain(ca_variable(settings))
@@ -220,8 +242,28 @@ fn build_spec(
         streams,
         parent_dir: Some(parent),
         reuse_shim: false,
+        stop_signal: stop_signal(image, &options)?,
     };
     Ok(NestedLayout { spec, needs_chown, dirs, links })
+}
+
+/// Applies a container's options to its parent's confinement. No master has authorized them, so they can only remove
+/// rights.
+fn narrow_confinement(confinement: &mut Confinement, options: &ContainerOptions) -> io::Result<()> {
+    if confinement.seccomp && options.seccomp_unconfined {
+        return Err(io::Error::other("a nested container cannot disable its parent's seccomp filter"));
+    }
+    if !options.changes_confinement() {
+        return Ok(());
+    }
+    let missing = options.capabilities.ambient & !confinement.ambient_capabilities.unwrap_or(0);
+    if missing != 0 && confinement.user.as_ref().is_some_and(|user| user.uid != 0) {
+        let names = capability_names(missing);
+        return Err(io::Error::other(format!("the parent container does not have the capabilities {names}")));
+    }
+    // A setuid program that lacks a capability can fail in unsafe ways.
+    confinement.no_new_privileges = true;
+    limit_capabilities(confinement, &options.capabilities, u64::MAX, "the parent container")
 }
 
 /// Returns the volumes of a container without an image, each as its source in the parent's sandbox, its target, and

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use tepui_agent_core::container::ContainerOptions;
 use tepui_proto::v1;
 
 use super::NestedLaunch;
@@ -29,11 +30,12 @@ pub(crate) fn plan_mounts(
     layout: &Layout,
     request: &NestedLaunch,
     image: &Image,
+    options: &ContainerOptions,
     parent: &ContainerSpec,
     sandbox: &str,
 ) -> io::Result<(NamespaceSpec, Vec<String>)> {
     let top_sandbox = records::read_spec(&layout.container(request.id.top_level()))?.sandbox;
-    let (root, dir) = rootfs_for(image, &request.id.runtime_dir(layout))?;
+    let (root, dir) = rootfs_for(image, options, &request.id.runtime_dir(layout))?;
     let container = request.container.as_ref();
     let (mut mounts, mut dirs) = (Vec::new(), Vec::new());
     for volume in container.iter().flat_map(|container| &container.volumes) {
@@ -64,15 +66,20 @@ pub(crate) fn plan_mounts(
         let read_only = volume.mode() == v1::volume::Mode::Ro;
         mounts.push(Mount { from, subpath, at, read_only });
     }
+    let outer = parent.namespaces.clone().unwrap_or_default();
     let namespaces = NamespaceSpec {
         root: Some(root),
         mounts,
         pid_namespace: true,
-        hostname: container.and_then(|container| container.hostname.clone()),
+        hostname: options.hostname.clone().or(outer.hostname.filter(|_| outer.network.is_some())),
         sandbox: sandbox.to_owned(),
         working_dir: dir,
         top_sandbox: Some(top_sandbox),
-        staging_dir: None,
+        network: outer.network,
+        ipc_namespace: outer.ipc_namespace || options.private_ipc == Some(true),
+        host_access: outer.host_access,
+        shm_bytes: options.shm_bytes,
+        ..NamespaceSpec::default()
     };
     Ok((namespaces, dirs))
 }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 
 use nix::sched::{CloneFlags, setns};
 
@@ -11,6 +12,8 @@ use crate::runtime_dir::spec::NamespaceSpec;
 pub(crate) struct OpenNamespaces {
     mount: File,
     uts: File,
+    ipc: Option<File>,
+    network: Option<File>,
     pid: Option<File>,
 }
 
@@ -23,9 +26,17 @@ impl NamespaceSpec {
         let children = fs::read_to_string(format!("/proc/{shim_pid}/task/{shim_pid}/children"))?;
         let gone = || io::Error::other("the container has terminated");
         let child = children.split_whitespace().next().ok_or_else(gone)?;
+        // Until its setup is complete, the child still has the host's root.
+        let device = |path: &str| fs::metadata(path).map(|metadata| metadata.dev());
+        if self.root.is_some() && device(&format!("/proc/{child}/root"))? == device("/")? {
+            return Err(io::Error::other("the container is still starting"));
+        }
         let open = |name: &str| File::open(format!("/proc/{child}/ns/{name}"));
         let pid = if self.pid_namespace { Some(open("pid_for_children")?) } else { None };
-        Ok(OpenNamespaces { mount: open("mnt")?, uts: open("uts")?, pid })
+        let ipc = self.ipc_namespace.then(|| open("ipc")).transpose()?;
+        let network = self.network.iter().find(|network| network.namespace.is_some());
+        let network = network.map(|_| open("net")).transpose()?;
+        Ok(OpenNamespaces { mount: open("mnt")?, uts: open("uts")?, ipc, network, pid })
     }
 }
 
@@ -41,11 +52,14 @@ impl OpenNamespaces {
         Ok(Some(previous))
     }
 
-    /// Enters the UTS and mount namespaces. Makes only system calls. Only for single-threaded processes.
+    /// Enters all but the PID namespace. Makes only system calls. Only for single-threaded processes.
     ///
     /// # Errors
     /// This process lacks the privileges.
     pub(crate) fn enter(&self) -> io::Result<()> {
+        for namespace in self.ipc.iter().chain(&self.network) {
+            setns(namespace, CloneFlags::empty())?;
+        }
         setns(&self.uts, CloneFlags::CLONE_NEWUTS)?;
         Ok(setns(&self.mount, CloneFlags::CLONE_NEWNS)?)
     }

@@ -1,4 +1,4 @@
-//! Namespaces of a container (a `NamespaceSpec`): a mount namespace and, optionally, a PID namespace.
+//! Namespaces of a container (a `NamespaceSpec`): a mount namespace and, optionally, PID, UTS, IPC and network ones.
 //!
 //! ```text
 //!   shim ──fork──► init process ──fork──► command      without a PID namespace there is no init process,
@@ -9,6 +9,7 @@
 
 mod init;
 mod join;
+mod kernel;
 mod parent_sandbox;
 mod read_only;
 mod rootfs;
@@ -23,13 +24,16 @@ use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
-use nix::unistd::{chdir, fchdir, pipe2, pivot_root, sethostname, write};
+use nix::unistd::{chdir, fchdir, mkdir, pipe2, pivot_root, sethostname, symlinkat, write};
 
 pub(crate) use join::OpenNamespaces;
+pub(crate) use read_only::clone_read_only;
 pub(super) use read_only::make_read_only;
 use read_only::remount_read_only;
 
-use crate::runtime_dir::spec::NamespaceSpec;
+use super::confinement::PreparedConfinement;
+use super::working_dir;
+use crate::runtime_dir::spec::{ContainerSpec, HostAccess, NamespaceSpec};
 
 /// Mount point of the sandbox in a container with an image, as in Mesos.
 pub(crate) const SANDBOX_MOUNT_POINT: &str = "/mnt/mesos/sandbox";
@@ -60,28 +64,33 @@ enum SetupStep {
         subpath: CString,
         at: CString,
     },
-    /// Bind mount at `at`, a path below `root` whose symlinks resolve as if that were the root already.
-    BindInRoot {
-        from: CString,
-        root: CString,
+    BindInRoot(rootfs::RootBind),
+    CreateDir {
         at: CString,
-        read_only: bool,
+    },
+    Symlink {
+        to: CString,
+        at: CString,
+    },
+    Write {
+        path: CString,
+        text: String,
     },
     /// Makes this directory the root (`pivot_root`).
     PivotRoot {
         root: CString,
-    },
-    ChangeDir {
-        dir: String,
     },
 }
 
 /// A prepared namespace setup.
 pub(super) struct NamespaceSetup {
     steps: Vec<SetupStep>,
-    /// A description of each step, for error messages.
+    /// A description of each step and of the final change of directory, for error messages.
     descriptions: Vec<String>,
     hostname: Option<String>,
+    network: Option<File>,
+    ipc_namespace: bool,
+    has_image: bool,
     pid_namespace: bool,
     status_reader: OwnedFd,
     status_writer: OwnedFd,
@@ -107,12 +116,18 @@ impl NamespaceSpec {
     ///
     /// # Errors
     /// The image is gone, or a mount point cannot be created in it.
-    pub(super) fn prepare(&self) -> io::Result<NamespaceSetup> {
+    pub(super) fn prepare(&self, spec: &ContainerSpec) -> io::Result<NamespaceSetup> {
+        let network = spec.network_namespace().map(File::open).transpose();
+        let network = network
+            .map_err(|error| io::Error::other(format!("failed to open the network namespace: {error}")))?;
         let (status_reader, status_writer) = pipe2(OFlag::O_CLOEXEC)?;
         let mut setup = NamespaceSetup {
             steps: Vec::new(),
             descriptions: Vec::new(),
             hostname: self.hostname.clone(),
+            network,
+            ipc_namespace: self.ipc_namespace,
+            has_image: self.root.is_some(),
             pid_namespace: self.pid_namespace,
             status_reader,
             status_writer,
@@ -128,20 +143,31 @@ impl NamespaceSpec {
         }
         let absolute = mounts.iter().filter(|entry| entry.at.starts_with('/'));
         match &self.root {
-            Some(root) => rootfs::add_root_steps(&mut setup, root, absolute)?,
+            Some(root) => rootfs::add_root_steps(
+                &mut setup,
+                self,
+                root,
+                &spec.confinement,
+                absolute.cloned().collect(),
+            )?,
             None => {
+                let files = self.network.iter().flat_map(|network| &network.files);
+                for (from, at) in files.filter(|(_, at)| Path::new(at).exists()) {
+                    setup.bind(from, at, true)?;
+                }
                 for entry in absolute {
                     setup.bind(&entry.from, &entry.at, entry.read_only)?;
                 }
                 if self.pid_namespace {
                     setup.mount("proc", "/proc", rootfs::PROC_FLAGS, None)?;
                 }
+                if self.host_access == HostAccess::Confined {
+                    setup.bind("/sys", "/sys", true)?;
+                    setup.mask_kernel_paths("")?;
+                }
             }
         }
-        setup.add(
-            format!("change directory to {}", self.working_dir),
-            SetupStep::ChangeDir { dir: self.working_dir.clone() },
-        );
+        setup.descriptions.push(format!("change directory to {}", self.working_dir));
         Ok(setup)
     }
 }
@@ -169,6 +195,11 @@ impl NamespaceSetup {
         Ok(())
     }
 
+    /// Makes one mount read-only, but not its submounts. It keeps only the given flags.
+    fn remount_read_only(&mut self, at: &str, flags: MsFlags) -> io::Result<()> {
+        self.mount("none", at, flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None)
+    }
+
     /// Makes the next child PID 1 of a new PID namespace, if one is requested. Returns the previous namespace, for
     /// restoring it.
     ///
@@ -189,27 +220,42 @@ impl NamespaceSetup {
         Ok(StatusPipe { reader, descriptions: self.descriptions.clone(), pid_namespace: self.pid_namespace })
     }
 
-    /// Creates the namespaces and returns in the process that will exec the command. Runs between fork and exec, so it
-    /// makes only system calls.
-    pub(super) fn enter(&self) -> io::Result<()> {
-        let uts = if self.hostname.is_some() { CloneFlags::CLONE_NEWUTS } else { CloneFlags::empty() };
-        unshare(CloneFlags::CLONE_NEWNS | uts)?;
+    /// Creates the namespaces and returns in the process that will exec the command, confined and in `dir`. Runs
+    /// between fork and exec, so it makes only system calls.
+    pub(super) fn enter(&self, dir: &str, confinement: &PreparedConfinement) -> io::Result<()> {
+        // Before sysfs is mounted, which shows the interfaces of the current namespace.
+        if let Some(network) = &self.network {
+            setns(network, CloneFlags::CLONE_NEWNET)?;
+        }
+        let mut flags = CloneFlags::CLONE_NEWNS;
+        flags.set(CloneFlags::CLONE_NEWUTS, self.hostname.is_some() || self.ipc_namespace);
+        flags.set(CloneFlags::CLONE_NEWIPC, self.ipc_namespace);
+        unshare(flags)?;
         if let Some(hostname) = &self.hostname {
             sethostname(hostname)?;
         }
         stop_mount_propagation()?;
         for (index, step) in self.steps.iter().enumerate() {
-            if let Err(error) = step.execute() {
-                let index = i32::try_from(index).unwrap_or(i32::MAX - 1);
-                // Step indexes are sent as negative numbers, which are never wait statuses.
-                let _ignored = write(&self.status_writer, &(-1 - index).to_ne_bytes());
-                return Err(error.into());
-            }
+            self.report(index, step.execute())?;
         }
+        let has_entered = match self.has_image {
+            true => working_dir::enter_if_in_image(dir),
+            false => self.report(self.steps.len(), working_dir::enter(dir)).map(|()| true)?,
+        };
         if self.pid_namespace {
             init::fork(self.status_writer.as_raw_fd())?;
         }
-        Ok(())
+        confinement.apply()?;
+        if has_entered { Ok(()) } else { self.report(self.steps.len(), working_dir::create_and_enter(dir)) }
+    }
+
+    /// Sends the index of a failed step as a negative number, which is never a wait status.
+    fn report(&self, index: usize, result: nix::Result<()>) -> io::Result<()> {
+        if result.is_err() {
+            let index = i32::try_from(index).unwrap_or(i32::MAX - 1);
+            let _ignored = write(&self.status_writer, &(-1 - index).to_ne_bytes());
+        }
+        Ok(result?)
     }
 }
 
@@ -238,8 +284,12 @@ impl SetupStep {
                 bound
             }
             Self::BindFrom { from, subpath, at } => parent_sandbox::bind_from(from, subpath, at),
-            Self::BindInRoot { from, root, at, read_only } => {
-                rootfs::bind_in_root(from, root, at, *read_only)
+            Self::BindInRoot(bind) => bind.execute(),
+            Self::CreateDir { at } => mkdir(at.as_c_str(), Mode::S_IRWXU),
+            Self::Symlink { to, at } => symlinkat(to.as_c_str(), AT_FDCWD, at.as_c_str()),
+            Self::Write { path, text } => {
+                let file = open(path.as_c_str(), OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
+                write(file, text.as_bytes()).map(drop)
             }
             Self::PivotRoot { root } => {
                 chdir(root.as_c_str())?;
@@ -247,7 +297,6 @@ impl SetupStep {
                 umount2(c".", MntFlags::MNT_DETACH)?;
                 chdir(c"/")
             }
-            Self::ChangeDir { dir } => super::working_dir::enter(dir),
         }
     }
 }

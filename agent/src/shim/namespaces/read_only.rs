@@ -12,9 +12,14 @@ use nix::sys::stat::Mode;
 
 use super::stop_mount_propagation;
 
+/// `MOUNT_ATTR_RDONLY` of mount_setattr(2).
+pub(super) const READ_ONLY: u64 = 1;
+/// `MOUNT_ATTR_NODEV`.
+pub(super) const NO_DEVICES: u64 = 4;
+
 /// Makes a mount and all its submounts read-only. Before Linux 5.12, only the mount itself is changed.
 pub(super) fn remount_read_only(at: &CStr) -> nix::Result<()> {
-    match set_read_only(libc::AT_FDCWD, at) {
+    match set_attributes(libc::AT_FDCWD, at, READ_ONLY) {
         Err(Errno::ENOSYS) => {
             let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
             mount(None::<&str>, at, None::<&str>, flags, None::<&str>)
@@ -37,7 +42,7 @@ pub(in crate::shim) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
     for dir in dirs {
         let target =
             open(dir.as_c_str(), OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-        match mount_clone(&target, &target, true) {
+        match mount_clone(&target, &target, READ_ONLY) {
             Ok(()) | Err(Errno::ENOSYS) => {}
             Err(error) => return Err(error),
         }
@@ -45,23 +50,34 @@ pub(in crate::shim) fn make_read_only(dirs: &[CString]) -> nix::Result<()> {
     Ok(())
 }
 
-/// Mounts a recursive clone of `source` on top of `target`, without resolving any path.
-#[expect(unsafe_code, reason = "no available library wraps these system calls")]
-pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, read_only: bool) -> nix::Result<()> {
+/// Returns a detached, read-only mount of a directory, without its submounts.
+pub(crate) fn clone_read_only(dir: &OwnedFd) -> nix::Result<OwnedFd> {
+    clone_tree(dir, 0, READ_ONLY)
+}
+
+#[expect(unsafe_code, reason = "no available library wraps this system call")]
+fn clone_tree(source: &OwnedFd, flags: libc::c_int, attributes: u64) -> nix::Result<OwnedFd> {
     /// `OPEN_TREE_CLONE` of open_tree(2).
     const OPEN_TREE_CLONE: libc::c_int = 1;
-    /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
-    const MOVE_MOUNT_EMPTY_PATHS: libc::c_uint = 0x04 | 0x40;
-    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | RECURSIVE;
+    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | flags;
     // SAFETY: the kernel reads an empty path and writes nothing.
     let copy = Errno::result(unsafe {
         libc::syscall(libc::SYS_open_tree, source.as_raw_fd(), c"".as_ptr(), flags)
     })?;
     // SAFETY: the file descriptor is new and has no other owner.
     let copy = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(copy).map_err(|_| Errno::EBADF)?) };
-    if read_only {
-        set_read_only(copy.as_raw_fd(), c"")?;
+    if attributes != 0 {
+        set_attributes(copy.as_raw_fd(), c"", attributes)?;
     }
+    Ok(copy)
+}
+
+/// Mounts a recursive clone of `source` on top of `target`, without resolving any path.
+#[expect(unsafe_code, reason = "no available library wraps this system call")]
+pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, attributes: u64) -> nix::Result<()> {
+    /// `MOVE_MOUNT_F_EMPTY_PATH` and `MOVE_MOUNT_T_EMPTY_PATH` of move_mount(2).
+    const MOVE_MOUNT_EMPTY_PATHS: libc::c_uint = 0x04 | 0x40;
+    let copy = clone_tree(source, RECURSIVE, attributes)?;
     let (from, to, none) = (copy.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
     // SAFETY: the kernel reads two empty paths and writes nothing.
     Errno::result(unsafe {
@@ -74,7 +90,7 @@ pub(super) fn mount_clone(source: &OwnedFd, target: &OwnedFd, read_only: bool) -
 const RECURSIVE: libc::c_int = 0x8000;
 
 #[expect(unsafe_code, reason = "no library wraps this system call yet")]
-fn set_read_only(from: RawFd, path: &CStr) -> nix::Result<()> {
+fn set_attributes(from: RawFd, path: &CStr, set: u64) -> nix::Result<()> {
     /// `struct mount_attr` of mount_setattr(2).
     #[repr(C)]
     struct MountAttr {
@@ -83,8 +99,7 @@ fn set_read_only(from: RawFd, path: &CStr) -> nix::Result<()> {
         propagation: u64,
         userns_fd: u64,
     }
-    const READ_ONLY: u64 = 1;
-    let attributes = MountAttr { set: READ_ONLY, clear: 0, propagation: 0, userns_fd: 0 };
+    let attributes = MountAttr { set, clear: 0, propagation: 0, userns_fd: 0 };
     // SAFETY: the kernel reads a NUL-terminated path and a struct of the given size, and writes nothing.
     let result = unsafe {
         libc::syscall(

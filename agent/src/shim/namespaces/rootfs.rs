@@ -1,23 +1,33 @@
 //! Standard mounts of a container with an image: devices, `/proc`, `/sys`, the sandbox and the name resolution files.
 //! Their mount points are created in the overlay's upper directory, so the image is never modified.
+//!
+//! The image is untrusted. Its own `/proc`, `/sys` and `/dev` are ignored, so that paths in them are safe to use before
+//! any volume is mounted. All other mount points are resolved inside the root.
 
-use std::ffi::CStr;
+use std::ffi::CString;
 use std::fs::{self, Permissions};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::MsFlags;
-use nix::sys::stat::Mode;
+use nix::sys::stat::{Mode, SFlag, mkdirat, mknodat};
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
-use super::read_only::{mount_clone, remount_read_only};
+use super::read_only::{NO_DEVICES, READ_ONLY, mount_clone, remount_read_only};
 use super::{NamespaceSetup, SANDBOX_MOUNT_POINT, SetupStep, bind, c_path};
-use crate::runtime_dir::spec::{Mount, OverlayRoot};
+use crate::runtime_dir::spec::{Confinement, HostAccess, Mount, NamespaceSpec, OverlayRoot};
 
 pub(super) const PROC_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
-const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+const DATA_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
+const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC);
+const DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
+const DEFAULT_SHM_BYTES: u64 = 64 << 20;
+/// Maximum number of components in a mount point.
+const MAX_DEPTH: usize = 64;
 /// Maximum number of symlinks in a path, as in the kernel.
 const MAX_SYMLINKS: usize = 40;
 /// Host files that let a container resolve names as its host does.
@@ -38,10 +48,12 @@ struct OverlayDirs {
 }
 
 /// Adds the steps that mount an image and make it the root.
-pub(super) fn add_root_steps<'a>(
+pub(super) fn add_root_steps(
     setup: &mut NamespaceSetup,
+    spec: &NamespaceSpec,
     root: &OverlayRoot,
-    mounts: impl Iterator<Item = &'a Mount>,
+    confinement: &Confinement,
+    mut mounts: Vec<Mount>,
 ) -> io::Result<()> {
     let overlay_dir = Path::new(&root.overlay_dir);
     let dirs = OverlayDirs {
@@ -61,78 +73,174 @@ pub(super) fn add_root_steps<'a>(
         path_string(&dirs.upper)?,
         root.overlay_dir
     );
-    // A setuid program in the image must not grant root.
-    let overlay_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    // A setuid program or a device in the image must not grant access to the host.
+    let overlay_flags =
+        if spec.host_access == HostAccess::Privileged { MsFlags::empty() } else { DATA_FLAGS };
     setup.mount("overlay", &merged, overlay_flags, Some(&data))?;
-    setup.mount("proc", &dirs.create_dir("/proc")?, PROC_FLAGS, None)?;
-    setup.mount("sysfs", &dirs.create_dir("/sys")?, PROC_FLAGS | MsFlags::MS_RDONLY, None)?;
-    dirs.create_dir("/dev")?;
-    for device in DEVICES {
-        let from = format!("/dev/{device}");
-        if Path::new(&from).exists() {
-            setup.bind(&from, &dirs.create_file(&from)?, false)?;
+    add_kernel_steps(setup, spec, &dirs)?;
+    if confinement.cgroup_namespace {
+        setup.mount_cgroups(&merged, &confinement.cgroups.enter)?;
+    }
+    for (index, tmpfs) in spec.tmpfs.iter().enumerate() {
+        let from = format!("{}/tmpfs/{index}", root.overlay_dir);
+        fs::create_dir_all(&from)?;
+        setup.mount(
+            "tmpfs",
+            &from,
+            if tmpfs.executable { DATA_FLAGS } else { PROC_FLAGS },
+            Some(&tmpfs.data),
+        )?;
+        mounts.push(Mount { from, subpath: None, at: tmpfs.at.clone(), read_only: false });
+    }
+    if fs::symlink_metadata(dirs.lower.join("tmp")).is_err() {
+        dirs.create_dir("/tmp")?;
+        fs::set_permissions(dirs.upper.join("tmp"), Permissions::from_mode(0o1777))?;
+    }
+    let owner = confinement.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid));
+    let mut bind = |from: &str, at: &str, read_only: bool, is_device: bool| {
+        let is_dir = fs::metadata(from)?.is_dir();
+        let target = if is_dir { dirs.create_dir(at) } else { dirs.create_file(at) };
+        let target = target
+            .map_err(|error| io::Error::other(format!("failed to create the mount point {at}: {error}")))?;
+        if Path::new(&target) == dirs.merged {
+            return Err(io::Error::other(format!("the mount point {at} is the root of the image")));
+        }
+        let attributes = match (is_device, spec.host_access == HostAccess::Confined) {
+            // A device on a read-only mount can be written to, but its owner and mode cannot be changed.
+            (true, _) => READ_ONLY,
+            (false, true) => NO_DEVICES,
+            (false, false) => 0,
+        };
+        let attributes = if read_only { attributes | READ_ONLY } else { attributes };
+        let step = RootBind {
+            from: c_path(from)?,
+            root: c_path(&merged)?,
+            at: c_path(&target)?,
+            attributes,
+            is_dir,
+            owner,
+        };
+        setup.add(format!("bind-mount {from} at {at}"), SetupStep::BindInRoot(step));
+        Ok(())
+    };
+    for (from, at) in spec.devices.iter().filter(|(from, at)| from != at || !DEVICES.contains(&at.as_str())) {
+        bind(from, at, true, true)?;
+    }
+    let own_files = spec.network.as_ref().map_or(&[][..], |network| &network.files);
+    for name in RESOLVER_FILES {
+        if Path::new(name).exists() && own_files.iter().all(|(_, at)| at != name) {
+            bind(name, name, true, false)?;
         }
     }
-    let devpts_options = "newinstance,ptmxmode=0666,mode=0620";
-    setup.mount(
-        "devpts",
-        &dirs.create_dir("/dev/pts")?,
-        MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC,
-        Some(devpts_options),
-    )?;
-    let shm_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    setup.mount("tmpfs", &dirs.create_dir("/dev/shm")?, shm_flags, Some("mode=1777,size=64m"))?;
+    for (from, at) in own_files {
+        // A nested container shares these files with its parent.
+        bind(from, at, spec.read_only_root || spec.top_sandbox.is_some(), false)?;
+    }
+    // Mount the sandbox through the working directory, since its path may point elsewhere by now.
+    bind(".", SANDBOX_MOUNT_POINT, false, false)?;
+    // A volume must not cover one below it.
+    mounts.sort_by_key(|mount| Path::new(&mount.at).components().count());
+    for mount in &mounts {
+        bind(&mount.from, &mount.at, mount.read_only, DEVICES.contains(&mount.from.as_str()))?;
+    }
+    dirs.create_dir(&spec.working_dir)
+        .map_err(|error| io::Error::other(format!("failed to create the working directory: {error}")))?;
+    setup.add(format!("change the root to {merged}"), SetupStep::PivotRoot { root: c_path(&merged)? });
+    if spec.read_only_root { setup.remount_read_only("/", overlay_flags) } else { Ok(()) }
+}
+
+/// Adds the steps that set up `/proc`, `/sys` and `/dev`.
+fn add_kernel_steps(setup: &mut NamespaceSetup, spec: &NamespaceSpec, dirs: &OverlayDirs) -> io::Result<()> {
+    let merged = path_string(&dirs.merged)?;
+    setup.mount("proc", &dirs.create_dir("/proc")?, PROC_FLAGS, None)?;
+    let sys = dirs.create_dir("/sys")?;
+    setup.mount("sysfs", &sys, PROC_FLAGS, None)?;
+    if spec.host_access != HostAccess::Privileged {
+        setup.remount_read_only(&sys, PROC_FLAGS)?;
+    }
+    setup.set_sysctls(&merged, spec)?;
+    if spec.host_access == HostAccess::Confined {
+        setup.mask_kernel_paths(&merged)?;
+    }
+    for device in DEVICES.into_iter().filter(|device| Path::new(device).exists()) {
+        setup.bind(device, &dirs.create_file(device)?, true)?;
+    }
+    let (flags, options) = (MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620");
+    setup.mount("devpts", &dirs.create_dir("/dev/pts")?, flags, Some(options))?;
+    let shm_bytes = spec.shm_bytes.filter(|bytes| *bytes != 0).unwrap_or(DEFAULT_SHM_BYTES);
+    let options = format!("mode=1777,size={shm_bytes}");
+    setup.mount("tmpfs", &dirs.create_dir("/dev/shm")?, DATA_FLAGS, Some(&options))?;
     for (at, to) in DEV_SYMLINKS {
         match symlink(to, dirs.upper.join(at)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
     }
-    for name in RESOLVER_FILES {
-        if Path::new(name).exists() {
-            setup.bind(name, &dirs.create_file(name)?, true)?;
-        }
-    }
-    if !dirs.lower.join("tmp").exists() {
-        dirs.create_dir("/tmp")?;
-        fs::set_permissions(dirs.upper.join("tmp"), Permissions::from_mode(0o1777))?;
-    }
-    // Mount the sandbox through the working directory, since its path may point elsewhere by now.
-    setup.bind(".", &dirs.create_dir(SANDBOX_MOUNT_POINT)?, false)?;
-    for mount in mounts {
-        let at = if fs::metadata(&mount.from)?.is_dir() {
-            dirs.create_dir(&mount.at)?
-        } else {
-            dirs.create_file(&mount.at)?
-        };
-        let description = format!("bind-mount {} at {at}", mount.from);
-        let (from, root, at) = (c_path(&mount.from)?, c_path(&merged)?, c_path(&at)?);
-        setup.add(description, SetupStep::BindInRoot { from, root, at, read_only: mount.read_only });
-    }
-    setup.add(format!("change the root to {merged}"), SetupStep::PivotRoot { root: c_path(&merged)? });
     Ok(())
 }
 
-/// Mounts a volume. The sandbox and earlier volumes are mounted by now, so a task can have symlinks in `at`. They must
-/// not lead to the host, where the mount could cover the source of a later one. Runs between fork and exec.
-pub(super) fn bind_in_root(from: &CStr, root: &CStr, at: &CStr, read_only: bool) -> nix::Result<()> {
-    let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
-    let how = OpenHow::new()
-        .flags(flags)
-        .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let target = match openat2(open(root, flags, Mode::empty())?, &at[root.count_bytes()..], how) {
-        // Before Linux 5.6. Nested containers and protected agents then have no sandbox volumes.
-        Err(Errno::ENOSYS) => return bind(from, at, read_only),
-        target => target?,
-    };
-    let source = open(from, flags, Mode::empty())?;
-    match mount_clone(&source, &target, read_only) {
-        // Before Linux 5.12.
-        Err(Errno::ENOSYS) if read_only => {
-            mount_clone(&source, &target, false).and_then(|()| remount_read_only(at))
+/// Bind mount at `at`, a path below `root` whose symlinks resolve as if that were the root already.
+///
+/// The sandbox and earlier volumes are mounted by then, so a task can have symlinks in `at`. They must not lead to the
+/// host, where the mount could cover the source of a later one.
+pub(super) struct RootBind {
+    from: CString,
+    root: CString,
+    at: CString,
+    attributes: u64,
+    is_dir: bool,
+    /// UID and GID of the command.
+    owner: (u32, u32),
+}
+
+impl RootBind {
+    /// Runs between fork and exec.
+    pub(super) fn execute(&self) -> nix::Result<()> {
+        let root = open(self.root.as_c_str(), PATH_FLAGS, Mode::empty())?;
+        let (path, read_only) =
+            (&self.at.as_bytes()[self.root.count_bytes()..], self.attributes & READ_ONLY != 0);
+        let target = match open_in_root(&root, path) {
+            // Before Linux 5.6. Nested containers and protected agents then have no sandbox volumes.
+            Err(Errno::ENOSYS) => return bind(&self.from, &self.at, read_only),
+            // The mount point is inside another volume, where only the command's user may create it.
+            Err(Errno::ENOENT) => {
+                let previous = (setfsgid(Gid::from_raw(self.owner.1)), setfsuid(Uid::from_raw(self.owner.0)));
+                let created = create_in_root(&root, path, self.is_dir);
+                setfsuid(previous.1);
+                setfsgid(previous.0);
+                created?
+            }
+            target => target?,
+        };
+        let source = open(self.from.as_c_str(), PATH_FLAGS, Mode::empty())?;
+        match mount_clone(&source, &target, self.attributes) {
+            // Before Linux 5.12.
+            Err(Errno::ENOSYS) => {
+                mount_clone(&source, &target, 0)?;
+                if read_only { remount_read_only(&self.at) } else { Ok(()) }
+            }
+            result => result,
         }
-        result => result,
     }
+}
+
+fn open_in_root(root: &OwnedFd, path: &[u8]) -> nix::Result<OwnedFd> {
+    let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
+    openat2(root, path, OpenHow::new().flags(PATH_FLAGS).resolve(resolve))
+}
+
+/// Creates and opens a normalized absolute path.
+fn create_in_root(root: &OwnedFd, path: &[u8], is_dir: bool) -> nix::Result<OwnedFd> {
+    let (mut current, mut end) = (open_in_root(root, b"/")?, 0);
+    for name in path.split(|byte| *byte == b'/').skip(1) {
+        end += 1 + name.len();
+        let created = match is_dir || end < path.len() {
+            true => mkdirat(&current, name, Mode::from_bits_truncate(0o755)),
+            false => mknodat(&current, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0),
+        };
+        current = open_in_root(root, &path[..end]).map_err(|error| created.err().unwrap_or(error))?;
+    }
+    Ok(current)
 }
 
 /// Returns the components of a path in reverse order.
@@ -185,9 +293,12 @@ impl OverlayDirs {
             }
             let current = resolved.join(&part);
             let upper = self.upper.join(&current);
+            if current.components().count() > MAX_DEPTH {
+                return Err(io::Error::other(format!("the path is more than {MAX_DEPTH} directories deep")));
+            }
             let visible =
-                if fs::symlink_metadata(&upper).is_ok() { upper } else { self.lower.join(&current) };
-            let Ok(target) = fs::read_link(visible) else {
+                if fs::symlink_metadata(&upper).is_ok() { Some(upper) } else { self.lower_path(&current) };
+            let Some(target) = visible.and_then(|path| fs::read_link(path).ok()) else {
                 resolved = current;
                 continue;
             };
@@ -200,17 +311,29 @@ impl OverlayDirs {
             }
             pending.extend(reversed_components(&target));
         }
+        if links > 0 && (resolved.starts_with("proc") || resolved.starts_with("sys")) {
+            return Err(io::Error::other("a symlink of the image leads into /proc or /sys"));
+        }
         Ok(resolved)
+    }
+
+    /// Returns the image's entry for a path whose parent is resolved, unless the entry is ignored.
+    fn lower_path(&self, relative: &Path) -> Option<PathBuf> {
+        let is_ignored = ["proc", "sys", "dev"].iter().any(|dir| relative.starts_with(dir));
+        (!is_ignored).then(|| self.lower.join(relative))
     }
 
     /// Copies a directory's owner and mode from the image, because the upper directory's would override them.
     fn copy_permissions(&self, relative: &Path) -> io::Result<()> {
-        let Ok(original) = fs::symlink_metadata(self.lower.join(relative)) else { return Ok(()) };
-        if original.is_dir() {
-            chown(self.upper.join(relative), Some(original.uid()), Some(original.gid()))?;
-            fs::set_permissions(self.upper.join(relative), original.permissions())?;
+        let (upper, original) =
+            (self.upper.join(relative), self.lower_path(relative).map(fs::symlink_metadata));
+        match original {
+            Some(Ok(original)) if original.is_dir() => {
+                chown(&upper, Some(original.uid()), Some(original.gid()))?;
+                fs::set_permissions(upper, original.permissions())
+            }
+            _ => fs::set_permissions(upper, Permissions::from_mode(0o755)),
         }
-        Ok(())
     }
 }
 

@@ -1,0 +1,98 @@
+//! Local Docker volumes: named directories that are created on first use and outlive their containers.
+//!
+//! ```text
+//! <work_dir>/docker-volumes/shared/<name>          in an unprotected cluster
+//!                           roles/<role>/<name>    in a protected one
+//! ```
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown, symlink};
+use std::path::PathBuf;
+
+use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with, syncfs};
+use rustix::io::Errno;
+
+use super::ROOTFS_DIR;
+use super::image_user::open_in_image;
+use crate::containerizer::launch::request::LaunchRequest;
+use crate::layout::Layout;
+use crate::runtime_dir::spec::User;
+
+/// Returns the directory of a volume. As in Docker, a new one starts with the image's files at its mount point.
+pub(super) fn open(
+    layout: &Layout,
+    request: &LaunchRequest,
+    role: Option<&str>,
+    name: &str,
+    at: &str,
+    user: Option<&User>,
+) -> io::Result<PathBuf> {
+    let scope = role.map_or_else(|| "shared".to_owned(), |role| format!("roles/{}", role.replace('/', " ")));
+    let parent = layout.work_dir().join("docker-volumes").join(scope);
+    let dir = parent.join(name);
+    if dir.exists() {
+        return Ok(dir);
+    }
+    // Filled in the runtime directory, so that a failure or crash leaves no partial volume.
+    let staging = layout.container(&request.container_id).join(ROOTFS_DIR).join("volumes");
+    for private in [&parent, &staging] {
+        DirBuilder::new().recursive(true).mode(0o700).create(private)?;
+    }
+    let new = staging.join(name);
+    let image = request.image.as_ref().filter(|_| at.starts_with('/'));
+    match image.map(|image| open_in_image(&image.root, at, OFlags::DIRECTORY)).transpose()?.flatten() {
+        Some(source) => {
+            copy_tree(format!("/proc/self/fd/{}/", source.as_raw_fd()).into(), new.clone())?;
+            syncfs(File::open(&new)?)?;
+        }
+        None => fs::create_dir(&new)?,
+    }
+    if let Some(user) = user {
+        lchown(&new, Some(user.uid), Some(user.gid))?;
+    }
+    match renameat_with(CWD, &new, CWD, &dir, RenameFlags::NOREPLACE) {
+        // A concurrent launch has created it.
+        Err(Errno::EXIST) => fs::remove_dir_all(new)?,
+        renamed => renamed?,
+    }
+    Ok(dir)
+}
+
+/// Copies part of an image without following symlinks. Omits special files and the set-ID bits of programs, which
+/// would be effective outside the image's mount.
+fn copy_tree(from: PathBuf, to: PathBuf) -> io::Result<()> {
+    let (mut pending, mut copies) = (vec![(from, to)], BTreeMap::new());
+    while let Some((from, to)) = pending.pop() {
+        let metadata = fs::symlink_metadata(&from)?;
+        if metadata.is_dir() {
+            fs::create_dir(&to)?;
+            for entry in fs::read_dir(&from)? {
+                let name = entry?.file_name();
+                pending.push((from.join(&name), to.join(name)));
+            }
+        } else if metadata.is_symlink() {
+            symlink(fs::read_link(&from)?, &to)?;
+        } else if !metadata.is_file() {
+            continue;
+        } else if let Some(first) = copies.get(&metadata.ino()) {
+            // Otherwise the copy could be many times the size of the image.
+            fs::hard_link(first, &to)?;
+        } else {
+            let mut copy = File::create_new(&to)?;
+            io::copy(&mut File::open(&from)?, &mut copy)?;
+            copy.set_modified(metadata.modified()?)?;
+            if metadata.nlink() > 1 {
+                copies.insert(metadata.ino(), to.clone());
+            }
+        }
+        lchown(&to, Some(metadata.uid()), Some(metadata.gid()))?;
+        if !metadata.is_symlink() {
+            let mask = if metadata.is_dir() { 0o3777 } else { 0o777 };
+            fs::set_permissions(&to, Permissions::from_mode(metadata.mode() & mask))?;
+        }
+    }
+    Ok(())
+}
