@@ -6,10 +6,13 @@
 #![expect(clippy::unwrap_used, clippy::print_stdout, reason = "test code")]
 
 pub mod child_process;
+pub mod container_tools;
+pub mod image;
 mod kafka;
 mod memory;
 mod ports;
 mod recount;
+pub mod registry;
 
 pub use kafka::KafkaServer;
 pub use memory::{peak_rss, pss};

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -149,7 +150,7 @@ fn run_command(
     let start = Instant::now();
     send_status(id, &format!("started {pid} {}", started.start_time));
     let mut waiter = CommandWaiter { dir, spec: &spec, pid, sigkill_at: None, sigkill_sent: false };
-    let (status, childless) = waiter.wait(signals);
+    let (status, childless) = waiter.wait(signals, status_pipe.as_ref().and_then(StatusPipe::exit_notifier));
     let (kill_requested, exceeded) = (waiter.sigkill_at.is_some(), waiter.exceeded_limit());
     // Scanning all processes of the host is only worthwhile if some were left behind.
     if !childless {
@@ -212,8 +213,12 @@ struct CommandWaiter<'a> {
 impl CommandWaiter<'_> {
     /// Waits for the command to exit, and kills it on request or after an OOM kill. Returns its raw wait status and
     /// whether it left no processes. Everything runs on one thread, because ending a thread is not cheap.
-    fn wait(&mut self, signals: &SignalFd) -> (i32, bool) {
+    ///
+    /// During a grace period it waits for all processes, because a shell exits on SIGTERM before its children do.
+    /// `exit_notifier` becomes readable when a command below an init process has exited.
+    fn wait(&mut self, signals: &SignalFd, mut exit_notifier: Option<BorrowedFd<'_>>) -> (i32, bool) {
         let spec = self.spec;
+        let (mut status, mut childless) = (None, false);
         let input = io::stdin();
         let mut watches_stdin = spec.ends_with_agent;
         let mut oom = spec
@@ -224,6 +229,7 @@ impl CommandWaiter<'_> {
             .and_then(|cgroup| OomWatcher::new(cgroup, Instant::now()));
         loop {
             let mut ready = vec![PollFd::new(signals, PollFlags::IN)];
+            ready.extend(exit_notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
             let notifier = oom.as_ref().and_then(OomWatcher::notifier);
             ready.extend(notifier.map(|notifier| PollFd::from_borrowed_fd(notifier, PollFlags::IN)));
             if watches_stdin {
@@ -247,30 +253,36 @@ impl CommandWaiter<'_> {
                 watches_stdin = false;
                 self.terminate();
             }
+            let exited_below_init = exit_notifier.take_if(|_| !ready[1].revents().is_empty()).is_some();
             drop(ready);
             // Signals are read lowest number first, so SIGTERM precedes SIGCHLD and such an exit counts as killed.
             let info = signals.read_signal().ok().flatten();
             match info.and_then(|info| Signal::try_from(info.ssi_signo.cast_signed()).ok()) {
                 Some(Signal::SIGCHLD) => {
-                    if let (Some(status), childless) = reap(self.pid) {
-                        return (status, childless);
-                    }
+                    let reaped = reap(self.pid);
+                    (status, childless) = (status.or(reaped.0), reaped.1);
                 }
                 Some(Signal::SIGTERM | Signal::SIGINT) => self.terminate(),
                 Some(_) | None => {}
             }
             let now = Instant::now();
-            if self.sigkill_deadline().is_some_and(|due| due <= now) {
-                self.sigkill_sent = true;
-                self.signal_all(Signal::SIGKILL);
-            }
-            if oom.as_mut().is_some_and(|oom| oom.poll(now)) {
-                self.signal_all(Signal::SIGKILL);
+            let must_kill = self.sigkill_deadline().is_some_and(|due| due <= now)
+                || oom.as_mut().is_some_and(|oom| oom.poll(now));
+            self.sigkill_sent |= must_kill && self.sigkill_at.is_some();
+            let in_grace_period = self.sigkill_deadline().is_some();
+            match status {
+                Some(status) if childless || !in_grace_period => return (status, childless),
+                None if must_kill => self.signal_all(Signal::SIGKILL),
+                // This ends the PID namespace, with everything that the command left in it.
+                None if exited_below_init && !in_grace_period => {
+                    processes::signal(self.pid.as_raw(), Signal::SIGKILL);
+                }
+                _ => {}
             }
         }
     }
 
-    /// Sends SIGTERM to the command and schedules SIGKILL. An earlier deadline overrides a later one.
+    /// Sends the stop signal to all processes and schedules SIGKILL. An earlier deadline overrides a later one.
     fn terminate(&mut self) {
         let grace_ms = match records::read_kill(self.dir) {
             Ok(Some(kill)) => kill.grace_ms,
@@ -283,7 +295,8 @@ impl CommandWaiter<'_> {
             return;
         }
         if self.sigkill_at.replace(sigkill_at).is_none() {
-            self.signal_all(Signal::SIGTERM);
+            let stop_signal = self.spec.stop_signal.and_then(|number| Signal::try_from(number).ok());
+            self.signal_all(stop_signal.unwrap_or(Signal::SIGTERM));
         }
     }
 

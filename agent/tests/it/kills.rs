@@ -55,6 +55,42 @@ async fn a_command_that_ignores_sigterm_is_killed_with_all_its_descendants() {
 }
 
 #[tokio::test]
+async fn the_grace_period_outlasts_the_shell() {
+    for pid_namespace in [false, true] {
+        if pid_namespace && !tepui_testkit::container_tools::require(&[]) {
+            continue;
+        }
+        let master = Master::start().await;
+        let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+            config.isolation.pid_namespace = pid_namespace;
+        })
+        .await;
+        master.registration(1).await;
+        // The server shuts down only after its parent shell is gone, and finishes when the test lets it.
+        let line = "sh -c 'stop() { while kill -0 $PPID; do sleep 0.01; done; echo > stopping; \
+                until [ -e finish ]; do sleep 0.01; done; echo bye; exit; }; \
+            trap stop TERM; echo ready; while :; do sleep 0.05; done'; echo unreachable";
+        for (sequence, task) in [(1, "finishes"), (2, "hangs")] {
+            master.run(shell(task, line), sequence).await;
+            master.update(task, State::TaskRunning).await;
+            wait_for_lines(&agent.sandbox(task).join("stdout")).await;
+            master.kill(task, 3_600_000).await;
+            wait_for_lines(&agent.sandbox(task).join("stopping")).await;
+        }
+        std::fs::write(agent.sandbox("finishes").join("finish"), "").unwrap();
+        master.update("finishes", State::TaskKilled).await;
+        assert_eq!(wait_for_lines(&agent.sandbox("finishes").join("stdout")).await, "ready\nbye\n");
+        master.kill("hangs", 50).await;
+        master.update("hangs", State::TaskKilled).await;
+
+        // Without a kill, a container ends with its command.
+        master.run(shell("exits", "trap '' TERM; sleep 1000 & kill 0"), 3).await;
+        master.update("exits", State::TaskFinished).await;
+        wait_for("no process to be left", || agent.processes().is_empty().then_some(())).await;
+    }
+}
+
+#[tokio::test]
 async fn a_shorter_grace_period_overrides_a_longer_one() {
     let master = Master::start().await;
     let agent = TestAgent::start(&master).await;

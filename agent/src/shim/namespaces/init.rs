@@ -1,12 +1,23 @@
 //! Init process (PID 1) of a container's PID namespace. It reaps orphans and reports the command's exact wait status.
-//! When it exits, the kernel kills all other processes in the namespace.
+//! When it exits, the kernel kills all other processes in the namespace, so it outlives the command until they have
+//! exited or the shim kills it.
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 
-use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::{ForkResult, fork as fork_once};
+use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
+
+use super::StatusPipe;
+
+impl StatusPipe {
+    /// Returns a file descriptor that becomes readable when the command has exited, if an init process reaps it.
+    pub(in crate::shim) fn exit_notifier(&self) -> Option<BorrowedFd<'_>> {
+        self.pid_namespace.then(|| self.reader.as_fd())
+    }
+}
 
 /// Forks and returns only in the child; the parent becomes the init process. Runs between fork and exec.
 #[expect(unsafe_code, reason = "only fork can put an init process above the command")]
@@ -17,12 +28,16 @@ pub(super) fn fork(status_fd: i32) -> io::Result<()> {
         ForkResult::Child => Ok(()),
         ForkResult::Parent { child } => {
             close_other_fds(status_fd);
-            let status = wait_for(child.as_raw());
-            // SAFETY: writes four bytes from this stack frame to a file descriptor, then exits without running the exit
-            // handlers inherited from the parent.
-            unsafe {
-                libc::write(0, status.to_ne_bytes().as_ptr().cast(), 4);
-                libc::_exit(0)
+            loop {
+                match wait(WaitOptions::empty()) {
+                    Ok(Some((pid, status))) if pid.as_raw_pid() == child.as_raw() => {
+                        // SAFETY: writes four bytes from this stack frame to a file descriptor.
+                        unsafe { libc::write(0, status.as_raw().to_ne_bytes().as_ptr().cast(), 4) };
+                    }
+                    Ok(_) | Err(Errno::INTR) => {}
+                    // SAFETY: no child is left. Exits without running the exit handlers inherited from the parent.
+                    Err(_) => unsafe { libc::_exit(0) },
+                }
             }
         }
     }
@@ -40,18 +55,6 @@ fn close_other_fds(status_fd: i32) {
             for fd in 1..4096 {
                 libc::close(fd);
             }
-        }
-    }
-}
-
-fn wait_for(command: i32) -> i32 {
-    loop {
-        match wait(WaitOptions::empty()) {
-            Ok(Some((pid, status))) if pid.as_raw_pid() == command => return status.as_raw(),
-            Ok(_) => {}
-            Err(error) if error.raw_os_error() == Errno::EINTR as i32 => {}
-            // Unreachable: it would mean that no child is left, but the command has not been reaped.
-            Err(_) => return 0,
         }
     }
 }
