@@ -121,6 +121,11 @@ impl Security {
         self.state.load().is_protected()
     }
 
+    /// Returns whether the masters may deny a task some Unix user.
+    pub(crate) fn restricts_users(&self) -> bool {
+        self.is_protected() || !self.state.load().policy.root_submissions
+    }
+
     /// Returns whether the agent has a join token but no certificate yet.
     pub(crate) fn is_joining(&self) -> bool {
         self.config.token_file.is_some() && !self.client.borrow().is_tls

@@ -221,6 +221,7 @@ impl Security {
             readwrite: config.authentication.readwrite,
             frameworks: config.authentication.frameworks,
             acls: config.security.acls.is_some(),
+            root_submissions: config.root_submissions,
             ca_certs: cached.ca_certs(),
         };
         policy.version = hex::encode(&tepui_tls::digest(&to_json(&policy))[..8]);

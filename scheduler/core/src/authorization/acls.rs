@@ -144,7 +144,7 @@ fn parse_value<'a>(location: &str, action: Action, value: &'a str) -> Result<&'a
         Action::GetEndpoints if !AUTHORIZABLE_ENDPOINTS.contains(&value) => {
             Err(invalid(location, format!("{value:?} is not one of {}", AUTHORIZABLE_ENDPOINTS.join(", "))))
         }
-        Action::AccessHostPaths => canonical_path(value).ok_or_else(|| {
+        Action::AccessHostPaths | Action::UseDevices => canonical_path(value).ok_or_else(|| {
             invalid(location, format!("{value:?} is not an absolute path without '.', '..' and '//'"))
         }),
         _ if action.attribute() == Attribute::User && value.is_empty() => {

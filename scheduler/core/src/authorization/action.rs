@@ -99,6 +99,9 @@ actions! {
     ManageSecrets: "manage_secrets", "roles", Role;
     ManageDrivers: "manage_drivers", "driver_principals", Owner;
     AccessHostPaths: "access_host_paths", "paths", Path;
+    RunPrivilegedContainers: "run_privileged_containers", "roles", Role;
+    AddCapabilities: "add_capabilities", "roles", Role;
+    UseDevices: "use_devices", "paths", Path;
     UploadArtifacts: "upload_artifacts", "artifacts", None;
     DownloadArtifacts: "download_artifacts", "artifacts", None;
     ManageArtifacts: "manage_artifacts", "artifacts", None;

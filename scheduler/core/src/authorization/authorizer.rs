@@ -143,6 +143,9 @@ impl<'a> Authorizer<'a> {
     fn is_privileged(&self, action: Action, object: &Object<'_>) -> bool {
         match action {
             Action::AccessHostPaths
+            | Action::RunPrivilegedContainers
+            | Action::AddCapabilities
+            | Action::UseDevices
             | Action::LaunchStandaloneContainers
             | Action::CreateBackups
             | Action::ManageMasters => true,

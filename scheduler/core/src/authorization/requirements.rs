@@ -3,6 +3,8 @@
 //! A field counts whenever it is set, whatever the `type` next to it says and whether or not agents support it. So the
 //! result does not depend on how an agent resolves a contradictory message.
 
+mod privileges;
+
 use tepui_proto::tepui::operator::DriverSpec;
 use tepui_proto::v1::offer::operation::Type;
 use tepui_proto::v1::{self, CommandInfo, ContainerInfo};
@@ -73,14 +75,19 @@ impl<'a> Collector<'a> {
 
     fn add_container(&mut self, container: Option<&'a ContainerInfo>) {
         let Some(container) = container else { return };
-        if is_privileged(container) {
-            self.add(Action::RunTasks, Object { user: Some("root"), ..self.base });
-        }
+        self.add_privileges(container);
         if let Some(image) = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref()) {
             self.add_image(image);
         }
         for volume in &container.volumes {
             self.add_volume(volume);
+            // A task's own files, mounted over a directory such as /etc, would control setuid programs. A Docker
+            // container has its own root and `no_new_privs`, but a secret's file is linked from outside it.
+            let is_docker =
+                container.r#type() == v1::container_info::Type::Docker && container.docker.is_some();
+            if !is_docker || tepui_proto::secret::is_secret_volume(volume) {
+                self.add_if_escaping(volume.container_path());
+            }
         }
     }
 
@@ -96,16 +103,22 @@ impl<'a> Collector<'a> {
             if let Some(sandbox_path) = &source.sandbox_path {
                 self.add_if_escaping(sandbox_path.path());
             }
-            if source.docker_volume.is_some() || source.csi_volume.is_some() {
+            if let Some(docker_volume) = &source.docker_volume {
+                self.add_if_escaping(docker_volume.name());
+            }
+            let is_external = source.docker_volume.as_ref().is_some_and(|volume| {
+                let has_options =
+                    volume.driver_options.as_ref().is_some_and(|options| !options.parameter.is_empty());
+                has_options || !matches!(volume.driver(), "" | "local")
+            });
+            if is_external || source.csi_volume.is_some() {
                 self.add(Action::AccessHostPaths, Object::ANY);
             }
             self.add_secret(source.secret.as_ref().is_some_and(|secret| secret.reference.is_some()));
         }
-        // A task's own files, mounted over a directory such as /etc, would control setuid programs.
-        self.add_if_escaping(volume.container_path());
     }
 
-    /// An image is a path relative to the directory that the agent's operator fills.
+    /// An image's name may be a path relative to the directory that the agent's operator fills.
     fn add_image(&mut self, image: &'a v1::Image) {
         if let Some(docker) = &image.docker {
             self.add_if_escaping(docker.name());
@@ -148,16 +161,6 @@ fn local_path(uri: &str) -> Option<&str> {
         Some((scheme, _)) if !scheme.contains('/') => None,
         _ => escapes(address).then_some(address),
     }
-}
-
-/// Returns whether a container asks for privileges that only root has.
-fn is_privileged(container: &ContainerInfo) -> bool {
-    let has_capabilities = container.linux_info.as_ref().is_some_and(|linux| {
-        let sets = [&linux.capability_info, &linux.effective_capabilities, &linux.bounding_capabilities];
-        sets.into_iter().flatten().any(|set| !set.capabilities.is_empty())
-    });
-    let docker = container.docker.as_ref();
-    has_capabilities || docker.is_some_and(|docker| docker.privileged() || !docker.parameters.is_empty())
 }
 
 /// Returns what a validated operation on reservations or volumes needs.

@@ -70,8 +70,6 @@ fn in_executor(fields: &Value) -> Value {
 #[test]
 fn only_the_administrator_runs_as_root() {
     let command = |user: &str| json!({ "command": { "value": "x", "user": user } });
-    let capabilities =
-        container("linux_info", json!({ "effective_capabilities": { "capabilities": ["SETUID"] } }));
     for (user, fields) in [
         ("", json!({})),
         ("0", json!({})),
@@ -81,9 +79,6 @@ fn only_the_administrator_runs_as_root() {
         ("nobody", in_executor(&command("root"))),
         ("nobody", json!({ "health_check": command("root") })),
         ("nobody", json!({ "check": { "type": "COMMAND", "command": command("root") } })),
-        ("nobody", in_executor(&capabilities)),
-        ("nobody", capabilities),
-        ("nobody", container("docker", json!({ "image": "a", "privileged": true }))),
     ] {
         let info = v1::FrameworkInfo { user: Some(user.to_owned()), ..framework_info("f") };
         let denial = launch(cluster(SecurityMode::Strict, "alice"), info.clone(), &fields);
@@ -91,6 +86,44 @@ fn only_the_administrator_runs_as_root() {
         assert_eq!(launch(cluster(SecurityMode::Strict, "admin"), info.clone(), &fields), None);
         let no_root = Harness::with(Config { root_submissions: false, ..Config::default() });
         assert!(launch(no_root, info, &fields).unwrap().contains("--root-submissions"));
+    }
+}
+
+fn docker(key: &str, value: &str) -> Value {
+    let docker = json!({ "image": "a", "parameters": [{ "key": key, "value": value }] });
+    let source = json!({ "type": "DOCKER_VOLUME", "docker_volume": { "driver": "local", "name": "data" } });
+    let volumes = json!([{ "mode": "RW", "container_path": "/data", "source": source }]);
+    json!({ "container": { "type": "DOCKER", "docker": docker, "volumes": volumes } })
+}
+
+#[test]
+fn only_the_administrator_adds_privileges_to_a_container() {
+    let capabilities =
+        container("linux_info", json!({ "effective_capabilities": { "capabilities": ["SETUID"] } }));
+    let mut unconfined = docker("env", "A=b");
+    unconfined["container"]["linux_info"] = json!({ "seccomp": { "unconfined": true } });
+    let privileged = "run_privileged_containers";
+    for (fields, action, amounts_to_root) in [
+        (capabilities, "add_capabilities", true),
+        (docker("cap-add", "ALL"), "add_capabilities", true),
+        (docker("cap-add", "cap_net_bind_service"), "add_capabilities", false),
+        (docker("device", "/dev/fuse:/dev/f"), "use_devices", false),
+        (docker("gpus", "all"), "use_devices", false),
+        (container("docker", json!({ "image": "a", "privileged": true })), privileged, true),
+        (docker("privileged", "true"), privileged, true),
+        (docker("security-opt", "no-new-privileges:false"), privileged, true),
+        (docker("pid", "host"), privileged, true),
+        (docker("unknown", ""), privileged, true),
+        (unconfined, privileged, true),
+    ] {
+        for fields in [in_executor(&fields), fields] {
+            let launch_in = |harness| launch(harness, framework_info("f"), &fields);
+            let denial = launch_in(cluster(SecurityMode::Strict, "alice"));
+            assert!(denial.is_some_and(|text| text.contains(action)), "{fields}");
+            assert_eq!(launch_in(cluster(SecurityMode::Strict, "admin")), None);
+            let denial = launch_in(Harness::with(Config { root_submissions: false, ..Config::default() }));
+            assert_eq!(denial.is_some_and(|text| text.contains("--root-submissions")), amounts_to_root);
+        }
     }
 }
 
@@ -115,6 +148,8 @@ fn only_the_administrator_reaches_host_paths() {
         volume("/etc", "host_path", json!("own")),
         volume("v", "source", json!({ "type": "HOST_PATH", "host_path": { "path": "/srv" } })),
         volume("v", "source", sandbox("..")),
+        docker("volume", "/srv:/v"),
+        volume("v", "source", json!({ "type": "DOCKER_VOLUME", "docker_volume": { "name": "/srv" } })),
         volume("v", "image", image("../a")),
         container("mesos", json!({ "image": image("/srv/a") })),
     ] {
@@ -129,6 +164,8 @@ fn only_the_administrator_reaches_host_paths() {
     for fields in [
         fetching("https://example.invalid/a"),
         fetching("spark.tgz"),
+        docker("volume", "own:/v"),
+        docker("cap-drop", "ALL"),
         volume("v", "source", sandbox("own")),
         container("mesos", json!({ "image": image("library/alpine:3") })),
     ] {
