@@ -12,6 +12,8 @@ use tepui_agent_core::ReconfigurationPolicy;
 use tepui_proto::connections::Bounds;
 use tepui_proto::origin::Origin;
 
+use crate::containerizer::NetworkOptions;
+use crate::images::PullOptions;
 use crate::isolation::Isolation;
 
 /// Default connection limit; no real workload needs more.
@@ -190,9 +192,11 @@ pub struct Config {
     pub fetcher_cache_bytes: u64,
     /// Base directory for relative paths in fetch URIs.
     pub frameworks_home: Option<PathBuf>,
-    /// Directory of container images: `NAME.tar` from `docker save`, or `NAME/` as an OCI layout. `None` disables
-    /// images.
+    /// Directory of container images: `NAME.tar` from `docker save`, or `NAME/` as an OCI layout. It takes
+    /// precedence over registries.
     pub image_dir: Option<PathBuf>,
+    pub pull: PullOptions,
+    pub network: NetworkOptions,
     /// Fraction of the disk, from 0 to 1, that sandbox garbage collection keeps free. The fuller the disk, the sooner
     /// sandboxes are removed.
     pub gc_disk_headroom: f64,
@@ -230,6 +234,8 @@ impl Config {
             fetcher_cache_bytes: DEFAULT_FETCHER_CACHE_BYTES,
             frameworks_home: None,
             image_dir: None,
+            pull: PullOptions::default(),
+            network: NetworkOptions::default(),
             gc_disk_headroom: 0.1,
             max_connections: DEFAULT_MAX_CONNECTIONS,
             timers: Timers::default(),

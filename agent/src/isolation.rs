@@ -33,6 +33,8 @@ pub struct Isolation {
     pub private_tmp: bool,
     /// Each container gets its own PID namespace.
     pub pid_namespace: bool,
+    /// Every container is confined like one of type `DOCKER`.
+    pub confine_tasks: bool,
     /// Kill containers that listen on ports that the agent offers but that are not allocated to them.
     pub enforce_ports: bool,
     pub cgroup_options: CgroupOptions,
@@ -53,6 +55,7 @@ impl Default for Isolation {
             cgroup_mode: CgroupMode::Auto,
             private_tmp: false,
             pid_namespace: false,
+            confine_tasks: false,
             enforce_ports: false,
             cgroup_options: CgroupOptions { enable_cfs: false, max_pids: DEFAULT_MAX_PIDS },
             switch_user: true,
@@ -77,10 +80,12 @@ impl Isolation {
                 "posix/cpu" | "posix/mem" => CgroupMode::Off,
                 // These are always on or are controlled by other settings.
                 "filesystem/posix" | FILESYSTEM_ISOLATOR | PID_ISOLATOR | PORTS_ISOLATOR
-                | "posix/rlimits" | "linux/capabilities" | "disk/du" => continue,
+                | "posix/rlimits" | "linux/capabilities" | "disk/du" | "docker/runtime" | "docker/volume"
+                | "network/cni" => continue,
                 _ => {
                     let supported = "auto, cgroups/cpu, cgroups/mem, cgroups/pids, posix/cpu, posix/mem, filesystem/posix, \
-                                 filesystem/linux, namespaces/pid, network/ports, posix/rlimits, linux/capabilities, disk/du";
+                                 filesystem/linux, namespaces/pid, network/ports, posix/rlimits, linux/capabilities, disk/du, \
+                                 docker/runtime, docker/volume, network/cni";
                     return Err(Error::Config(format!(
                         "isolation: unknown isolator '{name}'; supported are {supported}"
                     )));

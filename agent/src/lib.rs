@@ -9,6 +9,7 @@
 //! All decisions are made in `tepui-agent-core`. This package only performs their effects and reports the results.
 
 mod checkpoint;
+mod compression;
 mod config;
 mod containerizer;
 mod doctor;
@@ -35,12 +36,13 @@ mod shim;
 mod volumes;
 
 pub use config::{Config, LogLevelSetter, Secret, Timers};
-pub use containerizer::{CgroupOptions, remove_cgroups};
+pub use containerizer::{CgroupOptions, NetworkOptions, remove_cgroups};
 pub use doctor::{Finding, FindingStatus, WORK_DIR_CHECK, check_exposure, check_host};
 pub use error::Error;
 pub use fail_point::FAIL_POINTS;
 pub use group_task::GroupTask;
 pub use http::route_paths;
+pub use images::PullOptions;
 pub use isolation::{CgroupMode, Isolation};
 pub use server::Server;
 pub use shim::shim_main;

@@ -3,9 +3,10 @@
 //! On shutdown the agent stops accepting HTTP requests, closes the master link, stops the event loop and flushes the
 //! journal. Tasks keep running under their shims.
 
+use std::ffi::OsString;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -22,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use crate::checkpoint::{Journal, JournalFile};
 use crate::config::{Config, Timers};
 use crate::containerizer::{
-    self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, RecoveredContainers,
+    self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, Networks, RecoveredContainers,
 };
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
@@ -78,16 +79,23 @@ impl Server {
         security.log_warnings();
 
         let (handle, receivers) = LoopHandle::new();
+        let tracker = TaskTracker::new();
         let startup = Startup {
             advertised: SocketAddr::new(host, address.port()),
-            images: config.image_dir.clone().map(|dir| ImageStore::new(dir, layout.clone())),
+            images: ImageStore::new(
+                config.image_dir.clone(),
+                config.pull.clone(),
+                layout.clone(),
+                shim_command(&config)?,
+                tracker.clone(),
+            )?,
             config,
             layout,
             security,
             handle,
             masters,
             stats: AgentStats::new(),
-            tracker: TaskTracker::new(),
+            tracker,
             stop_external: CancellationToken::new(),
             stop: CancellationToken::new(),
         };
@@ -96,11 +104,11 @@ impl Server {
         // Serve before recovery, so that clients get a retryable 503 instead of a refused connection.
         let app = startup.serve_http(listener, address);
         write_endpoint(&startup.layout, startup.advertised, address)?;
-        let RecoveredContainers { processes, executors, adopted } =
+        let RecoveredContainers { processes, executors, adopted, networks: mut recovered } =
             startup.recover(file.state().clone()).await?;
         let containers = startup.start_containerizer(&app)?;
         containers.adopt(adopted);
-        let recovered = Input::Recovered { processes, executors };
+        recovered.push(Input::Recovered { processes, executors });
         let CoreTasks { event_loop, journal } =
             startup.start_core(info, file, containers, receivers, recovered)?;
         startup.start_garbage_collector();
@@ -169,7 +177,7 @@ struct Startup {
     layout: Layout,
     advertised: SocketAddr,
     security: Arc<Security>,
-    images: Option<ImageStore>,
+    images: ImageStore,
     /// Master addresses as last reported by a master.
     masters: watch::Sender<Vec<String>>,
     handle: LoopHandle,
@@ -253,19 +261,22 @@ impl Startup {
             stop.clone(),
         );
         app.set_nested_containers(nested);
+        let networks =
+            Networks::new(config.network.clone(), settings.clone(), tracker.clone(), stop.clone())?;
         Containerizer::new(
             settings,
             &config.isolation,
             cgroups,
             fetcher,
             images.clone(),
+            networks,
             handle.clone(),
             tracker.clone(),
             stop.clone(),
         )
     }
 
-    /// Starts the journal writer, the event loop and the master link. `recovered` is the core's first input if the
+    /// Starts the journal writer, the event loop and the master link. `recovered` has the core's first inputs if the
     /// checkpoint has any tasks or executors.
     fn start_core(
         &self,
@@ -273,7 +284,7 @@ impl Startup {
         file: JournalFile,
         containers: Containerizer,
         receivers: LoopReceivers,
-        recovered: Input,
+        recovered: Vec<Input>,
     ) -> Result<CoreTasks, Error> {
         let Self { config, advertised, handle, stats, tracker, stop_external, .. } = self;
         let state = file.state().clone();
@@ -294,7 +305,7 @@ impl Startup {
         let journal_task = tokio::task::spawn_blocking(write);
 
         let has_recovered_work = !state.tasks.is_empty() || !state.executors.is_empty();
-        let initial = if has_recovered_work { vec![recovered] } else { Vec::new() };
+        let initial = if has_recovered_work { recovered } else { Vec::new() };
         let streams = handle.executors().clone();
         let parts = EventLoopParts {
             agent: Agent::new(core, state),
@@ -347,6 +358,9 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
         let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
         return Err(Error::Config(reason.to_owned()));
     }
+    if config.isolation.confine_tasks && !namespaces::can_unshare() {
+        return Err(Error::Config("--confine-tasks requires root and permission to mount".to_owned()));
+    }
     if config.isolation.private_tmp && layout.work_dir().starts_with("/tmp") {
         let reason = "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
         return Err(Error::Config(reason.to_owned()));
@@ -390,6 +404,20 @@ fn advertised_ip(config: &Config) -> IpAddr {
     route().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
 }
 
+fn executable(config: &Config) -> Result<PathBuf, Error> {
+    match &config.executable {
+        Some(path) => Ok(path.clone()),
+        None => std::env::current_exe().map_err(Error::file("find", Path::new("/proc/self/exe"))),
+    }
+}
+
+fn shim_command(config: &Config) -> Result<Vec<OsString>, Error> {
+    match &config.shim_command {
+        Some(command) => Ok(command.clone()),
+        None => Ok(vec![executable(config)?.into_os_string(), "supervise".into()]),
+    }
+}
+
 fn containerizer_settings(
     config: &Config,
     layout: Layout,
@@ -397,19 +425,11 @@ fn containerizer_settings(
     security: Arc<Security>,
     secrets: SecretResolver,
 ) -> Result<ContainerizerSettings, Error> {
-    let executable = match &config.executable {
-        Some(path) => path.clone(),
-        None => std::env::current_exe().map_err(Error::file("find", Path::new("/proc/self/exe")))?,
-    };
-    let shim_command = config
-        .shim_command
-        .clone()
-        .unwrap_or_else(|| vec![executable.clone().into_os_string(), "supervise".into()]);
     Ok(ContainerizerSettings {
         layout,
         endpoint: advertised.to_string(),
-        executable: executable.display().to_string(),
-        shim_command,
+        executable: executable(config)?.display().to_string(),
+        shim_command: shim_command(config)?,
         timers: config.timers.clone(),
         security,
         secrets,

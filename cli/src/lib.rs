@@ -47,6 +47,7 @@ pub fn main() -> ExitCode {
     if arguments.next().is_some_and(|command| command == commands::shim::NAME) {
         return commands::shim::run_raw(arguments);
     }
+    tepui_http::process::set_build_time(env!("TEPUI_BUILD_DATE"), env!("TEPUI_BUILD_TIME"));
     let cli = match settings::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(settings::ParseError::Usage(error)) => {

@@ -31,6 +31,7 @@ macro_rules! mutant {
 mod agent;
 pub mod checkpoint;
 mod config;
+pub mod container;
 mod effect;
 mod executors;
 mod frameworks;

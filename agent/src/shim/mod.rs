@@ -22,6 +22,7 @@ mod oom;
 pub(crate) mod processes;
 pub(crate) mod reuse;
 mod run;
+mod seccomp;
 pub(crate) mod streams;
 pub(crate) mod terminal;
 mod unpack;
@@ -35,13 +36,14 @@ use std::path::PathBuf;
 pub(crate) use run::kill_cgroup;
 
 /// Runs the shim for the container whose runtime directory is the only argument, or one of the helper processes:
-/// `fetch`, `nursery` (the zygote) and `enter <dir>`. Returns the process' exit code.
+/// `fetch`, `pull`, `nursery` (the zygote) and `enter <dir>`. Returns the process' exit code.
 ///
 /// The binary calls this, and nothing else, for its hidden subcommand `supervise`.
 pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
     match (arguments.next(), arguments.next()) {
         (Some(fetch), None) if fetch == "fetch" => fetch::run(),
+        (Some(pull), None) if pull == "pull" => crate::images::run_helper(),
         (Some(name), None) if name == zygote::NAME => zygote::run(),
         (Some(enter), Some(dir)) if enter == "enter" => enter::run(&PathBuf::from(dir)),
         (Some(dir), None) => std::path::absolute(dir).map_or(run::FAILED, |dir| run::run(&dir, None)),

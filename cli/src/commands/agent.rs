@@ -6,11 +6,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use tepui_agent::{Config, Isolation, LogLevelSetter, ReconfigurationPolicy, Secret, Server};
+use tepui_agent::{Config, Isolation, LogLevelSetter, NetworkOptions, ReconfigurationPolicy, Secret, Server};
 use tepui_proto::v1::DomainInfo;
 use tepui_sdk::environment::parse_masters;
 
 use super::master::offer_flags::parse_domain;
+use super::pull_flags::PullFlags;
 use crate::args::{parse_bytes, parse_duration};
 use crate::logging::{LogArgs, SetVerbosity};
 use crate::signals::interrupted;
@@ -81,6 +82,10 @@ pub struct AgentArgs {
     #[command(flatten)]
     isolation: IsolationArgs,
     #[command(flatten)]
+    pull: PullFlags,
+    #[command(flatten)]
+    network: NetworkArgs,
+    #[command(flatten)]
     timers: TimerArgs,
     #[command(flatten)]
     pub(crate) log: LogArgs,
@@ -95,9 +100,13 @@ struct IsolationArgs {
     /// kills it if it listens on an agent port that it was not allocated.
     #[arg(long, value_name = "LIST", default_value = "auto")]
     isolation: String,
-    /// Directory of container images: NAME.tar as written by `docker save`, or NAME/ as an OCI layout.
+    /// Directory of container images: NAME.tar as written by `docker save`, or NAME/ as an OCI layout. It takes
+    /// precedence over registries.
     #[arg(long, value_name = "DIR")]
     image_dir: Option<PathBuf>,
+    /// Give every task the capabilities, seccomp filter and namespaces of a Docker container.
+    #[arg(long)]
+    confine_tasks: bool,
     /// Cap each container at the CPUs it requested (CFS quota), even when the host has idle CPU time.
     #[arg(long)]
     cgroups_enable_cfs: bool,
@@ -133,6 +142,37 @@ struct IsolationArgs {
     /// Base directory for relative paths of files to fetch.
     #[arg(long, value_name = "DIR")]
     frameworks_home: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Container networks")]
+struct NetworkArgs {
+    /// Colon-separated directories with CNI plugins [default: /opt/cni/bin:/usr/lib/cni:/usr/libexec/cni].
+    #[arg(long, value_name = "DIRS")]
+    network_cni_plugins_dir: Option<String>,
+    /// Directory with the CNI configuration files of named networks.
+    #[arg(long, value_name = "DIR")]
+    network_cni_config_dir: Option<PathBuf>,
+    /// Abort a CNI plugin that runs for this long [default: 1mins].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    network_cni_timeout: Option<Duration>,
+    /// Subnet of the containers in bridge mode [default: 10.87.0.0/16].
+    #[arg(long, value_name = "CIDR")]
+    bridge_subnet: Option<String>,
+}
+
+impl NetworkArgs {
+    fn to_options(&self) -> NetworkOptions {
+        let defaults = NetworkOptions::default();
+        let plugin_dirs = self.network_cni_plugins_dir.as_ref().map(std::env::split_paths);
+        NetworkOptions {
+            plugin_dirs: plugin_dirs.map_or(defaults.plugin_dirs, Iterator::collect),
+            config_dir: self.network_cni_config_dir.clone(),
+            plugin_timeout: self.network_cni_timeout.unwrap_or(defaults.plugin_timeout),
+            bridge_subnet: self.bridge_subnet.clone().unwrap_or(defaults.bridge_subnet),
+            ..defaults
+        }
+    }
 }
 
 /// The same limit as in Mesos. Until the timeout expires, the state of the agent's executors is unknown.
@@ -212,6 +252,8 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.fetcher_cache_bytes = args.isolation.fetcher_cache_size.unwrap_or(config.fetcher_cache_bytes);
     config.frameworks_home.clone_from(&args.isolation.frameworks_home);
     config.image_dir.clone_from(&args.isolation.image_dir);
+    config.pull = args.pull.to_options();
+    config.network = args.network.to_options();
     config.log_file.clone_from(&args.log.log_file);
     config.origin = crate::ORIGIN;
     let set = |to: &mut Duration, from: Option<Duration>| *to = from.unwrap_or(*to);
@@ -251,6 +293,7 @@ fn build_isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
     isolation.cgroup_options.enable_cfs = args.cgroups_enable_cfs;
     isolation.cgroup_options.max_pids = args.container_pids_max.unwrap_or(isolation.cgroup_options.max_pids);
     isolation.enforce_disk = args.enforce_container_disk_quota;
+    isolation.confine_tasks = args.confine_tasks;
     isolation.switch_user = args.switch_user;
     if let Some(bytes) = args.container_output_max {
         isolation.max_output_bytes = Some(bytes).filter(|bytes| *bytes > 0);

@@ -18,6 +18,7 @@ pub mod local;
 pub mod logs;
 pub mod maintenance;
 pub mod master;
+mod pull_flags;
 pub mod raft;
 pub mod run;
 pub mod secret;

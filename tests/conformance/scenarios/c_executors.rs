@@ -295,7 +295,7 @@ async fn check_launch_failures(cx: &mut Context) -> anyhow::Result<()> {
     let mut contained = executor("contained", SLEEP_COMMAND);
     contained.container = Some(v1::ContainerInfo {
         r#type: Some(v1::container_info::Type::Docker as i32),
-        docker: Some(v1::container_info::DockerInfo { image: Some("i".to_owned()), ..Default::default() }),
+        docker: Some(v1::container_info::DockerInfo { image: Some("?".to_owned()), ..Default::default() }),
         ..Default::default()
     });
     let grouped =
