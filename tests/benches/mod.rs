@@ -7,6 +7,7 @@ mod cpu_time;
 mod elections;
 mod failover;
 mod handshakes;
+mod images;
 mod inputs;
 mod launches;
 mod machine;
@@ -89,7 +90,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 23] = [
+pub const BENCHMARKS: [(&str, &str); 24] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -98,6 +99,7 @@ pub const BENCHMARKS: [(&str, &str); 23] = [
     ("transfer", "P6"),
     ("launches", "P7"),
     ("commands", "P10"),
+    ("images", "images"),
     ("state", "P11"),
     ("memory", "P12"),
     ("raft", "P13"),
@@ -138,6 +140,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "elections" => elections::spurious(settings).await?,
         "P7" => launches::rate(settings).await?,
         "P10" => commands::commands(settings).await?,
+        "images" => Box::pin(images::start_times(settings)).await?,
         "P11" => reads::state(settings).await?,
         "P12" => memory::idle(settings).await?,
         "P13" => raft::throughput(settings).await?,
