@@ -39,7 +39,7 @@ impl ArtifactId {
 
     /// Returns the ID in an artifact URI, or `None` for any other text.
     pub fn from_uri(uri: &str) -> Option<Self> {
-        Self::parse(uri.strip_prefix(URI_PREFIX)?.split('/').next()?)
+        Self::parse(uri.trim().strip_prefix(URI_PREFIX)?.split('/').next()?)
     }
 
     /// Returns the entry of `CommandInfo.uris` that puts this artifact into the sandbox as `name`.

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
+use crate::runtime::container_metrics::{FETCHER_CACHE_TOTAL_BYTES, FETCHER_CACHE_USED_BYTES};
+
 /// UID and URI.
 type CacheKey = (u32, String);
 
@@ -75,6 +77,7 @@ impl FetcherCache {
             Ok(()) | Err(_) => {}
         }
         fs::create_dir_all(&dir)?;
+        FETCHER_CACHE_TOTAL_BYTES.set(max_bytes);
         Ok(Self { dir, max_bytes, entries: Mutex::default() })
     }
 
@@ -153,12 +156,13 @@ impl FetcherCache {
         while entries.by_key.values().map(bytes).sum::<u64>() > self.max_bytes {
             let unused = entries.by_key.iter().filter(|(_, entry)| entry.users == 0 && bytes(entry) > 0);
             let Some(key) = unused.min_by_key(|(_, entry)| entry.last_use).map(|(key, _)| key.clone()) else {
-                return;
+                break;
             };
             if let Some(entry) = entries.by_key.remove(&key) {
                 discard(&entry.path);
             }
         }
+        FETCHER_CACHE_USED_BYTES.set(entries.by_key.values().map(bytes).sum());
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::process::Command;
 
 use self::artifacts::ArtifactResolver;
 use self::cache::{CacheLookup, CachedFile, FetcherCache};
+use crate::runtime::container_metrics::{FETCHES_FAILED, FETCHES_SUCCEEDED};
 use crate::runtime_dir::spec::{Confinement, ContainerSpec};
 use crate::security::SecurityError;
 use crate::shim::fetch::{FetchItem, FetchJob, TOO_LARGE};
@@ -104,6 +105,11 @@ impl Fetcher {
         helper: impl Fn() -> Command,
     ) -> Result<(), FetchError> {
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch_all(uris, spec, helper)).await;
+        match fetched {
+            _ if uris.is_empty() => {}
+            Ok(Ok(())) => FETCHES_SUCCEEDED.increment(),
+            _ => FETCHES_FAILED.increment(),
+        }
         fetched.unwrap_or(Err(FetchError::Timeout))
     }
 
@@ -130,7 +136,7 @@ impl Fetcher {
                 // One entry serves an artifact under all its names.
                 let id = ArtifactId::from_uri(uri.value());
                 let key = id.and_then(|id| id.to_uri("", false).value);
-                let lookup = cache.look_up(uid, key.as_deref().unwrap_or(uri.value())).await;
+                let lookup = cache.look_up(uid, key.as_deref().unwrap_or(&item.uri)).await;
                 let lookup =
                     lookup.map_err(|cause| FetchError::Cache { uri: uri.value().to_owned(), cause })?;
                 let file = match lookup {
@@ -161,7 +167,7 @@ impl Fetcher {
     }
 
     fn build_item(&self, uri: &Uri) -> Result<FetchItem, InvalidUri> {
-        let requested = uri.value();
+        let requested = uri.value().trim();
         let (address, sha256) = match requested.split_once(DIGEST_PREFIX) {
             Some((address, digest)) => (address, Some(digest.to_ascii_lowercase())),
             None => (requested, None),
@@ -294,6 +300,10 @@ mod tests {
             (item.source.as_str(), item.target.as_str(), item.archive_name.as_str()),
             ("/etc/hosts", "x/y", "x/y")
         );
+        for value in ["http://h/a.tgz", "/a.tgz", &format!("file:///a#sha256={digest}")] {
+            let padded = fetcher.build_item(&uri(&format!(" \t{value} \r\n"))).unwrap();
+            assert_eq!(padded, fetcher.build_item(&uri(value)).unwrap());
+        }
         for (bad, expected) in [
             (uri("hdfs://h/a"), "'hdfs'"),
             (uri("tepui://artifacts/12/a"), "SHA256"),

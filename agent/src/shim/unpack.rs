@@ -2,8 +2,13 @@
 //! entries from escaping the target directory.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
+
+use crate::compression::Compression;
+
+/// The largest window that the compressors use. The task's memory limit applies to the extraction.
+const MAX_WINDOW_LOG: u32 = 31;
 
 /// Archive format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,15 +17,6 @@ pub(super) enum ArchiveFormat {
     Zip,
     /// A single compressed file, with the name to extract it to.
     Gzip(PathBuf),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Compression {
-    None,
-    Gzip,
-    Bzip2,
-    Xz,
-    Zstd,
 }
 
 /// The tar extensions that Mesos' fetcher supports, plus Zstandard.
@@ -63,17 +59,13 @@ pub(super) fn unpack(path: &Path, format: &ArchiveFormat, dir: &Path) -> io::Res
             io::copy(&mut reader, &mut File::create(dir.join(name))?)?;
         }
         ArchiveFormat::Tar(compression) => {
-            let file = BufReader::new(file);
-            let reader: Box<dyn Read> = match compression {
-                Compression::None => Box::new(file),
-                Compression::Gzip => Box::new(flate2::read::MultiGzDecoder::new(file)),
-                Compression::Bzip2 => Box::new(bzip2::read::MultiBzDecoder::new(file)),
-                Compression::Xz => Box::new(lzma_rust2::XzReader::new(file, true)),
-                Compression::Zstd => {
-                    Box::new(ruzstd::decoding::StreamingDecoder::new(file).map_err(io::Error::other)?)
-                }
+            let mut file = BufReader::new(file);
+            // As in Mesos, the content overrides the extension.
+            let compression = match Compression::detect(file.fill_buf()?) {
+                Compression::None => *compression,
+                detected => detected,
             };
-            let mut archive = tar::Archive::new(reader);
+            let mut archive = tar::Archive::new(compression.decode(file, MAX_WINDOW_LOG)?);
             archive.set_preserve_permissions(true);
             archive.unpack(dir)?;
         }
@@ -131,6 +123,28 @@ mod tests {
         assert_eq!(fs::read_to_string(dir.join("one")).unwrap(), "content");
         fs::write(dir.join("bad.zip"), "no archive").unwrap();
         assert!(unpack(&dir.join("bad.zip"), &ArchiveFormat::Zip, dir).is_err());
+    }
+
+    #[test]
+    fn all_frames_are_unpacked_and_a_truncated_frame_is_an_error() {
+        for (program, extension) in [("gzip", "gz"), ("bzip2", "bz2"), ("xz", "xz"), ("zstd", "zst")] {
+            let dir = tempfile::tempdir().unwrap();
+            // The first frame holds exactly one file, so it looks like a whole archive.
+            let line = format!(
+                "echo 1 > one; echo 2 > two; tar cf tar one two; rm one two; head -c 1024 tar | {program} > first &&
+                 tail -c +1025 tar | {program} > second && cat first second > whole &&
+                 head -c 14 second | cat first - > cut"
+            );
+            if !Command::new("sh").args(["-c", &line]).current_dir(&dir).status().unwrap().success() {
+                println!("skipped: needs {program}");
+                continue;
+            }
+            let (dir, format) =
+                (dir.path(), ArchiveFormat::from_name(&format!("a.tar.{extension}")).unwrap());
+            assert!(unpack(&dir.join("cut"), &format, dir).is_err(), "{program}");
+            unpack(&dir.join("whole"), &format, dir).unwrap();
+            assert_eq!(fs::read_to_string(dir.join("two")).unwrap(), "2\n", "{program}");
+        }
     }
 
     #[test]
