@@ -247,6 +247,11 @@ async fn users_and_executors_reach_only_their_own_containers_and_sandboxes() -> 
         environment.lines().find_map(|line| line.strip_prefix("MESOS_EXECUTOR_AUTHENTICATION_TOKEN="));
     let executor = plain(Client::with_token(&test, token.context("an executor token")?));
     executor.exec(200, &custom.container).await?;
+    let container = json!({ "type": "MESOS", "mesos": { "image": { "type": "DOCKER", "docker": { "name": "127.0.0.1:1/app" } } } });
+    let id = json!({ "value": "undeclared", "parent": { "value": custom.container } });
+    let launch = json!({ "container_id": id, "command": { "value": "true" }, "container": container });
+    let call = json!({ "type": "LAUNCH_CONTAINER", "launch_container": launch });
+    assert!(executor.expect(400, "/api/v1", &call).await?.contains("declares the image"));
     executor.exec(403, &group.container).await?;
     executor.expect(403, "/api/v1", &json!({ "type": "GET_STATE" })).await?;
     if nix::unistd::geteuid().is_root() {
