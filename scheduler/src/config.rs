@@ -261,6 +261,8 @@ pub struct Config {
     pub port: u16,
     /// Port of the peer listener, for other masters; 0 picks a free port.
     pub peer_port: u16,
+    /// Port of the read-only ZooKeeper endpoint, if it is enabled.
+    pub zk_port: Option<u16>,
     /// Host name advertised to clients. Defaults to this master's entry in `masters`, then to `ip`.
     pub hostname: Option<String>,
     /// The master's working directory.
@@ -352,6 +354,7 @@ impl Config {
             ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 5050,
             peer_port: 5060,
+            zk_port: None,
             hostname: None,
             work_dir: work_dir.into(),
             masters: Vec::new(),

@@ -5,6 +5,9 @@
 //!   stop    reject new work (503) → transfer leadership → close streams, drain connections → shut down Raft
 //! ```
 
+mod endpoint_file;
+mod zookeeper;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
@@ -25,6 +28,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::endpoint_file::{prepare_work_dir, write_endpoint};
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
 use crate::config::{Config, ConfigError, ProcessInfo};
 use crate::http::access::AuditLog;
@@ -140,6 +144,7 @@ impl Server {
             address: SocketAddr::new(config.ip, config.port),
             source,
         })?;
+        let zookeeper = config.zk_port.map(|port| listen(SocketAddr::new(config.ip, port))).transpose()?;
         let host = config.advertised_host();
         let advertised = format!("{host}:{}", api.port());
         let security = Security::open(&config, &advertised).await?;
@@ -205,6 +210,9 @@ impl Server {
             audit,
         };
         let server = assemble(config, addresses, store, artifact_disk, listener, parts);
+        if let Some(listener) = zookeeper {
+            zookeeper::start(listener, &server);
+        }
         tracing::info!(api = %server.addresses.api, peer = %server.addresses.peer, "master started");
         Ok(server)
     }
@@ -550,38 +558,8 @@ fn warn_if_exposed(config: &Config, mode: Mode) {
     }
 }
 
-/// Creates the working directory and removes the `endpoint.json` of a previous run.
-fn prepare_work_dir(config: &Config) -> Result<(), ServerError> {
-    let path = &config.work_dir;
-    std::fs::create_dir_all(path).map_err(|source| ServerError::File {
-        what: "create",
-        path: path.clone(),
-        source,
-    })?;
-    let endpoint = path.join("endpoint.json");
-    match std::fs::remove_file(&endpoint) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            Err(ServerError::File { what: "remove", path: endpoint, source })
-        }
-        _ => Ok(()),
-    }
-}
-
 fn listen(address: SocketAddr) -> Result<TcpListener, ServerError> {
     http::listener::bind(address).map_err(|source| ServerError::Listen { address, source })
-}
-
-/// Writes `endpoint.json` atomically, so that other processes on this host can find the listen addresses.
-fn write_endpoint(config: &Config, addresses: &Addresses) -> Result<(), ServerError> {
-    let text = serde_json::json!({
-        "api": addresses.api.to_string(),
-        "peer": addresses.peer.to_string(),
-        "pid": std::process::id(),
-    });
-    let (path, temp) = (config.work_dir.join("endpoint.json"), config.work_dir.join("endpoint.json.new"));
-    std::fs::write(&temp, format!("{text}\n"))
-        .and_then(|()| std::fs::rename(&temp, &path))
-        .map_err(|source| ServerError::File { what: "write", path, source })
 }
 
 async fn wait_for_fatal(fatal: &mut watch::Receiver<Option<String>>) -> String {

@@ -95,6 +95,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("ip", text(&config.ip)),
         ("port", text(&config.port)),
         ("peer_port", text(&config.peer_port)),
+        ("zk_port", config.zk_port.map(|port| text(&port)).unwrap_or_default()),
         ("hostname", config.advertised_host()),
         ("work_dir", text(&config.work_dir.display())),
         ("masters", masters.join(",")),

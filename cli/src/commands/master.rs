@@ -55,6 +55,10 @@ pub struct MasterArgs {
     /// Port for Raft traffic between masters. 0 picks a free port.
     #[arg(long, default_value_t = 5060)]
     peer_port: u16,
+    /// Serve a read-only ZooKeeper endpoint on this port, so that Mesos clients can follow the leader at
+    /// `zk://HOST:PORT,…/mesos`. It has no TLS or authentication [default: off].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    zk_port: Option<u16>,
     /// Hostname or IPv4 address to advertise to clients [default: this master's host in --masters, else --ip].
     #[arg(long, value_name = "HOST")]
     hostname: Option<String>,
@@ -230,6 +234,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.ip = args.ip;
     config.port = args.port;
     config.peer_port = args.peer_port;
+    config.zk_port = args.zk_port;
     config.hostname = args.hostname.clone();
     config.masters = args.masters.clone();
     config.bootstrap = args.bootstrap;
