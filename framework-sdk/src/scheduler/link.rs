@@ -63,6 +63,8 @@ impl Link {
     /// Finds the leader and subscribes to it.
     pub(super) async fn open(&self, call: &Call) -> OpenResult {
         let request = self.request(PATH, wire::encode(self.media_type, call)).answer_within(OPEN_TIMEOUT);
+        // Masters translate status messages into Mesos' wording for other clients.
+        let request = request.header("user-agent", concat!("tepui-sdk/", env!("CARGO_PKG_VERSION")));
         let failed = |reason: String| OpenResult::Failed { reason, fatal: false };
         let mut address = match self.detector.locate(&self.transport).await {
             Ok(address) => address,

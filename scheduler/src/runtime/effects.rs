@@ -82,7 +82,9 @@ impl EffectRunner {
                 Effect::Propose { proposal, envelope } => {
                     self.propose(lead, proposal, encode_envelope(&envelope));
                 }
-                Effect::ToFramework { connection, event } => self.send_to_framework(connection, &event),
+                Effect::ToFramework { connection, mut event } => {
+                    self.send_to_framework(connection, &mut event)
+                }
                 Effect::ToAgent { connection, event } => self.send_to_agent(connection, &event),
                 Effect::Close { connection } => {
                     self.streams.close(connection);
@@ -165,8 +167,11 @@ impl EffectRunner {
         self.in_flight.push(watched.boxed());
     }
 
-    fn send_to_framework(&mut self, connection: ConnectionId, event: &scheduler::Event) {
+    fn send_to_framework(&mut self, connection: ConnectionId, event: &mut scheduler::Event) {
         let Some(media) = self.streams.media(connection) else { return };
+        if let Some(wording) = self.streams.wording(connection) {
+            wording.apply(event, &self.applied_state);
+        }
         self.stats.count_event(connection, event);
         self.push(connection, encode_record(media, event));
     }

@@ -329,8 +329,8 @@ impl EventLoop {
         }
         let runner = &mut self.parts.runner;
         let input = match message {
-            Message::Subscribe { call, principal, driver_token, media, opened } => {
-                let (connection, receiver) = runner.streams.open(media);
+            Message::Subscribe { call, principal, driver_token, media, wording, opened } => {
+                let (connection, receiver) = runner.streams.open_with_wording(media, wording);
                 let stream_id = uuid::Uuid::new_v4().to_string();
                 // If the client has already disconnected, dropping the inlet reports the connection as closed.
                 let _ = opened.send(OpenedStream { stream_id: stream_id.clone(), receiver });

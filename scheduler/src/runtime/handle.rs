@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::runtime::commit::{CommitError, PendingCommit};
 use crate::runtime::streams::StreamReceiver;
+use crate::runtime::wording::Wording;
 
 /// Maximum number of calls in a framework's batch. The event loop handles a whole batch without interruption.
 pub(crate) const MAX_BATCH_CALLS: u32 = 64;
@@ -42,6 +43,7 @@ pub(crate) enum Message {
         principal: Option<String>,
         driver_token: Option<String>,
         media: MediaType,
+        wording: Wording,
         opened: oneshot::Sender<OpenedStream>,
     },
     Call {
@@ -139,10 +141,12 @@ impl EventLoopHandle {
         principal: Option<String>,
         driver_token: Option<String>,
         media: MediaType,
+        wording: Wording,
     ) -> Result<OpenedStream, Unavailable> {
         let (opened, response) = oneshot::channel();
         let call = Box::new(call);
-        self.request(Message::Subscribe { call, principal, driver_token, media, opened }, response).await
+        self.request(Message::Subscribe { call, principal, driver_token, media, wording, opened }, response)
+            .await
     }
 
     /// Submits a framework call other than SUBSCRIBE.

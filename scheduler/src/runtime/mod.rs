@@ -23,6 +23,7 @@ pub(crate) mod streams;
 pub(crate) mod timers;
 pub(crate) mod verbosity;
 pub(crate) mod whitelist;
+pub(crate) mod wording;
 
 #[cfg(test)]
 mod tests;

@@ -19,6 +19,8 @@ use bytes::Bytes;
 use tepui_proto::MediaType;
 use tokio::sync::mpsc;
 
+use crate::runtime::wording::Wording;
+
 /// The first records of a stream are coalesced until they reach this size.
 const COALESCE_BYTES: usize = 4096;
 
@@ -46,6 +48,7 @@ struct StreamSender {
     records: mpsc::Sender<(Bytes, usize)>,
     queued_bytes: Arc<AtomicUsize>,
     media: MediaType,
+    wording: Wording,
 }
 
 /// The receiving end of a connection. Dropping it reports the connection as closed.
@@ -71,11 +74,21 @@ impl StreamTable {
 
     /// Opens a connection whose records are encoded as `media`.
     pub(crate) fn open(&mut self, media: MediaType) -> (ConnectionId, StreamReceiver) {
+        self.open_with_wording(media, Wording::Tepui)
+    }
+
+    /// Opens a framework's connection.
+    pub(crate) fn open_with_wording(
+        &mut self,
+        media: MediaType,
+        wording: Wording,
+    ) -> (ConnectionId, StreamReceiver) {
         let id = self.next;
         self.next += 1;
         let (sender, receiver) = mpsc::channel(self.limits.records);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
-        self.open.insert(id, StreamSender { records: sender, queued_bytes: queued_bytes.clone(), media });
+        self.open
+            .insert(id, StreamSender { records: sender, queued_bytes: queued_bytes.clone(), media, wording });
         (
             id,
             StreamReceiver {
@@ -91,6 +104,11 @@ impl StreamTable {
     /// Returns the media type of an open connection.
     pub(crate) fn media(&self, id: ConnectionId) -> Option<MediaType> {
         self.open.get(&id).map(|stream| stream.media)
+    }
+
+    /// Returns the wording of an open connection.
+    pub(crate) fn wording(&mut self, id: ConnectionId) -> Option<&mut Wording> {
+        self.open.get_mut(&id).map(|stream| &mut stream.wording)
     }
 
     /// Queues one record. A record for a closed connection is discarded.

@@ -32,6 +32,7 @@ use crate::runtime::registrar::Registrar;
 use crate::runtime::replica::Replica;
 use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamReceiver, StreamTable};
+use crate::runtime::wording::Wording;
 use crate::stats::{Metrics, Stats};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -152,7 +153,7 @@ impl Fixture {
 
     async fn subscribe(&self) -> Result<Records, Unavailable> {
         let call: Call = wire::decode(MediaType::Json, SUBSCRIBE).unwrap();
-        let opened = self.handle.subscribe(call, None, None, MediaType::Json).await?;
+        let opened = self.handle.subscribe(call, None, None, MediaType::Json, Wording::Tepui).await?;
         Ok(Records { receiver: opened.receiver, decoder: Decoder::new(1 << 20) })
     }
 }
@@ -237,7 +238,7 @@ async fn batched_calls_get_their_replies_in_order() {
     fixture.lead(1);
     fixture.wait_for_role(is_serving).await;
     let call: Call = wire::decode(MediaType::Json, SUBSCRIBE).unwrap();
-    let opened = fixture.handle.subscribe(call, None, None, MediaType::Json).await.unwrap();
+    let opened = fixture.handle.subscribe(call, None, None, MediaType::Json, Wording::Tepui).await.unwrap();
     let mut events = Records { receiver: opened.receiver, decoder: Decoder::new(1 << 20) };
     let id = events.next().await.unwrap()["subscribed"]["framework_id"].clone();
     let call = |kind: &str| {

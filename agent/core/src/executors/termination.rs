@@ -169,24 +169,29 @@ impl Agent {
         if let Termination::Exited(Exit::Limited { exceeded, .. }) = termination {
             return StatusDetails::limit_exceeded(*exceeded);
         }
-        let lost = |reason: Reason, aware_state: State| {
+        let lost = |reason: Reason, aware_state: State, message: String| {
             let aware = self.has_capability(&task.key, v1::framework_info::capability::Type::PartitionAware);
-            StatusDetails::agent(if aware { aware_state } else { State::TaskLost }, reason, message.clone())
+            StatusDetails::agent(if aware { aware_state } else { State::TaskLost }, reason, message)
+        };
+        let timed_out = |verb: &str, timeout_ms: u64| {
+            let timeout = tepui_proto::duration::format(std::time::Duration::from_millis(timeout_ms));
+            format!("executor did not {verb} within {timeout}; {message}")
         };
         let delivered = !matches!(task.phase, task::Phase::Accepting | task::Phase::Queued);
         match (executor.shutdown_cause, termination) {
             (Some(ShutdownCause::RegistrationTimeout), _) => {
-                let text = format!("executor did not register in time; {message}");
+                let text = timed_out("register", self.config.executor_registration_timeout_ms);
                 StatusDetails::agent(State::TaskFailed, Reason::ExecutorRegistrationTimeout, text)
             }
             (Some(ShutdownCause::ReregistrationTimeout), _) => {
-                lost(Reason::ExecutorReregistrationTimeout, State::TaskGone)
+                let text = timed_out("reregister", self.config.executor_reregistration_timeout_ms);
+                lost(Reason::ExecutorReregistrationTimeout, State::TaskGone, text)
             }
             (None, Termination::NotStarted { .. }) => {
                 StatusDetails::agent(State::TaskFailed, Reason::ContainerLaunchFailed, message)
             }
             _ if delivered => StatusDetails::agent(State::TaskFailed, Reason::ExecutorTerminated, message),
-            _ => lost(Reason::ExecutorTerminated, State::TaskDropped),
+            _ => lost(Reason::ExecutorTerminated, State::TaskDropped, message),
         }
     }
 

@@ -62,7 +62,8 @@ fn exit_details(exit: &Exit, kill: Option<KillReason>) -> StatusDetails {
     }
 }
 
-/// Formats a raw wait status as a message about `subject`.
+/// Formats a raw wait status as a message about `subject`. Released programs parse it, and masters translate it into
+/// Mesos' wording, so it must not change.
 pub(crate) fn describe_exit(subject: &str, status: i32) -> String {
     let signal = status & 0x7f;
     if signal == 0 {

@@ -18,6 +18,7 @@ use crate::http::middleware::rate_limit;
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
+use crate::runtime::wording::Wording;
 
 pub(crate) const STREAM_ID_HEADER: &str = "mesos-stream-id";
 
@@ -49,7 +50,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
             let token = admission::header(headers, DRIVER_TOKEN_HEADER);
             let opened = app
                 .handle
-                .subscribe(call, principal, token, media)
+                .subscribe(call, principal, token, media, Wording::select(headers, media))
                 .await
                 .map_err(|_| respond::unavailable())?;
             let mut response = respond::stream(media, opened.receiver);

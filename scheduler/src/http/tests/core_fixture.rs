@@ -67,7 +67,7 @@ async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: 
                     }
                 }
             }
-            Message::Subscribe { call, principal, driver_token, media, opened } => {
+            Message::Subscribe { call, principal, driver_token, media, opened, .. } => {
                 let (id, receiver) = streams.open(media);
                 let connection = harness.next_id();
                 let stream_id = format!("stream-{connection}");
