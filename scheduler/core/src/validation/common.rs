@@ -81,13 +81,23 @@ pub(crate) fn validate_container(field: &str, container: &ContainerInfo) -> Resu
                 "'{field}.volumes' has a volume with none or several of host_path, image and source"
             )));
         }
-    }
-    match container.r#type() {
-        Type::Docker if container.docker.is_none() => {
-            Err(Rejection::new(format!("'{field}.docker' is not set")))
+        if let Some(source) = &volume.source
+            && source.r#type() == v1::volume::source::Type::DockerVolume
+            && source.docker_volume.is_none()
+        {
+            return Err(Rejection::new(format!("'{field}.volumes' has a source without 'docker_volume'")));
         }
-        Type::Docker | Type::Mesos => Ok(()),
     }
+    let problem = match &container.docker {
+        _ if container.r#type() != Type::Docker => return Ok(()),
+        None => "is not set",
+        Some(docker) if docker.image().is_empty() => "has no 'image'",
+        Some(docker) if docker.parameters.iter().any(|parameter| parameter.key() == "name") => {
+            "must not have the parameter 'name'"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(Rejection::new(format!("'{field}.docker' {problem}")))
 }
 
 /// Returns a container's `share_cgroups` setting, if set. By default it shares its parent's cgroups.
@@ -231,6 +241,20 @@ mod tests {
         );
         let two = v1::Volume { image: Some(v1::Image::default()), ..path };
         assert!(reason(validate_container("container", &with_volume(two))).contains("several"));
+    }
+
+    #[test]
+    fn docker_containers_need_an_image_and_cannot_be_named() {
+        let validate = |image: &str, key: &str| {
+            let parameters = vec![v1::Parameter { key: Some(key.into()), value: Some("a".into()) }];
+            let docker =
+                container_info::DockerInfo { image: Some(image.into()), parameters, ..Default::default() };
+            let r#type = Some(container_info::Type::Docker as i32);
+            validate_container("c", &ContainerInfo { r#type, docker: Some(docker), ..Default::default() })
+        };
+        assert_eq!(validate("app", "hostname"), Ok(()));
+        assert_eq!(reason(validate("", "hostname")), "'c.docker' has no 'image'");
+        assert_eq!(reason(validate("app", "name")), "'c.docker' must not have the parameter 'name'");
     }
 
     #[test]
