@@ -1,4 +1,4 @@
-//! Build script that embeds the Java sources of the engine plugins, and the git commit, branch and tag for `/version`.
+//! Build script that embeds the Java sources of the engine plugins, and the build time and git revision for `/version`.
 //! It needs neither Java nor git.
 
 use std::io;
@@ -10,6 +10,7 @@ const JVM_DIR: &str = "../framework-sdk/jvm";
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     embed_origin();
+    embed_build_time();
     embed_jvm_sources()
 }
 
@@ -43,6 +44,17 @@ fn list_files(path: PathBuf, files: &mut Vec<PathBuf>) -> io::Result<()> {
         files.push(path);
     }
     Ok(())
+}
+
+/// Embeds the current time, or `SOURCE_DATE_EPOCH` for a reproducible build.
+fn embed_build_time() {
+    println!("cargo::rerun-if-env-changed=SOURCE_DATE_EPOCH");
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let seconds = std::env::var("SOURCE_DATE_EPOCH").ok().and_then(|text| text.parse().ok()).unwrap_or(now);
+    let date = Command::new("date").args(["-u", "-d", &format!("@{seconds}"), "+%F %T"]).output();
+    let date = date.map(|output| output.stdout).unwrap_or_default();
+    println!("cargo::rustc-env=TEPUI_BUILD_TIME={seconds}");
+    println!("cargo::rustc-env=TEPUI_BUILD_DATE={}", String::from_utf8_lossy(&date).trim());
 }
 
 fn embed_origin() {

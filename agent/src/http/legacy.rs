@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
+use tepui_http::process::{BUILD_USER, build_time};
 use tepui_proto::v1;
 
 use super::access::views::{self, ViewKind};
@@ -25,9 +26,9 @@ pub(super) fn version(app: &AppState, query: &Query) -> Response {
 fn version_fields(app: &AppState) -> Value {
     let mut fields = json!({
         "version": MESOS_VERSION,
-        "build_date": "",
-        "build_time": 0.0,
-        "build_user": "",
+        "build_date": build_time().date,
+        "build_time": build_time().unix_seconds,
+        "build_user": BUILD_USER,
         "tepui_version": PRODUCT_VERSION,
     });
     if let Some(object) = fields.as_object_mut() {

@@ -14,7 +14,7 @@ use tepui_proto::v1;
 use super::query::Query;
 use super::snapshot::{self, AgentSnapshot, ExecutorPhase, scalar_sum};
 use super::{AppState, error, json};
-use crate::runtime::Counter;
+use crate::runtime::{Counter, container_metrics};
 
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
@@ -100,8 +100,23 @@ pub(super) async fn mesos_metrics(app: &Arc<AppState>) -> Result<BTreeMap<String
     add_resource_metrics(&agent, &mut put);
     metrics.insert("gc/path_removals_succeeded".to_owned(), count_of(app, Counter::SandboxesRemoved));
     metrics.insert("gc/path_removals_failed".to_owned(), count_of(app, Counter::SandboxRemovalsFailed));
+    let name = "containerizer/mesos/filesystem/containers_new_rootfs";
+    metrics.insert(name.to_owned(), usize_to_f64(count_image_containers(&agent)));
+    metrics.extend(container_metrics::read_metrics());
     metrics.extend(host::read_metrics());
     Ok(metrics)
+}
+
+/// Counts the live executors and commands that use an image.
+fn count_image_containers(agent: &AgentSnapshot) -> usize {
+    let has_image = |info: &v1::ContainerInfo| {
+        info.docker.is_some() || info.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some())
+    };
+    let uses_image = |executor: &snapshot::ExecutorSnapshot| {
+        let of_tasks = executor.tasks.iter().flat_map(|item| &item.task.container);
+        executor.info.container.iter().chain(of_tasks).any(has_image)
+    };
+    agent.executors().filter(|(_, executor)| executor.is_live() && uses_image(executor)).count()
 }
 
 fn count_of(app: &AppState, count: Counter) -> f64 {

@@ -1,6 +1,7 @@
 //! Runtime around the core: the event loop that owns it, the handle to that loop, the clock, logging and counters.
 
 mod clock;
+pub(crate) mod container_metrics;
 mod effects;
 mod event_loop;
 mod executor_streams;

@@ -1,5 +1,8 @@
-//! Endpoints common to all Mesos processes: host statistics, the log level toggle, and help.
+//! Endpoints common to all Mesos processes: build information, timers, host statistics, the log level toggle, and help.
 
+mod window;
+
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -7,7 +10,31 @@ use axum::response::Response;
 use serde_json::Value;
 use tepui_proto::process::{self, Page};
 
+pub use self::window::SampleWindow;
 use crate::{HttpError, host, response};
+
+/// The `build_user` of `/version`. It names the product, not the account that compiled it.
+pub const BUILD_USER: &str = concat!("tepui ", env!("CARGO_PKG_VERSION"));
+
+static BUILD_TIME: OnceLock<BuildTime> = OnceLock::new();
+
+/// When the running binary was built.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BuildTime {
+    /// `YYYY-MM-DD HH:MM:SS` in UTC.
+    pub date: &'static str,
+    pub unix_seconds: f64,
+}
+
+/// Sets the build time, which only the binary's own build script knows.
+pub fn set_build_time(date: &'static str, unix_seconds: &str) {
+    BUILD_TIME.get_or_init(|| BuildTime { date, unix_seconds: unix_seconds.parse().unwrap_or_default() });
+}
+
+/// Returns the build time, which is empty unless it was set.
+pub fn build_time() -> BuildTime {
+    BUILD_TIME.get().copied().unwrap_or_default()
+}
 
 /// Returns the content of `/system/stats.json`: the host metrics under this endpoint's older names.
 pub fn read_system_stats() -> Value {

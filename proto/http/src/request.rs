@@ -19,6 +19,31 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum transfer rate: the deadline of a body moves by one second per this many bytes.
 const BYTES_PER_SECOND: usize = 256 << 10;
 
+/// Reduces repeated request headers to the last one, as Mesos does. Lists that Mesos does not read stay as they are.
+///
+/// # Errors
+/// 400 if a header that access control reads has different values: a proxy may have checked the other one.
+pub(crate) fn collapse_repeated_headers(headers: &mut HeaderMap) -> Result<(), HttpError> {
+    if headers.len() == headers.keys_len() {
+        return Ok(());
+    }
+    for name in headers.keys().cloned().collect::<Vec<_>>() {
+        let must_agree = match name.as_str() {
+            "cookie" | "if-none-match" => continue,
+            "authorization" | "host" | "origin" => true,
+            other => other.starts_with("tepui-") || other.starts_with("sec-"),
+        };
+        let values = headers.get_all(&name);
+        let Some(last) = values.iter().next_back().cloned() else { continue };
+        if must_agree && values.iter().any(|value| value != last) {
+            let reason = format!("the header '{name}' is repeated with different values; send it once");
+            return Err(HttpError::bad_request(reason));
+        }
+        headers.insert(name, last);
+    }
+    Ok(())
+}
+
 /// Returns a header's value, joining repeated headers with commas. A value that is not text becomes `?`, which matches
 /// no media type.
 pub fn join_header(headers: &HeaderMap, name: &str) -> Option<String> {

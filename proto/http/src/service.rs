@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::HttpError;
 use crate::budget::{ACCOUNT, RequestAccount, ServerBudgets, overloaded};
 use crate::pool::PoolCharge;
+use crate::request::collapse_repeated_headers;
 
 /// HTTP/2 requests that a connection may have in flight regardless of other connections.
 const GUARANTEED_STREAMS: usize = 8;
@@ -73,8 +74,10 @@ impl Service<Request<Incoming>> for ConnectionService {
         }
         request.extensions_mut().insert(self.info.clone());
         let account = RequestAccount::new(self.server.budgets.clone());
-        let future: ResponseFuture =
-            Box::pin(ACCOUNT.scope(account.clone(), self.server.router.call(request)));
+        let future: ResponseFuture = match collapse_repeated_headers(request.headers_mut()) {
+            Ok(()) => Box::pin(ACCOUNT.scope(account.clone(), self.server.router.call(request))),
+            Err(error) => Box::pin(async { Ok(error.into_response()) }),
+        };
         let handler = RunningHandler { future: Some(future), account, server: self.server.clone() };
         Box::pin(handler.respond(stream, self.eviction.clone()))
     }

@@ -15,13 +15,13 @@ mod principals;
 mod prometheus;
 mod registry_size;
 mod storage;
-mod window;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use tepui_http::process::SampleWindow;
 use tepui_proto::v1::{TaskState, TaskStatus, scheduler, task_status};
 use tepui_scheduler_core::{ConnectionId, Registry};
 
@@ -31,7 +31,6 @@ pub(crate) use names::Counter;
 pub(crate) use principals::PrincipalStats;
 pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
-use window::SampleWindow;
 
 /// A task's new state, with the source and reason of the transition.
 type Transition = (TaskState, task_status::Source, Option<task_status::Reason>);

@@ -78,6 +78,10 @@ pub(super) const ALWAYS_ZERO: &[&str] = &[
     "master/valid_operation_status_updates",
     "master/invalid_operation_status_updates",
     "master/slave_removals/reason_registered",
+    "master/slave_shutdowns_scheduled",
+    "master/slave_shutdowns_completed",
+    "master/slave_shutdowns_canceled",
+    "master/http_cache_hits",
 ];
 
 /// Returns the counter for a terminal task state.

@@ -1,5 +1,6 @@
 //! Operator API view of the master itself: its versions and capabilities.
 
+use tepui_http::process::{BUILD_USER, build_time};
 use tepui_proto::origin::Origin;
 use tepui_proto::v1::VersionInfo;
 use tepui_proto::v1::master_info::capability;
@@ -20,7 +21,9 @@ pub(crate) fn capabilities() -> impl Iterator<Item = &'static str> {
 pub(crate) fn version_info(origin: Origin) -> VersionInfo {
     let mut info = VersionInfo {
         version: Some(MESOS_VERSION.to_owned()),
-        build_user: Some(format!("tepui {PRODUCT_VERSION}")),
+        build_date: Some(build_time().date.to_owned()),
+        build_time: Some(build_time().unix_seconds),
+        build_user: Some(BUILD_USER.to_owned()),
         ..Default::default()
     };
     origin.add_to_info(&mut info);

@@ -7,6 +7,7 @@
 mod client;
 mod cluster;
 mod connections;
+mod conventions;
 mod installation;
 mod mesos_framework;
 mod mesoshttp;

@@ -18,7 +18,7 @@ const SCHEDULER_SCRIPT: &str = "pymesos_scheduler.py";
 const OPERATOR_SCRIPT: &str = "pymesos_operator.py";
 
 /// Registers with these settings, and returns the client and the framework ID.
-async fn register(runner: &Runner, settings: &Value) -> anyhow::Result<(Client, String)> {
+pub(super) async fn register(runner: &Runner, settings: &Value) -> anyhow::Result<(Client, String)> {
     let mut client = Client::start(runner, SCHEDULER_SCRIPT, settings)?;
     let registered = client.wait_event("registered").await?;
     let id = registered["framework"].as_str().unwrap_or_default().to_owned();
@@ -26,7 +26,7 @@ async fn register(runner: &Runner, settings: &Value) -> anyhow::Result<(Client, 
     Ok((client, id))
 }
 
-async fn stop(test: &TestCluster, client: &mut Client, id: &str) -> anyhow::Result<()> {
+pub(super) async fn stop(test: &TestCluster, client: &mut Client, id: &str) -> anyhow::Result<()> {
     client.send(&json!({ "do": "stop" }))?;
     client.wait_event("ended").await?;
     wait_for_teardown(test, id).await

@@ -49,7 +49,7 @@ impl Agent {
             return;
         }
         task.pid = executor.pid;
-        let defaults = build_container_status(&self.config, task);
+        let defaults = build_container_status(&self.config, &self.networks, task);
         let reported = status.container_status.get_or_insert_default();
         // An executor may run each task in a container nested in its own, and report that container.
         let is_nested = |id: &v1::ContainerId| id.parent.as_deref() == defaults.container_id.as_ref();

@@ -161,17 +161,13 @@ impl<'a> SnapshotBuilder<'a> {
         info: v1::ExecutorInfo,
         container_id: &str,
     ) -> ExecutorSnapshot {
-        let address = v1::network_info::IpAddress {
-            protocol: Some(v1::network_info::Protocol::IPv4.into()),
-            ip_address: Some(self.agent.config().ip.clone()),
-        };
         ExecutorSnapshot {
             info,
             container_id: container_id.to_owned(),
             directory: self.layout.runs(self.agent.agent_id(), framework, id).join(container_id),
             pid: None,
             phase: ExecutorPhase::Terminated,
-            network_infos: vec![v1::NetworkInfo { ip_addresses: vec![address], ..Default::default() }],
+            network_infos: self.agent.network_infos(container_id),
             tasks: Vec::new(),
         }
     }

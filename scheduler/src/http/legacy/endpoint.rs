@@ -10,6 +10,7 @@ use hyper::Method;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tepui_http::HttpError;
+use tepui_http::process::{BUILD_USER, build_time};
 use tepui_proto::plain::{pairs, parameter};
 use tepui_proto::{duration, json};
 use tepui_scheduler_core::registry::TaskRow;
@@ -37,9 +38,9 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 pub(crate) fn handle_version(app: &App, request: &Request) -> Response {
     let mut version = json!({
         "version": MESOS_VERSION,
-        "build_date": "",
-        "build_time": 0.0,
-        "build_user": "",
+        "build_date": build_time().date,
+        "build_time": build_time().unix_seconds,
+        "build_user": BUILD_USER,
         "tepui_version": PRODUCT_VERSION,
     });
     if let Some(object) = version.as_object_mut() {

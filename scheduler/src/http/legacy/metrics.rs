@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use tepui_proto::v1::TaskState;
 use tepui_proto::v1::offer::operation::Type as Operation;
+use tepui_proto::v1::scheduler::{call, event};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::registry::FrameworkRecord;
 use tepui_scheduler_core::{OperationMetrics, Registry};
@@ -18,9 +20,44 @@ use crate::view::counts::{self, ClusterCounts};
 use crate::view::roles::RoleUsage;
 use crate::view::{roles, settings, tasks};
 
+/// Zeros triple the metrics of a framework, so they are omitted if there are more frameworks than this.
+const MAX_FRAMEWORKS_WITH_ZEROS: usize = 100;
+
+/// Like [`collect_metrics`], plus a zero for each type of call, event, operation and task that a framework has not had.
+pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)> {
+    let metrics = collect_metrics(app, view);
+    if !app.stats.frameworks.enabled() || view.registry.frameworks.len() > MAX_FRAMEWORKS_WITH_ZEROS {
+        return metrics;
+    }
+    let mut names = Vec::new();
+    for number in 0..i32::from(u8::MAX) {
+        let state = TaskState::try_from(number);
+        let is_terminal = state.is_ok_and(|state| state.is_terminal());
+        for (group, name) in [
+            ("calls", call::Type::try_from(number).map(|kind| kind.as_str_name())),
+            ("events", event::Type::try_from(number).map(|kind| kind.as_str_name())),
+            ("operations", Operation::try_from(number).map(|kind| kind.as_str_name())),
+            (
+                if is_terminal { "tasks/terminal" } else { "tasks/active" },
+                state.map(|state| state.as_str_name()),
+            ),
+        ] {
+            let name = name.ok().filter(|name| *name != "UNKNOWN");
+            names.extend(name.map(|name| format!("{group}/{}", name.to_lowercase())));
+        }
+    }
+    let mut all = BTreeMap::new();
+    for record in view.visible_registry().frameworks.values() {
+        let prefix = stats::metric_prefix(record);
+        all.extend(names.iter().map(|name| (format!("{prefix}/{name}"), 0.0)));
+    }
+    all.extend(metrics);
+    all.into_iter().collect()
+}
+
 /// Returns all metrics as name-value pairs. Totals cover the whole cluster, but a metric that names a role or a
 /// framework is left out unless the view's client sees it.
-pub(crate) fn metrics_snapshot(app: &App, view: &ReadView) -> Vec<(String, f64)> {
+fn collect_metrics(app: &App, view: &ReadView) -> Vec<(String, f64)> {
     let counts = counts::count(&view.registry);
     let mut all = Vec::new();
     let mut put = |name: &str, number: f64| all.push((name.to_owned(), number));
@@ -110,6 +147,7 @@ fn report_allocator(
     let numbers = view.local.as_ref().map(|local| local.metrics.clone()).unwrap_or_default();
     put("allocator/mesos/allocation_runs", numbers.allocation.runs as f64);
     put("allocator/mesos/event_queue_dispatches", numbers.allocation.waiting as f64);
+    put("allocator/event_queue_dispatches", numbers.allocation.waiting as f64);
     for role in roles.keys() {
         let active = numbers.filters.get(role.as_str()).copied().unwrap_or_default();
         put(&format!("allocator/mesos/offer_filters/roles/{role}/active"), active as f64);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use tepui_http::process::{BUILD_USER, build_time};
 use tepui_proto::v1::{Attribute, DomainInfo, Resource};
 use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::authorization::Action;
@@ -110,9 +111,9 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter
     State {
         version: MESOS_VERSION,
         tepui_version: PRODUCT_VERSION,
-        build_date: "",
-        build_time: 0.0,
-        build_user: "",
+        build_date: build_time().date,
+        build_time: build_time().unix_seconds,
+        build_user: BUILD_USER,
         git_sha: app.info.origin.git_sha,
         git_branch: app.info.origin.git_branch,
         git_tag: app.info.origin.git_tag,

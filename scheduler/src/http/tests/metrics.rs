@@ -342,6 +342,12 @@ async fn the_prometheus_endpoint_exports_the_same_metrics() {
     let rendered = text(fixture.get("/metrics").await).await;
     let samples = rendered.lines().filter(|line| line.starts_with("mesos_"));
     assert_eq!(samples.count(), metrics.as_object().unwrap().len(), "one sample for each metric");
+    for unused in
+        ["/calls/teardown", "/events/failure", "/operations/launch_group", "/tasks/terminal/task_gone"]
+    {
+        let found = metrics.as_object().unwrap().iter().find(|(name, _)| name.ends_with(unused));
+        assert_eq!(found.and_then(|(_, value)| value.as_f64()), Some(0.0), "{unused}");
+    }
     for line in [
         "mesos_master_cpus_total 6",
         "mesos_master_operations_by_type_finished{type=\"reserve\"} 1",

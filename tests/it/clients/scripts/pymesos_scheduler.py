@@ -97,7 +97,7 @@ def message(agent, text):
 
 class Watch(threading.Thread):
     """Stands where the library's own detector does: asks the masters who leads, and tells the driver of a change in the way in which that
-    one does. The library's detector asks ZooKeeper, which a Tepui cluster does not have."""
+    one does. The library's detector asks ZooKeeper, which needs --zk-port."""
 
     def run(self):
         while True:

@@ -13,13 +13,13 @@ const MAX_SAMPLES: usize = 1000;
 
 /// The most recent samples of one timer.
 #[derive(Default)]
-pub(super) struct SampleWindow {
+pub struct SampleWindow {
     values: Mutex<VecDeque<(Instant, f64)>>,
 }
 
 impl SampleWindow {
     /// Records a sample.
-    pub(super) fn observe(&self, value: f64) {
+    pub fn observe(&self, value: f64) {
         let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         if values.len() == MAX_SAMPLES {
             values.pop_front();
@@ -29,7 +29,7 @@ impl SampleWindow {
 
     /// Returns the latest sample as `name`, and the count, minimum, maximum and percentiles as `name/...`. Returns
     /// nothing if there are no samples.
-    pub(super) fn metrics(&self, name: &str) -> Vec<(String, f64)> {
+    pub fn metrics(&self, name: &str) -> Vec<(String, f64)> {
         let values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = values.iter().filter(|(at, _)| at.elapsed() <= WINDOW_DURATION).map(|(_, value)| *value);
         let mut sorted: Vec<f64> = recent.collect();
