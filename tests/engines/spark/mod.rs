@@ -28,6 +28,7 @@ mod allocation;
 mod client_mode;
 mod dstreams;
 mod errors;
+mod image;
 mod java_application;
 mod job;
 mod secure;
