@@ -1,7 +1,7 @@
 //! CNI runtime: executes the plugins of a container and keeps its network record current.
 //!
 //! Only a timeout interrupts a plugin, since a half-finished operation may be impossible to undo. So a plugin can
-//! outlive the agent, and a release first waits for it.
+//! outlive the agent, and recovery first waits for it.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -77,7 +77,6 @@ impl PluginRunner<'_> {
     /// Stops at the first failure, so that an address stays leased for as long as a rule may refer to it.
     pub(super) async fn delete_all(&self) -> Result<(), NetworkError> {
         let Some(mut record) = NetworkRecord::read(&self.dir)? else { return Ok(()) };
-        self.stop_plugins(self.options.plugin_timeout).await;
         for index in (0..record.attachments.len()).rev() {
             while record.attachments[index].started > 0 {
                 let attachment = &mut record.attachments[index];
@@ -182,7 +181,7 @@ impl PluginRunner<'_> {
     }
 
     /// Waits for the container's plugins and their children to exit, and kills them after `grace`.
-    async fn stop_plugins(&self, grace: Duration) {
+    pub(super) async fn stop_plugins(&self, grace: Duration) {
         let since = Instant::now();
         loop {
             let marker = self.marker();

@@ -61,6 +61,8 @@ pub(crate) struct Networks {
 struct NetworkLease {
     host_ports: Vec<OwnedFd>,
     relay: Option<DropGuard>,
+    /// Whether no plugin of an earlier agent process can still be running.
+    has_no_orphans: bool,
 }
 
 impl Networks {
@@ -146,6 +148,7 @@ impl Networks {
         let _permit = cancel.run_until_cancelled(turn).await.ok_or(NetworkError::Killed)?;
         let lease = self.leases().entry(request.container_id.clone()).or_default().clone();
         let mut lease = lease.lock().await;
+        lease.has_no_orphans = true;
         lease.host_ports = sockets::reserve_host_ports(&attachments)?;
         let agent_port = self.settings.endpoint.rsplit(':').next().and_then(|port| port.parse().ok());
         let relay_port = agent_port.filter(|_| matches!(request.owner, ContainerOwner::Executor(_)));
@@ -168,6 +171,9 @@ impl Networks {
             lease.relay = None;
             let _permit = self.permits.acquire().await;
             let runner = self.runner(container_id);
+            if !lease.has_no_orphans {
+                runner.stop_plugins(self.options.plugin_timeout).await;
+            }
             runner.delete_all().await?;
             namespace::remove(&runner.dir).await?;
             lease.host_ports.clear();
