@@ -152,8 +152,17 @@ struct Manifest {
 
 /// Parses JSON, with an error that does not quote it.
 pub(super) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(json)
-        .map_err(|error| format!("malformed {what} at line {}, column {}", error.line(), error.column()))
+    serde_json::from_slice(json).map_err(|error| {
+        if error.is_data() {
+            format!(
+                "malformed {what}: missing or invalid field at line {} column {}",
+                error.line(),
+                error.column()
+            )
+        } else {
+            format!("malformed {what}: {error}")
+        }
+    })
 }
 
 /// An authenticated client for one endpoint.
