@@ -75,15 +75,15 @@ pub(crate) async fn exit_codes(cx: &mut Context) -> anyhow::Result<()> {
         task("missing", "/no/such/program"),
     ];
     framework.launch_on(&offer, tasks).await?;
-    for (id, state, word) in [
-        ("good", TaskState::TaskFinished, ""),
-        ("bad", TaskState::TaskFailed, "3"),
-        ("shot", TaskState::TaskFailed, "SIGKILL"),
-        ("hung up", TaskState::TaskFailed, "SIGHUP"),
-        ("missing", TaskState::TaskFailed, "127"),
+    for (id, state, message) in [
+        ("good", TaskState::TaskFinished, "Command exited with status 0"),
+        ("bad", TaskState::TaskFailed, "Command exited with status 3"),
+        ("shot", TaskState::TaskFailed, "Command terminated with signal Killed"),
+        ("hung up", TaskState::TaskFailed, "Command terminated with signal Hangup"),
+        ("missing", TaskState::TaskFailed, "Command exited with status 127"),
     ] {
         let status = framework.wait_for_state(id, state).await?;
-        anyhow::ensure!(status.message().contains(word), "{id}: {:?} does not name {word}", status.message());
+        anyhow::ensure!(status.message() == message, "{id}: {:?} is not {message:?}", status.message());
         let states = framework.states_of(id);
         anyhow::ensure!(
             states == [TaskState::TaskStarting, TaskState::TaskRunning, state],

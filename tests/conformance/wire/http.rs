@@ -41,6 +41,7 @@ impl HttpClient {
         tepui_sdk::transport::install_crypto();
         let client = reqwest::Client::builder()
             .no_proxy()
+            .user_agent("mesos-conformance")
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("build an HTTP client")?;
