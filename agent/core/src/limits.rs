@@ -46,13 +46,18 @@ const COMMAND_OVERHEAD: ResourceLimits = ResourceLimits {
 };
 
 impl ResourceLimits {
+    /// Adds what the container of a command task gets beyond the task's resources.
+    pub fn with_command_overhead(self) -> Self {
+        self.plus(COMMAND_OVERHEAD)
+    }
+
     /// Returns a task's contribution to its container. For a command task, this is the whole container.
     pub(crate) fn for_task(info: &v1::TaskInfo) -> Self {
         let own = Self::from_resources(&info.resources, &info.limits);
         if info.executor.is_some() {
             Self { has_nested_limits: has_own_limits(info.container.as_ref()), ..own }
         } else {
-            own.plus(COMMAND_OVERHEAD)
+            own.with_command_overhead()
         }
     }
 

@@ -115,6 +115,7 @@ impl RunningContainer {
         let sandbox_bytes =
             [disk::used_bytes(Path::new(&spec.sandbox)), deleted.used_bytes(self.started.pid, spec)];
         let used_bytes = rootfs_bytes.chain(sandbox_bytes).fold(0, u64::saturating_add);
+        let _only_statistics = records::write_disk_usage(&self.dir, used_bytes);
         if used_bytes > allowed_bytes {
             tracing::info!(%owner, used_bytes, allowed_bytes, "killing a container over its disk quota");
             let exceeded = Some(ExceededLimitRecord { port: None, disk: true, used_bytes, allowed_bytes });

@@ -19,6 +19,7 @@ const SPEC: &str = "spec";
 const LOCK: &str = "lock";
 const STARTED: &str = "started";
 const STARTED_TEMP: &str = "started.new";
+const DISK_USAGE: &str = "disk_usage";
 const KILL: &str = "kill";
 const EXIT: &str = "exit";
 const EXIT_TEMP: &str = "exit.new";
@@ -202,6 +203,17 @@ pub(crate) fn read_kill(dir: &Path) -> io::Result<Option<KillRecord>> {
     read(&dir.join(KILL))
 }
 
+/// Records the latest measurement of a container's disk usage in bytes.
+pub(crate) fn write_disk_usage(dir: &Path, bytes: u64) -> io::Result<()> {
+    let temp = dir.join("disk_usage.new");
+    write(&temp, &bytes)?;
+    fs::rename(temp, dir.join(DISK_USAGE))
+}
+
+pub(crate) fn read_disk_usage(dir: &Path) -> io::Result<Option<u64>> {
+    read(&dir.join(DISK_USAGE))
+}
+
 /// Reserves space for the exit record in the lock file, so that it can be written even if the command fills the disk.
 pub(crate) fn reserve_exit(lock: &File) -> io::Result<()> {
     lock.write_all_at(&[b' '; EXIT_BYTES], 0)
@@ -336,6 +348,7 @@ mod tests {
         put(KILL, r#"{"format":1,"body":{"grace_ms":5}}"#);
         put(EXIT, r#"{"format":1,"body":{"Ended":{"status":256,"kill_asked":false}}}"#);
         let spec = ContainerSpec {
+            stop_signal: None,
             container_id: "c".to_owned(),
             sandbox: "/s".to_owned(),
             program: "sh".to_owned(),

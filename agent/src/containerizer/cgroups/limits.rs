@@ -11,7 +11,7 @@ use super::hierarchy::CgroupVersion;
 use crate::kernel_files::read_number;
 
 /// Minimum memory limit, as in Mesos. A program does not even start with less.
-const MIN_MEMORY_BYTES: u64 = 32 << 20;
+pub(super) const MIN_MEMORY_BYTES: u64 = 32 << 20;
 /// CPU shares per CPU.
 const SHARES_PER_CPU: u64 = 1024;
 /// CPU shares per revocable CPU, as in Mesos.
@@ -76,15 +76,20 @@ pub(super) fn set_memory(
     is_running: bool,
 ) -> io::Result<()> {
     let (soft, hard) = (limits.mem_bytes.max(MIN_MEMORY_BYTES), limits.mem_limit_bytes.max(MIN_MEMORY_BYTES));
-    let (soft_file, hard_file, unlimited) = match version {
-        CgroupVersion::V1 => ("memory.soft_limit_in_bytes", "memory.limit_in_bytes", "-1"),
-        CgroupVersion::V2 => ("memory.low", "memory.max", "max"),
+    let (hard_file, unlimited) = match version {
+        CgroupVersion::V1 => ("memory.limit_in_bytes", "-1"),
+        CgroupVersion::V2 => ("memory.max", "max"),
     };
     if !is_running || hard > read_number(cgroup, hard_file).unwrap_or(UNLIMITED) {
         write(cgroup, hard_file, &if hard == UNLIMITED { unlimited.to_owned() } else { hard.to_string() })?;
     }
-    write(cgroup, soft_file, &soft.to_string())?;
-    if version == CgroupVersion::V2 && !is_running {
+    if version == CgroupVersion::V1 {
+        write(cgroup, "memory.soft_limit_in_bytes", &soft.to_string())?;
+    } else if !is_running {
+        // `memory.max` does not count swap. The file is missing if the kernel does not account for it.
+        if cgroup.join("memory.swap.max").exists() {
+            write(cgroup, "memory.swap.max", "0")?;
+        }
         // An OOM kills the whole container. In cgroup v1 the shim does this.
         write(cgroup, "memory.oom.group", "1")?;
     }

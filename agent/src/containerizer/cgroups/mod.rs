@@ -13,11 +13,14 @@
 mod hierarchy;
 mod limits;
 mod nested;
+mod protection;
+mod statistics;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
@@ -26,6 +29,7 @@ use tepui_agent_core::ResourceLimits;
 use hierarchy::{CgroupVersion, Hierarchies, Hierarchy};
 pub use limits::CgroupOptions;
 pub(crate) use nested::remove_nested;
+pub(crate) use statistics::read_statistics;
 
 use crate::kernel_files::read_number;
 use crate::runtime_dir::spec::{CgroupPaths, MemoryCgroup};
@@ -39,6 +43,8 @@ const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RECLAIM_BYTES: u64 = 64 << 20;
 /// Maximum memory charge of a cgroup that is reused for another command. The kernel pre-charges 256 KiB per CPU.
 const MAX_REUSED_CHARGE_BYTES: u64 = 1 << 20;
+/// The kernel rejects a higher process limit.
+const KERNEL_MAX_PIDS: u64 = 1 << 22;
 
 /// The cgroups of one agent.
 #[derive(Clone, Debug)]
@@ -48,6 +54,8 @@ pub(crate) struct Cgroups {
     pids: Option<Hierarchy>,
     unified: Option<PathBuf>,
     options: CgroupOptions,
+    /// Serializes changes of `memory.low`.
+    protection: Arc<Mutex<()>>,
 }
 
 impl Cgroups {
@@ -84,7 +92,7 @@ impl Cgroups {
         let (cpu, memory, pids) = (take("cpu"), take("memory"), take("pids"));
         let unified = hierarchies.unified.map(|dir| dir.join(ROOT).join(&key));
         let unified = unified.filter(|dir| create_agent_cgroup(dir).is_ok());
-        (Self { cpu, memory, pids, unified, options }, missing)
+        (Self { cpu, memory, pids, unified, options, protection: Arc::default() }, missing)
     }
 
     /// Returns the names of the available controllers.
@@ -128,6 +136,20 @@ impl Cgroups {
         }
         self.set_limits(container_id, limits, false)?;
         Ok(self.paths(container_id))
+    }
+
+    /// Applies a container's own process limit, if it is below the agent's.
+    ///
+    /// # Errors
+    /// The limit cannot be enforced.
+    pub(crate) fn lower_pids_limit(&self, container_id: &str, max_pids: u64) -> io::Result<()> {
+        let missing =
+            || io::Error::other("pids-limit needs the pids cgroup controller, which this agent lacks");
+        let cgroup = self.pids.as_ref().ok_or_else(missing)?.dir.join(container_id);
+        if (1..read_number(&cgroup, "pids.max").unwrap_or(KERNEL_MAX_PIDS)).contains(&max_pids) {
+            limits::write(&cgroup, "pids.max", &max_pids.to_string())?;
+        }
+        Ok(())
     }
 
     /// Returns the cgroup paths of a container.
@@ -202,6 +224,7 @@ impl Cgroups {
                 }
             }
         }
+        self.recount_protection();
     }
 
     fn set_limits(&self, container_id: &str, limits: &ResourceLimits, is_running: bool) -> io::Result<()> {
@@ -210,6 +233,7 @@ impl Cgroups {
         }
         if let Some(Hierarchy { version, dir }) = &self.memory {
             limits::set_memory(*version, &dir.join(container_id), limits, is_running)?;
+            self.protect(container_id, limits.mem_bytes.max(limits::MIN_MEMORY_BYTES))?;
         }
         if let Some(Hierarchy { dir, .. }) = self.pids.as_ref().filter(|_| !is_running) {
             limits::set_pids(&dir.join(container_id), self.options)?;
@@ -235,6 +259,9 @@ impl Cgroups {
     fn remove_cgroup(&self, parent: &Path, name: &str) {
         let dir = parent.join(name);
         if let Some(hierarchy) = self.memory.as_ref().filter(|hierarchy| hierarchy.dir == parent) {
+            if read_number(&dir, "memory.low").is_some() {
+                let _recounted_at_restart = self.protect(name, 0);
+            }
             reclaim_memory(hierarchy.version, &dir);
         }
         for attempt in 0..REMOVAL_ATTEMPTS {
@@ -358,6 +385,11 @@ mod tests {
         let larger = ResourceLimits { mem_limit_bytes: 2 * mem_bytes, ..limits };
         cgroups.resize("c", &larger).unwrap();
         assert_eq!(read_number(cgroup, "memory.max"), Some(2 * mem_bytes));
+        cgroups.create("d", &limits).unwrap();
+        let protected = || [1, 2].map(|up| read_number(cgroup.ancestors().nth(up).unwrap(), "memory.low"));
+        assert_eq!(protected(), [Some(2 * mem_bytes); 2]);
+        cgroups.remove("d");
+        assert_eq!(protected(), [Some(mem_bytes); 2]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use super::{Cgroups, REMOVAL_ATTEMPTS, REMOVAL_RETRY_DELAY, limits, reclaim_memo
 use crate::kernel_files::read_number;
 use crate::runtime_dir::spec::CgroupPaths;
 
-const EXECUTOR_CGROUP: &str = "own";
+pub(super) const EXECUTOR_CGROUP: &str = "own";
 /// Name prefix of task cgroups. It avoids collisions with the kernel's control files in the same directory.
 const TASK_PREFIX: &str = "in-";
 
@@ -45,6 +45,10 @@ impl Cgroups {
             limits::write(&parent, "cgroup.subtree_control", &format!("+{controller}"))?;
             let leaf = parent.join(EXECUTOR_CGROUP);
             fs::create_dir_all(&leaf)?;
+            if controller == "memory" {
+                // The parent's protection bounds this.
+                limits::write(&leaf, "memory.low", "max")?;
+            }
             let (parent, leaf) = (parent.display().to_string(), leaf.display().to_string());
             // OOM kills in the task cgroups are also counted in the parent, so only the leaf is watched.
             let memory = cgroups.memory.as_mut().map(|memory| &mut memory.dir);

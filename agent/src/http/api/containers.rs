@@ -10,12 +10,13 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tepui_agent_core::{Agent, TaskView};
+use tepui_agent_core::{Agent, ResourceLimits, TaskView};
 use tepui_http::HttpError;
 use tepui_http::response::empty;
 use tepui_proto::v1;
 use v1::agent::response::{GetContainers, WaitContainer, get_containers};
 
+use crate::containerizer::cgroups::read_statistics;
 use crate::containerizer::{
     ContainerIdPath, NestedContainers, NetworkTraffic, ProcessSample, signal_container,
 };
@@ -81,6 +82,8 @@ struct UsageSnapshot {
     prior_usage: BTreeMap<String, PriorUsage>,
     /// For containers that have their own network namespace.
     traffic: BTreeMap<String, NetworkTraffic>,
+    /// What the cgroups and the disk quota have measured, and the limits that the kernel enforces.
+    accounting: BTreeMap<String, Box<v1::ResourceStatistics>>,
 }
 
 async fn sample_usage(app: &Arc<AppState>, snapshot: &AgentSnapshot) -> Result<UsageSnapshot, HttpError> {
@@ -104,7 +107,15 @@ async fn sample_usage(app: &Arc<AppState>, snapshot: &AgentSnapshot) -> Result<U
         let processes = app.sampler.sample(shims.values().flatten().copied().collect(), after_ms);
         let traffic =
             shims.iter().filter_map(|(id, all)| Some((id.clone(), processes.traffic(all)?))).collect();
-        Ok(UsageSnapshot { processes, shims, prior_usage: prior, traffic })
+        let mut accounting = BTreeMap::new();
+        for id in shims.keys() {
+            let dir = app.settings.layout.container(id);
+            let cgroups = records::read_spec(&dir).map(|spec| spec.confinement.cgroups).unwrap_or_default();
+            let mut statistics = Box::new(read_statistics(&cgroups));
+            statistics.disk_used_bytes = records::read_disk_usage(&dir).unwrap_or_default();
+            accounting.insert(id.clone(), statistics);
+        }
+        Ok(UsageSnapshot { processes, shims, prior_usage: prior, traffic, accounting })
     };
     run_blocking(collect).await
 }
@@ -135,16 +146,28 @@ fn statistics(executor: &ExecutorSnapshot, sampled: &UsageSnapshot) -> Option<v1
     let usage = sampled.processes.total_usage(sampled.shims.get(&executor.container_id)?)?;
     let usage = sampled.prior_usage.get(&executor.container_id).map_or(usage, |prior| usage.excluding(prior));
     let traffic = sampled.traffic.get(&executor.container_id);
-    let mem_mb = executor.limit("mem");
+    let accounting = (**sampled.accounting.get(&executor.container_id)?).clone();
+    let requested = ResourceLimits::from_resources(&executor.resources(), &BTreeMap::new());
+    let is_command = executor.tasks.iter().any(|entry| entry.task.executor_id.is_none());
+    let granted = if is_command { requested.with_command_overhead() } else { requested };
+    let cpus = granted.cpus_milli as f64 / 1000.0;
+    let mem_mb = executor.limit("mem").max(granted.mem_bytes as f64 / MEGABYTE);
     Some(v1::ResourceStatistics {
         timestamp: Some(
             sampled.processes.taken_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64(),
         ),
-        cpus_limit: Some(executor.limit("cpus")).filter(|cpus| cpus.is_finite()),
+        cpus_limit: accounting
+            .cpus_limit
+            .or(Some(executor.limit("cpus").max(cpus)).filter(|cpus| cpus.is_finite())),
+        cpus_soft_limit: Some(cpus),
         cpus_user_time_secs: Some(usage.user.as_secs_f64()),
         cpus_system_time_secs: Some(usage.system.as_secs_f64()),
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, as meant")]
-        mem_limit_bytes: mem_mb.is_finite().then_some((mem_mb * MEGABYTE) as u64),
+        mem_limit_bytes: accounting
+            .mem_limit_bytes
+            .or(mem_mb.is_finite().then_some((mem_mb * MEGABYTE) as u64)),
+        mem_soft_limit_bytes: Some(granted.mem_bytes),
+        disk_limit_bytes: granted.disk_bytes,
         mem_rss_bytes: Some(usage.rss_bytes),
         processes: Some(usage.processes),
         threads: Some(usage.threads),
@@ -156,7 +179,7 @@ fn statistics(executor: &ExecutorSnapshot, sampled: &UsageSnapshot) -> Option<v1
         net_tx_packets: traffic.map(|all| all.sent.packets),
         net_tx_errors: traffic.map(|all| all.sent.errors),
         net_tx_dropped: traffic.map(|all| all.sent.dropped),
-        ..Default::default()
+        ..accounting
     })
 }
 
