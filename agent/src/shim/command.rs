@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -13,11 +14,11 @@ use nix::unistd::{Pid, dup2_stdin, setsid};
 use rustix::process::ioctl_tiocsctty;
 
 use super::confinement::PreparedConfinement;
-use super::namespaces::{self, OpenNamespaces, StatusPipe};
+use super::namespaces::{self, OpenNamespaces, OutputRelay, StatusPipe};
 use super::streams::StdioFiles;
 use super::vfork;
 use crate::runtime_dir::records;
-use crate::runtime_dir::spec::ContainerSpec;
+use crate::runtime_dir::spec::{ContainerSpec, NamespaceSpec};
 
 /// Which namespaces the command runs in.
 enum NamespaceMode {
@@ -29,13 +30,20 @@ enum NamespaceMode {
 }
 
 impl NamespaceMode {
-    fn for_spec(spec: &ContainerSpec) -> io::Result<Self> {
+    fn for_spec(spec: &ContainerSpec, terminal: Option<&File>) -> io::Result<Self> {
+        let create = |namespaces: &NamespaceSpec| {
+            let mut namespaces = namespaces.clone();
+            if let Some(terminal) = terminal {
+                // An image has its own `/dev/pts`, so `ttyname` finds the terminal only under this name.
+                let path = std::fs::read_link(format!("/proc/self/fd/{}", terminal.as_raw_fd()))?;
+                namespaces.devices.push((path.display().to_string(), "/dev/console".to_owned()));
+            }
+            namespaces.prepare(spec).map(Self::New)
+        };
         match (&spec.namespaces, &spec.parent_dir) {
             (None, _) => Ok(Self::Inherited),
-            (Some(namespaces), None) => namespaces.prepare(spec).map(Self::New),
-            (Some(namespaces), Some(_)) if namespaces.top_sandbox.is_some() => {
-                namespaces.prepare(spec).map(Self::New)
-            }
+            (Some(namespaces), None) => create(namespaces),
+            (Some(namespaces), Some(_)) if namespaces.top_sandbox.is_some() => create(namespaces),
             (Some(namespaces), Some(parent_dir)) => {
                 let started = records::read_started(Path::new(parent_dir))?;
                 let gone = || io::Error::other("the parent container is not running");
@@ -73,16 +81,25 @@ impl NamespaceMode {
 /// # Errors
 /// The command was not started.
 pub(super) fn start(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
-    let describe_error =
-        |error: &io::Error| format!("failed to start {} in {}: {error}", spec.program, spec.sandbox);
+    let place = if spec.has_image() { "the image" } else { &spec.sandbox };
+    let describe_error = |error: &io::Error| format!("failed to start {} in {place}: {error}", spec.program);
     if vfork::is_supported(spec) {
         let pid = vfork::start(spec, &streams)
             .map_err(|error| io::Error::new(error.kind(), describe_error(&error)))?;
         return Ok((pid, None));
     }
-    let mode = NamespaceMode::for_spec(spec)?;
+    let mode = NamespaceMode::for_spec(spec, streams.terminal.as_ref())?;
     let mut status_pipe =
         if let NamespaceMode::New(namespaces) = &mode { Some(namespaces.status_pipe()?) } else { None };
+    // Declared after the relays, so that after an error the pipes close first.
+    let mut streams = streams;
+    if let Some(pipe) =
+        status_pipe.as_mut().filter(|_| spec.confinement.clean_environment && spec.streams.is_none())
+    {
+        for stream in [&mut streams.output, &mut streams.errors] {
+            pipe.relays.push(OutputRelay::start(stream)?);
+        }
+    }
     let previous = mode.switch_pid_namespace()?;
     let mut command = build_command(spec, streams, mode)?;
     let started = command.spawn();

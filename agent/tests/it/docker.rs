@@ -114,6 +114,7 @@ async fn the_image_supplies_what_the_task_omits() {
         (json!({"shell": false, "arguments": ["echo", "b"]}), "entrypoint=", "b"),
         (json!({"shell": false}), "entrypoint=pwd", "/new/dir"),
         (json!({"value": "id -u; id -G; echo $HOME"}), "", "1234 2345 3456 /home/app"),
+        (json!({"value": "echo a; echo b > /dev/stdout; echo c"}), "", "a b c"),
         (json!({"value": "id -u", "user": "root"}), "", "0"),
         (json!({"value": "id -u; id -G"}), "user=7:8 group-add=extra", "7 8 3456"),
         (json!({"value": "echo $A $B $OF_AGENT $HOSTNAME"}), "env=B=own hostname=h", "image own h"),
@@ -128,6 +129,11 @@ async fn the_image_supplies_what_the_task_omits() {
     }
     test.expect_failure(as_root("true", "user=absent"), "user 'absent' does not exist in the image").await;
     test.expect_failure(as_root("true", "cgroup-parent=a"), "parameter 'cgroup-parent'").await;
+    test.expect_failure(docker(json!({"shell": false}), "entrypoint=absent"), "absent in the image").await;
+    TestImage::busybox().write_layout(&test.images.path().join("bare"), "latest");
+    let mut task = docker(json!({"value": "id -u; tty"}), "");
+    (task["container"]["docker"]["image"], task["container"]["tty_info"]) = (json!("bare"), json!({}));
+    test.expect_output(task, "0 /dev/console").await;
     let id = test.launch(as_root("exec sleep 1000", "")).await;
     test.master.update(&id, State::TaskRunning).await;
     test.master.kill(&id, 60_000).await;
@@ -213,6 +219,11 @@ async fn checks_and_nested_containers_get_no_more_rights_than_their_container() 
             );
         }
     }
+    let command = json!({"value": "true", "uris": [{"value": test.images.path().join("app/index.json")}]});
+    let launch =
+        json!({"container_id": {"value": "fetch", "parent": status.container_id}, "command": command});
+    assert_eq!(call(&test.agent, "launch_nested_container", launch).await.0, 400);
+    assert!(!sandbox.join("containers/fetch/index.json").exists());
 }
 
 #[tokio::test]

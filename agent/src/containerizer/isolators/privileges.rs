@@ -40,7 +40,7 @@ impl PrivilegesIsolator {
         let Some(image) = &request.image else { return on_host };
         let may_choose = is_root || !self.security.restricts_users();
         let implied = match request.command.user() {
-            "" => image_user(image),
+            "" => image_user(image).or((options.is_docker && !is_root).then_some("0")),
             name => on_host.is_err().then_some(name),
         };
         let name = options.user.as_deref().or(implied.filter(|_| may_choose));
@@ -82,7 +82,10 @@ impl PrivilegesIsolator {
         // An image's `/etc` would control the setuid programs in a host volume.
         let has_untrusted_root =
             options.image.is_some() && !options.privileged && self.security.is_protected();
-        confinement.no_new_privileges = is_confined || has_untrusted_root || options.no_new_privileges;
+        // A setuid program that lacks a capability can fail in unsafe ways.
+        let is_narrowed = options.changes_confinement() && !options.privileged;
+        confinement.no_new_privileges =
+            is_confined || is_narrowed || has_untrusted_root || options.no_new_privileges;
         confinement.clean_environment = options.is_docker;
         confinement.dropped_capabilities = self.forbidden_capabilities;
         let default = match (is_confined, confinement.seccomp) {

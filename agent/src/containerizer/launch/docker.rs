@@ -3,7 +3,6 @@
 
 use std::io;
 
-use nix::libc;
 use nix::sys::signal::Signal;
 use tepui_agent_core::container::ContainerOptions;
 use tepui_proto::v1;
@@ -13,8 +12,6 @@ use crate::images::Image;
 use crate::runtime_dir::spec::ContainerSpec;
 
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// `SIGRTMIN` as Docker numbers it, whatever the agent's C library reserves.
-const FIRST_REALTIME_SIGNAL: i32 = 34;
 
 /// Returns the program, no `argv[0]`, and the arguments. The command's value and arguments replace the image's cmd,
 /// and a shell command replaces its entrypoint too.
@@ -54,24 +51,23 @@ pub(super) fn default_variables(image: &Image, spec: &ContainerSpec) -> Vec<(Str
     variables.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
-/// Returns the stop signal that the container or its image names.
-pub(crate) fn stop_signal(image: Option<&Image>, options: &ContainerOptions) -> io::Result<Option<i32>> {
-    let name = options.stop_signal.as_deref().or_else(|| image?.runtime.stop_signal.as_deref());
-    let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
-    let unknown = || format!("unknown stop signal '{}'", name.escape_debug().take(64).collect::<String>());
-    parse_signal(name).map(Some).ok_or_else(|| io::Error::other(unknown()))
+/// Returns the stop signal of a Docker container or its image. An image with an unsupported one gets SIGTERM.
+pub(super) fn stop_signal(image: Option<&Image>, options: &ContainerOptions) -> io::Result<Option<i32>> {
+    let Some(name) = &options.stop_signal else {
+        return Ok(image
+            .filter(|_| options.is_docker)
+            .and_then(|image| parse_signal(image.runtime.stop_signal.as_deref()?)));
+    };
+    let reason = "docker parameter 'stop-signal': expected a signal such as SIGQUIT, and not a real-time one";
+    parse_signal(name).map(Some).ok_or_else(|| io::Error::other(reason))
 }
 
 fn parse_signal(text: &str) -> Option<i32> {
-    let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let offset = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<i8>().ok().map(i32::from) };
-    let number = match name.split_at_checked(5) {
-        Some(("RTMIN", rest)) => FIRST_REALTIME_SIGNAL + offset(rest)?,
-        Some(("RTMAX", rest)) => libc::SIGRTMAX() + offset(rest)?,
-        _ => name.parse().ok().or_else(|| Some(format!("SIG{name}").parse::<Signal>().ok()? as i32))?,
+    let signal = match text.parse::<i32>() {
+        Ok(number) => Signal::try_from(number),
+        Err(_) => format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG")).parse(),
     };
-    (1..=libc::SIGRTMAX()).contains(&number).then_some(number)
+    signal.ok().map(|signal| signal as i32)
 }
 
 #[cfg(test)]
@@ -80,7 +76,7 @@ mod tests {
 
     #[test]
     fn signals_have_names_and_numbers() {
-        assert_eq!(["SIGQUIT", "int", "9", "SIGRTMIN+3"].map(parse_signal), [3, 2, 9, 37].map(Some));
-        assert_eq!(["0", "65", "SIGFLY", "RTMAX+1"].map(parse_signal), [None; 4]);
+        assert_eq!(["SIGQUIT", "int", "9"].map(parse_signal), [3, 2, 9].map(Some));
+        assert_eq!(["0", "65", "SIGFLY", "SIGRTMIN+3"].map(parse_signal), [None; 4]);
     }
 }

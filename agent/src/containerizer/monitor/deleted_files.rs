@@ -27,7 +27,7 @@ impl DeletedFiles {
 
     /// Returns the disk usage, in bytes, of the deleted open files of this shim's container. Blocking.
     pub(crate) fn used_bytes(&self, shim_pid: i32, spec: &ContainerSpec) -> u64 {
-        let processes = self.0.descendants(shim_pid).into_iter();
+        let processes = self.0.descendants(shim_pid).into_iter().chain([shim_pid]);
         let descriptors =
             processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten());
         let deleted = descriptors.filter_map(|entry| deleted_file(&entry.ok()?.path(), spec));
@@ -40,17 +40,19 @@ impl DeletedFiles {
     /// process. Blocking.
     pub(crate) fn open_outputs(&self, shim_pid: i32, spec: &ContainerSpec) -> impl Iterator<Item = File> {
         let processes = self.0.descendants(shim_pid).into_iter();
-        processes.flat_map(|pid| [1, 2].map(|number| format!("/proc/{pid}/fd/{number}"))).filter_map(
-            |descriptor| {
-                deleted_file(descriptor.as_ref(), spec)?;
-                // The process may have reused the file descriptor since, so check the opened file again.
-                let handle = open(descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-                let path = PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()));
-                deleted_file(&path, spec)
-                    .filter(|(old_path, _)| OUTPUT_NAMES.iter().any(|name| old_path.ends_with(name)))?;
-                File::options().write(true).open(path).ok()
-            },
-        )
+        let direct =
+            processes.flat_map(|pid| [1, 2].map(|number| PathBuf::from(format!("/proc/{pid}/fd/{number}"))));
+        // The shim writes the output of a terminal or a Docker container.
+        let relayed = fs::read_dir(format!("/proc/{shim_pid}/fd")).into_iter().flatten().flatten();
+        direct.chain(relayed.map(|entry| entry.path())).filter_map(|descriptor| {
+            deleted_file(&descriptor, spec)?;
+            // The process may have reused the file descriptor since, so check the opened file again.
+            let handle = open(descriptor, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+            let path = PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()));
+            deleted_file(&path, spec)
+                .filter(|(old_path, _)| OUTPUT_NAMES.iter().any(|name| old_path.ends_with(name)))?;
+            File::options().write(true).open(path).ok()
+        })
     }
 }
 

@@ -18,14 +18,16 @@ use crate::containerizer::isolators::{
     ImageAccounts, VolumeSource, image_user, limit_capabilities, look_up_user, reject_volume, rlimits,
     volume_source,
 };
-use crate::containerizer::launch::docker::{DEFAULT_PATH, stop_signal};
+use crate::containerizer::launch::docker::DEFAULT_PATH;
 use crate::containerizer::launch::environment::{TOKEN_VARIABLE, ca_variable, marker_variables};
 use crate::containerizer::launch::launcher::{command_line, image_command_line};
 use crate::containerizer::session::SessionStreams;
 use crate::images::Image;
 use crate::runtime_dir::nested::{NESTED_DIR, child_dirs};
 use crate::runtime_dir::records;
-use crate::runtime_dir::spec::{CgroupPaths, Confinement, ContainerSpec, NamespaceSpec, StdioMode};
+use crate::runtime_dir::spec::{
+    CgroupPaths, Confinement, ContainerSpec, HostAccess, NamespaceSpec, StdioMode,
+};
 use crate::shim::namespaces;
 use crate::shim::processes;
 
@@ -133,6 +135,14 @@ fn build_spec(
     let options = ContainerOptions::parse(request.container.as_ref()).map_err(io::Error::other)?;
     if options.is_docker {
         return Err(io::Error::other("a nested container must have the type MESOS; use 'mesos.image'"));
+    }
+    let is_enclosed =
+        |parent: &NamespaceSpec| parent.root.is_some() && parent.host_access == HostAccess::Confined;
+    // The fetcher runs on the host, where paths and the sandbox's symlinks would lead out of the parent.
+    if !request.command.uris.is_empty() && parent_spec.namespaces.as_ref().is_some_and(is_enclosed) {
+        let reason =
+            "a container nested in a confined image cannot have 'command.uris'; list them for its parent";
+        return Err(io::Error::other(reason));
     }
     let in_session = streams.as_ref().is_some_and(StdioMode::is_session);
     let sandbox = match in_session {
@@ -242,7 +252,7 @@ fn build_spec(
         streams,
         parent_dir: Some(parent),
         reuse_shim: false,
-        stop_signal: stop_signal(image, &options)?,
+        stop_signal: None,
     };
     Ok(NestedLayout { spec, needs_chown, dirs, links })
 }

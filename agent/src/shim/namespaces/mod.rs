@@ -10,6 +10,7 @@
 mod init;
 mod join;
 mod kernel;
+mod output;
 mod parent_sandbox;
 mod read_only;
 mod rootfs;
@@ -27,6 +28,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{chdir, fchdir, mkdir, pipe2, pivot_root, sethostname, symlinkat, write};
 
 pub(crate) use join::OpenNamespaces;
+pub(super) use output::OutputRelay;
 pub(crate) use read_only::clone_read_only;
 pub(super) use read_only::make_read_only;
 use read_only::remount_read_only;
@@ -99,6 +101,8 @@ pub(super) struct NamespaceSetup {
 /// Status pipe from the new namespaces. It carries the command's wait status or the index of the step that failed.
 pub(super) struct StatusPipe {
     reader: File,
+    /// Kept here because the shim drops this after the last process has exited, and before it records the exit.
+    pub(super) relays: Vec<OutputRelay>,
     descriptions: Vec<String>,
     pid_namespace: bool,
 }
@@ -217,7 +221,12 @@ impl NamespaceSetup {
     /// Returns the read end of the status pipe, for use after the command is spawned.
     pub(super) fn status_pipe(&self) -> io::Result<StatusPipe> {
         let reader = File::from(self.status_reader.try_clone()?);
-        Ok(StatusPipe { reader, descriptions: self.descriptions.clone(), pid_namespace: self.pid_namespace })
+        Ok(StatusPipe {
+            reader,
+            relays: Vec::new(),
+            descriptions: self.descriptions.clone(),
+            pid_namespace: self.pid_namespace,
+        })
     }
 
     /// Creates the namespaces and returns in the process that will exec the command, confined and in `dir`. Runs
