@@ -4,7 +4,8 @@
 //!
 //! The rules and defaults match Mesos' executors. A check reports only changes. A health check reports each failure and
 //! the first success after one, and kills its task after `consecutive_failures` failures. Failures are ignored during
-//! the grace period as long as the task has never been healthy.
+//! the grace period as long as the task has never been healthy. Unlike in Mesos, a health check without an initial
+//! delay probes more often during that time while nothing responds on its port.
 
 use tepui_proto::v1;
 use v1::task_status::Reason;
@@ -14,6 +15,9 @@ use crate::tasks::task::{KillReason, Phase, Task};
 use crate::timers::Timer;
 use crate::updates::status::StatusDetails;
 use crate::{Effect, TaskKey};
+
+/// Minimum time between the probes of a port that a starting task has not opened yet.
+const MIN_STARTUP_INTERVAL_MS: u64 = 50;
 
 /// Whether a probe belongs to a check or a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -142,7 +146,18 @@ impl CheckState {
                 (interval, self.record_health(result, now_ms))
             }
         };
-        (milliseconds(interval.unwrap_or_default()).max(1), verdict)
+        let mut delay_ms = milliseconds(interval.unwrap_or_default()).max(1);
+        if kind == ProbeKind::Health && self.is_waiting_for_port(result) {
+            delay_ms = delay_ms.min((now_ms.saturating_sub(self.since_ms) / 4).max(MIN_STARTUP_INTERVAL_MS));
+        }
+        (delay_ms, verdict)
+    }
+
+    fn is_waiting_for_port(&self, result: &CheckResult) -> bool {
+        let is_eager = |check: &v1::HealthCheck| check.command.is_none() && check.delay_seconds() == 0.0;
+        self.healthy.is_none()
+            && self.health_check.as_ref().is_some_and(is_eager)
+            && matches!(result, CheckResult::Connected(false) | CheckResult::Failed { .. })
     }
 
     /// Adds the current health and check status to an update, so that it does not mask what an earlier one reported.

@@ -1,8 +1,8 @@
 //! Tests of checks and health checks of command tasks, and of container limits.
 
 use tepui_agent_core::{
-    CheckKind, CheckResult, Effect, ExceededLimit, Exit, Input, LimitedResource, Probe, ProbeKind,
-    RecoveredProcess, ResourceLimits,
+    CheckKind, CheckResult, CheckState, Effect, ExceededLimit, Exit, Input, LimitedResource, Probe,
+    ProbeKind, RecoveredProcess, ResourceLimits,
 };
 use tepui_proto::v1;
 use v1::TaskState as State;
@@ -91,6 +91,18 @@ fn a_health_check_reports_failures_and_recovery_and_kills_at_the_limit() {
     rig.exit("t", 15);
     let last = rig.take_updates().pop().unwrap();
     assert_eq!((last.state(), last.healthy), (State::TaskKilled, Some(false)));
+}
+
+#[test]
+fn a_closed_port_is_probed_sooner_only_while_the_task_starts() {
+    let health_check = Some(v1::HealthCheck { delay_seconds: Some(0.0), ..http_health() });
+    let mut state = CheckState::new(&v1::TaskInfo { health_check, ..Default::default() }, None);
+    state.start(0);
+    let refused = CheckResult::Failed { message: "refused".to_owned() };
+    let results =
+        [(0, &refused), (2000, &refused), (2500, &CheckResult::HttpStatus(503)), (12_500, &refused)];
+    let delays = results.map(|(now_ms, result)| state.record_result(ProbeKind::Health, result, now_ms).0);
+    assert_eq!(delays, [50, 500, 10_000, 10_000]);
 }
 
 #[test]

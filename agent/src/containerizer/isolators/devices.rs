@@ -11,10 +11,14 @@ use tepui_agent_core::container::ContainerOptions;
 const EXCLUDED: [&str; 5] = ["/dev/console", "/dev/mqueue", "/dev/ptmx", "/dev/pts", "/dev/shm"];
 
 /// Returns the host path and the mount point of each device.
-pub(super) fn list(options: &ContainerOptions) -> io::Result<Vec<(String, String)>> {
+pub(super) fn list(options: &ContainerOptions, has_gpus: bool) -> io::Result<Vec<(String, String)>> {
     let mut devices = Vec::new();
     if options.privileged {
         collect(Path::new("/dev"), Path::new("/dev"), &mut devices);
+    } else if has_gpus && options.image.is_some() {
+        // All of them, as a task without an image has, so that the indexes in `CUDA_VISIBLE_DEVICES` stay valid.
+        collect(Path::new("/dev"), Path::new("/dev"), &mut devices);
+        devices.retain(|(path, _)| path.starts_with("/dev/nvidia"));
     }
     for device in &options.devices {
         let count = devices.len();

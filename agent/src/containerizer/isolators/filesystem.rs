@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{Mode, mkdirat};
 use tepui_agent_core::container::ContainerOptions;
-use tepui_agent_core::{VolumeName, volume_of};
+use tepui_agent_core::{VolumeName, count_gpus, volume_of};
 use tepui_proto::v1;
 use v1::volume::source::{Type as SourceType, sandbox_path::Type as PathType};
 
@@ -81,7 +81,7 @@ impl FilesystemIsolator {
             working_dir: sandbox.to_owned(),
             read_only_root: options.read_only_root,
             shm_bytes: options.shm_bytes,
-            devices: devices::list(options)?,
+            devices: devices::list(options, count_gpus(&request.resources) > 0)?,
             tmpfs: tmpfs.collect(),
             sysctls,
             mounts,
