@@ -3,7 +3,7 @@
 use sha2::{Digest, Sha256};
 
 /// Name of the anonymous client's job driver in the role `*`, and the prefix of all others.
-pub const NAME_PREFIX: &str = "tepui-jobs";
+const NAME_PREFIX: &str = "tepui-jobs";
 
 /// Returns the name of the job driver of a principal in a role.
 pub fn derive_name(principal: Option<&str>, role: &str) -> String {
@@ -19,9 +19,23 @@ pub fn derive_name(principal: Option<&str>, role: &str) -> String {
     parts.join("-")
 }
 
+/// Returns whether a name has the form of a job driver's, with or without a suffix such as `.r2`.
+pub fn is_reserved(name: &str) -> bool {
+    let stem = name.split_once('.').map_or(name, |(stem, _)| stem);
+    let is_digest = |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    stem.strip_prefix(NAME_PREFIX)
+        .is_some_and(|rest| rest.is_empty() || rest.rsplit('-').next().is_some_and(is_digest))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_derived_names_are_reserved() {
+        let names = ["tepui-jobs", "tepui-jobs.r2", &derive_name(Some("ana"), "*"), "tepui-jobs-nightly"];
+        assert_eq!(names.map(is_reserved), [true, true, true, false]);
+    }
 
     #[test]
     fn names_are_stable_and_differ_for_similar_owners() {

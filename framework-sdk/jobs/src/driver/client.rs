@@ -91,8 +91,7 @@ impl JobClient {
     pub async fn connect_all(client: Client, owner: Option<&str>) -> Result<Vec<Self>, JobClientError> {
         let this = Self::identify(client, None, owner).await?;
         let specs = this.client.get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
-        let own = specs
-            .filter(|spec| spec.principal == this.owner && spec.name().starts_with(job_driver::NAME_PREFIX));
+        let own = specs.filter(|spec| spec.principal == this.owner && job_driver::is_reserved(spec.name()));
         Ok(own
             .map(|spec| Self { role: spec.role().to_owned(), name: spec.name().to_owned(), ..this.clone() })
             .collect())

@@ -104,7 +104,7 @@ fn check_reserved_name(app: &App, caller: &Caller, spec: &DriverSpec) -> Result<
         Some(driver) => driver.principal() == caller.principal() || driver.principal().is_none(),
         None => name == job_driver::derive_name(caller.principal(), role),
     };
-    if is_own || !name.starts_with(job_driver::NAME_PREFIX) {
+    if is_own || !job_driver::is_reserved(name) {
         return Ok(());
     }
     Err(caller.deny(
