@@ -87,6 +87,7 @@ fn describe_change(command: &Command, Applied { version, run, changed }: Applied
             format!("version {version} scheduled\n{}", file::describe_schedule(spec))
         }
         (Command::Scale { count, .. }, _) => format!("scaling to {count}"),
+        (Command::AbandonVolumes { index, .. }, _) => format!("instance {index} gets empty volumes"),
         (Command::Rollback { .. }, _) => format!("rolling back, now version {version}"),
         (_, Some(run)) => format!("run {run} submitted"),
         (_, None) => format!("version {version} submitted"),

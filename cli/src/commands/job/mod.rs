@@ -111,6 +111,15 @@ enum JobCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
+    /// Give up an instance's persistent volumes on a removed agent, and start it with empty ones.
+    AbandonVolumes {
+        /// Job name.
+        name: String,
+        /// Index of the instance.
+        index: u32,
+        #[command(flatten)]
+        args: ChangeArgs,
+    },
     /// Print a job file for a Marathon app, and name the settings that it cannot express. Contacts no cluster.
     Import {
         /// App definition (JSON).
@@ -147,6 +156,9 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
                 Command::Rerun { name, indexes: index.into_iter().flatten().collect() },
             )
             .await
+        }
+        JobCommand::AbandonVolumes { name, index, args } => {
+            args.change(&name.clone(), Command::AbandonVolumes { name, index }).await
         }
         JobCommand::Stop { name, purge, args } => {
             args.change(&name.clone(), Command::Stop { name, purge }).await
