@@ -13,6 +13,8 @@ pub const MAX_BATCH_COUNT: u32 = 100_000;
 pub const MAX_SERVICE_COUNT: u32 = 1000;
 /// Maximum size of the stored form. Two versions fit in one register.
 pub const MAX_SPEC_BYTES: usize = 24 << 10;
+/// Each page of published endpoints repeats the rules, and must fit in one register.
+const MAX_ROUTES_BYTES: usize = 4 << 10;
 const MAX_DURATION_MS: u64 = 366 * 86_400_000;
 const NAME_RULE: &str =
     "a name has 1 to 63 lowercase letters, digits, `-` and `_`, and begins with a letter or digit";
@@ -175,6 +177,10 @@ impl Validator {
             self.require(false, "image_secret", &error.to_string());
         }
         let mut variables: BTreeSet<String> = RESERVED_VARIABLES.map(str::to_owned).into();
+        // The agent assigns no GPUs to a task that names its own, so all tasks would share the same ones.
+        if task.scalars().any(|(name, _)| name == "gpus") {
+            variables.insert("CUDA_VISIBLE_DEVICES".to_owned());
+        }
         for (index, port) in task.ports.iter().enumerate() {
             let name = port_variable(port);
             variables.insert(format!("HOST_{name}"));
@@ -288,9 +294,15 @@ impl Validator {
             self.require(task.ports.contains(name), &key, &unknown);
             self.check_range(&key, (*number).into(), 1, u16::MAX.into());
         }
+        self.require(
+            job.routes.values().map(String::len).sum::<usize>() <= MAX_ROUTES_BYTES,
+            "routes",
+            &format!("the rules have more than {MAX_ROUTES_BYTES} bytes; combine hosts with `HostRegexp`"),
+        );
         for (name, rule) in &job.routes {
             self.require(
-                rule.is_ascii() && rule.contains('('),
+                rule.bytes().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
+                    && rule.contains('('),
                 &format!("routes.{name}"),
                 "expected a Traefik rule in ASCII, such as \"Host(`example.com`)\"",
             );
@@ -320,4 +332,32 @@ fn is_name(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && !name.starts_with(['-', '_'])
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_that_cannot_be_published_is_rejected() {
+        let find_mistake = |path: &str| {
+            let mut job = JobSpec::new("web", JobKind::Service, "true");
+            job.task.ports.push("http".to_owned());
+            job.routes.insert("http".to_owned(), format!("PathRegexp(`{path}`)"));
+            job.validate().err().map(|error| error.key)
+        };
+        assert_eq!(find_mistake(&"a".repeat(4000)), None);
+        assert_eq!(find_mistake(&"a".repeat(4096)).unwrap(), "routes");
+        // What TOML makes of "/api\b".
+        assert_eq!(find_mistake("/api\u{8}").unwrap(), "routes.http");
+    }
+
+    #[test]
+    fn a_job_with_gpus_cannot_name_its_devices() {
+        let mut job = JobSpec::new("train", JobKind::Batch, "true");
+        job.task.env.insert("CUDA_VISIBLE_DEVICES".to_owned(), "0".to_owned());
+        assert_eq!(job.validate(), Ok(()));
+        job.task.resources.insert("gpus".to_owned(), 1.0);
+        assert_eq!(job.validate().unwrap_err().key, "env.CUDA_VISIBLE_DEVICES");
+    }
 }
