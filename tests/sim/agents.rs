@@ -118,10 +118,11 @@ impl World {
         let seed = self.rng.seed();
         let boot_id = self.rng.uuid();
         let model = &mut self.agents[agent];
+        let ports = if self.settings.jobs { ";ports:[31000-31099]" } else { "" };
         let info = v1::AgentInfo {
             hostname: machine(agent).hostname,
             port: Some(5051),
-            resources: make::resources(&format!("cpus:{AGENT_CPUS};mem:4096;disk:1000")),
+            resources: make::resources(&format!("cpus:{AGENT_CPUS};mem:4096;disk:1000{ports}")),
             ..v1::AgentInfo::default()
         };
         let mut config = agent_core::Config::new(info, format!("10.0.1.{}", agent + 1), seed);
@@ -325,6 +326,7 @@ impl World {
             }
             // Not modeled: a start takes no time that could be saved, and resource use is not measured.
             Effect::CancelLaunch { .. } | Effect::Resize { .. } => {}
+            Effect::Probe(probe) if self.settings.jobs => self.run_health_check(agent, &probe),
             Effect::Probe(probe) => return Err(format!("probe although no task has checks: {probe:?}")),
             Effect::Kill { task, grace_ms } => self.kill_process(agent, &task, grace_ms),
             Effect::Forgotten { task, .. } => {
@@ -453,6 +455,7 @@ impl World {
             return self.agent_input(agent, instance, Input::LaunchFailed { task: key, message });
         }
         self.record_task_start(&name)?;
+        self.check_job_task_start(&launch.info)?;
         self.processes += 1;
         let number = self.processes;
         let pid = u32::try_from(number).unwrap_or(u32::MAX);

@@ -18,15 +18,15 @@ const REGISTER_KEY: &str = "position";
 /// More than any run can use up.
 const MAX_RESTARTS: u32 = 1_000;
 /// Exit code of a fenced driver.
-const FENCED_EXIT_CODE: i32 = 75;
+pub(crate) const FENCED_EXIT_CODE: i32 = 75;
 
 /// One process of the driver.
 pub(crate) struct SimDriver {
     pub(crate) agent: usize,
     pub(crate) process: usize,
     pub(crate) generation: u64,
-    token: String,
-    framework_id: String,
+    pub(crate) token: String,
+    pub(crate) framework_id: String,
     pub(crate) alive: bool,
     pub(crate) paused_until: Micros,
     /// Version and value of the register, as last seen by this process.
@@ -38,7 +38,7 @@ pub(crate) struct SimDriver {
     renewal_sent_at: Micros,
     /// End of the exclusive lease as this process sees it; 0 if it has none.
     exclusive_until: Micros,
-    stream: Option<u64>,
+    pub(crate) stream: Option<u64>,
 }
 
 /// Returns the lease if this seed's driver is exclusive. The masters of these seeds have the newest feature level, and
@@ -112,7 +112,9 @@ impl World {
         let delay = self.rng.between(100, 800) * MS;
         self.after(delay, Event::DriverStep { number });
         // A process that was paused may complete its write before it checks its lease.
-        if self.drivers[number].writing.is_none() {
+        if self.settings.jobs {
+            self.job_driver_step(number)?;
+        } else if self.drivers[number].writing.is_none() {
             self.driver_write(number);
         }
         // Writes and lease renewals are independent loops of the process.
@@ -120,7 +122,7 @@ impl World {
             self.driver_renew_lease(number);
         }
         self.driver_subscribe(number);
-        if self.faulty && deletes_registers(self.report.seed) {
+        if self.faulty && !self.settings.jobs && deletes_registers(self.report.seed) {
             self.driver_toggle_key(number);
         }
         Ok(())
@@ -148,7 +150,7 @@ impl World {
         self.call_operator(node, Endpoint::Driver(number), call_number, call, Some(token));
     }
 
-    fn reachable_leader(&self, number: usize) -> Option<usize> {
+    pub(crate) fn reachable_leader(&self, number: usize) -> Option<usize> {
         let endpoint = Endpoint::Agent(self.drivers[number].agent);
         self.serving_node().filter(|node| {
             self.network.reaches(endpoint, Endpoint::Master(*node))
@@ -214,13 +216,14 @@ impl World {
         let Some(node) = self.reachable_leader(number) else { return };
         let driver = &self.drivers[number];
         let id = super::frameworks::framework_id(driver.framework_id.clone());
+        let base = self.settings.jobs.then(super::job_driver::framework_info).unwrap_or_default();
         let info = v1::FrameworkInfo {
             user: Some("nobody".to_owned()),
             name: Some(DRIVER_NAME.to_owned()),
             id: Some(id.clone()),
             failover_timeout: Some(3_600.0),
             checkpoint: Some(true),
-            ..v1::FrameworkInfo::default()
+            ..base
         };
         let call = v1::scheduler::Call {
             framework_id: Some(id),
@@ -245,6 +248,9 @@ impl World {
     ) -> Result<(), String> {
         if self.drivers[number].stream != Some(stream) || !self.drivers[number].alive {
             return Ok(());
+        }
+        if self.settings.jobs {
+            return self.job_driver_receive(number, stream, message);
         }
         let ToClient::Framework(event) = message else { return Ok(()) };
         let generation = self.drivers[number].generation;
@@ -312,6 +318,9 @@ impl World {
             }
             return Ok(());
         }
+        if self.settings.jobs {
+            return self.on_job_write_response(number, call, response);
+        }
         let Some((writing, value)) = self.drivers[number].writing else { return Ok(()) };
         if writing != call {
             return Ok(());
@@ -341,7 +350,7 @@ impl World {
         Ok(())
     }
 
-    fn driver_exit(&mut self, number: usize, code: i32) {
+    pub(crate) fn driver_exit(&mut self, number: usize, code: i32) {
         let (agent, process) = (self.drivers[number].agent, self.drivers[number].process);
         self.drivers[number].alive = false;
         if let Some(stream) = self.drivers[number].stream {

@@ -180,6 +180,10 @@ pub(crate) enum Event {
     DriverStep {
         number: usize,
     },
+    JobDriverTick {
+        number: usize,
+    },
+    JobUserStep,
     Submit,
     OperatorStep,
 
@@ -261,6 +265,8 @@ impl Event {
             }
             Event::RestartFramework { framework, instance } => [27, *framework as u64, *instance],
             Event::DriverStep { number } => [28, *number as u64, 0],
+            Event::JobDriverTick { number } => [39, *number as u64, 0],
+            Event::JobUserStep => [40, 0, 0],
             Event::Submit => [29, 0, 0],
             Event::OperatorStep => [30, 0, 0],
             Event::Fault => [31, 0, 0],

@@ -247,6 +247,7 @@ impl World {
             && (0..self.agents.len()).all(|agent| self.is_agent_registered(agent))
             && self.frameworks.iter().all(super::frameworks::SimFramework::is_done)
             && self.is_driver_running()
+            && self.workload.is_done()
             && self.fleet_settled().is_ok()
             && self.resources_settled().is_ok()
     }
@@ -342,6 +343,7 @@ impl World {
         if !self.is_driver_running() {
             missing.push(format!("no driver of generation {} is running", self.checks.generation));
         }
+        missing.extend(self.workload.describe_unfinished());
         missing.join("; ")
     }
 

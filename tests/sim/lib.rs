@@ -39,6 +39,8 @@ mod faults;
 mod frameworks;
 mod ground_truth;
 mod invariants;
+mod job_driver;
+mod job_workload;
 mod log;
 mod maintenance;
 mod master_replacement;
@@ -74,6 +76,8 @@ pub struct Settings {
     /// Number of stateful frameworks, which use reservations and persistent volumes.
     pub stateful_frameworks: usize,
     pub tasks_per_framework: usize,
+    /// The supervised driver runs the job framework's core.
+    pub jobs: bool,
     /// Simulated duration of the fault phase, in milliseconds.
     pub fault_ms: u64,
     /// Simulated time within which the cluster must settle after the fault phase, in milliseconds.
@@ -91,10 +95,16 @@ impl Settings {
             frameworks: 2,
             stateful_frameworks: 1,
             tasks_per_framework: 25,
+            jobs: false,
             fault_ms: 60_000,
             settle_ms: 1_800_000,
             fault_interval_ms: 2_500,
         }
+    }
+
+    /// Adds the job framework. It replaces the stateful frameworks, which would destroy its volumes.
+    pub fn with_jobs(self) -> Self {
+        Settings { jobs: true, frameworks: 1, stateful_frameworks: 0, ..self }
     }
 
     /// Returns the settings for this many simulated minutes of faults.
@@ -154,12 +164,13 @@ pub fn counts(reports: &[Report]) -> BTreeMap<&'static str, u64> {
 /// Returns the command line that reproduces a run.
 pub fn repro_command(seed: u64, settings: &Settings) -> String {
     format!(
-        "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}",
+        "cargo run --release -p tepui-simulate -- --seed {seed} --minutes {} --milliseconds {} --agents {} --frameworks {}{}",
         // `--minutes` also determines the number of tasks.
         settings.tasks_per_framework / Settings::short().tasks_per_framework,
         settings.fault_ms,
         settings.agents,
-        settings.frameworks
+        settings.frameworks,
+        if settings.jobs { " --jobs" } else { "" }
     )
 }
 

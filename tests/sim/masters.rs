@@ -163,6 +163,7 @@ impl World {
     fn voters_level(&self) -> u32 {
         let newest = core::registry::FEATURE_LEVEL;
         match self.report.seed % 3 {
+            _ if self.settings.jobs => newest,
             0 => 1,
             1 if self.now < UPGRADED_AT => newest - 1,
             _ => newest,

@@ -38,7 +38,10 @@ impl World {
         self.after(delay, Event::OperatorStep);
         let Some(node) = self.serving_node() else { return Ok(()) };
         if self.faulty && self.rng.percent(60) {
-            self.operate(node);
+            // It would destroy the volumes of jobs.
+            if !self.settings.jobs {
+                self.operate(node);
+            }
         } else if self.faulty {
             self.start_random_maintenance(node);
         } else {

@@ -17,6 +17,8 @@ use super::executors::SimExecutor;
 use super::frameworks::SimFramework;
 use super::ground_truth::GroundTruth;
 use super::invariants::{ClusterChecker, FULL_CHECK_INTERVAL, Violation};
+use super::job_driver::JobDriver;
+use super::job_workload::JobWorkload;
 use super::log::VoterSet;
 use super::master_replacement::Replacement;
 use super::masters::SimMaster;
@@ -40,6 +42,9 @@ pub(crate) struct World {
     pub(crate) agents: Vec<SimAgent>,
     pub(crate) frameworks: Vec<SimFramework>,
     pub(crate) drivers: Vec<SimDriver>,
+    /// The job schedulers of the driver processes that have recovered, by process.
+    pub(crate) job_drivers: BTreeMap<usize, JobDriver>,
+    pub(crate) workload: JobWorkload,
     /// Every executor process ever started.
     pub(crate) executors: Vec<SimExecutor>,
     pub(crate) connections: u64,
@@ -81,6 +86,8 @@ impl World {
             agents,
             frameworks,
             drivers: Vec::new(),
+            job_drivers: BTreeMap::new(),
+            workload: if settings.jobs { JobWorkload::new(seed) } else { JobWorkload::default() },
             executors: Vec::new(),
             connections: 0,
             ledger: TaskLedger::default(),
@@ -200,6 +207,9 @@ impl World {
             self.after(delay, Event::RestartFramework { framework, instance: 0 });
         }
         self.after(SECOND, Event::Submit);
+        if self.settings.jobs {
+            self.after(SECOND, Event::JobUserStep);
+        }
         self.after(3 * SECOND, Event::OperatorStep);
         let delay = self.rng.between(1, 2 * self.settings.fault_interval_ms) * MS;
         self.after(delay, Event::Fault);
@@ -258,6 +268,8 @@ impl World {
             }
             Event::RestartFramework { framework, instance } => self.restart_framework(framework, instance),
             Event::DriverStep { number } => self.driver_step(number),
+            Event::JobDriverTick { number } => self.job_driver_tick(number),
+            Event::JobUserStep => self.job_user_step(),
             Event::Submit => self.submit(),
             Event::OperatorStep => self.operator_step(),
             Event::Fault => self.inject_fault(),
@@ -276,13 +288,17 @@ impl World {
 
     /// Submits the run's supervised driver.
     fn submit(&mut self) -> Result<(), String> {
-        let spec = super::drivers::spec(self.report.seed);
+        let mut spec = super::drivers::spec(self.report.seed);
+        spec.max_registers = self.settings.jobs.then_some(tepui_proto::registers::MAX_SCOPE_REGISTERS as u32);
         self.last_call_number += 1;
         let number = self.last_call_number;
         // Retry until a leader accepts. Submitting the same spec is idempotent.
         if !self.checks.submitted {
             let call = core::OperatorCall::SubmitDriver(spec);
-            if let Some(node) = self.serving_node() {
+            if let Some(node) = self.serving_node()
+                && (!self.settings.jobs
+                    || self.nodes[node].registry.feature_level == core::registry::FEATURE_LEVEL)
+            {
                 self.call_operator(node, Endpoint::Driver(usize::MAX), number, call, None);
             }
             self.after(3 * SECOND, Event::Submit);
@@ -306,7 +322,12 @@ impl World {
             return;
         }
         // Simulate an intermediary that retries a request which it considers lost.
-        let is_write = matches!(call, core::OperatorCall::StateCas(_) | core::OperatorCall::StateDelete(_));
+        let is_write = matches!(
+            call,
+            core::OperatorCall::StateCas(_)
+                | core::OperatorCall::StateDelete(_)
+                | core::OperatorCall::StateBatch(_)
+        );
         if self.faulty && is_write && self.rng.percent(5) {
             self.report.count("write duplicated");
             let (call, token) = (Box::new(call.clone()), token.clone());

@@ -44,6 +44,9 @@ struct Arguments {
     /// Simulate one stream with crashing drivers on a virtual clock, for eight hours unless `--minutes` is given.
     #[arg(long, conflicts_with = "raft")]
     stream: bool,
+    /// Run services, batch jobs and schedules on the job framework's core.
+    #[arg(long, conflicts_with_all = ["raft", "stream"])]
+    jobs: bool,
     /// Print one JSON line instead of text.
     #[arg(long)]
     json: bool,
@@ -59,6 +62,9 @@ fn main() -> ExitCode {
         return run_stream(&arguments);
     }
     let mut settings = arguments.minutes.map_or_else(Settings::short, Settings::minutes);
+    if arguments.jobs {
+        settings = settings.with_jobs();
+    }
     settings.fault_ms = arguments.milliseconds.unwrap_or(settings.fault_ms);
     settings.agents = arguments.agents.unwrap_or(settings.agents);
     settings.frameworks = arguments.frameworks.unwrap_or(settings.frameworks);

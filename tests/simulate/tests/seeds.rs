@@ -85,6 +85,20 @@ fn a_cluster_survives_every_seed() {
     assert!(fenced > 0, "no write was ever fenced: the faults do not exercise fencing");
 }
 
+#[test]
+fn jobs_survive_every_seed() {
+    let settings = Settings::minutes(2).with_jobs();
+    let outcome = sim::campaign(&Plan { stop_at_failure: true, ..Plan::exactly(1, 16) }, &settings, &|_| {});
+    if let Some(violation) = outcome.violations.first() {
+        panic!("{violation}\nreproduce with: {}", sim::repro_command(violation.seed, &settings));
+    }
+    let counts = sim::counts(&outcome.reports);
+    let faults = ["leader killed", "host of an agent lost", "driver paused", "job driver killed at a commit"];
+    for name in faults.into_iter().chain(["rollout resumed", "attempt retried", "scheduled run"]) {
+        assert!(counts.contains_key(name), "'{name}' never happened");
+    }
+}
+
 /// In this seed a disk is corrupted, and the run's last node ID goes to another replacement before the corruption is
 /// detected.
 #[test]

@@ -23,6 +23,8 @@ pub enum Command {
     Rollback { name: String },
     /// Runs the unsuccessful indexes of the latest run again: those in `indexes`, or all if that is empty.
     Rerun { name: String, indexes: Vec<u32> },
+    /// Gives up the volumes of an instance whose agent the masters no longer know, so that it starts with empty ones.
+    AbandonVolumes { name: String, index: u32 },
     /// Stops a job's tasks and schedule. `purge` then deletes the job and its persistent volumes.
     Stop { name: String, purge: bool },
 }

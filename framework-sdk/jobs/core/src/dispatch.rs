@@ -61,6 +61,9 @@ impl JobScheduler {
             Command::Scale { name, count } => {
                 self.apply(&name, key, &|job, context| job.scale(context.now_ms, count))
             }
+            Command::AbandonVolumes { name, index } => {
+                self.apply(&name, key, &|job, context| job.abandon_volumes(context.now_ms, index))
+            }
             Command::Rollback { name } => {
                 self.apply(&name, key, &|job, context| job.roll_back(context.now_ms))
             }

@@ -258,7 +258,7 @@ impl Job {
     }
 
     /// Returns why no offer has met the demand.
-    pub(crate) fn explain_demand(&self) -> Option<String> {
+    pub(crate) fn explain_demand(&self, now_ms: u64) -> Option<String> {
         if self.demand.tasks == 0 && (self.demand.key.is_none() || !self.pins.is_empty()) {
             return None;
         }
@@ -266,18 +266,28 @@ impl Job {
             return Some(format!("waiting for an offer from {} to destroy a volume", pin.host));
         }
         let pinned = self.service.wanted.iter().find_map(|index| self.pins.get_key_value(index));
+        if let Some((index, PinRecord { agent, host, .. })) = pinned.filter(|(_, pin)| pin.agent_unknown) {
+            return Some(format!(
+                "instance {index} has its volumes on {host}, whose agent {agent} was removed; \
+                 if it will not return, run `tepui job abandon-volumes {} {index}`",
+                self.name
+            ));
+        }
         let mut reasons =
             Vec::from_iter(pinned.map(|(index, pin)| format!("instance {index} must run on {}", pin.host)));
         if self.specs[&self.version_to_place()].gang {
             reasons.push(format!("the gang needs room for {} tasks at once", self.demand.tasks));
         }
+        let is_recent = |at_ms: u64| self.demand.tasks == 0 || at_ms + REJECTION_TTL_MS > now_ms;
+        let general = reasons.len();
         reasons.extend(
             self.demand
                 .rejections
                 .iter()
+                .filter(|(_, (_, at_ms))| is_recent(*at_ms))
                 .map(|(reason, (host, _))| format!("{reason}, for example on {host}")),
         );
-        if self.demand.rejections.is_empty() {
+        if reasons.len() == general {
             reasons.push(
                 "no offers: the agents are full or unavailable, or the role is at its quota".to_owned(),
             );
@@ -448,8 +458,12 @@ impl Job {
             offer.tasks.push(info);
             if crate::service::is_pinned(spec) && !self.pins.contains_key(&index) {
                 let (agent, host) = (task.agent.clone(), task.host.clone());
-                self.set_pin(index, Some(PinRecord { agent, host, volume_id, created: false }));
+                self.set_pin(
+                    index,
+                    Some(PinRecord { agent, host, volume_id, created: false, agent_unknown: false }),
+                );
             }
+            self.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
             self.insert_task(context, task);
             self.mark_task(launch);
         }

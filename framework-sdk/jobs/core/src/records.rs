@@ -153,6 +153,9 @@ pub(crate) struct PinRecord {
     pub(crate) volume_id: Option<String>,
     /// The volumes are known to exist, so an offer without them is no reason to create them or to forget them.
     pub(crate) created: bool,
+    /// The masters did not know the agent at the latest probe.
+    #[serde(skip)]
+    pub(crate) agent_unknown: bool,
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {

@@ -174,7 +174,8 @@ impl Job {
         } else if self.record.rollout_failures >= MAX_ROLLOUT_FAILURES {
             self.last_failure().to_owned()
         } else if deadlines.has_elapsed(self.service.progress.1.max(subscribed_at_ms), limit_ms) {
-            let waiting = self.explain_demand().map(|reason| format!(" ({reason})")).unwrap_or_default();
+            let waiting =
+                self.explain_demand(now_ms).map(|reason| format!(" ({reason})")).unwrap_or_default();
             format!("an instance was not healthy within healthy_deadline{waiting}")
         } else {
             return false;

@@ -28,11 +28,12 @@ impl Job {
             false if self.next_run_at_ms.is_some() => JobState::Scheduled,
             false => state,
         };
-        let waiting_reason = self.explain_demand().map(|reason| match context.subscribed_at_ms {
-            None => "the job driver is connecting to the masters".to_owned(),
-            _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => STORE_FULL.to_owned(),
-            _ => reason,
-        });
+        let waiting_reason =
+            self.explain_demand(context.now_ms).map(|reason| match context.subscribed_at_ms {
+                None => "the job driver is connecting to the masters".to_owned(),
+                _ if context.store.used_percent() >= LAUNCH_LIMIT_PERCENT => STORE_FULL.to_owned(),
+                _ => reason,
+            });
         JobSummary {
             name: self.name.to_string(),
             kind: self.spec().kind.as_str().to_owned(),
@@ -65,9 +66,9 @@ impl Job {
             JobState::Pending
         } else if !desired.is_empty()
             && self.record.stable_version.is_none()
-            && self.spec().task.health.is_none()
+            && (self.spec().task.health.is_none() || self.spec().per_agent)
         {
-            // Without a health check, only time shows that the command does not exit at once.
+            // Only time shows that an unchecked command does not exit at once, or that all agents were offered.
             JobState::Pending
         } else {
             JobState::Running

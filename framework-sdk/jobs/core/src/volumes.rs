@@ -11,6 +11,7 @@ use tepui_proto::v1::resource::{DiskInfo, disk_info};
 use tepui_proto::v1::{self, TaskState, TaskStatus};
 
 use crate::calls;
+use crate::command::Rejection;
 use crate::context::{Context, Deadlines};
 use crate::io::Config;
 use crate::job::Job;
@@ -139,7 +140,12 @@ impl Job {
 
     pub(crate) fn on_probe_result(&mut self, now_ms: u64, index: u32, status: &TaskStatus) {
         let agent = status.agent_id.as_ref().map_or("", v1::AgentId::value);
-        let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent == agent) else { return };
+        let is_vacant = self.tasks.values().all(|task| task.record.index != index);
+        let Some(pin) = self.pins.get_mut(&index).filter(|pin| is_vacant && pin.agent == agent) else {
+            return;
+        };
+        pin.agent_unknown = status.state() == TaskState::TaskUnknown;
+        let pin = &self.pins[&index];
         // An agent that is down for maintenance is unknown, and returns with its volumes.
         let is_lost = match status.state() {
             TaskState::TaskGoneByOperator => true,
@@ -147,7 +153,7 @@ impl Job {
             TaskState::TaskUnreachable => pin.volume_id.is_none(),
             _ => false,
         };
-        if is_lost && self.tasks.values().all(|task| task.record.index != index) {
+        if is_lost {
             if pin.volume_id.is_some() {
                 self.log(
                     now_ms,
@@ -157,6 +163,21 @@ impl Job {
             self.set_pin(index, None);
             self.demand.renewed = true;
         }
+    }
+
+    /// An agent that is not in the registry cannot be marked gone, so only the user can end the wait for it.
+    pub(crate) fn abandon_volumes(&mut self, now_ms: u64, index: u32) -> Result<bool, Rejection> {
+        let Some(pin) = self.pins.get(&index).filter(|pin| pin.agent_unknown) else {
+            return Err(Rejection::Conflict(format!(
+                "instance {index} of job '{}' does not wait for volumes on a removed agent; \
+                 if its agent is unreachable for good, run `tepui agents gone`",
+                self.name
+            )));
+        };
+        self.log(now_ms, &format!("instance {index} abandoned its volumes on {}", pin.host));
+        self.set_pin(index, None);
+        self.demand.renewed = true;
+        Ok(true)
     }
 
     pub(crate) fn release_volumes(&mut self, pool: &mut OfferPool) {

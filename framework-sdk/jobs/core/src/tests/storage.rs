@@ -104,6 +104,7 @@ fn records_of_format_1_are_recovered() {
     assert_eq!(cluster.status("cron").summary.next_run_at_ms, Some(START_MS + 3_600_000));
     cluster.advance(3_000);
     assert!(cluster.reason("db").starts_with("instance 0 must run on h0"));
+    assert!(cluster.send("", Command::AbandonVolumes { name: "db".to_owned(), index: 0 }).is_err());
 }
 
 #[test]

@@ -1,0 +1,384 @@
+//! Modeled users of the job framework, and its guarantees, checked against the processes on the hosts.
+//!
+//! Each user follows a script for one job. The cluster has settled only when every script has ended.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tepui_agent_core as agent_core;
+use tepui_jobs_core::schedule::{MissedPolicy, OverlapPolicy, Schedule};
+use tepui_jobs_core::spec::{HealthCheck, JobKind, JobSpec, PersistentVolume};
+use tepui_jobs_core::{Command, Effect, Input, JobState, JobStatus, Rejection, Response};
+use tepui_proto::{discovery, v1};
+
+use super::event::Event;
+use super::event_queue::{MS, SECOND};
+use super::tasks::env_var;
+use super::world::World;
+
+/// Attempts of one index of one run share this prefix of their task IDs.
+type IndexId = String;
+
+enum ScriptStep {
+    Send(Command),
+    Await(fn(&JobStatus) -> bool),
+    /// Waits for the end of the faults, then for this many processes of this version, which must be the endpoints.
+    /// `None` stands for one on each agent.
+    AwaitInstances(Option<usize>, u64),
+    /// Waits for the only run to finish, and compares its result with the processes.
+    AwaitResult,
+    AwaitFaultsEnd,
+    AwaitPurge,
+}
+
+struct JobUser {
+    spec: JobSpec,
+    script: VecDeque<ScriptStep>,
+    /// ID of the latest command. Earlier ones have timed out.
+    request: u64,
+    completed_steps: usize,
+    status: Option<Box<JobStatus>>,
+}
+
+#[derive(Default)]
+pub(crate) struct JobWorkload {
+    users: Vec<JobUser>,
+    starts: BTreeMap<IndexId, u32>,
+    /// The launch number of each success that the scheduler has acknowledged.
+    recorded: BTreeMap<IndexId, u64>,
+    /// Tasks that were reported lost, whose late success the scheduler may discard.
+    reported_lost: BTreeSet<String>,
+    runs_by_time: BTreeMap<String, String>,
+}
+
+fn split_task_id(id: Option<&v1::TaskId>) -> (IndexId, u64) {
+    let (index, launch) = id.and_then(|id| id.value().rsplit_once('.')).unwrap_or_default();
+    (index.to_owned(), launch.parse().unwrap_or(0))
+}
+
+fn service(name: &str, count: u32, health_check: &str) -> JobSpec {
+    let mut spec =
+        JobSpec { count, shutdown_delay_ms: 1_000, ..JobSpec::new(name, JobKind::Service, "run 99999999 0") };
+    spec.task.ports = vec!["http".to_owned()];
+    let command = Some(health_check.to_owned());
+    spec.task.health = Some(HealthCheck {
+        command,
+        interval_ms: 3_000,
+        grace_period_ms: 0,
+        failures: 1,
+        ..Default::default()
+    });
+    // A good version must get through, however many of its tasks the faults kill.
+    spec.update.auto_rollback = health_check == "false";
+    spec
+}
+
+fn batch(name: &str, count: u32, retries: u32, command: &str) -> JobSpec {
+    JobSpec { count, retries, ..JobSpec::new(name, JobKind::Batch, command) }
+}
+
+fn gang(name: &str) -> JobSpec {
+    // The cluster has room for one such gang, but not for two.
+    let mut spec = JobSpec { gang: true, ..batch(name, 3, 2, "run 4000 0") };
+    spec.task.resources.insert("cpus".to_owned(), 2.1);
+    spec
+}
+
+impl JobWorkload {
+    pub(crate) fn new(seed: u64) -> Self {
+        use ScriptStep::{Await, AwaitFaultsEnd, AwaitInstances, AwaitPurge, AwaitResult, Send};
+        let run = |spec| Send(Command::Run { spec: Box::new(spec) });
+        let running = || Await(|status| status.summary.state == JobState::Running);
+        let daemon = |check| JobSpec { per_agent: true, ..service("daemon", 1, check) };
+        let database = |check| {
+            let mut spec = service("db", 2, check);
+            spec.task.persistent_volumes =
+                vec![PersistentVolume { path: "data".to_owned(), size_mb: 10, mount: None }];
+            spec
+        };
+        let schedule = Schedule {
+            overlap: [
+                OverlapPolicy::Skip,
+                OverlapPolicy::Queue,
+                OverlapPolicy::Replace,
+                OverlapPolicy::Allow,
+            ][seed as usize % 4],
+            missed: [MissedPolicy::Skip, MissedPolicy::Latest, MissedPolicy::All][seed as usize % 3],
+            ..Schedule::new("*/5 * * * * *")
+        };
+        let web = vec![
+            running(),
+            run(service("web", 3, "true 2")),
+            running(),
+            run(service("web", 3, "false")),
+            Await(|status| status.failed_version == Some(3)),
+            Send(Command::Scale { name: "web".to_owned(), count: 4 }),
+            AwaitInstances(Some(4), 2),
+        ];
+        let scripts = [
+            (service("web", 3, "true"), web),
+            (daemon("true"), vec![running(), run(daemon("true 2")), AwaitInstances(None, 2)]),
+            (database("true"), vec![running(), run(database("true 2")), AwaitInstances(Some(2), 2)]),
+            (JobSpec { max_parallel: Some(3), ..batch("once", 30, 0, "run 3000 0") }, vec![AwaitResult]),
+            (
+                JobSpec { max_parallel: Some(3), ..batch("array", 15, 3, "run 4000 0") },
+                vec![AwaitResult, AwaitFaultsEnd],
+            ),
+            (
+                JobSpec { after: vec!["array".to_owned()], ..batch("report", 1, 1, "run 100 0") },
+                vec![AwaitResult],
+            ),
+            (batch("broken", 2, 2, "run 2000 1"), vec![AwaitResult]),
+            (gang("gang-a"), vec![AwaitResult]),
+            (gang("gang-b"), vec![AwaitResult]),
+            (JobSpec { schedule: Some(schedule), ..batch("cron", 1, 0, "run 3000 0") }, vec![AwaitFaultsEnd]),
+        ];
+        let users = scripts.map(|(spec, steps)| {
+            let purge = Send(Command::Stop { name: spec.name.clone(), purge: true });
+            let script = [run(spec.clone())].into_iter().chain(steps).chain([purge, AwaitPurge]).collect();
+            JobUser { spec, script, request: 0, completed_steps: 0, status: None }
+        });
+        Self { users: users.into(), ..Self::default() }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.users.iter().all(|user| user.script.is_empty())
+    }
+
+    pub(crate) fn is_updating(&self) -> bool {
+        self.users
+            .iter()
+            .flat_map(|user| &user.status)
+            .any(|status| status.summary.state == JobState::Updating)
+    }
+
+    pub(crate) fn describe_unfinished(&self) -> impl Iterator<Item = String> {
+        let unfinished = self.users.iter().filter(|user| !user.script.is_empty());
+        unfinished.map(|user| {
+            format!("job {} has {} steps left: {:?}", user.spec.name, user.script.len(), user.status)
+        })
+    }
+
+    fn spec(&self, name: &str) -> Option<&JobSpec> {
+        self.users.iter().map(|user| &user.spec).find(|spec| spec.name == name)
+    }
+}
+
+impl World {
+    /// Has each user send or repeat a command.
+    pub(crate) fn job_user_step(&mut self) -> Result<(), String> {
+        self.after(SECOND, Event::JobUserStep);
+        let is_current = |number: &usize| self.drivers[*number].generation == self.checks.generation;
+        let Some(number) = self.job_drivers.keys().copied().find(is_current) else { return Ok(()) };
+        for index in 0..self.workload.users.len() {
+            let user = &mut self.workload.users[index];
+            let command = match user.script.front() {
+                None => continue,
+                Some(ScriptStep::Send(command)) => command.clone(),
+                Some(_) => Command::Status { name: user.spec.name.clone(), index: None },
+            };
+            self.last_call_number += 1;
+            user.request = self.last_call_number;
+            let (id, key) = (user.request, format!("{index}-{}", user.completed_steps));
+            self.job_input(number, Input::Command { id, key, command: Box::new(command) })?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_job_response(
+        &mut self,
+        id: u64,
+        result: Result<Response, Rejection>,
+    ) -> Result<(), String> {
+        let is_lost = self.faulty && self.rng.percent(20);
+        let Some(index) = self.workload.users.iter().position(|user| user.request == id && !is_lost) else {
+            return Ok(());
+        };
+        let JobUser { spec, script, .. } = &self.workload.users[index];
+        let is_complete = match (script.front(), &result) {
+            (Some(ScriptStep::Send(_)), Ok(_)) => true,
+            // A successor rejects it until it has probed the agent.
+            (Some(ScriptStep::Send(Command::AbandonVolumes { .. })), _) => true,
+            (Some(ScriptStep::AwaitPurge), Err(Rejection::NotFound(_))) => {
+                self.job_processes(&spec.name).is_empty()
+            }
+            (_, Err(rejection)) => {
+                return Err(format!("a command for job {} failed: {rejection}", spec.name));
+            }
+            (Some(ScriptStep::Await(condition)), Ok(Response::Status(status))) => condition(status),
+            (Some(ScriptStep::AwaitResult), Ok(Response::Status(status))) => {
+                self.check_result(spec, status)?
+            }
+            (Some(ScriptStep::AwaitInstances(count, version)), _) if !self.faulty => {
+                let (processes, prefix) =
+                    (self.job_processes(&spec.name), format!("{}.{version}.", spec.name));
+                processes.len() == count.unwrap_or(self.agents.len())
+                    && processes.iter().all(|id| id.starts_with(&prefix))
+                    && processes == self.published_tasks(&spec.name)
+            }
+            (Some(ScriptStep::AwaitFaultsEnd), _) => !self.faulty,
+            _ => false,
+        };
+        let user = &mut self.workload.users[index];
+        user.script.drain(..usize::from(is_complete));
+        user.completed_steps += usize::from(is_complete);
+        if let Ok(Response::Status(status)) = result {
+            self.abandon_lost_volumes(index, &status);
+            self.workload.users[index].status = Some(status);
+        }
+        Ok(())
+    }
+
+    /// Follows the advice of the status once it is certain that no host has the agent's ID any more.
+    fn abandon_lost_volumes(&mut self, user: usize, status: &JobStatus) {
+        let reason = status.summary.waiting_reason.as_deref().unwrap_or_default();
+        if !self.faulty
+            && reason.contains("abandon-volumes")
+            && self.agents.iter().all(|agent| !reason.contains(&format!("{} was", agent.agent_id())))
+            && let Some(index) = reason.split(' ').nth(1).and_then(|index| index.parse().ok())
+        {
+            self.report.count("volumes abandoned");
+            let command = Command::AbandonVolumes { name: status.summary.name.clone(), index };
+            self.workload.users[user].script.push_front(ScriptStep::Send(command));
+        }
+    }
+
+    fn job_processes(&self, job: &str) -> BTreeSet<String> {
+        let live = self
+            .agents
+            .iter()
+            .flat_map(|agent| &agent.processes)
+            .filter(|(_, process)| process.exit.is_none());
+        live.map(|(key, _)| key.task_id.clone()).filter(|id| id.starts_with(job)).collect()
+    }
+
+    /// Returns the committed endpoints, or none while no master has applied the whole log.
+    fn published_tasks(&self, job: &str) -> BTreeSet<String> {
+        let node = self.nodes.iter().position(|node| node.applied == self.checks.committed.len());
+        let registers = node.map(|node| self.read_job_registers(node)).unwrap_or_default();
+        let values = registers.iter().filter(|(key, _)| key.starts_with(discovery::KEY_PREFIX));
+        let instances = values
+            .filter_map(|(_, value)| discovery::Service::from_bytes(value))
+            .flat_map(|service| service.instances);
+        instances.map(|instance| instance.task_id).filter(|id| id.starts_with(job)).collect()
+    }
+
+    /// Returns how many of a job's indexes had a process that exited with status 0.
+    fn count_successes(&self, job: &str) -> u32 {
+        let exits = self.ledger.exits.iter().filter(|((_, id), status)| **status == 0 && id.starts_with(job));
+        exits.filter_map(|((_, id), _)| Some(id.rsplit_once('.')?.0)).collect::<BTreeSet<_>>().len() as u32
+    }
+
+    fn check_result(&self, spec: &JobSpec, status: &JobStatus) -> Result<bool, String> {
+        let [run] = &status.runs[..] else {
+            return Err(format!("one command started the runs {:?}", status.runs));
+        };
+        let recorded = self.workload.recorded.keys().filter(|id| id.starts_with(&spec.name)).count() as u32;
+        let possible = recorded..=self.count_successes(&spec.name);
+        let is_right = possible.contains(&run.counts.succeeded)
+            && (run.state == JobState::Succeeded) == (run.counts.succeeded == spec.count);
+        match run.finished_at_ms {
+            Some(_) if !is_right => {
+                Err(format!("job {} had {possible:?} successes, but reports {run:?}", spec.name))
+            }
+            finished => Ok(finished.is_some()),
+        }
+    }
+
+    pub(crate) fn observe_job_update(&mut self, status: &v1::TaskStatus) {
+        let (id, state) = (status.task_id.as_ref().map_or("", v1::TaskId::value), status.state());
+        self.log(|| {
+            format!("the job driver receives {id} {state:?} {:?}: {}", status.reason(), status.message())
+        });
+        if state.for_framework(false) == v1::TaskState::TaskLost {
+            self.workload.reported_lost.insert(id.to_owned());
+        }
+    }
+
+    /// Checks the effects that the scheduler releases together.
+    pub(crate) fn check_job_effects(&mut self, effects: &[Effect]) -> Result<(), String> {
+        let mut launched: BTreeMap<&str, u32> = BTreeMap::new();
+        for effect in effects {
+            if let Effect::Acknowledge(status) = effect
+                && status.state() == v1::TaskState::TaskFinished
+                && status.task_id.as_ref().is_some_and(|id| !self.workload.reported_lost.contains(id.value()))
+            {
+                self.workload.recorded.extend([split_task_id(status.task_id.as_ref())]);
+            }
+            let Effect::Call(call) = effect else { continue };
+            if let Some(id) = call.kill.as_ref().and_then(|kill| kill.task_id.as_ref())
+                && self.published_tasks("").contains(id.value())
+            {
+                return Err(format!("task {} is killed while it is an endpoint", id.value()));
+            }
+            let launches = call
+                .accept
+                .iter()
+                .flat_map(|accept| &accept.operations)
+                .flat_map(|operation| &operation.launch);
+            for task in launches.flat_map(|launch| &launch.task_infos) {
+                *launched.entry(task.name()).or_default() += 1;
+                let (index, launch) = split_task_id(task.task_id.as_ref());
+                self.log(|| {
+                    format!(
+                        "the job driver launches {index}.{launch} on {}",
+                        env_var(task, "TEPUI_TASK_HOST")
+                    )
+                });
+                if self.workload.recorded.get(&index).is_some_and(|success| *success < launch) {
+                    return Err(format!("{index} is launched after its success was recorded"));
+                }
+            }
+        }
+        for (name, tasks) in launched {
+            if self
+                .workload
+                .spec(name)
+                .is_some_and(|spec| spec.gang && tasks + self.count_successes(name) < spec.count)
+            {
+                return Err(format!("only {tasks} tasks of gang {name} are launched"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_job_task_start(&mut self, task: &v1::TaskInfo) -> Result<(), String> {
+        let Some(spec) = self.workload.spec(task.name()).filter(|spec| spec.kind == JobKind::Batch) else {
+            return Ok(());
+        };
+        let ((index, _), retries) = (split_task_id(task.task_id.as_ref()), spec.retries);
+        let mut dependencies = spec.after.iter().filter_map(|name| self.workload.spec(name));
+        if dependencies.any(|other| self.count_successes(&other.name) < other.count) {
+            return Err(format!("{index} starts before its dependency has succeeded"));
+        }
+        let starts = self.workload.starts.entry(index.clone()).or_default();
+        *starts += 1;
+        if *starts > retries + 1 {
+            return Err(format!("{index} ran {starts} times with {retries} retries"));
+        } else if *starts > 1 {
+            self.report.count("attempt retried");
+        }
+        let time = env_var(task, "TEPUI_SCHEDULED_TIME");
+        if !time.is_empty() {
+            self.report.count("scheduled run");
+            if let Some(other) = self.workload.runs_by_time.insert(time.clone(), index.clone()) {
+                return Err(format!("{other} and {index} both ran for {time}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn run_health_check(&mut self, agent: usize, probe: &agent_core::Probe) {
+        let fails =
+            matches!(&probe.method, agent_core::CheckKind::Command(command) if command.value() == "false");
+        let input = agent_core::Input::Probed {
+            task: probe.task.clone(),
+            container_id: probe.container_id.clone(),
+            kind: probe.kind,
+            result: agent_core::CheckResult::Exited(i32::from(fails) << 8),
+        };
+        self.after(
+            5 * MS,
+            Event::AgentInput { agent, instance: self.agents[agent].instance, input: Box::new(input) },
+        );
+    }
+}
