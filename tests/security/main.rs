@@ -10,5 +10,6 @@ mod limits;
 mod master_access;
 mod migration;
 mod outsider;
+mod registry_secrets;
 mod secrets;
 mod streams;
