@@ -255,12 +255,12 @@ impl GroupTask {
         let container = self.info.container.as_ref();
         let options = ContainerOptions::parse(container)?;
         let mut uris = self.info.command.iter().flat_map(|command| &command.uris);
-        let by_agent = uris.any(|uri| uri.value().starts_with(URI_PREFIX))
+        let by_agent = uris.any(|uri| uri.value().trim().starts_with(URI_PREFIX))
             || self.info.command.as_ref().is_some_and(crate::secrets::has_secrets)
             || self.has_image()
-|| options.changes_confinement()
-// Only the agent knows whether the executor is on that network.
-|| options.network.mode != NetworkMode::Host
+            || options.changes_confinement()
+            // Only the agent knows whether the executor is on that network.
+            || options.network.mode != NetworkMode::Host
             || has_own_limits(container)
             || self.volumes().iter().any(is_read_only);
         let client = by_agent.then(|| ContainerClient::new(&self.agent, self.container_id.clone()));

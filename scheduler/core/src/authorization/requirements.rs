@@ -153,6 +153,8 @@ fn escapes(path: &str) -> bool {
 
 /// Returns the host path that a URI names, unless it is inside the agent's `--frameworks-home`.
 fn local_path(uri: &str) -> Option<&str> {
+    // As the fetcher does.
+    let uri = uri.trim();
     let address = uri.split_once("#sha256=").map_or(uri, |(address, _)| address);
     match address.split_once("://") {
         Some((scheme, path)) if scheme.eq_ignore_ascii_case("file") => {

@@ -138,6 +138,9 @@ fn only_the_administrator_reaches_host_paths() {
         fetching("file:///srv/a"),
         fetching("file://srv/a"),
         fetching("../a"),
+        fetching(" /srv/a"),
+        fetching("\tfile:///srv/a"),
+        fetching("\u{a0}../a"),
         json!({ "command": { "value": "true", "environment": { "variables": [{
             "name": "TEPUI_SECRET_FILE:/etc/a",
             "type": "SECRET",
