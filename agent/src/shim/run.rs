@@ -149,7 +149,8 @@ fn run_command(
     let (pid, mut status_pipe) = command::start(&spec, stdio)?;
     let start = Instant::now();
     send_status(id, &format!("started {pid} {}", started.start_time));
-    let mut waiter = CommandWaiter { dir, spec: &spec, pid, sigkill_at: None, sigkill_sent: false };
+    let mut waiter =
+        CommandWaiter { dir, spec: &spec, pid, sigkill_at: None, sigkill_sent: false, deferred_signal: None };
     let (status, childless) = waiter.wait(signals, status_pipe.as_ref().and_then(StatusPipe::exit_notifier));
     let (kill_requested, exceeded) = (waiter.sigkill_at.is_some(), waiter.exceeded_limit());
     // Scanning all processes of the host is only worthwhile if some were left behind.
@@ -208,6 +209,8 @@ struct CommandWaiter<'a> {
     /// Deadline for SIGKILL; set when a kill is requested.
     sigkill_at: Option<Instant>,
     sigkill_sent: bool,
+    /// A stop signal that only the command has received. Other processes get it when the command exits.
+    deferred_signal: Option<Signal>,
 }
 
 impl CommandWaiter<'_> {
@@ -265,6 +268,9 @@ impl CommandWaiter<'_> {
                 Some(Signal::SIGTERM | Signal::SIGINT) => self.terminate(),
                 Some(_) | None => {}
             }
+            if let Some(signal) = self.deferred_signal.take_if(|_| exited_below_init || status.is_some()) {
+                self.signal_all(signal);
+            }
             let now = Instant::now();
             let must_kill = self.sigkill_deadline().is_some_and(|due| due <= now)
                 || oom.as_mut().is_some_and(|oom| oom.poll(now));
@@ -282,7 +288,7 @@ impl CommandWaiter<'_> {
         }
     }
 
-    /// Sends the stop signal to all processes and schedules SIGKILL. An earlier deadline overrides a later one.
+    /// Sends the stop signal and schedules SIGKILL. An earlier deadline overrides a later one.
     fn terminate(&mut self) {
         let grace_ms = match records::read_kill(self.dir) {
             Ok(Some(kill)) => kill.grace_ms,
@@ -296,8 +302,29 @@ impl CommandWaiter<'_> {
         }
         if self.sigkill_at.replace(sigkill_at).is_none() {
             let stop_signal = self.spec.stop_signal.and_then(|number| Signal::try_from(number).ok());
-            self.signal_all(stop_signal.unwrap_or(Signal::SIGTERM));
+            let signal = stop_signal.unwrap_or(Signal::SIGTERM);
+            match self.find_main_process() {
+                Some(pid) => {
+                    processes::signal(pid, signal);
+                    self.deferred_signal = Some(signal);
+                }
+                None => self.signal_all(signal),
+            }
         }
+    }
+
+    /// Returns the command of a Docker container, which expects to stop its own workers. A shell forwards no signals.
+    fn find_main_process(&self) -> Option<i32> {
+        let (spec, pid) = (self.spec, self.pid.as_raw());
+        if !spec.confinement.clean_environment || spec.parent_dir.is_some() || spec.program == "/bin/sh" {
+            return None;
+        }
+        if !spec.namespaces.as_ref()?.pid_namespace {
+            return Some(pid);
+        }
+        // The command is the init process' oldest child.
+        let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
+        children.split_whitespace().next()?.parse().ok()
     }
 
     /// Returns the deadline for SIGKILL, if it is still pending.

@@ -1,7 +1,9 @@
 //! Tests of killing commands: SIGTERM first, then SIGKILL, always including all descendants.
 
+use serde_json::json;
 use tepui_proto::tepui::agent_link::event;
 use tepui_proto::v1::TaskState as State;
+use tepui_testkit::image::{BUSYBOX, TestImage};
 
 use crate::fixture::{TestAgent, wait_for, wait_for_lines};
 use crate::mock_master::{Master, framework, shell};
@@ -88,6 +90,33 @@ async fn the_grace_period_outlasts_the_shell() {
         master.update("exits", State::TaskFinished).await;
         wait_for("no process to be left", || agent.processes().is_empty().then_some(())).await;
     }
+}
+
+#[tokio::test]
+async fn the_workers_of_a_docker_container_are_signalled_after_its_command_exits() {
+    if !tepui_testkit::container_tools::require(&[BUSYBOX]) {
+        return;
+    }
+    let images = tempfile::tempdir().unwrap();
+    TestImage::busybox().write_layout(&images.path().join("app"), "latest");
+    let master = Master::start().await;
+    let agent = TestAgent::start_with(vec![master.address.clone()], |config| {
+        config.image_dir = Some(images.path().to_owned());
+    })
+    .await;
+    master.registration(1).await;
+    // The command drains one worker and abandons the other.
+    let line = "cd $MESOS_SANDBOX; (until [ -e drain ]; do sleep 0.01; done) & worker=$!; sleep 1000 & \
+        trap 'touch drain; wait $worker; exit $?' TERM; echo ready; while :; do sleep 0.05; done";
+    let mut task = shell("t1", "");
+    let command = json!({"shell": false, "value": "sh", "arguments": ["-c", line]});
+    task.command = serde_json::from_value(command).unwrap();
+    task.container = serde_json::from_value(json!({"type": "DOCKER", "docker": {"image": "app"}})).unwrap();
+    master.run(task, 1).await;
+    master.update("t1", State::TaskRunning).await;
+    wait_for_lines(&agent.sandbox("t1").join("stdout")).await;
+    master.kill("t1", 3_600_000).await;
+    assert_eq!(master.update("t1", State::TaskKilled).await.message(), "command exited with status 0");
 }
 
 #[tokio::test]
