@@ -32,6 +32,8 @@ pub(crate) struct Context {
     /// One cursor for all agents, because several may share a host.
     pub(crate) next_port: u16,
     pub(crate) to_reconcile: Vec<reconcile::Task>,
+    /// Launches that no agent has confirmed, each with the time until which it holds back further ones.
+    pub(crate) unconfirmed: BTreeMap<u64, u64>,
     /// Deadline, job, and the launch number if the timer is a task's.
     pub(crate) timers: BTreeSet<(u64, JobName, Option<u64>)>,
     /// Agents to vacate, with the time at which the request lapses.

@@ -18,7 +18,7 @@ use crate::tasks::{Task, format_task_id};
 
 pub(crate) const MAX_MESSAGE_BYTES: usize = 400;
 const MAX_EVENTS: usize = 12;
-const INSTANCES_PER_PAGE: usize = 256;
+const INSTANCES_PER_PAGE: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Job {

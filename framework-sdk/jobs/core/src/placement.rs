@@ -15,7 +15,7 @@ use crate::offers::{AgentOffer, OfferPool, count_fitting, select_resources};
 use crate::records::{PinRecord, TaskRecord, hash};
 use crate::spec::{JobKind, JobSpec, attribute_value};
 use crate::task_info::{self, TaskLaunch};
-use crate::tasks::format_task_id;
+use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 use crate::volumes::take_volumes;
 
 pub(crate) const STORE_FULL: &str = "the job store is nearly full; purge jobs that are no longer needed";
@@ -35,7 +35,8 @@ pub(crate) type QueueKey = (Reverse<u32>, u64, JobName);
 /// Keeps later jobs off an offer, so that their small tasks do not starve a large task or a gang.
 pub(crate) struct Claim {
     owner: QueueKey,
-    is_gang: bool,
+    /// The claim of a gang or a service also binds later jobs of the same priority.
+    binds_peers: bool,
 }
 
 /// What a job needs from offers.
@@ -179,8 +180,8 @@ impl<'a> Planner<'a> {
         {
             return Err("max_per_agent is reached".to_owned());
         }
-        if let Some((Claim { owner, is_gang }, key)) = offer.claim.as_ref().zip(job.demand.key.as_ref())
-            && (owner.0 < key.0 || (*is_gang && owner < key))
+        if let Some((Claim { owner, binds_peers }, key)) = offer.claim.as_ref().zip(job.demand.key.as_ref())
+            && (owner.0 < key.0 || (*binds_peers && owner < key))
         {
             return Err(format!("job '{}' is ahead in the queue", owner.2));
         }
@@ -357,10 +358,11 @@ impl Job {
     /// Claims the offers on which the waiting tasks will fit once this scheduler's batch tasks have ended. A job that
     /// would not fit even then blocks no other.
     fn claim_offers(&mut self, context: &Context, pool: &mut OfferPool, version: u64) {
-        let Some(key) = self.demand.key.as_ref().filter(|_| self.demand.tasks > 0 && self.pins.is_empty())
-        else {
-            return;
-        };
+        let Some(key) = self.demand.key.as_ref().filter(|_| self.demand.tasks > 0) else { return };
+        // Present if every waiting instance is bound to an agent.
+        let pinned: Option<BTreeSet<&String>> =
+            self.service.wanted.iter().map(|index| Some(&self.pins.get(index)?.agent)).collect();
+        let pinned = pinned.filter(|agents| !agents.is_empty());
         let (spec, none, wanted) = (&self.specs[&version], Resources::new(), self.demand.tasks);
         let count = |free: &Resources, used: &Resources| {
             count_fitting(&spec.task, free, used).min(spec.max_per_agent.unwrap_or(wanted))
@@ -374,6 +376,9 @@ impl Job {
         for (agent, offer) in
             pool.agents.iter_mut().filter(|(_, offer)| check_constraints(spec, offer).is_ok())
         {
+            if pinned.as_ref().is_some_and(|agents| !agents.contains(agent)) {
+                continue;
+            }
             let fitting =
                 [&none, context.batch_usage.get(agent).unwrap_or(&none)].map(|used| count(&offer.free, used));
             now = fitting[0].saturating_add(now);
@@ -386,7 +391,8 @@ impl Job {
         if !spec.gang || (later >= wanted && (now < wanted || is_gathering)) {
             for offer in suitable.into_iter().take(if spec.gang { usize::MAX } else { wanted as usize }) {
                 self.demand.has_claimed = true;
-                offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), is_gang: spec.gang });
+                let binds_peers = spec.gang || spec.kind == JobKind::Service;
+                offer.claim.get_or_insert_with(|| Claim { owner: key.clone(), binds_peers });
             }
         }
     }
@@ -464,6 +470,7 @@ impl Job {
                 );
             }
             self.pins.entry(index).and_modify(|pin| pin.agent_unknown = false);
+            context.unconfirmed.insert(launch, context.now_ms + RETRY_INTERVAL_MS);
             self.insert_task(context, task);
             self.mark_task(launch);
         }

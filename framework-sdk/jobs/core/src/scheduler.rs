@@ -21,7 +21,8 @@ use crate::store::LAUNCH_LIMIT_PERCENT;
 use crate::tasks::{TaskOutcome, parse_task_id};
 use crate::volumes::PROBE_LAUNCH;
 
-const MAX_LAUNCHES_PER_COMMIT: usize = 1_000;
+/// Keeps a large array from overloading the leader. A gang may exceed it.
+const MAX_UNCONFIRMED_LAUNCHES: usize = 1_000;
 const MAX_TASKS_PER_RECONCILE: usize = 500;
 const MAX_REMEMBERED_PURGES: usize = 64;
 const RECONCILE_INTERVAL_MS: u64 = 600_000;
@@ -44,6 +45,8 @@ pub struct JobScheduler {
     dependents: BTreeMap<JobName, BTreeSet<JobName>>,
     pool: OfferPool,
     needs_placement: bool,
+    /// Placement is paused at [`MAX_UNCONFIRMED_LAUNCHES`].
+    is_throttled: bool,
     reconcile_at_ms: u64,
     /// The output of the commit in progress.
     committing: Option<Outbox>,
@@ -123,9 +126,10 @@ impl JobScheduler {
     /// Returns when to poll again if no input arrives.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.context.subscribed_at_ms.filter(|_| self.committing.is_none())?;
-        let has_work = self.needs_placement || !self.changed.is_empty();
+        let has_work = (self.needs_placement && !self.is_throttled) || !self.changed.is_empty();
+        let resume_ms = self.context.unconfirmed.values().next().copied().filter(|_| self.is_throttled);
         let timer_ms = self.context.timers.first().map(|(at_ms, ..)| *at_ms);
-        let deadlines = [has_work.then_some(self.context.now_ms), timer_ms, self.pool.deadline_ms];
+        let deadlines = [has_work.then_some(self.context.now_ms), timer_ms, resume_ms, self.pool.deadline_ms];
         deadlines.into_iter().flatten().chain([self.reconcile_at_ms]).min()
     }
 
@@ -261,10 +265,24 @@ impl JobScheduler {
         self.changed.insert(name.clone());
     }
 
+    /// Returns how many tasks may be launched now.
+    fn update_launch_budget(&mut self) -> usize {
+        let Context { unconfirmed, now_ms, .. } = &mut self.context;
+        while let Some(oldest) = unconfirmed.first_entry().filter(|oldest| oldest.get() <= now_ms) {
+            oldest.remove();
+        }
+        let budget = MAX_UNCONFIRMED_LAUNCHES.saturating_sub(unconfirmed.len());
+        // Offers may have been declined during the pause.
+        self.pool.needs_revive |= self.is_throttled && budget > 0;
+        self.is_throttled = budget == 0;
+        budget
+    }
+
     fn place_jobs(&mut self) {
-        if std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
+        let budget = self.update_launch_budget();
+        if budget > 0 && std::mem::take(&mut self.needs_placement) && !self.pool.agents.is_empty() {
             let is_full = self.context.store.used_percent() >= LAUNCH_LIMIT_PERCENT;
-            let mut limit = if is_full { 0 } else { MAX_LAUNCHES_PER_COMMIT };
+            let mut limit = if is_full { 0 } else { budget };
             for (.., name) in &self.queue {
                 let Some(job) = self.jobs.get_mut(name).filter(|job| limit > 0 || job.record.purge) else {
                     continue;

@@ -143,6 +143,9 @@ impl Job {
                 }
             }
         }
+        if self.record.failed_version == Some(version) {
+            outdated.clear();
+        }
         for old in outdated.into_iter().take(spec.update.max_parallel.saturating_sub(in_progress) as usize) {
             if stops_first { step.stop.push(old.launch) } else { step.start.push(old.index) }
         }

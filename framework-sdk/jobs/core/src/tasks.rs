@@ -124,6 +124,9 @@ impl Job {
         let before = (record.delivered, record.running_at_ms, record.healthy_at_ms);
         // A launch that is only proposed is also reported as staging.
         record.delivered |= state != TaskState::TaskStaging;
+        if record.delivered {
+            context.unconfirmed.remove(&launch);
+        }
         let is_running = state == TaskState::TaskRunning;
         record.running_at_ms = record.running_at_ms.or(is_running.then_some(now_ms));
         let passes = status.healthy.unwrap_or(spec.task.health.is_none() || record.healthy_at_ms.is_some());
@@ -198,6 +201,7 @@ impl Job {
         message: &str,
     ) {
         let Some(mut task) = self.tasks.remove(&launch) else { return };
+        context.unconfirmed.remove(&launch);
         context.set_timer(&self.name, Some(launch), &mut task.timer_ms, None);
         self.mark_task(launch);
         self.endpoints_changed |= task.is_listed();

@@ -46,13 +46,23 @@ pub(crate) fn take_volumes(
     };
     let (mut taken, mut operations) = (Resources::new(), Vec::new());
     for (number, volume) in volumes.iter().enumerate() {
+        // Found by its ID, because a principal may have adopted the driver since it was created.
+        let persistence_id = format!("{id}.{number}");
+        let existing = free.filter(|identity| {
+            reserved_volume_id(identity) == Some(id) && identity.persistence_id() == Some(&persistence_id)
+        });
+        if !existing.is_empty() {
+            *free = free.saturating_sub(&existing);
+            taken += &existing;
+            continue;
+        }
         let disk = Resources::from_scalars([("disk", Millis(i64::from(volume.size_mb) * 1000))])
             .allocate(&config.role);
         let reserved = disk.reserve(&reservation);
         let mut wire = reserved.to_proto();
         wire.first_mut()?.disk = Some(Box::new(DiskInfo {
             persistence: Some(disk_info::Persistence {
-                id: Some(format!("{id}.{number}")),
+                id: Some(persistence_id),
                 principal: config.principal.clone(),
             }),
             volume: Some(v1::Volume {
@@ -62,12 +72,7 @@ pub(crate) fn take_volumes(
             }),
             source: None,
         }));
-        let created = Resources::from_proto(&wire).ok()?;
-        taken += &created;
-        if let Some(rest) = free.checked_sub(&created) {
-            *free = rest;
-            continue;
-        }
+        taken += &Resources::from_proto(&wire).ok()?;
         let is_reserved = free.contains(&reserved);
         *free = free.checked_sub(if is_reserved { &reserved } else { &disk }).filter(|_| may_create)?;
         if !is_reserved {

@@ -157,3 +157,15 @@ fn overlapping_runs_follow_their_policy() {
         assert_eq!(finish_runs(&mut cluster), minutes, "{overlap:?}");
     }
 }
+
+#[test]
+fn launches_pause_until_earlier_ones_are_confirmed() {
+    let mut cluster = TestCluster::new(1, 3_000);
+    cluster.loses_accepts = true;
+    cluster.run(&job("array", JobKind::Batch, 2_500, 1.0));
+    cluster.advance(2_000);
+    assert_eq!(cluster.scheduler.context.record.last_launch, 1_000);
+    cluster.loses_accepts = false;
+    cluster.advance(20_000);
+    assert_eq!(cluster.running().len(), 2_500);
+}

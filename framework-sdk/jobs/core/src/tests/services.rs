@@ -3,7 +3,7 @@
 use tepui_proto::discovery::{KEY_PREFIX, Service};
 
 use super::*;
-use crate::spec::HealthCheck;
+use crate::spec::{HealthCheck, PersistentVolume};
 
 pub(super) fn web(count: u32, command: &str) -> JobSpec {
     let mut spec = JobSpec { shutdown_delay_ms: 1_000, ..job("web", JobKind::Service, count, 1.0) };
@@ -105,4 +105,43 @@ fn instances_spread_over_zones_and_a_new_count_restarts_none() {
     let ports: std::collections::BTreeSet<u16> =
         cluster.status("web").endpoints.iter().map(|endpoint| endpoint.port).collect();
     assert_eq!(ports.len(), 6);
+}
+
+#[test]
+fn an_array_of_small_tasks_does_not_starve_a_restart() {
+    for per_agent in [false, true] {
+        let mut cluster = TestCluster::new(1, 1);
+        cluster.run(&JobSpec { per_agent, ..web(1, "one") });
+        cluster.run(&job("array", JobKind::Batch, 9, 0.5));
+        cluster.end("web", TaskState::TaskFailed);
+        cluster.advance(1_000);
+        cluster.end("array.1.0", TaskState::TaskFinished);
+        cluster.end("array.1.1", TaskState::TaskFinished);
+        assert_eq!(cluster.running(), ["web.1.0"]);
+    }
+}
+
+#[test]
+fn a_volume_is_found_after_the_principal_has_changed() {
+    let (mut cluster, mut spec) = (TestCluster::new(1, 1), web(1, "one"));
+    spec.task.persistent_volumes.push(PersistentVolume { path: "data".to_owned(), size_mb: 10, mount: None });
+    cluster.scheduler.context.config.principal = None;
+    cluster.run(&spec);
+    cluster.restart();
+    cluster.end("web", TaskState::TaskFailed);
+    cluster.advance(2_000);
+    assert_eq!(cluster.running(), ["web.1.0"]);
+}
+
+#[test]
+fn a_failed_rollout_halts_without_auto_rollback() {
+    let (mut cluster, mut bad) = (TestCluster::new(1, 8), web(2, "two"));
+    bad.update.auto_rollback = false;
+    cluster.run(&web(2, "one"));
+    cluster.run(&bad);
+    for backoff_ms in [1_000, 2_000, 30_000] {
+        cluster.end("web.2", TaskState::TaskFailed);
+        cluster.advance(backoff_ms);
+    }
+    assert_eq!(cluster.running(), ["web.1.0", "web.1.1"]);
 }
