@@ -54,7 +54,7 @@ pub fn is_sensitive_name(name: &str) -> bool {
     };
     words().any(|word| CREDENTIALS.iter().any(|known| word.ends_with(known)))
         || name.match_indices("key").any(is_key)
-        || ["_pwd", "_pass", "jaas.config"].iter().any(|suffix| name.ends_with(suffix))
+        || ["_pwd", "_pass", "registry_auth", "jaas.config"].iter().any(|suffix| name.ends_with(suffix))
 }
 
 fn is_name_char(ch: char) -> bool {
@@ -236,6 +236,12 @@ impl Redact for v1::Label {
 
 impl Redact for v1::Parameter {
     fn redact(&mut self) {
+        if let ("env", Some((name, _))) = (self.key(), self.value().split_once('='))
+            && is_sensitive_name(name)
+        {
+            self.value = Some(format!("{name}={REDACTED}"));
+            return;
+        }
         redact_named(self.key.as_deref(), &mut self.value);
     }
 }
@@ -295,6 +301,14 @@ impl Redact for v1::CommandInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_variable_in_a_docker_parameter_is_redacted_whole() {
+        let mut parameter =
+            v1::Parameter { key: Some("env".into()), value: Some("TEPUI_REGISTRY_AUTH=a:b c".into()) };
+        parameter.redact();
+        assert_eq!(parameter.value(), "TEPUI_REGISTRY_AUTH=[redacted]");
+    }
 
     #[test]
     fn credentials_are_redacted_from_text() {
