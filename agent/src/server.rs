@@ -358,9 +358,6 @@ fn check_isolation(config: &Config, layout: &Layout) -> Result<(), Error> {
         let reason = "isolation filesystem/linux and namespaces/pid require root and permission to mount";
         return Err(Error::Config(reason.to_owned()));
     }
-    if config.isolation.confine_tasks && !namespaces::can_unshare() {
-        return Err(Error::Config("--confine-tasks requires root and permission to mount".to_owned()));
-    }
     if config.isolation.private_tmp && layout.work_dir().starts_with("/tmp") {
         let reason = "isolation filesystem/linux hides /tmp from tasks; use a work directory outside /tmp";
         return Err(Error::Config(reason.to_owned()));

@@ -132,7 +132,7 @@ pub(crate) enum Command {
 pub struct ClientArgs {
     /// Comma-separated API addresses of the masters. The leader is discovered through any of them [default: those of
     /// the context, or 127.0.0.1:5050].
-    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…")]
+    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…", value_parser = check_masters)]
     pub masters: Option<String>,
     /// Context of the client file to use, or `none` [default: $TEPUI_CONTEXT, or the current one].
     #[arg(long, value_name = "NAME")]
@@ -178,6 +178,15 @@ impl ClientArgs {
         let config = self.config()?;
         Ok(Client::with_config(config.masters(), &config)?.retry_timeout(self.timeout))
     }
+}
+
+/// Rejects a ZooKeeper URL in `--masters`.
+pub(crate) fn check_masters(text: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        !text.starts_with("zk://"),
+        "zk:// is for Mesos clients; list the masters' API addresses"
+    );
+    Ok(text.to_owned())
 }
 
 /// Parses a duration with a Mesos unit (`10secs`, `5mins`) or a job file's (`10s`, `5m`).

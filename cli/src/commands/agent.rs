@@ -12,7 +12,7 @@ use tepui_sdk::environment::parse_masters;
 
 use super::master::offer_flags::parse_domain;
 use super::pull_flags::PullFlags;
-use crate::args::{parse_bytes, parse_duration};
+use crate::args::{check_masters, parse_bytes, parse_duration};
 use crate::logging::{LogArgs, SetVerbosity};
 use crate::signals::interrupted;
 
@@ -27,6 +27,7 @@ Every flag can also be set as TEPUI_AGENT_<FLAG> or in the [agent] table of a se
 pub struct AgentArgs {
     /// Comma-separated API addresses of the masters. The leader is discovered through any of them.
     #[arg(long, visible_alias = "master", value_name = "HOST:PORT,…", default_value = "127.0.0.1:5050")]
+    #[arg(value_parser = check_masters)]
     masters: String,
     /// IP address to listen on.
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]

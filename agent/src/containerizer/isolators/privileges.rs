@@ -39,6 +39,12 @@ impl PrivilegesIsolator {
         }
         let Some(image) = &request.image else { return on_host };
         let may_choose = is_root || !self.security.restricts_users();
+        if !may_choose && let Err(error) = &on_host {
+            return Err(io::Error::other(format!(
+                "{error}; this cluster restricts users, so only a task of root can select a user of the image, \
+                 with --image-user or the Docker parameter 'user'"
+            )));
+        }
         let implied = match request.command.user() {
             "" => image_user(image).or((options.is_docker && !is_root).then_some("0")),
             name => on_host.is_err().then_some(name),

@@ -21,6 +21,9 @@ pub(super) struct ContainerFlags {
     /// Replace the image's entrypoint. An empty value removes it.
     #[arg(long, value_name = "PROGRAM", requires = "image")]
     entrypoint: Option<String>,
+    /// Switch to this user of the image. Where the cluster restricts users, it needs `--user root`.
+    #[arg(long, value_name = "USER[:GROUP]", requires = "image")]
+    image_user: Option<String>,
     /// Working directory in the container [default: the sandbox with --file, or else the image's].
     #[arg(long, short, value_name = "DIR", requires = "image")]
     workdir: Option<String>,
@@ -81,6 +84,7 @@ impl ContainerFlags {
         let mut parameters = Vec::new();
         for (key, values) in [
             ("entrypoint", self.entrypoint.as_slice()),
+            ("user", self.image_user.as_slice()),
             ("workdir", workdir.as_slice()),
             ("volume", &self.volume),
             ("cap-add", &self.cap_add),

@@ -93,7 +93,7 @@ pub struct RunArgs {
     client: ClientArgs,
     /// Command to run. A single argument is run by a shell; several are a program and its arguments. With --image,
     /// they replace the image's command, and only a single argument that contains white space is run by a shell.
-    #[arg(required_unless_present = "image", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(required_unless_present = "image", trailing_var_arg = true)]
     command: Vec<String>,
     #[command(flatten)]
     container: container::ContainerFlags,

@@ -241,8 +241,10 @@ impl Runner {
         if self.interrupts > 0 {
             return Ok(INTERRUPTED);
         }
-        if status.state() != v1::TaskState::TaskFinished {
-            self.print_status(&format!("{}: {}", status.state().as_str_name(), status.message()));
+        // A command that never started has no output that would explain its exit code.
+        let is_launch_failure = status.reason() == v1::task_status::Reason::ContainerLaunchFailed;
+        if status.state() != v1::TaskState::TaskFinished && (is_launch_failure || !self.is_quiet) {
+            print_status(&format!("{}: {}", status.state().as_str_name(), status.message()));
         }
         Ok(exit_code(status))
     }

@@ -179,6 +179,21 @@ mod tests {
     }
 
     #[test]
+    fn unknown_flags_and_zookeeper_addresses_are_usage_errors() {
+        for line in [
+            "run --rm --image a true",
+            "run --masters zk://a:1/mesos true",
+            "agent --work-dir a --master zk://a",
+        ] {
+            assert!(
+                crate::settings::parse(format!("tepui {line}").split(' ').map(Into::into)).is_err(),
+                "{line}"
+            );
+        }
+        assert_eq!(parse_spec(&["ls", "-q", "--all"]).unwrap().command.arguments, ["ls", "-q", "--all"]);
+    }
+
+    #[test]
     fn one_argument_is_a_shell_command_and_several_are_a_program() {
         let shell = parse_spec(&["echo a; echo b"]).unwrap();
         assert_eq!((shell.command.shell(), shell.command.value()), (true, "echo a; echo b"));
