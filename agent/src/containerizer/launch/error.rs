@@ -17,7 +17,7 @@ pub(crate) enum LaunchError {
     Secret(#[from] SecretError),
     #[error(transparent)]
     Network(#[from] crate::containerizer::network::NetworkError),
-    #[error("killed while its image was being unpacked")]
+    #[error("killed while its image was being pulled or unpacked")]
     KilledWhileUnpacking,
     #[error("failed to prepare the container: {0}")]
     Prepare(io::Error),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use tepui_jobs_core::{Counts, JobState, JobStatus};
+use tepui_jobs_core::{Counts, JobState, JobStatus, TaskSummary};
 use tepui_proto::text::escape_control;
 
 use super::target::JobHandle;
@@ -39,12 +39,17 @@ pub(super) struct WaitOutcome {
 pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<WaitOutcome> {
     let started = Instant::now();
     let mut progress = ProgressLine { logged: String::new(), logged_at: started };
-    let mut reported = BTreeSet::new();
+    let (mut reported, mut earlier) = (BTreeSet::new(), None);
     loop {
         let Some(status) = job.find_status(None).await? else {
             let succeeded = matches!(goal, WaitGoal::Stopped { .. });
             return Ok(WaitOutcome { succeeded, message: "deleted".to_owned(), status: None });
         };
+        let result = find_result(&status, goal);
+        // Failures at the first poll may precede this command, so they are shown only if it fails.
+        let earlier: &BTreeSet<String> = earlier.get_or_insert_with(|| {
+            status.tasks.iter().filter(|task| is_failure(task)).map(|task| task.task_id.clone()).collect()
+        });
         for (position, task) in status.tasks.iter().enumerate() {
             let is_relevant = match goal {
                 WaitGoal::Run(run) => task.task_id.starts_with(&format!("{}.{run}.", job.name)),
@@ -56,19 +61,23 @@ pub(super) async fn wait(job: &JobHandle, goal: WaitGoal) -> anyhow::Result<Wait
                     .iter()
                     .any(|later| (later.index, later.version) == (task.index, task.version))
             };
-            let has_failed =
-                is_relevant && matches!(task.state.as_str(), "failed" | "lost") && !is_replaced();
+            let is_current = !earlier.contains(&task.task_id) || matches!(result, Some((false, _)));
+            let has_failed = is_relevant && is_current && is_failure(task) && !is_replaced();
             if has_failed && reported.len() < MAX_REPORTED_FAILURES && reported.insert(task.task_id.clone()) {
                 draw("");
                 print_status(&format!("{} {}: {}", task.task_id, task.state, task.message));
             }
         }
-        if let Some((succeeded, message)) = find_result(&status, goal) {
+        if let Some((succeeded, message)) = result {
             return Ok(WaitOutcome { succeeded, message, status: Some(status) });
         }
         progress.show(format_progress(&status, goal));
         tokio::time::sleep((started.elapsed() / 50).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
+}
+
+fn is_failure(task: &TaskSummary) -> bool {
+    matches!(task.state.as_str(), "failed" | "lost")
 }
 
 /// Returns whether the goal was reached and a message, once that is decided.
@@ -99,7 +108,10 @@ fn find_result(status: &JobStatus, goal: WaitGoal) -> Option<(bool, String)> {
         {
             let cause =
                 status.events.iter().rfind(|event| event.message.contains(&format!("version {version} ")));
-            format!("{}\nsee `tepui job logs {name} --all`", cause.map_or(last_event, |event| &event.message))
+            format!(
+                "{}\nsee `tepui job status {name}` and `tepui job logs {name} --all`",
+                cause.map_or(last_event, |event| &event.message)
+            )
         }
         (WaitGoal::Version(version), _) if summary.version != version => {
             format!("version {version} was replaced by version {}", summary.version)

@@ -251,9 +251,9 @@ impl Job {
                 self.name
             )));
         };
-        // A count from `scale` stays, unless the versions differ in theirs.
-        if self.specs[&target].count != self.spec().count {
-            self.edit().count = self.specs[&target].count;
+        // A rollback restores a count that the update lowered, and never removes instances.
+        if self.specs[&target].count > self.spec().count {
+            self.edit().count = self.specs[&target].count.max(self.record.count);
         }
         self.switch_version(now_ms, target);
         self.log(now_ms, &format!("rolling back from version {current} to version {target}"));

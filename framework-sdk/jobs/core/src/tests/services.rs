@@ -145,3 +145,15 @@ fn a_failed_rollout_halts_without_auto_rollback() {
     }
     assert_eq!(cluster.running(), ["web.1.0", "web.1.1"]);
 }
+
+#[test]
+fn a_rollback_never_shrinks_a_service() {
+    for (before, after) in [(1, 3), (3, 1)] {
+        let mut cluster = TestCluster::new(1, 8);
+        cluster.run(&web(before, "one"));
+        cluster.run(&web(after, "two"));
+        cluster.apply(Command::Rollback { name: "web".to_owned() });
+        cluster.advance(60_000);
+        assert_eq!(cluster.running(), ["web.1.0", "web.1.1", "web.1.2"]);
+    }
+}
