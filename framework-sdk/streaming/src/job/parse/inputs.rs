@@ -26,7 +26,7 @@ impl Inputs {
             toml::from_str(text).map_err(|e| JobError::single("", e.to_string().trim_end().to_owned()))?;
         let mut problems = Vec::new();
         let inputs = Self::read(Section::root(table, &mut problems));
-        if problems.is_empty() { Ok(inputs) } else { Err(JobError { problems }) }
+        if problems.is_empty() { Ok(inputs) } else { Err(JobError::from_reader(problems)) }
     }
 
     fn read(mut root: Section<'_>) -> Self {

@@ -50,7 +50,7 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     }
     let mut problems = Vec::new();
     let job = read_job(Section::root(table, &mut problems), text);
-    if problems.is_empty() { Ok(job) } else { Err(JobError { problems }) }
+    if problems.is_empty() { Ok(job) } else { Err(JobError::from_reader(problems)) }
 }
 
 fn read_job(mut root: Section<'_>, text: &str) -> Job {
