@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::cache::{self, BLOBS};
 use super::layers::{UnpackLimits, Unpacker};
 use super::registry::{Descriptor, Platform, RegistryClient, RemoteImage, ResolvedImage, parse_json};
-use super::source::ImageSource;
+use super::source::{ImageConfig, ImageSource};
 use super::{Failure, RuntimeConfig, format_size};
 
 const RESOLVE_MEMORY_BYTES: u64 = 128 << 20;
@@ -46,17 +46,6 @@ pub(super) type JobResult = Result<Option<ResolvedImage>, Failure>;
 pub(super) enum HelperEvent {
     Progress(String),
     Done(JobResult),
-}
-
-#[derive(Deserialize)]
-struct ImageConfig {
-    config: Option<RuntimeConfig>,
-    rootfs: Rootfs,
-}
-
-#[derive(Deserialize)]
-struct Rootfs {
-    diff_ids: Option<Vec<String>>,
 }
 
 /// Runs the helper and returns its exit code.

@@ -65,15 +65,15 @@ struct DockerManifest {
 }
 
 #[derive(Deserialize)]
-struct ImageConfig {
-    config: Option<RuntimeConfig>,
-    rootfs: Rootfs,
+pub(super) struct ImageConfig {
+    pub(super) config: Option<RuntimeConfig>,
+    pub(super) rootfs: Rootfs,
 }
 
 #[derive(Deserialize)]
-struct Rootfs {
-    /// Digests of the uncompressed layers.
-    diff_ids: Vec<String>,
+pub(super) struct Rootfs {
+    /// Digests of the uncompressed layers. An image without layers may have `null`.
+    pub(super) diff_ids: Option<Vec<String>>,
 }
 
 impl ImageSource {
@@ -97,12 +97,12 @@ impl ImageSource {
         };
         let (config, layers) = find_blobs(dir, &self.tag)?;
         let config: ImageConfig = read_json(dir, &config)?;
-        if config.rootfs.diff_ids.len() != layers.len() {
-            let reason =
-                format!("the image has {} layers but {} digests", layers.len(), config.rootfs.diff_ids.len());
+        let diff_ids = config.rootfs.diff_ids.unwrap_or_default();
+        if diff_ids.len() != layers.len() {
+            let reason = format!("the image has {} layers but {} digests", layers.len(), diff_ids.len());
             return Err(io::Error::other(reason));
         }
-        for (path, digest) in layers.iter().zip(&config.rootfs.diff_ids) {
+        for (path, digest) in layers.iter().zip(&diff_ids) {
             layer(File::open(resolve_inside(dir, path)?)?, digest)?;
         }
         if archive.exists() {
