@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message;
-use tepui_proto::resources::Resources;
+use tepui_proto::resources::{Amount, Millis, Resources};
 use tepui_proto::v1;
 
 use super::amounts;
@@ -135,6 +135,13 @@ impl AgentCharges {
                     self.by_client.insert(client.clone(), same.unwrap_or(amounts).clone());
                 }
             }
+            // Scalars cannot overlap. Their sum is exact unless it saturates.
+            if amounts.iter().all(|(_, amount)| matches!(amount, Amount::Scalar(_))) {
+                self.total += amounts;
+                self.overlaps |=
+                    self.total.iter().any(|(_, sum)| matches!(sum, Amount::Scalar(Millis(i64::MAX))));
+                return;
+            }
             let sum = self.total.clone() + amounts;
             self.overlaps |= sum.saturating_sub(amounts) != self.total;
             self.total = sum;
@@ -169,7 +176,7 @@ pub fn role_of(resources: &[v1::Resource]) -> Arc<str> {
     Arc::from(role.unwrap_or("*"))
 }
 
-fn task_charge(row: &TaskRow) -> (Client, Resources) {
+pub(super) fn task_charge(row: &TaskRow) -> (Client, Resources) {
     let resources: Vec<v1::Resource> =
         row.resources().filter_map(|bytes| v1::Resource::decode(bytes).ok()).collect();
     ((row.key.framework.clone(), role_of(&resources)), amounts::unallocated(&resources))

@@ -28,6 +28,7 @@ use super::security::{HostRecord, SecretRecord, SecuritySettings, TokenRecord, U
 use super::settings::{QuotaRecord, WeightRecord};
 use super::state_hash::{STATE_HASH_VERSION, StateDigest, StateHash};
 use super::tables::{RegisterKey, Registry};
+use super::task_loader::TaskLoader;
 use super::task_row::TaskRow;
 
 const MAGIC: &[u8; 8] = b"TEPUIREG";
@@ -54,6 +55,8 @@ pub enum CodecError {
     UnknownKind { record: u64, offset: u64, kind: u8 },
     #[error("decode snapshot record {record} of kind {kind} at byte {offset}: {source}")]
     BadRecord { record: u64, offset: u64, kind: u8, source: prost::DecodeError },
+    #[error("decode task {task:?} of the snapshot: {source}")]
+    BadTask { task: String, source: prost::DecodeError },
     #[error("snapshot trailer declares {declared} records, but {found} were read")]
     WrongCount { declared: u64, found: u64 },
     #[error("snapshot's checksum does not match its {length} bytes")]
@@ -234,6 +237,7 @@ impl Registry {
         let mut registry = Self::default();
         let mut declared = None;
         let mut records = 0;
+        let (mut tasks, mut body) = (TaskLoader::default(), Vec::new());
         loop {
             let offset = reader.offset;
             let mut kind = [0];
@@ -241,8 +245,12 @@ impl Registry {
             if kind[0] == TRAILER {
                 break;
             }
-            let body = reader.read_body()?;
-            registry.restore(kind[0], body, &mut declared).map_err(|error| match error {
+            reader.read_body(&mut body)?;
+            let restored = match kind[0] {
+                kind::TASK => tasks.add(&mut registry, &body).map_err(Some),
+                other => registry.restore(other, Bytes::copy_from_slice(&body), &mut declared),
+            };
+            restored.map_err(|error| match error {
                 None => CodecError::UnknownKind { record: records, offset, kind: kind[0] },
                 Some(source) => CodecError::BadRecord { record: records, offset, kind: kind[0], source },
             })?;
@@ -250,12 +258,19 @@ impl Registry {
         }
         reader.read_trailer(records)?;
         registry.check_hash(declared)?;
+        tasks.finish(&mut registry);
         Ok(registry)
     }
 
     /// Verifies the restored state against the snapshot's state hash, if it has one of this build's version.
+    /// Otherwise checks that the tasks, which were only partly decoded, are well-formed.
     fn check_hash(&self, declared: Option<StateDigest>) -> Result<(), CodecError> {
-        let Some(declared) = declared else { return Ok(()) };
+        let Some(declared) = declared else {
+            return self.tasks.values().chain(self.history.values().flatten()).try_for_each(|row| {
+                let decoded = TaskRecord::decode(&*row.packed()).map(drop);
+                decoded.map_err(|source| CodecError::BadTask { task: row.key.to_string(), source })
+            });
+        };
         let found = StateHash::compute(self).digest();
         if found == declared { Ok(()) } else { Err(CodecError::WrongStateHash { declared, found }) }
     }
@@ -297,13 +312,9 @@ impl Registry {
             kind::COMPLETED_FRAMEWORK => {
                 self.completed_frameworks.push_back(Arc::new(FrameworkRecord::decode(body)?));
             }
-            kind::TASK => {
-                let record = TaskRecord::decode(body)?;
-                self.put_task(&record.key(), Some(&record));
-            }
             kind::HISTORY => {
-                let record = TaskRecord::decode(body)?;
-                self.put_history(&record.key(), &record);
+                let row = Arc::new(self.restore_row(&body)?);
+                self.history.entry(row.key.framework.clone()).or_default().push_back(row);
             }
             kind::DRIVER => {
                 let record = DriverRecord::decode(body)?;
@@ -438,20 +449,20 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn read_body(&mut self) -> Result<Bytes, CodecError> {
+    fn read_body(&mut self, body: &mut Vec<u8>) -> Result<(), CodecError> {
         let what = "a record";
         let mut length = [0; 4];
         self.read_exact(&mut length, what)?;
         let length = u64::from(u32::from_be_bytes(length));
-        let mut body = Vec::new();
-        let read = (&mut *self.input).take(length).read_to_end(&mut body);
+        body.clear();
+        let read = (&mut *self.input).take(length).read_to_end(body);
         let read = read.map_err(|source| self.map_io_error(source, what))?;
         if read as u64 != length {
             return Err(CodecError::Truncated { what, offset: self.offset + read as u64 });
         }
-        self.hash.update(&body);
+        self.hash.update(body);
         self.offset += length;
-        Ok(body.into())
+        Ok(())
     }
 
     fn read_trailer(mut self, records: u64) -> Result<(), CodecError> {

@@ -26,6 +26,7 @@ mod shared;
 mod state_hash;
 mod supervision;
 mod tables;
+mod task_loader;
 mod task_row;
 mod tombstones;
 

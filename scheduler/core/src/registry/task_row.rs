@@ -69,6 +69,8 @@ mod of_task {
     pub(super) const STATUSES: u32 = 8;
     /// The first field after `status_update_state` and `status_update_uuid`.
     pub(super) const LABELS: u32 = 11;
+    /// What a row has copies of: the task, framework and agent IDs, the state, and the forwarded state and UUID.
+    pub(super) const COPIED: [u32; 6] = [2, 3, 5, STATE, 9, 10];
 }
 
 /// Field number of `TaskStatus::state`.
@@ -105,13 +107,43 @@ impl StatusUuid {
 impl TaskRow {
     /// Encodes a record. The caller supplies the IDs, so that they can share allocations with other rows.
     pub(super) fn pack(key: TaskKey, agent: AgentId, record: &TaskRecord) -> TaskRow {
+        TaskRow::from_parts(key, agent, record, &record.encode_to_vec())
+    }
+
+    /// Builds a row from an encoded record, of which it decodes only the frequently read fields.
+    pub(super) fn from_encoded(bytes: &[u8]) -> Result<TaskRow, prost::DecodeError> {
+        let mut record = TaskRecord::default();
+        for (number, value) in fields(bytes) {
+            match number {
+                of_record::TASK => {
+                    let task = record.task.get_or_insert_default();
+                    let mut copied =
+                        fields(value.bytes).filter(|(number, _)| of_task::COPIED.contains(number));
+                    copied.try_for_each(|(_, value)| task.merge(value.field))?;
+                }
+                of_record::LAST_STATUS => {}
+                _ => record.merge(value.field)?,
+            }
+        }
+        Ok(TaskRow::from_parts(record.key(), record.agent_id(), &record, bytes))
+    }
+
+    fn from_parts(key: TaskKey, agent: AgentId, record: &TaskRecord, bytes: &[u8]) -> TaskRow {
         let task = record.task.as_ref();
-        let bytes = record.encode_to_vec();
-        let last = messages(&bytes, of_record::LAST_STATUS).next();
-        let last_status_elided =
-            last.is_some() && last == messages(task_in(&bytes), of_task::STATUSES).last();
-        let packed =
-            if last_status_elided { without(&bytes, &[of_record::LAST_STATUS]).concat() } else { bytes };
+        let (mut resources, mut statuses, mut newest) = (0, 0, None);
+        for (number, value) in fields(task_in(bytes)) {
+            match number {
+                of_task::RESOURCES => resources += 1,
+                of_task::STATUSES => (statuses, newest) = (statuses + 1, Some(value.bytes)),
+                _ => {}
+            }
+        }
+        let last_status_elided = newest.is_some() && newest == messages(bytes, of_record::LAST_STATUS).next();
+        let packed = if last_status_elided {
+            without(bytes, &[of_record::LAST_STATUS]).concat()
+        } else {
+            bytes.to_vec()
+        };
         TaskRow {
             key,
             agent,
@@ -126,8 +158,7 @@ impl TaskRow {
             uuid: StatusUuid::new(task.and_then(|task| task.status_update_uuid.as_ref())),
             packed: packed.into_boxed_slice(),
             last_status_elided,
-            list_lengths: task
-                .map(|task| (saturating_u16(task.resources.len()), saturating_u16(task.statuses.len()))),
+            list_lengths: task.map(|_| (saturating_u16(resources), saturating_u16(statuses))),
         }
     }
 
@@ -181,7 +212,8 @@ impl TaskRow {
             Task { status_update_state: status.state, status_update_uuid: uuid, ..Default::default() };
         let forwarded = forwarded.encode_to_vec();
 
-        let task: Vec<(u32, Value<'_>)> = fields(task_in(&self.packed)).collect();
+        let mut task: Vec<(u32, Value<'_>)> = Vec::with_capacity(16);
+        task.extend(fields(task_in(&self.packed)));
         let old = |tags: Range<u32>| {
             task.iter().filter(move |(number, _)| tags.contains(number)).map(|(_, value)| value.field)
         };

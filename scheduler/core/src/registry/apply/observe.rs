@@ -190,6 +190,7 @@ mod tests {
                     _ => {}
                 }
                 let before = TaskRow::from(record.clone());
+                prop_assert_eq!(&TaskRow::from_encoded(&record.encode_to_vec()).unwrap(), &before);
                 prop_assert_eq!(before.delivered(), TaskRow::from(TaskRecord { info: None, ..record.clone() }));
                 let ended = TaskRecord { info: None, executor: None, ..record.clone() };
                 prop_assert_eq!(before.for_history(), TaskRow::from(ended));

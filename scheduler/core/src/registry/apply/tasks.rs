@@ -23,12 +23,15 @@ impl ApplyContext<'_> {
     pub(super) fn launch(&mut self, launch: &Launch) -> Result<Outcome, RejectReason> {
         let framework = FrameworkId::from(launch.framework_id.as_str());
         let agent = AgentId::from(launch.agent_id.as_str());
-        let mut results = Vec::new();
+        let mut results = Vec::with_capacity(launch.tasks.len());
+        let mut parsed = ParsedResources::default();
         let of_same_group =
             |item: &LaunchItem, next: &LaunchItem| item.group != 0 && item.group == next.group;
         for group in launch.tasks.chunk_by(of_same_group) {
             match group {
-                [item] if item.group == 0 => results.push(self.launch_one(&framework, &agent, item)),
+                [item] if item.group == 0 => {
+                    results.push(self.launch_next(&framework, &agent, item, &mut parsed))
+                }
                 group => results.extend(self.launch_group(&framework, &agent, group)),
             }
         }
@@ -72,8 +75,18 @@ impl ApplyContext<'_> {
         agent_id: &AgentId,
         item: &LaunchItem,
     ) -> Result<u64, RejectReason> {
+        self.launch_next(framework, agent_id, item, &mut ParsedResources::default())
+    }
+
+    fn launch_next<'a>(
+        &mut self,
+        framework: &FrameworkId,
+        agent_id: &AgentId,
+        item: &'a LaunchItem,
+        parsed: &mut ParsedResources<'a>,
+    ) -> Result<u64, RejectReason> {
         let CheckedLaunch { key, agent_id, task, launch_seq, needs } =
-            self.check_launch(framework, agent_id, item)?;
+            self.check_launch(framework, agent_id, item, parsed)?;
         let client = (key.framework.clone(), role_of(&task.resources));
         let row = Arc::new(TaskRow::launched(key, agent_id, launch_seq, &task, item));
         if let Some(agent) = self.tables.agents.get_mut(&row.agent) {
@@ -91,6 +104,7 @@ impl ApplyContext<'_> {
         framework: &FrameworkId,
         agent_id: &AgentId,
         item: &'a LaunchItem,
+        parsed: &mut ParsedResources<'a>,
     ) -> Result<CheckedLaunch<'a>, RejectReason> {
         let Some((framework, _)) = self.tables.frameworks.get_key_value(framework) else {
             return Err(match self.tables.completed_framework(framework) {
@@ -110,8 +124,11 @@ impl ApplyContext<'_> {
         let named = task.task_id.as_ref().is_some_and(|id| !id.value().is_empty());
         let ours = task.framework_id.as_ref().is_some_and(|id| id.value() == framework.as_str());
         let here = task.agent_id.as_ref().is_some_and(|id| id.value() == agent_id.as_str());
-        let needs =
-            Resources::from_proto(&task.resources).map_err(|_| RejectReason::Malformed)?.unallocated();
+        let needs = match &parsed.previous_task {
+            Some((resources, needs)) if **resources == *task.resources => needs.clone(),
+            _ => Resources::from_proto(&task.resources).map_err(|_| RejectReason::Malformed)?.unallocated(),
+        };
+        parsed.previous_task = Some((&task.resources, needs.clone()));
         if !named || !ours || !here {
             return Err(RejectReason::Malformed);
         }
@@ -119,11 +136,11 @@ impl ApplyContext<'_> {
         if self.tables.tasks.contains_key(&key) {
             return Err(RejectReason::TaskExists);
         }
-        let total = amounts::unallocated(agent.total());
+        let total = parsed.agent_total.get_or_insert_with(|| amounts::unallocated(agent.total()));
         let executor = item.executor.as_ref();
         let fits = match self.tables.charges.get(agent_id) {
-            Some(charges) => charges.has_room_for(&needs, framework, executor, &total),
-            None => AgentCharges::default().has_room_for(&needs, framework, executor, &total),
+            Some(charges) => charges.has_room_for(&needs, framework, executor, total),
+            None => AgentCharges::default().has_room_for(&needs, framework, executor, total),
         };
         if !fits {
             return Err(RejectReason::InsufficientResources);
@@ -182,6 +199,13 @@ impl ApplyContext<'_> {
     }
 }
 
+/// Resources that the tasks of one launch have in common: they share an agent, and usually have equal sizes.
+#[derive(Default)]
+struct ParsedResources<'a> {
+    agent_total: Option<Resources>,
+    previous_task: Option<(&'a [v1::Resource], Resources)>,
+}
+
 /// A validated launch. Its IDs share their allocations with the table keys.
 struct CheckedLaunch<'a> {
     key: TaskKey,
@@ -208,12 +232,6 @@ fn as_staging(task: &v1::Task) -> Cow<'_, v1::Task> {
 }
 
 impl Registry {
-    /// Inserts, replaces or removes a task.
-    pub(in crate::registry) fn put_task(&mut self, key: &TaskKey, record: Option<&TaskRecord>) {
-        let new = record.map(|record| Arc::new(self.pack(key, record)));
-        self.put_row(key, new);
-    }
-
     /// Inserts, replaces or removes a row, and updates the charges and indexes. Returns the previous row.
     pub(in crate::registry) fn put_row(
         &mut self,
@@ -262,12 +280,6 @@ impl Registry {
                 drop(self.tasks_by_agent.insert(row.agent_id(), imbl::OrdMap::unit(row.key(), row.clone())))
             }
         }
-    }
-
-    /// Appends a task to its framework's history.
-    pub(in crate::registry) fn put_history(&mut self, key: &TaskKey, record: &TaskRecord) {
-        let row = Arc::new(self.pack(key, record));
-        self.history.entry(key.framework.clone()).or_default().push_back(row);
     }
 
     /// Encodes a record as a row. Reuses the IDs that are already in the tables, to avoid separate copies for every

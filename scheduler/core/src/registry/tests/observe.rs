@@ -102,7 +102,7 @@ fn histories_are_bounded() {
     assert_eq!(record.decode().task.unwrap().statuses.len(), MAX_STATUSES);
     for number in 0..MAX_HISTORY + 5 {
         let id = format!("t{number}");
-        fixture.registry.put_task(&TaskKey::new("f", "t"), None);
+        fixture.registry.put_row(&TaskKey::new("f", "t"), None);
         fixture.launch("f", "a", &[(id.as_str(), "cpus:1")]);
         fixture.status("f", &id, TaskState::TaskFinished, b"");
     }
