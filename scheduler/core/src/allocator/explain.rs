@@ -28,6 +28,8 @@ pub enum NoOfferReason {
     NotConnected,
     /// The framework suppressed the role.
     Suppressed,
+    /// Too many launches of the framework are unconfirmed.
+    Backpressure,
     /// The agent is not connected.
     AgentNotConnected,
     /// An operator deactivated the agent.
@@ -36,6 +38,8 @@ pub enum NoOfferReason {
     AgentDraining,
     /// The agent is drained, and stays so until an operator reactivates it.
     AgentDrained,
+    /// The agent reports a disk fault.
+    AgentDiskFault,
     /// The agent has GPUs and the framework lacks the `GPU_RESOURCES` capability.
     GpuAgent,
     /// The agent is in a different region from the masters and the framework lacks the `REGION_AWARE` capability.
@@ -65,10 +69,12 @@ impl NoOfferReason {
             Self::NotSubscribed => "NOT_SUBSCRIBED",
             Self::NotConnected => "NOT_CONNECTED",
             Self::Suppressed => "SUPPRESSED",
+            Self::Backpressure => "BACKPRESSURE",
             Self::AgentNotConnected => "AGENT_NOT_CONNECTED",
             Self::AgentDeactivated => "AGENT_DEACTIVATED",
             Self::AgentDraining => "AGENT_DRAINING",
             Self::AgentDrained => "AGENT_DRAINED",
+            Self::AgentDiskFault => "AGENT_DISK_FAULT",
             Self::GpuAgent => "GPU_AGENT",
             Self::OtherRegion => "OTHER_REGION",
             Self::NotListed => "NOT_LISTED",
@@ -89,12 +95,14 @@ impl NoOfferReason {
             Self::NotSubscribed => "the framework does not subscribe to this role",
             Self::NotConnected => "the framework is not connected",
             Self::Suppressed => "the framework suppressed this role; REVIVE resumes offers",
+            Self::Backpressure => "offers resume when agents have confirmed the framework's launches",
             Self::AgentNotConnected => "the agent is not connected",
             Self::AgentDeactivated => {
                 "an operator deactivated the agent; `tepui agents reactivate` resumes offers"
             }
             Self::AgentDraining => "the agent is being drained and is not empty yet",
             Self::AgentDrained => "the agent is drained; `tepui agents reactivate` resumes offers",
+            Self::AgentDiskFault => "the agent's disk is full or failing",
             Self::GpuAgent => "the agent has GPUs and the framework lacks the capability GPU_RESOURCES",
             Self::OtherRegion => {
                 "the agent is in another region and the framework lacks the capability REGION_AWARE"
@@ -164,6 +172,7 @@ impl Allocator {
             (state.roles.contains(role), NoOfferReason::NotSubscribed),
             (state.active, NoOfferReason::NotConnected),
             (!state.suppressed.contains(role), NoOfferReason::Suppressed),
+            (!state.paused, NoOfferReason::Backpressure),
         ];
         explanation.framework.extend(conditions.iter().filter(|(met, _)| !met).map(|(_, reason)| *reason));
         let scratch = Planner::new(self, now_ms);

@@ -19,6 +19,8 @@ use crate::ids::{AgentId, FrameworkId};
 pub(super) struct Framework {
     /// Whether the framework is connected. Only connected frameworks get offers.
     pub(super) active: bool,
+    /// Whether offers are held back until agents have confirmed its launches.
+    pub(super) paused: bool,
     pub(super) roles: BTreeSet<Arc<str>>,
     pub(super) suppressed: BTreeSet<Arc<str>>,
     gpus: bool,
@@ -44,6 +46,7 @@ impl Framework {
         };
         Framework {
             active,
+            paused: false,
             roles,
             suppressed: suppressed.iter().map(|role| Arc::from(role.as_str())).collect(),
             gpus: has(Capability::GpuResources),
@@ -59,7 +62,7 @@ impl Framework {
 
     /// Returns whether the framework is queued for offers in this role.
     pub(super) fn wants_offers(&self, role: &str) -> bool {
-        self.active && self.roles.contains(role) && !self.suppressed.contains(role)
+        self.active && !self.paused && self.roles.contains(role) && !self.suppressed.contains(role)
     }
 
     /// Returns the framework's own `min_allocatable_resources` for this role, if set.
@@ -104,6 +107,7 @@ impl Allocator {
     ) {
         let mut new = Framework::new(info, suppressed, active);
         if let Some(old) = self.frameworks.get(id) {
+            new.paused = old.paused;
             new.raw_constraints.clone_from(&old.raw_constraints);
             new.constraints.clone_from(&old.constraints);
         }
@@ -169,6 +173,18 @@ impl Allocator {
     pub fn suppress(&mut self, id: &FrameworkId, roles: &[String]) {
         for role in roles {
             self.set_suppressed(id, role, true);
+        }
+    }
+
+    /// Pauses or resumes all offers to a framework. Its suppressed roles and decline filters stay.
+    pub fn set_paused(&mut self, id: &FrameworkId, paused: bool) {
+        let Some(framework) = self.frameworks.get_mut(id) else { return };
+        framework.paused = paused;
+        for role in &framework.roles {
+            self.ledger.set_client(framework.traits(id, role, &self.minimum), framework.wants_offers(role));
+        }
+        if !paused {
+            self.mark_all();
         }
     }
 

@@ -50,6 +50,8 @@ pub struct Config {
     pub require_agent_domain: bool,
     /// Maximum size of a `TaskInfo` that is written to the log.
     pub max_logged_task_bytes: usize,
+    /// Size of the launches that agents have not confirmed at which offers and further launches are held back.
+    pub launch_window_bytes: usize,
     /// Minimum interval between marking two unresponsive agents unreachable. 0 disables the limit.
     pub agent_removal_interval_ms: u64,
     /// After a leader change, no agent is marked unreachable while more than this percentage of agents is missing.
@@ -86,6 +88,7 @@ impl Default for Config {
             root_submissions: true,
             require_agent_domain: false,
             max_logged_task_bytes: 256 * 1024,
+            launch_window_bytes: 8 << 20,
             agent_removal_interval_ms: 0,
             recovery_agent_removal_limit_percent: 100,
             registry_gc_interval_ms: 900_000,

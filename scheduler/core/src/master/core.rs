@@ -26,6 +26,7 @@ use super::offers::lifecycle::OfferTable;
 use super::offers::usage::UsageTracker;
 use super::operator::settings::AppliedSettings;
 use super::proposals::ProposalTable;
+use super::tasks::backlog::LaunchBacklog;
 use super::tasks::reconcile::ReconcileQueue;
 use super::tasks::reports::ReportBatcher;
 use super::timers::{Timer, Timers};
@@ -79,6 +80,7 @@ pub struct Master {
     pub(super) quota_recovered: bool,
     pub(super) usage: UsageTracker,
     pub(super) reports: ReportBatcher,
+    pub(super) backlog: LaunchBacklog,
     pub(super) timers: Timers,
     pub(super) supervisor: Supervisor,
     /// Warnings about the parts of the current call that have no effect.
@@ -134,6 +136,7 @@ impl Master {
             quota_recovered: false,
             usage: UsageTracker::default(),
             reports: ReportBatcher::default(),
+            backlog: LaunchBacklog::default(),
             timers: Timers::default(),
             supervisor: Supervisor::default(),
             warnings: Warnings::default(),
@@ -163,17 +166,43 @@ impl Master {
         };
         self.now = Now { cluster_ms, wall_ms: now.wall_ms };
         let ticked = matches!(input, Input::Tick);
-        self.effects.append(effects);
+        std::mem::swap(&mut self.effects, effects);
         self.dispatch(input);
+        self.end_turn(ticked, effects);
+    }
+
+    /// Processes several [`Input::Call`]s of one request in a single turn.
+    pub fn handle_calls(
+        &mut self,
+        now: Now,
+        calls: &mut dyn Iterator<Item = (RequestId, v1::scheduler::Call)>,
+        stream_id: Option<&str>,
+        principal: Option<&str>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.now = Now { cluster_ms: self.now.cluster_ms.max(now.cluster_ms), wall_ms: now.wall_ms };
+        std::mem::swap(&mut self.effects, effects);
+        for (request, call) in calls {
+            self.on_call(request, stream_id, call, principal);
+        }
+        self.end_turn(false, effects);
+    }
+
+    fn end_turn(&mut self, ticked: bool, effects: &mut Vec<Effect>) {
         self.run_timers();
         self.finish_turn();
         self.request_wakeup(ticked);
-        effects.append(&mut self.effects);
+        std::mem::swap(&mut self.effects, effects);
     }
 
     /// Returns whether this master is the leader and its `TakeLead` has been applied.
     pub fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
+    }
+
+    /// Replaces the rules of `--acls`, for this and every later leadership.
+    pub fn set_acls(&mut self, acls: std::sync::Arc<crate::authorization::Acls>) {
+        self.config.acls = Some(acls);
     }
 
     /// Returns a snapshot of the leader-local state, in constant time.
@@ -271,6 +300,7 @@ impl Master {
             return;
         }
         self.sync_usage();
+        self.apply_backpressure();
         self.arm_allocation();
         self.update_allocator_gauges();
         if let Some(at_ms) = self.supervisor.next_deadline(&self.registry) {

@@ -23,6 +23,7 @@ impl Master {
         }
         self.check_connections();
         self.check_offer_table();
+        self.backlog.check_invariants();
     }
 
     /// Checks that the allocator matches the registry for every agent and framework that is not waiting to be loaded.

@@ -42,3 +42,4 @@ pub use fleet::{FleetCall, FleetCounters};
 pub use input::{ConnectionId, Input, MasterIdentity, Now, OperatorCall, ProposalId, RequestId};
 pub use local_view::LocalView;
 pub use metrics::{AllocationMetrics, LeaderMetrics, OperationMetrics};
+pub use tasks::backlog::launch_bytes;

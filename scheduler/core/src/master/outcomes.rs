@@ -57,6 +57,7 @@ impl Master {
     pub(super) fn on_proposal_failed(&mut self, proposal: ProposalId, unknown: bool, reason: &str) {
         let Some(pending) = self.proposals.take(proposal) else { return };
         self.log(LogLevel::Warn, "proposal failed", vec![("reason", reason.to_owned())]);
+        self.backlog.on_failed(proposal);
         self.has_unknown_outcome |= unknown;
         match pending {
             // These are idempotent, so they can be retried whatever the outcome.

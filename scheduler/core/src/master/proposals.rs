@@ -241,6 +241,9 @@ impl Master {
         self.proposals.last_id += 1;
         self.proposals.proposed_ms = self.now.cluster_ms;
         let proposal = self.proposals.last_id;
+        if let Pending::Launch(launch) = &pending {
+            self.backlog.on_proposed(proposal, launch);
+        }
         self.proposals.insert(proposal, pending);
         let envelope = Envelope {
             epoch: self.registry.epoch,

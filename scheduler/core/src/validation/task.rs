@@ -48,7 +48,16 @@ pub struct CheckedTask {
 /// Names the first invalid field.
 pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<CheckedTask, Rejection> {
     let mut info = task.clone();
-    check_ids(&info, context)?;
+    let parse_resources = validate_task_in_place(&mut info, context)?;
+    Ok(CheckedTask { info, parse_resources })
+}
+
+/// Like [`validate_task`], but completes the given task and returns only its resources.
+pub(crate) fn validate_task_in_place(
+    info: &mut TaskInfo,
+    context: &TaskContext<'_>,
+) -> Result<Resources, Rejection> {
+    check_ids(info, context)?;
     if let Some(field) = info.missing() {
         return Err(Rejection::new(format!("required field '{field}' is not set")));
     }
@@ -57,8 +66,8 @@ pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<Check
     if own.is_empty() {
         return Err(Rejection::new("'resources' is empty"));
     }
-    check_limits(&info, &own)?;
-    check_options(&mut info)?;
+    check_limits(info, &own)?;
+    check_options(info)?;
     if drain::parse_notice_ms(info.labels.as_ref()).is_none() {
         return Err(Rejection::new(format!(
             "the label '{}' must be a number of milliseconds",
@@ -98,7 +107,7 @@ pub fn validate_task(task: &TaskInfo, context: &TaskContext<'_>) -> Result<Check
             context.remaining
         )));
     }
-    Ok(CheckedTask { info, parse_resources: required })
+    Ok(required)
 }
 
 pub(super) fn check_ids(info: &TaskInfo, context: &TaskContext<'_>) -> Result<(), Rejection> {

@@ -69,7 +69,10 @@ impl Master {
     ) -> Result<FrameworkId, Rejection> {
         validation::validate_call(call)?;
         let id: FrameworkId = ids::from_wire(call.framework_id.as_ref());
-        let Some(record) = self.registry.frameworks.get(&id).filter(|record| !record.internal) else {
+        // The registry's copy of the ID compares by pointer with the keys of its tasks.
+        let Some((id, record)) =
+            self.registry.frameworks.get_key_value(&id).filter(|(_, record)| !record.internal)
+        else {
             return Err(Rejection::new(format!("framework {id} cannot be found")));
         };
         let known = record.info.as_ref().and_then(|info| info.principal.as_deref());
@@ -78,7 +81,7 @@ impl Master {
                 "framework {id} does not belong to the authenticated principal"
             )));
         }
-        let session = self.frameworks.get(&id).filter(|session| !session.removing);
+        let session = self.frameworks.get(id).filter(|session| !session.removing);
         let Some(live) = session.and_then(|session| session.stream.as_ref()) else {
             return Err(Rejection::with_kind(
                 RejectionKind::Forbidden,
@@ -90,7 +93,7 @@ impl Master {
             Some(given) if given != live.stream_id && !mutant!("old-instance-served") => {
                 Err(Rejection::new(format!("stream id '{given}' is not that of framework {id}'s stream")))
             }
-            Some(_) => Ok(id),
+            Some(_) => Ok(id.clone()),
         }
     }
 

@@ -103,6 +103,7 @@ impl Master {
         self.index_operations();
         for (proposal, outcome) in outcomes {
             let Some(pending) = self.proposals.take(proposal) else { continue };
+            self.backlog.on_applied(proposal, &outcome, self.now.cluster_ms, self.config.launch_window_bytes);
             if let Outcome::Stale { epoch } = outcome {
                 self.on_superseded(epoch);
                 // The proposal stays charged, because this leadership makes no more decisions.

@@ -2,7 +2,7 @@
 //!
 //! Unused resources return to the allocator with the call's decline filter.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_proto::resources::Resources;
 use tepui_proto::v1::offer::operation;
@@ -13,7 +13,7 @@ use super::accept_split::{self, AcceptStep};
 use super::lifecycle::OutstandingOffer;
 use super::operations::operation_event;
 use crate::abridged::abridged;
-use crate::ids::{self, AgentId, ExecutorId, FrameworkId, TaskKey};
+use crate::ids::{self, AgentId, ExecutorId, ExecutorKey, FrameworkId, TaskId, TaskKey};
 use crate::master::access::Subject;
 use crate::master::core::Master;
 use crate::master::proposals::{Pending, PendingLaunch, PendingOperation, PendingTask};
@@ -39,6 +39,9 @@ pub(crate) struct AcceptState {
     pub(crate) total: Resources,
     pub(crate) entries: Vec<AcceptStep>,
     pub(crate) tasks: Vec<PendingTask>,
+    task_ids: BTreeSet<TaskId>,
+    /// The executors of these tasks, and of the framework's uncommitted launches on the agent.
+    pending_executors: BTreeMap<ExecutorId, Box<PendingExecutor>>,
     /// Resources charged for each task, without allocation info.
     amounts: Vec<Resources>,
     /// Custom executors that these tasks start.
@@ -46,7 +49,20 @@ pub(crate) struct AcceptState {
     pub(crate) operations: Vec<PendingOperation>,
 }
 
+/// An executor as its first uncommitted task describes it.
+struct PendingExecutor {
+    info: ExecutorInfo,
+    share_cgroups: bool,
+}
+
 impl AcceptState {
+    fn index_executor(&mut self, task: &TaskInfo) {
+        let Some(info) = &task.executor else { return };
+        let share_cgroups = task_group::shares_cgroups(task.container.as_ref());
+        let entry = self.pending_executors.entry(ids::from_wire(info.executor_id.as_ref()));
+        entry.or_insert_with(|| Box::new(PendingExecutor { info: info.clone(), share_cgroups }));
+    }
+
     /// Records that this ACCEPT is charged for the task's executor, if it has one.
     fn add_new_executor(&mut self, checked: &CheckedTask) {
         let executor = checked.info.executor.as_ref();
@@ -81,10 +97,15 @@ impl Master {
             total: total.unwrap_or_default(),
             entries: Vec::new(),
             tasks: Vec::new(),
+            task_ids: BTreeSet::new(),
+            pending_executors: BTreeMap::new(),
             amounts: Vec::new(),
             new_executors: BTreeSet::new(),
             operations: Vec::new(),
         };
+        for launch in self.proposals.launches_on(&first.agent).filter(|launch| launch.framework == *id) {
+            launch.tasks.iter().for_each(|task| state.index_executor(&task.info));
+        }
         for operation in accept.operations {
             self.process_operation(&mut state, operation);
         }
@@ -114,7 +135,8 @@ impl Master {
             launch
         };
         if state.operations.is_empty() {
-            let items = state.entries.into_iter().filter_map(AcceptStep::into_launch).collect();
+            let mut items = Vec::with_capacity(state.entries.len());
+            items.extend(state.entries.into_iter().filter_map(AcceptStep::into_launch));
             for part in launch_split::split(items, state.tasks, state.amounts) {
                 let launch = Launch {
                     framework_id: id.as_str().to_owned(),
@@ -142,11 +164,13 @@ impl Master {
         let has_id = operation.id.is_some();
         match operation.r#type() {
             Type::Launch => {
-                for task in operation.launch.unwrap_or_default().task_infos {
+                let tasks = operation.launch.unwrap_or_default().task_infos;
+                state.tasks.reserve(tasks.len());
+                for task in tasks {
                     if has_id {
                         self.send_task_error(state, &task, Reason::TaskInvalid, LAUNCH_WITH_ID_ERROR);
                     } else {
-                        self.process_task(state, &task);
+                        self.process_task(state, task);
                     }
                 }
             }
@@ -164,15 +188,20 @@ impl Master {
         }
     }
 
-    fn process_task(&mut self, state: &mut AcceptState, task: &TaskInfo) {
+    fn is_id_in_use(&self, state: &AcceptState, task: &TaskInfo) -> bool {
+        let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
+        state.task_ids.contains(&key.task)
+            || self.proposals.has_task(&key)
+            || self.registry.tasks.contains_key(&key)
+    }
+
+    fn process_task(&mut self, state: &mut AcceptState, mut info: TaskInfo) {
+        let task = &mut info;
         if let Err(denial) = self.authorize_task(state, task) {
             self.send_task_error(state, task, Reason::TaskUnauthorized, &denial.reason);
             return;
         }
-        let key = TaskKey { framework: state.framework.clone(), task: ids::from_wire(task.task_id.as_ref()) };
-        let id_in_use = self.proposals.has_task(&key)
-            || self.registry.tasks.contains_key(&key)
-            || state.tasks.iter().any(|earlier| earlier.key == key);
+        let id_in_use = self.is_id_in_use(state, task);
         let live_executor = self.live_executor(state, task);
         let context = TaskContext {
             framework: &state.record,
@@ -182,8 +211,8 @@ impl Master {
             id_in_use,
             live_executor: live_executor.as_ref(),
         };
-        let checked = match validation::validate_task(task, &context) {
-            Ok(checked) => checked,
+        let checked = match validation::validate_task_in_place(task, &context) {
+            Ok(parse_resources) => CheckedTask { info, parse_resources },
             Err(rejection) => {
                 self.send_task_error(state, task, Reason::TaskInvalid, &rejection.reason);
                 return;
@@ -222,26 +251,24 @@ impl Master {
             self.large_tasks.insert(key.clone(), info.clone());
         }
         state.entries.push(AcceptStep::Launch(Box::new(item)));
+        state.task_ids.insert(key.task.clone());
+        state.index_executor(&info);
         state.tasks.push(PendingTask { key, info, killed: false, group });
     }
 
     /// Returns the executor with this task's executor ID, if it runs on the agent or an earlier task starts it.
     fn live_executor(&self, state: &AcceptState, task: &TaskInfo) -> Option<ExecutorInfo> {
         let executor_id: ExecutorId = ids::from_wire(task.executor.as_ref()?.executor_id.as_ref());
-        let has_same_id = |executor: &ExecutorInfo| {
-            ids::from_wire::<_, ExecutorId>(executor.executor_id.as_ref()) == executor_id
-        };
-        let in_call = state.tasks.iter().filter_map(|earlier| earlier.info.executor.clone());
-        let pending = self
-            .proposals
-            .launches_on(&state.agent)
-            .filter(|launch| launch.framework == state.framework)
-            .flat_map(|launch| launch.tasks.iter().filter_map(|task| task.info.executor.clone()));
+        if let Some(pending) = state.pending_executors.get(&executor_id) {
+            return Some(pending.info.clone());
+        }
         // Includes executors without tasks: an executor is alive until its agent reports that it exited.
-        let running = self.registry.executors_on(&state.agent);
-        let running = running.filter(|(key, _)| key.framework == state.framework);
-        let running = running.filter_map(|(_, record)| record.info.clone());
-        in_call.chain(pending).chain(running).find(has_same_id)
+        let key = ExecutorKey {
+            agent: state.agent.clone(),
+            framework: state.framework.clone(),
+            executor: executor_id,
+        };
+        self.registry.executors.get(&key)?.info.clone()
     }
 
     fn send_task_error(&mut self, state: &AcceptState, task: &TaskInfo, reason: Reason, message: &str) {

@@ -58,34 +58,34 @@ impl Master {
         let acknowledgement = Acknowledgement { agent: agent.clone(), task: key.clone(), uuid: uuid.clone() };
         let known = self.registry.tasks.get(key);
         if let Some(record) = known
-            && record.agent_id() != *agent
+            && record.agent != *agent
         {
             return Err(AcknowledgeError::WrongAgent { given: agent.clone(), actual: record.agent_id() });
         }
-        let is_last = self.last_uuid(key).is_some_and(|is_last| is_last == uuid);
+        let (is_last, sent, latest) = match (self.reports.pending(key), known) {
+            (Some(report), _) => {
+                (report.status.uuid.as_ref() == Some(&uuid), Some(report.status.state()), Some(report.latest))
+            }
+            (None, Some(row)) => {
+                (!uuid.is_empty() && *row.status_uuid() == *uuid, row.forwarded_state, Some(row.state()))
+            }
+            (None, None) => (false, None, None),
+        };
         if known.is_some() && !is_last {
-            if self.last_sent_state(key).is_none() {
+            if sent.is_none() {
                 return Err(AcknowledgeError::NoUpdateForwarded);
             }
-            if self.latest_state(key).is_some_and(TaskState::is_terminal) {
+            if latest.is_some_and(TaskState::is_terminal) {
                 // This may acknowledge a terminal update that an earlier leader forwarded and this one has not seen.
                 // That update would be lost if the agent forgot it now. The agent retries unacknowledged updates.
                 return Err(AcknowledgeError::NotLastUpdate);
             }
         }
-        if is_last && known.is_some() && self.last_sent_state(key).is_some_and(TaskState::is_terminal) {
+        if is_last && known.is_some() && sent.is_some_and(TaskState::is_terminal) {
             self.report_acknowledgement(acknowledgement);
         } else {
             self.forward_ack(acknowledgement);
         }
         Ok(stream)
-    }
-
-    /// Returns the latest state that the agent reported, whether or not the framework has received it yet.
-    fn latest_state(&self, key: &TaskKey) -> Option<TaskState> {
-        match self.reports.pending(key) {
-            Some(report) => Some(report.latest),
-            None => self.registry.tasks.get(key).map(|record| record.state()),
-        }
     }
 }

@@ -1,6 +1,8 @@
 //! Outcomes of proposed launches: sends committed tasks to their agent, and reports tasks that were rejected or killed
 //! before the commit.
 
+use std::collections::BTreeSet;
+
 use tepui_proto::tepui::agent_link::{Event, event};
 use tepui_proto::v1::{TaskGroupInfo, TaskInfo, TaskState, task_status::Reason};
 
@@ -25,7 +27,7 @@ impl Master {
         let is_driver = launch.tag.is_some();
         let mut tasks = launch.tasks;
         // Killing one task kills its whole task group.
-        let killed: Vec<u32> =
+        let killed: BTreeSet<u32> =
             tasks.iter().filter(|task| task.killed && task.group != 0).map(|task| task.group).collect();
         for task in tasks.iter_mut().filter(|task| killed.contains(&task.group)) {
             task.killed = true;

@@ -31,6 +31,10 @@ pub(crate) fn split(
     tasks: Vec<PendingTask>,
     amounts: Vec<Resources>,
 ) -> Vec<LaunchPart> {
+    let bytes = items.iter().map(Message::encoded_len).sum();
+    if !items.is_empty() && bytes <= MAX_PART_BYTES {
+        return vec![LaunchPart { items, tasks, amounts: amounts.iter().sum(), bytes }];
+    }
     let mut parts: Vec<LaunchPart> = Vec::new();
     for ((item, task), amount) in items.into_iter().zip(tasks).zip(amounts) {
         let bytes = item.encoded_len();

@@ -200,8 +200,9 @@ impl Master {
     /// may follow that.
     pub(crate) fn cancel_expected_resend(&mut self, agent: &AgentId, key: &TaskKey) {
         let request = self.reconcile_queue.take_awaiting_resend(agent, key);
-        let is_terminal = self.last_sent_state(key).is_some_and(TaskState::is_terminal);
-        if let Some(request) = request.filter(|_| !is_terminal) {
+        if let Some(request) = request
+            && !self.last_sent_state(key).is_some_and(TaskState::is_terminal)
+        {
             self.reconcile_queue.ready.insert(key.clone(), request);
             self.arm_reconcile_queue();
         }

@@ -5,6 +5,7 @@
 //! the framework.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,8 +26,8 @@ const MAX_EVENTS: usize = 4096;
 /// A batch is proposed early when it reaches this size. This is well below the log's entry limit, because an oversized
 /// entry is never committed.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// Bytes for the protobuf tag and length of an event in a batch.
-const EVENT_OVERHEAD: usize = 8;
+/// Bytes for the protobuf tags and lengths around an event in a batch.
+const EVENT_OVERHEAD: usize = 24;
 /// A status larger than this is recorded without the fields that its executor supplied.
 const MAX_STATUS_BYTES: usize = 64 << 10;
 /// Maximum characters recorded of the message of such a status.
@@ -40,11 +41,33 @@ pub(crate) struct Acknowledgement {
     pub(crate) uuid: Bytes,
 }
 
+/// One event of a batch. Decoded messages are large, so both kinds are behind pointers.
+#[derive(Debug)]
+enum Report {
+    /// Shared with the overlay.
+    Status(Arc<PendingReport>),
+    Other(Box<Observation>),
+}
+
+impl Report {
+    fn to_observed(&self) -> Observed {
+        let observation = match self {
+            Self::Status(report) => Observation::Status(ObservedStatus {
+                framework_id: report.key.framework.as_str().to_owned(),
+                status: Some(report.status.clone()),
+                latest_state: Some(report.latest as i32),
+            }),
+            Self::Other(observation) => (**observation).clone(),
+        };
+        Observed { observation: Some(observation) }
+    }
+}
+
 /// Reports that are committed in one log entry.
 #[derive(Debug, Default)]
 pub(crate) struct ReportBatch {
     number: u64,
-    events: Vec<Observed>,
+    events: Vec<Report>,
     /// Encoded size of the events.
     bytes: usize,
     /// Acknowledgements to forward once the batch is applied.
@@ -57,7 +80,7 @@ pub(crate) struct PendingReport {
     pub(crate) latest: TaskState,
     pub(crate) status: v1::TaskStatus,
     agent: AgentId,
-    batch: u64,
+    key: TaskKey,
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +90,7 @@ pub(crate) struct ReportBatcher {
     failed: Vec<ReportBatch>,
     /// Highest launch sequence number that each agent reported as accepted, not applied yet.
     accepted: BTreeMap<AgentId, u64>,
-    pending: BTreeMap<TaskKey, PendingReport>,
+    pending: BTreeMap<TaskKey, Arc<PendingReport>>,
     /// Tasks reported as terminal, by agent.
     terminated: BTreeMap<AgentId, BTreeSet<TaskKey>>,
     /// UUIDs of the terminal updates whose acknowledgements are not applied yet.
@@ -77,7 +100,7 @@ pub(crate) struct ReportBatcher {
 impl ReportBatcher {
     /// Returns the last report for a task, if it is not applied yet.
     pub(crate) fn pending(&self, key: &TaskKey) -> Option<&PendingReport> {
-        self.pending.get(key)
+        self.pending.get(key).map(|report| &**report)
     }
 
     /// Returns the agent's tasks that have terminated but still hold resources in the registry.
@@ -90,28 +113,11 @@ impl ReportBatcher {
         self.acknowledged.contains(uuid)
     }
 
-    fn insert(&mut self, key: &TaskKey, mut report: PendingReport) {
-        report.batch = self.open.number;
+    fn insert(&mut self, report: Arc<PendingReport>) {
         if report.latest.is_terminal() {
-            self.terminated.entry(report.agent.clone()).or_default().insert(key.clone());
+            self.terminated.entry(report.agent.clone()).or_default().insert(report.key.clone());
         }
-        self.pending.insert(key.clone(), report);
-    }
-
-    fn remove_batch(&mut self, batch: &ReportBatch) {
-        for event in &batch.events {
-            if let Some(Observation::Acknowledged(acknowledgement)) = &event.observation {
-                self.acknowledged.remove(&acknowledgement.uuid);
-            }
-            if let Some(Observation::Status(status)) = &event.observation
-                && let Some(id) = status.status.as_ref().and_then(|status| status.task_id.as_ref())
-            {
-                let key = TaskKey::new(status.framework_id.as_str(), id.value());
-                if self.pending.get(&key).is_some_and(|report| report.batch == batch.number) {
-                    self.remove(&key);
-                }
-            }
-        }
+        self.pending.insert(report.key.clone(), report);
     }
 
     fn remove(&mut self, key: &TaskKey) {
@@ -142,17 +148,14 @@ impl Master {
         latest: TaskState,
     ) {
         trim_status(&mut status);
-        self.reports
-            .insert(key, PendingReport { latest, status: status.clone(), agent: agent.clone(), batch: 0 });
+        let bytes = status.encoded_len() + key.framework.as_str().len();
+        let report = Arc::new(PendingReport { latest, status, agent: agent.clone(), key: key.clone() });
+        self.reports.insert(report.clone());
         if latest.is_terminal() {
             self.usage.mark_dirty(agent);
             self.large_tasks.remove(key);
         }
-        self.report(Observation::Status(ObservedStatus {
-            framework_id: key.framework.as_str().to_owned(),
-            status: Some(status),
-            latest_state: Some(latest as i32),
-        }));
+        self.push_report(Report::Status(report), bytes);
     }
 
     /// Adds an acknowledgement to the open batch and forwards it: immediately if the terminal status is already
@@ -185,6 +188,7 @@ impl Master {
 
     /// Records that the agent has checkpointed its launches up to `launch_seq`.
     pub(crate) fn report_accepted_launches(&mut self, agent: &AgentId, launch_seq: u64) {
+        self.backlog.confirm(agent, launch_seq);
         let known = self.registry.agents.get(agent).map_or(0, |record| record.accepted_launch_seq);
         if launch_seq <= known {
             return;
@@ -218,9 +222,13 @@ impl Master {
     }
 
     pub(crate) fn report(&mut self, observation: Observation) {
-        let observed = Observed { observation: Some(observation) };
-        self.reports.open.bytes += observed.encoded_len() + EVENT_OVERHEAD;
-        self.reports.open.events.push(observed);
+        let bytes = observation.encoded_len();
+        self.push_report(Report::Other(Box::new(observation)), bytes);
+    }
+
+    fn push_report(&mut self, report: Report, bytes: usize) {
+        self.reports.open.bytes += bytes + EVENT_OVERHEAD;
+        self.reports.open.events.push(report);
         if self.reports.open.events.len() >= MAX_EVENTS || self.reports.open.bytes >= MAX_BATCH_BYTES {
             self.propose_reports();
         } else {
@@ -248,7 +256,7 @@ impl Master {
         let accepted = std::mem::take(&mut self.reports.accepted);
         let accepted = accepted.into_iter().map(|(agent, launch_seq)| {
             let agent_id = agent.as_str().to_owned();
-            Observed { observation: Some(Observation::Accepted(ObservedAccept { agent_id, launch_seq })) }
+            Report::Other(Box::new(Observation::Accepted(ObservedAccept { agent_id, launch_seq })))
         });
         self.reports.open.events.extend(accepted);
         let number = self.reports.open.number + 1;
@@ -261,29 +269,28 @@ impl Master {
     }
 
     fn propose_batch(&mut self, batch: ReportBatch) {
-        let observe = Observe { events: batch.events.clone() };
+        let observe = Observe { events: batch.events.iter().map(Report::to_observed).collect() };
         self.propose(Operation::Observe(observe), Pending::Reports(batch));
     }
 
     pub(crate) fn on_reports_applied(&mut self, batch: ReportBatch) {
-        self.reports.remove_batch(&batch);
-        for event in &batch.events {
-            match &event.observation {
-                Some(Observation::Status(status)) => {
-                    if let Some(id) = status.status.as_ref().and_then(|status| status.agent_id.as_ref()) {
-                        self.usage.mark_dirty(&AgentId::from(id));
+        for event in batch.events {
+            match event {
+                Report::Status(report) => {
+                    if self.reports.pending.get(&report.key).is_some_and(|last| Arc::ptr_eq(last, &report)) {
+                        self.reports.remove(&report.key);
                     }
+                    self.usage.mark_dirty(&report.agent);
                 }
-                Some(Observation::ExecutorExited(exited)) => {
-                    self.usage.mark_dirty(&AgentId::from(exited.agent_id.as_str()));
-                }
-                Some(
-                    Observation::Acknowledged(_)
-                    | Observation::Accepted(_)
-                    | Observation::Resources(_)
-                    | Observation::OperationAcknowledged(_),
-                )
-                | None => {}
+                Report::Other(observation) => match &*observation {
+                    Observation::Acknowledged(acknowledgement) => {
+                        self.reports.acknowledged.remove(&acknowledgement.uuid);
+                    }
+                    Observation::ExecutorExited(exited) => {
+                        self.usage.mark_dirty(&AgentId::from(exited.agent_id.as_str()));
+                    }
+                    _ => {}
+                },
             }
         }
         for acknowledgement in batch.acknowledgements {

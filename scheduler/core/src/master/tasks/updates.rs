@@ -15,7 +15,9 @@ impl Master {
         mut status: v1::TaskStatus,
         latest: Option<TaskState>,
     ) {
-        let key = TaskKey { framework: framework.clone(), task: ids::from_wire(status.task_id.as_ref()) };
+        // The registry's copy of the ID compares by pointer with the keys of its tasks.
+        let shared_id = self.registry.frameworks.get_key_value(framework).map_or(framework, |(id, _)| id);
+        let key = TaskKey { framework: shared_id.clone(), task: ids::from_wire(status.task_id.as_ref()) };
         self.reconcile_queue.record_resend(agent, &key);
         status.agent_id.get_or_insert_with(|| agent.to_proto());
         let latest = latest.unwrap_or_else(|| status.state());
@@ -23,7 +25,7 @@ impl Master {
         let acknowledgement =
             uuid.clone().map(|uuid| Acknowledgement { agent: agent.clone(), task: key.clone(), uuid });
         let record = self.registry.tasks.get(&key).cloned();
-        if record.as_ref().is_some_and(|record| record.agent_id() != *agent) {
+        if record.as_ref().is_some_and(|record| record.agent != *agent) {
             // A task with the same ID runs on another agent. This copy was sent a kill, and its updates are not
             // forwarded.
             if let Some(acknowledgement) = acknowledgement {
@@ -43,7 +45,7 @@ impl Master {
         // A retried update may carry a newer latest state, such as a terminal one that frees resources.
         let known = self.reports.pending(&key).map(|report| report.latest);
         let known = known.or_else(|| record.as_ref().map(|record| record.state()));
-        let is_duplicate = uuid.is_some() && uuid == self.last_uuid(&key) && known == Some(latest);
+        let is_duplicate = uuid.is_some() && known == Some(latest) && uuid == self.last_uuid(&key);
         if !is_duplicate && (record.is_some() || self.proposals.has_task(&key)) {
             self.report_status(agent, &key, status.clone(), latest);
         }

@@ -4,6 +4,7 @@ mod accept;
 mod access;
 mod admission;
 mod agents;
+mod backpressure;
 mod display_state;
 mod drains;
 mod executors;

@@ -5,11 +5,15 @@ use tepui_proto::v1::offer::operation::LaunchGroup;
 use tepui_proto::v1::task_status::Reason;
 
 use super::AcceptState;
-use crate::ids::{self, ExecutorId, TaskKey};
+use crate::ids::ExecutorId;
 use crate::master::core::Master;
 use crate::master::offers::accept_split::AcceptStep;
 use crate::master::tasks::launch_split;
 use crate::validation::{self, GroupContext, TaskContext};
+
+pub(super) fn shares_cgroups(container: Option<&v1::ContainerInfo>) -> bool {
+    container.and_then(|container| container.linux_info.as_ref()?.share_cgroups).unwrap_or(true)
+}
 
 impl Master {
     pub(super) fn process_task_group(&mut self, state: &mut AcceptState, launch: LaunchGroup) {
@@ -25,19 +29,7 @@ impl Master {
             }
             return;
         }
-        let keys: Vec<TaskKey> = tasks
-            .iter()
-            .map(|task| TaskKey {
-                framework: state.framework.clone(),
-                task: ids::from_wire(task.task_id.as_ref()),
-            })
-            .collect();
-        let in_use = |key: &TaskKey| {
-            self.proposals.has_task(key)
-                || self.registry.tasks.contains_key(key)
-                || state.tasks.iter().any(|earlier| earlier.key == *key)
-        };
-        let id_in_use: Vec<bool> = keys.iter().map(in_use).collect();
+        let id_in_use: Vec<bool> = tasks.iter().map(|task| self.is_id_in_use(state, task)).collect();
         let live_executor = tasks.first().and_then(|task| self.live_executor(state, task));
         let context = GroupContext {
             task: TaskContext {
@@ -76,25 +68,15 @@ impl Master {
     /// the agent.
     fn shares_cgroups(&self, state: &AcceptState, task: Option<&v1::TaskInfo>) -> Option<bool> {
         let executor_id = task?.executor.as_ref()?.executor_id.as_ref()?;
-        let shares = |container: Option<&v1::ContainerInfo>| {
-            container.and_then(|container| container.linux_info.as_ref()?.share_cgroups).unwrap_or(true)
-        };
-        let launches =
-            self.proposals.launches_on(&state.agent).filter(|entry| entry.framework == state.framework);
-        let mut pending =
-            launches.flat_map(|launch| &launch.tasks).chain(&state.tasks).map(|entry| &entry.info);
-        let uses_executor = |info: &&v1::TaskInfo| {
-            info.executor.as_ref().is_some_and(|entry| entry.executor_id.as_ref() == Some(executor_id))
-        };
-        if let Some(info) = pending.find(uses_executor) {
-            return Some(shares(info.container.as_ref()));
+        if let Some(pending) = state.pending_executors.get(executor_id.value()) {
+            return Some(pending.share_cgroups);
         }
         let mut committed = self.registry.tasks_between(&state.framework, &state.agent);
         let is_executor = |id: &ExecutorId| id.as_str() == executor_id.value();
         let committed = committed
             .find(|row| row.executor.as_ref().is_some_and(is_executor))
             .and_then(|row| row.decode().task);
-        committed.map(|task| shares(task.container.as_ref()))
+        committed.map(|task| shares_cgroups(task.container.as_ref()))
     }
 
     /// Omits the `TaskInfo`s of a task group from the log if the group is too large. A group must be committed in a

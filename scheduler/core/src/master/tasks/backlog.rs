@@ -1,0 +1,160 @@
+//! Launch backpressure: accounts for the launches that agents have not confirmed yet, and pauses offers to the
+//! frameworks that fill the window. The runtime delays further launches while it is full.
+//!
+//! A launch counts from its proposal until its agent has checkpointed it. A silent agent cannot hold the window: its
+//! committed launches count for at most a quarter of it, and expire.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use prost::Message;
+use tepui_proto::v1::TaskInfo;
+
+use crate::ids::{AgentId, FrameworkId};
+use crate::master::core::Master;
+use crate::master::input::ProposalId;
+use crate::master::proposals::PendingLaunch;
+use crate::registry::Outcome;
+
+/// Approximate memory of a decoded task beyond its encoded size.
+const TASK_OVERHEAD_BYTES: usize = 4096;
+/// Time after its commit at which an unconfirmed launch stops counting.
+const CONFIRMATION_TIMEOUT_MS: u64 = 2_000;
+
+/// Returns the part of the launch window that a task takes.
+pub fn launch_bytes(task: &TaskInfo) -> usize {
+    task.encoded_len() + TASK_OVERHEAD_BYTES
+}
+
+#[derive(Debug)]
+struct UnconfirmedLaunch {
+    framework: FrameworkId,
+    bytes: usize,
+}
+
+/// The unconfirmed launches of this leadership.
+#[derive(Debug, Default)]
+pub(crate) struct LaunchBacklog {
+    proposed: BTreeMap<ProposalId, (AgentId, UnconfirmedLaunch)>,
+    /// Committed launches, each with its last launch sequence number, in that order.
+    sent: BTreeMap<AgentId, VecDeque<(u64, UnconfirmedLaunch)>>,
+    /// Expiry time, agent and sequence number of committed launches, earliest first.
+    deadlines: VecDeque<(u64, AgentId, u64)>,
+    by_framework: BTreeMap<FrameworkId, usize>,
+    bytes: usize,
+    /// Whether the totals changed in this turn.
+    changed: bool,
+    paused: BTreeSet<FrameworkId>,
+}
+
+impl LaunchBacklog {
+    pub(crate) fn on_proposed(&mut self, proposal: ProposalId, launch: &PendingLaunch) {
+        let bytes = launch.tasks.iter().map(|task| launch_bytes(&task.info)).sum();
+        if bytes > 0 && launch.tag.is_none() {
+            self.bytes += bytes;
+            self.changed = true;
+            *self.by_framework.entry(launch.framework.clone()).or_default() += bytes;
+            let unconfirmed = UnconfirmedLaunch { framework: launch.framework.clone(), bytes };
+            self.proposed.insert(proposal, (launch.agent.clone(), unconfirmed));
+        }
+    }
+
+    /// Releases a proposal that failed or whose outcome is unknown.
+    pub(crate) fn on_failed(&mut self, proposal: ProposalId) {
+        if let Some((_, launch)) = self.proposed.remove(&proposal) {
+            self.release(&launch.framework, launch.bytes);
+        }
+    }
+
+    pub(crate) fn on_applied(
+        &mut self,
+        proposal: ProposalId,
+        outcome: &Outcome,
+        now_ms: u64,
+        window_bytes: usize,
+    ) {
+        let (Outcome::Launched(results) | Outcome::Operated { launches: results, .. }) = outcome else {
+            return self.on_failed(proposal);
+        };
+        let Some(&launch_seq) = results.iter().flatten().max() else { return self.on_failed(proposal) };
+        let Some((agent, launch)) = self.proposed.remove(&proposal) else { return };
+        let on_agent = self.sent.get(&agent).into_iter().flatten().map(|(_, launch)| launch.bytes).sum();
+        let bytes = launch.bytes.min((window_bytes / 4).saturating_sub(on_agent));
+        self.release(&launch.framework, launch.bytes - bytes);
+        if bytes > 0 {
+            self.deadlines.push_back((now_ms + CONFIRMATION_TIMEOUT_MS, agent.clone(), launch_seq));
+            self.sent
+                .entry(agent)
+                .or_default()
+                .push_back((launch_seq, UnconfirmedLaunch { bytes, ..launch }));
+        }
+    }
+
+    /// Releases an agent's launches up to `launch_seq`.
+    pub(crate) fn confirm(&mut self, agent: &AgentId, launch_seq: u64) {
+        while let Some(sent) = self.sent.get_mut(agent)
+            && let Some((_, launch)) = sent.pop_front_if(|(last, _)| *last <= launch_seq)
+        {
+            if sent.is_empty() {
+                self.sent.remove(agent);
+            }
+            self.release(&launch.framework, launch.bytes);
+        }
+    }
+
+    fn release(&mut self, framework: &FrameworkId, bytes: usize) {
+        self.bytes -= bytes;
+        self.changed = true;
+        if let Some(own) = self.by_framework.get_mut(framework) {
+            *own -= bytes;
+            if *own == 0 {
+                self.by_framework.remove(framework);
+            }
+        }
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        let proposed = self.proposed.values().map(|(_, launch)| launch.bytes);
+        let sent = self.sent.values().flatten().map(|(_, launch)| launch.bytes);
+        assert_eq!(self.bytes, proposed.chain(sent).sum::<usize>(), "bytes of unconfirmed launches");
+        assert_eq!(
+            self.bytes,
+            self.by_framework.values().sum::<usize>(),
+            "unconfirmed launches by framework"
+        );
+        assert!(self.paused.iter().all(|id| self.by_framework.contains_key(id)), "paused without a launch");
+    }
+}
+
+impl Master {
+    /// Returns the free part of the launch window, in the unit of [`launch_bytes`].
+    pub fn launch_capacity(&self) -> usize {
+        self.config.launch_window_bytes.saturating_sub(self.backlog.bytes)
+    }
+
+    /// When the window is full, pauses offers to the frameworks with at least an average part of it. They resume when
+    /// half of it is free, or when all their own launches are confirmed.
+    pub(crate) fn apply_backpressure(&mut self) {
+        let (backlog, now_ms) = (&mut self.backlog, self.now.cluster_ms);
+        while let Some((_, agent, launch_seq)) =
+            backlog.deadlines.pop_front_if(|(at_ms, ..)| *at_ms <= now_ms)
+        {
+            backlog.confirm(&agent, launch_seq);
+        }
+        if !std::mem::take(&mut backlog.changed) {
+            return;
+        }
+        let window_bytes = self.config.launch_window_bytes;
+        let may_resume =
+            |id: &FrameworkId| backlog.bytes <= window_bytes / 2 || !backlog.by_framework.contains_key(id);
+        for id in backlog.paused.extract_if(.., may_resume) {
+            self.allocator.set_paused(&id, false);
+        }
+        if backlog.bytes >= window_bytes {
+            for (id, bytes) in &backlog.by_framework {
+                if bytes * backlog.by_framework.len() >= backlog.bytes && backlog.paused.insert(id.clone()) {
+                    self.allocator.set_paused(id, true);
+                }
+            }
+        }
+    }
+}
