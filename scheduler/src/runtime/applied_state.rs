@@ -5,13 +5,14 @@
 //! contents: outcomes by the number of proposals in flight, keys by the number of objects.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
 use tokio::sync::{Notify, watch};
 
+use crate::runtime::launch_gate::LaunchGate;
 use crate::runtime::register_waiters::RegisterWaiters;
 
 /// A registry with its position in the log.
@@ -54,6 +55,7 @@ pub(crate) struct AppliedState {
     on_apply: Notify,
     feeds: Vec<Arc<ChangeFeed>>,
     pub(crate) register_waiters: RegisterWaiters,
+    pub(crate) launch_gate: Arc<LaunchGate>,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
 }
@@ -91,6 +93,7 @@ impl AppliedState {
             on_apply: Notify::new(),
             feeds,
             register_waiters: RegisterWaiters::default(),
+            launch_gate: Arc::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),
         })
@@ -173,7 +176,14 @@ impl AppliedState {
     pub(crate) fn begin_session(&self, master_id: &str) -> Registry {
         let mut outbox = self.outbox();
         *outbox = Outbox { session: Session::Starting(master_id.to_owned()), ..Outbox::default() };
+        self.feeds.iter().for_each(|feed| feed.set_paused(false));
         self.latest.load().registry.clone()
+    }
+
+    /// Pauses a feed until this master is elected, unless it is the leader.
+    pub(crate) fn pause_on_standby(&self, feed: &ChangeFeed) {
+        let outbox = self.outbox();
+        feed.set_paused(matches!(outbox.session, Session::None));
     }
 
     /// Stops collecting outcomes.
@@ -249,6 +259,7 @@ impl Outbox {
 pub(crate) struct ChangeFeed {
     dirty: Mutex<DirtyKeys>,
     ready: Notify,
+    paused: AtomicBool,
 }
 
 #[derive(Default)]
@@ -267,8 +278,16 @@ pub(crate) struct ChangeBatch {
 }
 
 impl ChangeFeed {
+    /// A paused feed discards keys. It still wakes its consumer, so that it lets go of old registries.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Ordering::SeqCst);
+    }
+
     /// Adds keys that are not already queued.
     pub(crate) fn extend(&self, changes: impl IntoIterator<Item = Change>) {
+        if self.paused.load(Ordering::SeqCst) {
+            return self.ready.notify_one();
+        }
         let mut any = false;
         {
             let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);
@@ -369,6 +388,17 @@ mod tests {
                 assert_eq!(registry.epoch, keys);
             }
         });
+    }
+
+    #[test]
+    fn a_feed_that_is_paused_on_a_standby_has_all_keys_since_the_election() {
+        let feed = Arc::new(ChangeFeed::default());
+        let applied_state = AppliedState::new(vec![feed.clone()]);
+        applied_state.pause_on_standby(&feed);
+        applied_state.notify_changes([Change::Driver("early".to_owned())]);
+        applied_state.begin_session("new");
+        applied_state.notify_changes([Change::Leadership]);
+        assert_eq!(feed.take(9).keys, [Change::Leadership]);
     }
 
     #[test]

@@ -101,6 +101,11 @@ impl EffectRunner {
                 Effect::Log(event) => log(&event),
             }
         }
+        while let Some(connection) = self.streams.evict_largest() {
+            tracing::warn!(connection, "disconnected the slowest consumer: the stream queues are full");
+            self.slow_consumers.push(connection);
+        }
+        self.streams.flush();
         if !touched.is_empty() {
             self.applied_state.notify_changes(touched);
         }
@@ -114,9 +119,9 @@ impl EffectRunner {
         request
     }
 
-    /// Takes the slow consumers that were disconnected since the last call.
-    pub(crate) fn take_slow_consumers(&mut self) -> Vec<ConnectionId> {
-        std::mem::take(&mut self.slow_consumers)
+    /// Takes one of the slow consumers that were disconnected.
+    pub(crate) fn next_slow_consumer(&mut self) -> Option<ConnectionId> {
+        self.slow_consumers.pop()
     }
 
     /// Returns the number of proposals that await their outcome.
@@ -181,7 +186,7 @@ impl EffectRunner {
     }
 
     fn push(&mut self, connection: ConnectionId, record: Bytes) {
-        if self.streams.push(connection, record).is_err() {
+        if self.streams.enqueue(connection, record).is_err() {
             tracing::warn!(connection, "disconnected a slow consumer: its stream queue is full");
             self.slow_consumers.push(connection);
         }

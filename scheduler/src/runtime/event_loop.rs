@@ -241,6 +241,7 @@ impl EventLoop {
         self.session = None;
         self.parts.runner.end_session();
         self.parts.applied_state.end_session();
+        self.parts.applied_state.launch_gate.set_capacity(None);
         self.parts.applied_state.publish_local(None);
         self.effects.clear();
         (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
@@ -291,6 +292,10 @@ impl EventLoop {
             self.draining = true;
             return;
         }
+        if let Message::Acls(acls) = message {
+            self.parts.master.set_acls(acls);
+            return;
+        }
         if let Message::Whitelist(hosts) = message {
             self.parts.whitelist.clone_from(&hosts);
             (self.follow_at, self.has_whitelist) = (Some(Instant::now()), false);
@@ -312,13 +317,21 @@ impl EventLoop {
             self.handle_input(Input::VoterLevel(level));
             return;
         }
-        if let Message::Calls { calls, stream_id, principal } = message {
-            for (call, reply) in calls {
-                let request = self.parts.runner.expect_reply(reply);
-                let (stream_id, principal) = (stream_id.clone(), principal.clone());
-                self.handle_input(Input::Call { request, stream_id, call, principal });
-            }
-            return;
+        // The rest of the message, with its charge, is dropped only after the turn.
+        if let Message::Calls { calls, stream_id, principal, .. } = message {
+            let runner = &mut self.parts.runner;
+            let calls: Vec<_> =
+                calls.into_iter().map(|(call, reply)| (runner.expect_reply(reply), call)).collect();
+            self.run_turn(|master, now, effects| {
+                master.handle_calls(
+                    now,
+                    &mut calls.into_iter(),
+                    stream_id.as_deref(),
+                    principal.as_deref(),
+                    effects,
+                );
+            });
+            return self.report_slow_consumers();
         }
         if let Message::Subscribe { opened, .. } | Message::AgentRegister { opened, .. } = &message
             && opened.is_closed()
@@ -329,18 +342,19 @@ impl EventLoop {
         }
         let runner = &mut self.parts.runner;
         let input = match message {
-            Message::Subscribe { call, principal, driver_token, media, wording, opened } => {
+            Message::Subscribe { call, principal, driver_token, media, wording, opened, .. } => {
                 let (connection, receiver) = runner.streams.open_with_wording(media, wording);
                 let stream_id = uuid::Uuid::new_v4().to_string();
                 // If the client has already disconnected, dropping the inlet reports the connection as closed.
                 let _ = opened.send(OpenedStream { stream_id: stream_id.clone(), receiver });
                 Input::Subscribe { connection, stream_id, call: *call, principal, driver_token }
             }
-            Message::Call { call, stream_id, principal, reply } => {
+            Message::Call { call, stream_id, principal, reply, .. } => {
                 Input::Call { request: runner.expect_reply(reply), stream_id, call: *call, principal }
             }
-            Message::AgentRegister { call, opened } => {
+            Message::AgentRegister { call, opened, .. } => {
                 let (connection, receiver) = runner.streams.open(tepui_proto::MediaType::Protobuf);
+                let receiver = receiver.coalesced();
                 let stream_id = uuid::Uuid::new_v4().to_string();
                 let _ = opened.send(OpenedStream { stream_id: stream_id.clone(), receiver });
                 match call.r#type() {
@@ -348,16 +362,17 @@ impl EventLoop {
                     _ => Input::AgentRegister { connection, stream_id, call: *call },
                 }
             }
-            Message::AgentCall { call, stream_id, reply } => {
+            Message::AgentCall { call, stream_id, reply, .. } => {
                 Input::AgentCall { request: runner.expect_reply(reply), stream_id, call: *call }
             }
-            Message::Operator { call, principal, driver_token, reply } => {
+            Message::Operator { call, principal, driver_token, reply, .. } => {
                 Input::Operator { request: runner.expect_reply(reply), call: *call, principal, driver_token }
             }
             Message::Commit { operation, proposed } => return self.commit(*operation, proposed),
             Message::ConsistencyCheck(checkpoint) => Input::ConsistencyCheck(checkpoint),
             Message::Drain
             | Message::Whitelist(_)
+            | Message::Acls(_)
             | Message::VoterLevel(_)
             | Message::Masters(_)
             | Message::Barrier(_)
@@ -378,31 +393,37 @@ impl EventLoop {
     /// Handles one input and performs its effects. Slow consumers that those effects disconnect are reported to the
     /// core immediately.
     fn handle_input(&mut self, input: Input) {
+        self.run_turn(|master, now, effects| master.handle(now, input, effects));
+        self.report_slow_consumers();
+    }
+
+    fn report_slow_consumers(&mut self) {
+        while let Some(connection) = self.parts.runner.next_slow_consumer() {
+            self.run_turn(|master, now, effects| {
+                master.handle(now, Input::ConnectionClosed { connection }, effects)
+            });
+        }
+    }
+
+    fn run_turn(&mut self, turn: impl FnOnce(&mut Master, Now, &mut Vec<Effect>)) {
         let Some(session) = &mut self.session else { return };
         let Parts { master, runner, metrics, applied_state, .. } = &mut self.parts;
-        let mut next = Some(input);
-        let mut slow = Vec::new();
-        while let Some(input) = next.take() {
-            let started = Instant::now();
-            let before = master.allocation_metrics();
-            master.handle(session.clock.now(started), input, &mut self.effects);
-            let elapsed = started.elapsed();
-            metrics.turn_seconds.observe(elapsed.as_secs_f64());
-            let after = master.allocation_metrics();
-            if after.slices > before.slices {
-                session.allocation_time += elapsed;
-            }
-            if after.runs > before.runs {
-                runner
-                    .stats
-                    .record_allocation(std::mem::take(&mut session.allocation_time), after.latency_ms);
-            }
-            // Publish before sending anything, so that a client that receives an event can also read its result.
-            applied_state.publish_local(Some(master.local_view()));
-            runner.perform(&mut self.effects, &session.lead, &mut session.clock);
-            slow.extend(runner.take_slow_consumers());
-            next = slow.pop().map(|connection| Input::ConnectionClosed { connection });
+        let started = Instant::now();
+        let before = master.allocation_metrics();
+        turn(master, session.clock.now(started), &mut self.effects);
+        let elapsed = started.elapsed();
+        metrics.turn_seconds.observe(elapsed.as_secs_f64());
+        let after = master.allocation_metrics();
+        if after.slices > before.slices {
+            session.allocation_time += elapsed;
         }
+        if after.runs > before.runs {
+            runner.stats.record_allocation(std::mem::take(&mut session.allocation_time), after.latency_ms);
+        }
+        // Publish before sending anything, so that a client that receives an event can also read its result.
+        applied_state.publish_local(Some(master.local_view()));
+        runner.perform(&mut self.effects, &session.lead, &mut session.clock);
+        applied_state.launch_gate.set_capacity(Some(master.launch_capacity()));
     }
 
     /// Publishes this master's role and updates the gauges.
@@ -436,20 +457,25 @@ mod tests {
     use tepui_proto::v1::scheduler::Call;
 
     use super::*;
-    use crate::runtime::handle::MAX_BATCH_CALLS;
+    use crate::runtime::handle::{Charge, MAX_BATCH_CALLS};
 
     #[test]
     fn batched_calls_do_not_lengthen_an_iteration() {
         let batched = |_| {
             let calls = (0..MAX_BATCH_CALLS).map(|_| (Call::default(), oneshot::channel().0)).collect();
-            Message::Calls { calls, stream_id: None, principal: None }
+            Message::Calls { calls, stream_id: None, principal: None, _charge: Charge::new(None) }
         };
         let batched: Vec<Message> = (0..MESSAGES_PER_TURN).map(batched).collect();
         assert_eq!(count_for_turn(&batched), MESSAGES_PER_TURN / MAX_BATCH_CALLS as usize);
         let of_agent = |_| {
             let more = (1..MAX_BATCH_CALLS).map(|_| agent_link::Call::default()).collect();
             let call = Box::new(agent_link::Call { more, ..Default::default() });
-            Message::AgentCall { call, stream_id: None, reply: oneshot::channel().0 }
+            Message::AgentCall {
+                call,
+                stream_id: None,
+                reply: oneshot::channel().0,
+                _charge: Charge::new(None),
+            }
         };
         let of_agents: Vec<Message> = (0..MESSAGES_PER_TURN).map(of_agent).collect();
         assert_eq!(count_for_turn(&of_agents), MESSAGES_PER_TURN / MAX_BATCH_CALLS as usize);

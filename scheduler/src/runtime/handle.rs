@@ -15,6 +15,7 @@ use tepui_scheduler_core::{Operation, OperatorCall, Reply};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::runtime::commit::{CommitError, PendingCommit};
+use crate::runtime::launch_gate::LaunchTicket;
 use crate::runtime::streams::StreamReceiver;
 use crate::runtime::wording::Wording;
 
@@ -36,6 +37,19 @@ pub(crate) struct OpenedStream {
     pub(crate) receiver: StreamReceiver,
 }
 
+/// The budgets that a queued message holds. They bound the queue in bytes, also after its client has given up.
+pub(crate) struct Charge {
+    _memory: Option<Arc<dyn Send + Sync>>,
+    _launches: Option<LaunchTicket>,
+}
+
+impl Charge {
+    /// Takes a share in the budgets of the current HTTP request.
+    pub(crate) fn new(launches: Option<LaunchTicket>) -> Charge {
+        Charge { _memory: tepui_http::budget::hold_call(), _launches: launches }
+    }
+}
+
 /// Input message of the event loop.
 pub(crate) enum Message {
     Subscribe {
@@ -45,33 +59,39 @@ pub(crate) enum Message {
         media: MediaType,
         wording: Wording,
         opened: oneshot::Sender<OpenedStream>,
+        _charge: Charge,
     },
     Call {
         call: Box<scheduler::Call>,
         stream_id: Option<String>,
         principal: Option<String>,
         reply: oneshot::Sender<Reply>,
+        _charge: Charge,
     },
     /// A batch of calls from one framework, in order.
     Calls {
         calls: Vec<(scheduler::Call, oneshot::Sender<Reply>)>,
         stream_id: Option<String>,
         principal: Option<String>,
+        _charge: Charge,
     },
     AgentRegister {
         call: Box<agent_link::Call>,
         opened: oneshot::Sender<OpenedStream>,
+        _charge: Charge,
     },
     AgentCall {
         call: Box<agent_link::Call>,
         stream_id: Option<String>,
         reply: oneshot::Sender<Reply>,
+        _charge: Charge,
     },
     Operator {
         call: Box<OperatorCall>,
         principal: Option<String>,
         driver_token: Option<String>,
         reply: oneshot::Sender<Reply>,
+        _charge: Charge,
     },
     /// An operation that is proposed without the core.
     Commit {
@@ -80,6 +100,8 @@ pub(crate) enum Message {
     },
     /// The hosts whose agents may be offered; `None` allows all.
     Whitelist(Option<BTreeSet<String>>),
+    /// The reloaded rules of `--acls`.
+    Acls(std::sync::Arc<crate::security::Acls>),
     /// The feature level that every voter supports.
     VoterLevel(u32),
     /// The state hashes that the masters reported for an earlier consistency check.
@@ -145,8 +167,19 @@ impl EventLoopHandle {
     ) -> Result<OpenedStream, Unavailable> {
         let (opened, response) = oneshot::channel();
         let call = Box::new(call);
-        self.request(Message::Subscribe { call, principal, driver_token, media, wording, opened }, response)
-            .await
+        self.request(
+            Message::Subscribe {
+                call,
+                principal,
+                driver_token,
+                media,
+                wording,
+                opened,
+                _charge: Charge::new(None),
+            },
+            response,
+        )
+        .await
     }
 
     /// Submits a framework call other than SUBSCRIBE.
@@ -155,9 +188,14 @@ impl EventLoopHandle {
         call: scheduler::Call,
         stream_id: Option<String>,
         principal: Option<String>,
+        ticket: Option<LaunchTicket>,
     ) -> Result<Reply, Unavailable> {
         let (reply, response) = oneshot::channel();
-        self.request(Message::Call { call: Box::new(call), stream_id, principal, reply }, response).await
+        self.request(
+            Message::Call { call: Box::new(call), stream_id, principal, reply, _charge: Charge::new(ticket) },
+            response,
+        )
+        .await
     }
 
     /// Submits a batch of at most [`MAX_BATCH_CALLS`] calls, each handled as if sent alone. Returns the replies in the
@@ -167,11 +205,12 @@ impl EventLoopHandle {
         calls: Vec<scheduler::Call>,
         stream_id: Option<String>,
         principal: Option<String>,
+        ticket: Option<LaunchTicket>,
     ) -> Result<Vec<Reply>, Unavailable> {
         let (senders, mut responses): (Vec<_>, Vec<_>) = calls.iter().map(|_| oneshot::channel()).unzip();
         let calls = calls.into_iter().zip(senders).collect();
         let exchange = async {
-            let message = Message::Calls { calls, stream_id, principal };
+            let message = Message::Calls { calls, stream_id, principal, _charge: Charge::new(ticket) };
             self.messages.send(message).await.map_err(|_| Unavailable)?;
             let mut replies = Vec::with_capacity(responses.len());
             // Await the last reply first: it arrives last, so this task wakes only once.
@@ -188,7 +227,11 @@ impl EventLoopHandle {
     pub(crate) async fn agent_register(&self, call: agent_link::Call) -> Result<OpenedStream, Unavailable> {
         let _waiting = AgentPendingGuard::new(&self.agent_pending);
         let (opened, response) = oneshot::channel();
-        self.request(Message::AgentRegister { call: Box::new(call), opened }, response).await
+        self.request(
+            Message::AgentRegister { call: Box::new(call), opened, _charge: Charge::new(None) },
+            response,
+        )
+        .await
     }
 
     /// Submits an agent call that does not open a stream.
@@ -199,7 +242,8 @@ impl EventLoopHandle {
     ) -> Result<Reply, Unavailable> {
         let _waiting = AgentPendingGuard::new(&self.agent_pending);
         let (reply, response) = oneshot::channel();
-        let message = Message::AgentCall { call: Box::new(call), stream_id, reply };
+        let message =
+            Message::AgentCall { call: Box::new(call), stream_id, reply, _charge: Charge::new(None) };
         self.request_with_timeout(AGENT_REPLY_TIMEOUT, message, response).await
     }
 
@@ -211,8 +255,17 @@ impl EventLoopHandle {
         driver_token: Option<String>,
     ) -> Result<Reply, Unavailable> {
         let (reply, response) = oneshot::channel();
-        self.request(Message::Operator { call: Box::new(call), principal, driver_token, reply }, response)
-            .await
+        self.request(
+            Message::Operator {
+                call: Box::new(call),
+                principal,
+                driver_token,
+                reply,
+                _charge: Charge::new(None),
+            },
+            response,
+        )
+        .await
     }
 
     /// Commits a change of the security state.
@@ -233,6 +286,14 @@ impl EventLoopHandle {
     /// Sets the hosts whose agents may be offered.
     pub(crate) async fn set_whitelist(&self, hosts: Option<BTreeSet<String>>) -> Result<(), Unavailable> {
         self.messages.send(Message::Whitelist(hosts)).await.map_err(|_| Unavailable)
+    }
+
+    /// Replaces the core's ACLs.
+    pub(crate) async fn set_acls(
+        &self,
+        acls: std::sync::Arc<crate::security::Acls>,
+    ) -> Result<(), Unavailable> {
+        self.messages.send(Message::Acls(acls)).await.map_err(|_| Unavailable)
     }
 
     /// Reports the feature level that all voters support.

@@ -12,6 +12,7 @@ pub(crate) mod event_loop;
 pub(crate) mod events;
 pub(crate) mod feature_level;
 pub(crate) mod handle;
+pub(crate) mod launch_gate;
 pub(crate) mod operator_events;
 pub(crate) mod read_view;
 pub(crate) mod regions;

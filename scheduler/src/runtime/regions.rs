@@ -67,7 +67,11 @@ fn compare(own: Option<&DomainInfo>, registry: &Registry, status: &Status) -> Re
     {
         return RegionCheck::Consistent;
     }
-    let leader_name = format!("the leading master {} ({}:{})", leader.node_id, leader.hostname, leader.port);
+    let leader_name = format!(
+        "the leading master {} ({})",
+        leader.node_id,
+        tepui_proto::address::join(&leader.hostname, leader.port)
+    );
     match (region(own), region(leader.domain.as_ref())) {
         (None, None) => RegionCheck::Consistent,
         (Some(own), Some(other)) if own == other => RegionCheck::Consistent,

@@ -8,11 +8,11 @@
 //!            └──────────── Closed ◀──────────────┘
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,8 +21,12 @@ use tokio::sync::mpsc;
 
 use crate::runtime::wording::Wording;
 
-/// The first records of a stream are coalesced until they reach this size.
-const COALESCE_BYTES: usize = 4096;
+/// Maximum size of a chunk of several records.
+const COALESCE_BYTES: usize = 32 << 10;
+/// All queues together may hold this many times the byte limit of one.
+const TOTAL_LIMIT_FACTOR: usize = 8;
+/// Number of records that an empty queue keeps room for.
+const IDLE_CAPACITY: usize = 8;
 
 /// Connection ID, unique within this process.
 pub(crate) type ConnectionId = u64;
@@ -39,25 +43,84 @@ pub(crate) struct StreamTable {
     next: ConnectionId,
     limits: QueueLimits,
     open: BTreeMap<ConnectionId, StreamSender>,
+    /// Closed connections with unsent records.
+    closing: BTreeMap<ConnectionId, SharedQueue>,
+    total_bytes: Arc<AtomicUsize>,
+    /// The receivers to wake at the next flush.
+    wakers: Vec<Waker>,
     /// Each connection sends its ID here exactly once, so the number of open connections bounds the queue.
     closed_tx: mpsc::UnboundedSender<ConnectionId>,
 }
 
-struct StreamSender {
+#[derive(Default)]
+struct RecordQueue {
     /// Records, each with the size that it was charged against the byte limit.
-    records: mpsc::Sender<(Bytes, usize)>,
-    queued_bytes: Arc<AtomicUsize>,
+    records: VecDeque<(Bytes, usize)>,
+    bytes: usize,
+    total_bytes: Arc<AtomicUsize>,
+    closed: bool,
+    waker: Option<Waker>,
+}
+
+type SharedQueue = Arc<Mutex<RecordQueue>>;
+
+fn lock(queue: &SharedQueue) -> MutexGuard<'_, RecordQueue> {
+    queue.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RecordQueue {
+    fn pop(&mut self) -> Option<Bytes> {
+        let (record, charged) = self.records.pop_front()?;
+        self.bytes -= charged;
+        self.total_bytes.fetch_sub(charged, Ordering::Relaxed);
+        if self.records.is_empty() {
+            self.records.shrink_to(IDLE_CAPACITY);
+        }
+        Some(record)
+    }
+
+    fn pop_coalesced(&mut self) -> Option<Bytes> {
+        let mut bytes = 0;
+        let fitting = self.records.iter().take_while(|(record, _)| {
+            bytes += record.len();
+            bytes <= COALESCE_BYTES
+        });
+        let count @ 2.. = fitting.count() else { return self.pop() };
+        let mut chunk = Vec::with_capacity(bytes.min(COALESCE_BYTES));
+        (0..count).filter_map(|_| self.pop()).for_each(|record| chunk.extend_from_slice(&record));
+        Some(chunk.into())
+    }
+
+    /// Closes the queue and frees its records.
+    fn discard(&mut self) {
+        self.closed = true;
+        while self.pop().is_some() {}
+    }
+}
+
+struct StreamSender {
+    queue: SharedQueue,
     media: MediaType,
     wording: Wording,
+}
+
+impl Drop for StreamSender {
+    fn drop(&mut self) {
+        let mut queue = lock(&self.queue);
+        queue.closed = true;
+        let waker = queue.waker.take();
+        drop(queue);
+        waker.into_iter().for_each(Waker::wake);
+    }
 }
 
 /// The receiving end of a connection. Dropping it reports the connection as closed.
 pub(crate) struct StreamReceiver {
     id: ConnectionId,
-    records: mpsc::Receiver<(Bytes, usize)>,
+    queue: SharedQueue,
+    coalesce: bool,
     /// Records that `ready` has already dequeued.
     first: Option<Bytes>,
-    queued_bytes: Arc<AtomicUsize>,
     closed_tx: mpsc::UnboundedSender<ConnectionId>,
 }
 
@@ -69,7 +132,8 @@ impl StreamTable {
     /// Creates an empty table. The receiver yields the ID of each connection that is closed by either side.
     pub(crate) fn new(limits: QueueLimits) -> (StreamTable, mpsc::UnboundedReceiver<ConnectionId>) {
         let (closed_tx, closed) = mpsc::unbounded_channel();
-        (StreamTable { next: 1, limits, open: BTreeMap::new(), closed_tx }, closed)
+        let (open, closing, total_bytes, wakers) = Default::default();
+        (StreamTable { next: 1, limits, open, closing, total_bytes, wakers, closed_tx }, closed)
     }
 
     /// Opens a connection whose records are encoded as `media`.
@@ -85,20 +149,12 @@ impl StreamTable {
     ) -> (ConnectionId, StreamReceiver) {
         let id = self.next;
         self.next += 1;
-        let (sender, receiver) = mpsc::channel(self.limits.records);
-        let queued_bytes = Arc::new(AtomicUsize::new(0));
-        self.open
-            .insert(id, StreamSender { records: sender, queued_bytes: queued_bytes.clone(), media, wording });
-        (
-            id,
-            StreamReceiver {
-                id,
-                records: receiver,
-                first: None,
-                queued_bytes,
-                closed_tx: self.closed_tx.clone(),
-            },
-        )
+        let queue = Arc::new(Mutex::new(RecordQueue {
+            total_bytes: self.total_bytes.clone(),
+            ..RecordQueue::default()
+        }));
+        self.open.insert(id, StreamSender { queue: queue.clone(), media, wording });
+        (id, StreamReceiver { id, queue, coalesce: false, first: None, closed_tx: self.closed_tx.clone() })
     }
 
     /// Returns the media type of an open connection.
@@ -116,33 +172,62 @@ impl StreamTable {
     /// # Errors
     /// [`TooSlow`] if the queue is full; the connection is then closed.
     pub(crate) fn push(&mut self, id: ConnectionId, record: Bytes) -> Result<(), TooSlow> {
+        let result = self.enqueue(id, record);
+        self.flush();
+        result
+    }
+
+    /// Like [`Self::push`], but wakes the receiver only at the next flush, so that it writes many records at once.
+    pub(crate) fn enqueue(&mut self, id: ConnectionId, record: Bytes) -> Result<(), TooSlow> {
         let Some(stream) = self.open.get(&id) else { return Ok(()) };
+        let mut queue = lock(&stream.queue);
+        if queue.closed {
+            return Ok(());
+        }
         // A record larger than the byte limit is accepted into an empty queue, or it could never be delivered. It is
         // charged one byte, or no record could follow it until it has been sent.
-        let was_empty = stream.queued_bytes.load(Ordering::Relaxed) == 0;
-        let length = if was_empty && record.len() > self.limits.bytes { 1 } else { record.len() };
-        let queued = stream.queued_bytes.fetch_add(length, Ordering::Relaxed);
-        if queued + length > self.limits.bytes {
-            self.open.remove(&id);
+        let length = if queue.bytes == 0 && record.len() > self.limits.bytes { 1 } else { record.len() };
+        if queue.bytes + length > self.limits.bytes || queue.records.len() >= self.limits.records {
+            drop(queue);
+            self.close(id);
             return Err(TooSlow);
         }
-        match stream.records.try_send((record, length)) {
-            Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-            Err(mpsc::error::TrySendError::Full(_)) => {
-                self.open.remove(&id);
-                Err(TooSlow)
-            }
+        queue.bytes += length;
+        self.total_bytes.fetch_add(length, Ordering::Relaxed);
+        queue.records.push_back((record, length));
+        self.wakers.extend(queue.waker.take());
+        Ok(())
+    }
+
+    pub(crate) fn flush(&mut self) {
+        self.wakers.drain(..).for_each(Waker::wake);
+    }
+
+    /// If all queues together exceed their limit, closes the connection with the largest one and discards its records.
+    pub(crate) fn evict_largest(&mut self) -> Option<ConnectionId> {
+        if self.total_bytes.load(Ordering::Relaxed) <= self.limits.bytes.saturating_mul(TOTAL_LIMIT_FACTOR) {
+            return None;
         }
+        let queues = self.open.iter().map(|(id, stream)| (id, &stream.queue)).chain(&self.closing);
+        let (&id, queue) = queues.max_by_key(|(_, queue)| lock(queue).bytes)?;
+        lock(queue).discard();
+        self.close(id);
+        Some(id)
     }
 
     /// Closes a connection once its queued records have been sent. Returns whether it was open.
     pub(crate) fn close(&mut self, id: ConnectionId) -> bool {
-        self.open.remove(&id).is_some()
+        let open = self.open.remove(&id);
+        let queue = open.as_ref().map(|stream| stream.queue.clone()).or_else(|| self.closing.remove(&id));
+        self.closing.extend(queue.filter(|queue| lock(queue).bytes > 0).map(|queue| (id, queue)));
+        open.is_some()
     }
 
     /// Closes all connections.
     pub(crate) fn close_all(&mut self) {
-        self.open.clear();
+        while let Some(&id) = self.open.keys().next() {
+            self.close(id);
+        }
     }
 
     /// Returns the number of open connections.
@@ -152,37 +237,36 @@ impl StreamTable {
 }
 
 impl StreamReceiver {
+    /// Joins queued records into larger chunks. Some Mesos clients need one chunk per record.
+    pub(crate) fn coalesced(mut self) -> StreamReceiver {
+        self.coalesce = true;
+        self
+    }
+
     /// Polls for the next record; `None` marks the end of the stream.
     pub(crate) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(first));
         }
-        self.records.poll_recv(context).map(|record| {
-            let (bytes, counted) = record?;
-            self.queued_bytes.fetch_sub(counted, Ordering::Relaxed);
-            Some(bytes)
-        })
+        let mut queue = lock(&self.queue);
+        let chunk = if self.coalesce { queue.pop_coalesced() } else { queue.pop() };
+        if chunk.is_none() && !queue.closed {
+            queue.waker = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(chunk)
     }
 
-    /// Waits at most `timeout` for a record or the end of the stream. Records already queued behind the first are
-    /// coalesced with it.
+    /// Waits at most `timeout` for a record or the end of the stream.
     pub(crate) async fn ready(&mut self, timeout: Duration) {
         let next = poll_fn(|context| self.poll_record(context));
-        let first = tokio::time::timeout(timeout, next).await;
-        let Ok(Some(first)) = first else { return };
-        let mut all = Vec::from(first);
-        while all.len() < COALESCE_BYTES
-            && let Ok((bytes, counted)) = self.records.try_recv()
-        {
-            self.queued_bytes.fetch_sub(counted, Ordering::Relaxed);
-            all.extend_from_slice(&bytes);
-        }
-        self.first = Some(all.into());
+        self.first = tokio::time::timeout(timeout, next).await.ok().flatten();
     }
 }
 
 impl Drop for StreamReceiver {
     fn drop(&mut self) {
+        lock(&self.queue).discard();
         // Fails only if the event loop has exited, and then the report is not needed.
         let _ = self.closed_tx.send(self.id);
     }
@@ -213,7 +297,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_for_the_first_record_times_out_and_loses_no_data() {
         let (mut streams, _closed) = streams(8, 1000);
-        let (id, mut receiver) = streams.open(MediaType::Protobuf);
+        let (id, receiver) = streams.open(MediaType::Protobuf);
+        let mut receiver = receiver.coalesced();
         receiver.ready(Duration::from_secs(1)).await;
         streams.push(id, Bytes::from_static(b"one")).unwrap();
         streams.push(id, Bytes::from_static(b"two")).unwrap();
@@ -221,7 +306,7 @@ mod tests {
             receiver.ready(Duration::from_secs(1)).await;
         }
         assert_eq!(poll_fn(|cx| receiver.poll_record(cx)).await.unwrap(), "onetwo");
-        assert_eq!(receiver.queued_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(streams.total_bytes.load(Ordering::Relaxed), 0);
         streams.close(id);
         receiver.ready(Duration::from_secs(1)).await;
         assert_eq!(poll_fn(|cx| receiver.poll_record(cx)).await, None);
@@ -241,6 +326,20 @@ mod tests {
         by_bytes.push(id, Bytes::from(vec![0; 50])).unwrap();
         by_bytes.push(id, Bytes::from(vec![0; 9])).unwrap();
         assert_eq!(by_bytes.push(id, Bytes::from_static(b"x")), Err(TooSlow));
+    }
+
+    #[test]
+    fn the_largest_queue_is_evicted_beyond_the_total_limit_even_if_it_is_closed() {
+        let (mut streams, _closed) = streams(8, 10);
+        let all: Vec<_> = (0..10).map(|_| streams.open(MediaType::Json)).collect();
+        for ((id, _), length) in all.iter().zip([8, 8, 10, 8, 9, 9, 9, 8, 8, 8]) {
+            assert_eq!(streams.evict_largest(), None);
+            streams.push(*id, Bytes::from(vec![0; length])).unwrap();
+        }
+        streams.close(all[2].0);
+        assert_eq!([streams.evict_largest(), streams.evict_largest()], [Some(all[2].0), None]);
+        drop(all);
+        assert_eq!((streams.total_bytes.load(Ordering::Relaxed), streams.closing.len()), (0, 0));
     }
 
     #[test]

@@ -246,7 +246,7 @@ async fn batched_calls_get_their_replies_in_order() {
         wire::decode::<Call>(MediaType::Json, text.as_bytes()).unwrap()
     };
     let calls = vec![call("REVIVE"), call("KILL"), call("SUPPRESS")];
-    let replies = fixture.handle.call_batch(calls.clone(), Some(opened.stream_id), None).await.unwrap();
+    let replies = fixture.handle.call_batch(calls.clone(), Some(opened.stream_id), None, None).await.unwrap();
     let [Reply::Accepted, Reply::Rejected { kind: RejectionKind::Invalid, reason }, Reply::Accepted] =
         &replies[..]
     else {
@@ -255,7 +255,7 @@ async fn batched_calls_get_their_replies_in_order() {
     assert!(reason.contains("'kill'"), "{reason}");
     fixture.follow(None);
     fixture.wait_for_role(|role| !role.is_leader()).await;
-    assert!(fixture.handle.call_batch(calls, None, None).await.is_err());
+    assert!(fixture.handle.call_batch(calls, None, None, None).await.is_err());
 }
 
 #[tokio::test]

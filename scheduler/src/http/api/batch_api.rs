@@ -19,7 +19,7 @@ use tepui_scheduler_core::Reply;
 
 use crate::http::App;
 use crate::http::access::Caller;
-use crate::http::api::scheduler_api;
+use crate::http::api::scheduler_api::{self, launches::LaunchAdmission};
 use crate::http::middleware::{admission, redirect};
 use crate::http::response::error;
 use crate::http::response::respond;
@@ -44,15 +44,30 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let stream_id = admission::header(headers, scheduler_api::STREAM_ID_HEADER);
     let (encoding, principal) = (admitted.media, caller.to_principal());
     let parse = move |record: &[u8]| scheduler_api::parse_call(encoding, record, &principal);
-    let records = decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse).await?;
+    let mut records =
+        decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse.clone()).await?;
+    let valid: Vec<&Call> = records.iter().flatten().map(|(call, _)| call).collect();
+    let mut launches = LaunchAdmission::request(app, stream_id.as_deref(), &valid, admitted.body.len()).await;
+    if launches.is_delayed() {
+        drop(records);
+        launches.wait().await;
+        if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+            return Ok(not_serving.response(&admitted.parts.uri));
+        }
+        records = decode::records_with::<Call, _>(encoding, split_records(&admitted.body)?, parse).await?;
+    }
 
-    let (mut calls, mut admitted_calls, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut calls, mut admitted_calls, mut outcomes) =
+        (Vec::with_capacity(records.len()), Vec::new(), Vec::new());
     let mut rate_limited: Option<HttpError> = None;
     for (index, record) in (0..).zip(records) {
         let result = match &rate_limited {
             // The client will retry the rate-limited call, so later calls must not overtake it.
             Some(error) => Err(error.clone()),
-            None => record.and_then(|(call, kind)| admit_record(app, caller, call, kind)),
+            None => record.and_then(|(call, kind)| {
+                launches.check(&call)?;
+                admit_record(app, caller, call, kind)
+            }),
         };
         match result {
             Ok((call, kind, counted)) => {
@@ -68,7 +83,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
         }
     }
     if !calls.is_empty() {
-        let replies = app.handle.call_batch(calls, stream_id, caller.to_principal()).await;
+        let replies = app.handle.call_batch(calls, stream_id, caller.to_principal(), launches.ticket).await;
         for principal in admitted_calls.iter().filter_map(|entry| entry.counted.as_deref()) {
             app.stats.principals.count_processed(principal);
         }

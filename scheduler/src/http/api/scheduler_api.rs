@@ -1,9 +1,11 @@
 //! Mesos v1 scheduler API, `POST /api/v1/scheduler`: admits and validates framework calls, then passes them to the
 //! core.
 
+pub(super) mod launches;
+
 use axum::extract::Request;
 use axum::response::Response;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{HeaderName, HeaderValue, USER_AGENT};
 use tepui_http::{HttpError, decode};
 use tepui_proto::MediaType;
 use tepui_proto::v1::scheduler::Call;
@@ -11,6 +13,7 @@ use tepui_proto::v1::scheduler::call::Type;
 use tepui_proto::wire;
 use tepui_scheduler_core::validation;
 
+use self::launches::LaunchAdmission;
 use crate::http::App;
 use crate::http::access::{Caller, DRIVER_TOKEN_HEADER, guard};
 use crate::http::middleware::auth::Principal;
@@ -31,7 +34,8 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let admitted = admission::admit_post(request, app.limits.body_bytes).await?;
     let (encoding, principal) = (admitted.media, caller.to_principal());
     let parse = move |body: &[u8]| parse_call(encoding, body, &principal).map(|parsed| (parsed, principal));
-    let ((call, kind), principal) = decode::message_with::<Call, _>(encoding, &admitted.body, parse).await?;
+    let ((mut call, kind), principal) =
+        decode::message_with::<Call, _>(encoding, &admitted.body, parse.clone()).await?;
     confine(app, caller, &call)?;
     let headers = &admitted.parts.headers;
     let stream_id = admission::header(headers, STREAM_ID_HEADER);
@@ -53,14 +57,29 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
                 .subscribe(call, principal, token, media, Wording::select(headers, media))
                 .await
                 .map_err(|_| respond::unavailable())?;
-            let mut response = respond::stream(media, opened.receiver);
+            let is_sdk =
+                headers.get(USER_AGENT).is_some_and(|name| name.as_bytes().starts_with(b"tepui-sdk/"));
+            let receiver = if is_sdk { opened.receiver.coalesced() } else { opened.receiver };
+            let mut response = respond::stream(media, receiver);
             let value = HeaderValue::from_str(&opened.stream_id).map_err(|_| respond::unavailable())?;
             response.headers_mut().insert(HeaderName::from_static(STREAM_ID_HEADER), value);
             Ok(response)
         }
         _ => {
+            let mut launches =
+                LaunchAdmission::request(app, stream_id.as_deref(), &[&call], admitted.body.len()).await;
+            if launches.is_delayed() {
+                drop(call);
+                launches.wait().await;
+                if let Err(not_serving) = redirect::ensure_leader(&app.role.borrow()) {
+                    return Ok(not_serving.response(&admitted.parts.uri));
+                }
+                ((call, _), _) = decode::message_with::<Call, _>(encoding, &admitted.body, parse).await?;
+                confine(app, caller, &call)?;
+            }
+            launches.check(&call)?;
             let counted = admit_call(app, &call, kind, &principal)?;
-            let reply = app.handle.call(call, stream_id, principal).await;
+            let reply = app.handle.call(call, stream_id, principal, launches.ticket).await;
             if let Some(principal) = &counted {
                 app.stats.principals.count_processed(principal);
             }

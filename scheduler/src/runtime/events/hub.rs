@@ -79,6 +79,7 @@ impl EventHub {
     fn audiences(&self) -> MutexGuard<'_, Vec<Audience>> {
         let mut audiences = self.audiences.lock().unwrap_or_else(PoisonError::into_inner);
         audiences.retain(|audience| audience.chunks.receiver_count() > 0);
+        self.parts.feed.set_paused(audiences.is_empty());
         audiences
     }
 
@@ -90,6 +91,7 @@ impl EventHub {
         }
         let (chunks, receiver) = broadcast::channel(MAX_QUEUED_CHUNKS);
         audiences.push(Audience { viewer: viewer.clone(), chunks });
+        self.parts.feed.set_paused(false);
         receiver
     }
 

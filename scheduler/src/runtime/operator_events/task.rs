@@ -105,6 +105,7 @@ impl OperatorEvents {
                 Some(request) = self.requests.recv() => self.on_request(request).await,
                 _ = heartbeat.tick() => self.broadcast(&[event_of(Type::Heartbeat)], &|_| true),
             }
+            self.parts.feed.set_paused(self.subscribers.is_empty());
             self.count.store(self.subscribers.len(), Ordering::Relaxed);
         }
     }
@@ -138,6 +139,7 @@ impl OperatorEvents {
         if !matches!(*self.parts.role.borrow(), Role::Serving { .. }) {
             return;
         }
+        self.parts.feed.set_paused(false);
         // Flush pending changes, so that they reach the existing subscribers and are part of the new one's snapshot.
         self.on_changes();
         if self.subscribers.len() >= self.parts.subscribers
