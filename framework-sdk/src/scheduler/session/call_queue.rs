@@ -16,8 +16,8 @@ use crate::v1::scheduler::call::Type;
 
 /// Maximum concurrent acknowledgement requests. All but the first are sent only when their batch is full.
 const MAX_ACK_REQUESTS: usize = 32;
-/// Maximum protobuf size of a batch. A larger call is sent alone.
-const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Maximum protobuf size of a batch. A larger call is sent alone. The leader handles a batch without interruption.
+const MAX_BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of queued calls before the framework has to wait.
 pub(super) const MAX_QUEUED_CALLS: usize = 1024;
 
@@ -27,6 +27,8 @@ pub(super) struct InFlightCall {
     pub(super) kind: Type,
     pub(super) launched: Vec<(v1::TaskId, Option<v1::AgentId>)>,
     pub(super) task_ids: Vec<v1::TaskId>,
+    /// The offers that it accepts.
+    pub(super) offer_ids: Vec<v1::OfferId>,
     /// The call itself, if it is idempotent and may be retried.
     pub(super) retry: Option<Box<Call>>,
     /// The subscription that it belongs to.
@@ -140,6 +142,7 @@ impl CallQueue {
             kind,
             launched: calls::launched_tasks(call),
             task_ids: calls::affected_tasks(call),
+            offer_ids: call.accept.as_ref().map(|accept| accept.offer_ids.clone()).unwrap_or_default(),
             retry: is_idempotent(kind).then(|| Box::new(call.clone())),
             subscription,
         };

@@ -1,12 +1,17 @@
 //! Handling of call outcomes in the scheduler session: retrying, resubscribing, or reporting the failure to the
 //! framework.
 
+use super::super::calls;
 use super::super::event::{CallFailed, Event, Outcome};
 use super::call_queue::InFlightCall;
 use super::input::{Action, CallAnswer};
 use super::machine::{Phase, Session};
+use crate::v1::Filters;
 use crate::v1::scheduler::Call;
 use crate::v1::scheduler::call::Type;
+
+/// Start of the reason with which the leader sheds launches.
+const OVERLOADED: &str = "the leader is overloaded";
 
 impl Session {
     pub(super) fn on_outcomes(
@@ -86,6 +91,14 @@ impl Session {
         }
         if !matches!(outcome, Outcome::Unknown { .. }) {
             self.tasks.forget_launches(&sent.launched);
+        }
+        if is_current
+            && !sent.offer_ids.is_empty()
+            && matches!(&outcome, Outcome::Refused { status: 429, reason } if reason.starts_with(OVERLOADED))
+        {
+            // The framework considers the offers used, and would get no new ones until they time out.
+            self.queue
+                .push(Box::new(calls::decline(sent.offer_ids, Some(Filters { refuse_seconds: Some(0.0) }))));
         }
         let failed = CallFailed { call: sent.kind, task_ids: sent.task_ids, outcome };
         actions.push(Action::Deliver(Event::CallFailed(failed)));

@@ -491,3 +491,15 @@ fn many_tasks_are_reconciled_in_parts_and_none_is_skipped() {
         assert_eq!((parts, reconciled.len()), (expected.to_vec(), 2_500));
     }
 }
+
+#[test]
+fn the_offers_of_a_launch_that_an_overloaded_leader_rejects_are_returned() {
+    let mut session = session(None);
+    subscribe(&mut session, 0);
+    let offers = vec![v1::OfferId { value: Some("o".into()) }];
+    let accept = sent(&session.handle(0, command(calls::accept(offers.clone(), Vec::new(), None))));
+    let refusal = CallAnswer::Refused { status: 429, reason: "the leader is overloaded: wait".into() };
+    let actions = complete_call(&mut session, 0, accept[0].0, refusal);
+    assert!(matches!(delivered(&actions)[..], [Event::CallFailed(CallFailed { call: Type::Accept, .. })]));
+    assert_eq!(sent(&actions)[0].1.decline.as_ref().unwrap().offer_ids, offers);
+}
