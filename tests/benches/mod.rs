@@ -6,6 +6,7 @@ mod commands;
 mod cpu_time;
 mod elections;
 mod failover;
+mod fleet_launches;
 mod handshakes;
 mod images;
 mod inputs;
@@ -22,6 +23,7 @@ mod registry;
 mod snapshots;
 mod spark;
 mod storm;
+mod stream_scale;
 mod streams;
 mod synthetic_registry;
 mod takeover;
@@ -39,6 +41,10 @@ pub struct Settings {
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
+    /// Rounds of `stream-peers`, `stream-state` and `small-files`; three by default.
+    pub rounds: Option<std::num::NonZeroUsize>,
+    /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
+    pub engines: Vec<String>,
     /// SVG file to which `soak` writes its plots.
     pub plot: Option<std::path::PathBuf>,
 }
@@ -91,7 +97,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 26] = [
+pub const BENCHMARKS: [(&str, &str); 32] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -99,6 +105,9 @@ pub const BENCHMARKS: [(&str, &str); 26] = [
     ("reregistration", "P5"),
     ("transfer", "P6"),
     ("launches", "P7"),
+    ("fleet-launches", "fleet-launches"),
+    ("million-tasks", "P8"),
+    ("overload", "overload"),
     ("commands", "P10"),
     ("images", "images"),
     ("state", "P11"),
@@ -106,6 +115,9 @@ pub const BENCHMARKS: [(&str, &str); 26] = [
     ("raft", "P13"),
     ("streams", "P14"),
     ("stream-recovery", "P15"),
+    ("stream-peers", "stream-peers"),
+    ("stream-state", "stream-state"),
+    ("small-files", "small-files"),
     ("jobs", "jobs"),
     ("job-memory", "job-memory"),
     ("kafka", "kafka"),
@@ -120,9 +132,9 @@ pub const BENCHMARKS: [(&str, &str); 26] = [
     ("soak", "soak"),
 ];
 
-/// Returns the ID of the benchmark with this name or ID. P8 and P9 are reserved IDs without a benchmark.
+/// Returns the ID of the benchmark with this name or ID. P9 is a reserved ID without a benchmark.
 pub fn resolve(name_or_id: &str) -> Option<&'static str> {
-    let mut all = BENCHMARKS.into_iter().chain([("P8", "P8"), ("P9", "P9")]);
+    let mut all = BENCHMARKS.into_iter().chain([("P9", "P9")]);
     all.find(|(name, id)| [*name, *id].contains(&name_or_id)).map(|(_, id)| id)
 }
 
@@ -142,6 +154,9 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P6" => failover::leadership_transfer(settings).await?,
         "elections" => elections::spurious(settings).await?,
         "P7" => launches::rate(settings).await?,
+        "fleet-launches" => Box::pin(fleet_launches::rate(settings)).await?,
+        "P8" => Box::pin(fleet_launches::million(settings)).await?,
+        "overload" => Box::pin(fleet_launches::overload(settings)).await?,
         "P10" => commands::commands(settings).await?,
         "images" => Box::pin(images::start_times(settings)).await?,
         "P11" => reads::state(settings).await?,
@@ -149,6 +164,9 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P13" => raft::throughput(settings).await?,
         "P14" => streams::throughput(settings).await?,
         "P15" => recovery::pauses(settings).await?,
+        "stream-peers" => Box::pin(stream_scale::compare(settings)).await?,
+        "stream-state" => Box::pin(stream_scale::state(settings)).await?,
+        "small-files" => Box::pin(stream_scale::small_files(settings)).await?,
         "jobs" => Box::pin(jobs::compare(settings)).await?,
         "job-memory" => Box::pin(jobs::memory(settings)).await?,
         "kafka" => inputs::kafka(settings).await?,

@@ -1,5 +1,8 @@
 //! The `bench` command: runs benchmarks by ID and prints a table, or one JSON line per figure.
 
+#[path = "../../cli/src/memory_allocator.rs"]
+mod memory_allocator;
+
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -34,12 +37,19 @@ struct Arguments {
     /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
+    /// Rounds of `stream-peers`, `stream-state` and `small-files`; three by default.
+    #[arg(long)]
+    rounds: Option<std::num::NonZeroUsize>,
+    /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
+    #[arg(long, value_delimiter = ',')]
+    engines: Vec<String>,
     /// Print one JSON line per figure.
     #[arg(long)]
     json: bool,
 }
 
 fn main() -> ExitCode {
+    memory_allocator::configure();
     if let Err(error) = run_without_backtraces() {
         eprintln!("failed to re-execute without backtraces: {error}");
         return ExitCode::FAILURE;
@@ -107,6 +117,8 @@ async fn measure_all(arguments: &Arguments) -> ExitCode {
         profile: arguments.profile.clone(),
         executable,
         plot: arguments.plot.clone(),
+        rounds: arguments.rounds,
+        engines: arguments.engines.clone(),
     };
     let mut success = true;
     for id in ids {
