@@ -200,6 +200,8 @@ pub struct Config {
     /// Fraction of the disk, from 0 to 1, that sandbox garbage collection keeps free. The fuller the disk, the sooner
     /// sandboxes are removed.
     pub gc_disk_headroom: f64,
+    /// Free disk space below which the agent takes no new tasks. `None` derives it from the size of the disk.
+    pub min_free_disk_bytes: Option<u64>,
     /// Maximum number of open connections to the agent's endpoints. Capped at half of the file descriptor limit.
     pub max_connections: usize,
     pub timers: Timers,
@@ -237,6 +239,7 @@ impl Config {
             pull: PullOptions::default(),
             network: NetworkOptions::default(),
             gc_disk_headroom: 0.1,
+            min_free_disk_bytes: None,
             max_connections: DEFAULT_MAX_CONNECTIONS,
             timers: Timers::default(),
         }

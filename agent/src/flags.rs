@@ -52,6 +52,7 @@ pub(crate) fn flags(config: &Config, address: SocketAddr) -> Vec<(String, String
         ("jwt_secret_key", config.jwt_secret_key.as_ref().map(|path| path.display().to_string())),
         ("oversubscribed_cpus", config.oversubscribed_cpus.map(|cpus| cpus.to_string())),
         ("log_file", config.log_file.as_ref().map(|path| path.display().to_string())),
+        ("min_free_disk", config.min_free_disk_bytes.map(|bytes| format!("{bytes}B"))),
         ("token_file", config.token_file.as_ref().map(|path| path.display().to_string())),
         ("resources", config.resources.clone()),
     ];

@@ -74,11 +74,12 @@ fn allowed_age(delay: Duration, used: f64, headroom: f64) -> Duration {
     delay.mul_f64((1.0 - headroom - used).clamp(0.0, 1.0))
 }
 
-/// Returns the used fraction of a disk, from 0 to 1, or 0 if it cannot be queried. Blocking.
+/// Returns the used fraction of a disk's space or inodes, whichever is higher, or 0 if it cannot be queried. Blocking.
 fn disk_used_fraction(path: &Path) -> f64 {
     let Ok(stat) = nix::sys::statvfs::statvfs(path) else { return 0.0 };
-    let (total, free) = (stat.blocks() as f64, stat.blocks_available() as f64);
-    if total > 0.0 { 1.0 - free / total } else { 0.0 }
+    let used = |free: f64, total: f64| if total > 0.0 { 1.0 - free / total } else { 0.0 };
+    used(stat.blocks_available() as f64, stat.blocks() as f64)
+        .max(used(stat.files_available() as f64, stat.files() as f64))
 }
 
 /// Numbers of sandboxes that a sweep removed and failed to remove.

@@ -152,7 +152,7 @@ impl Layout {
         self.parents_lock.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn meta(&self) -> PathBuf {
+    pub(crate) fn meta(&self) -> PathBuf {
         self.work_dir.join("meta")
     }
 

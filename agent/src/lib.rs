@@ -8,10 +8,12 @@
 //! ```
 //! All decisions are made in `tepui-agent-core`. This package only performs their effects and reports the results.
 
+mod addresses;
 mod checkpoint;
 mod compression;
 mod config;
 mod containerizer;
+mod disk_health;
 mod doctor;
 mod error;
 mod executor_tokens;

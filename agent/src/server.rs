@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 use std::future::Future;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,25 +25,27 @@ use crate::config::{Config, Timers};
 use crate::containerizer::{
     self, Cgroups, Containerizer, ContainerizerSettings, NestedContainers, Networks, RecoveredContainers,
 };
+use crate::disk_health::DiskMonitor;
 use crate::fetcher::Fetcher;
 use crate::fetcher::artifacts::ArtifactResolver;
 use crate::fetcher::cache::FetcherCache;
 use crate::images::ImageStore;
 use crate::isolation::CgroupMode;
 use crate::layout::{Layout, WorkDirLock, is_disk_full, write_atomically};
-use crate::master_link::MasterLink;
+use crate::master_link::{MasterLink, merge_addresses};
 use crate::runtime::{AgentStats, EventLoop, EventLoopParts, LoopHandle, LoopReceivers};
 use crate::secrets::SecretResolver;
 use crate::security::Security;
 use crate::shim::namespaces;
-use crate::{Error, PRODUCT_VERSION, fail_point, flags, gc, http, resources, volumes};
+use crate::{Error, PRODUCT_VERSION, addresses, fail_point, flags, gc, http, resources, volumes};
 
 /// A running agent.
 pub struct Server {
     address: SocketAddr,
     timers: Timers,
+    masters: watch::Sender<Vec<String>>,
     event_loop: JoinHandle<Result<Option<String>, Error>>,
-    journal: JoinHandle<Result<(), Error>>,
+    journal: JoinHandle<()>,
     tracker: TaskTracker,
     /// Stops the external interfaces: HTTP and the master link.
     stop_external: CancellationToken,
@@ -69,7 +71,9 @@ impl Server {
         let (layout, lock) = Layout::open(&config.work_dir)?;
         check_isolation(&config, &layout)?;
         let file = JournalFile::open(&layout.journal())?;
-        let host = advertised_ip(&config);
+        addresses::check_masters(&config.masters, &file.state().masters)?;
+        let host = addresses::advertised_ip(&config);
+        addresses::warn_if_unreachable(&config.masters, host);
         let info = agent_info(&config, host, resources, attributes);
         let rebooted = containerizer::has_rebooted(&layout);
         config.reconfiguration.check(file.state(), &info, rebooted).map_err(Error::Reconfigured)?;
@@ -109,16 +113,18 @@ impl Server {
         let containers = startup.start_containerizer(&app)?;
         containers.adopt(adopted);
         recovered.push(Input::Recovered { processes, executors });
+        startup.start_disk_monitor().await;
         let CoreTasks { event_loop, journal } =
             startup.start_core(info, file, containers, receivers, recovered)?;
         startup.start_garbage_collector();
         drop((guards.0.disarm(), guards.1.disarm()));
 
-        let Startup { config, tracker, stop_external, stop, .. } = startup;
+        let Startup { config, masters, tracker, stop_external, stop, .. } = startup;
         tracing::info!(%address, work_dir = %config.work_dir.display(), "agent started");
         Ok(Self {
             address,
             timers: config.timers,
+            masters,
             event_loop,
             journal,
             tracker,
@@ -131,6 +137,16 @@ impl Server {
     /// Returns the address that the agent listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns a function that adds addresses at which the running agent looks for masters, unless none is valid.
+    pub fn master_adder(&self) -> impl Fn(&[String]) -> Result<(), Error> + use<> {
+        let masters = self.masters.clone();
+        move |added| {
+            addresses::check_masters(added, &[])?;
+            masters.send_modify(|known| *known = merge_addresses(known, added));
+            Ok(())
+        }
     }
 
     /// Runs until `shutdown` completes or a master tells the agent to shut down. Tasks keep running in the first case
@@ -153,7 +169,7 @@ impl Server {
             None => self.event_loop.await,
         };
         // The event loop has dropped the journal handle, so the writer flushes its queue and returns.
-        let written = self.journal.await.map_err(|_| Error::ComponentStopped("journal")).flatten();
+        let written = self.journal.await.map_err(|_| Error::ComponentStopped("journal"));
         self.tracker.close();
         if tokio::time::timeout(self.timers.drain_timeout, self.tracker.wait()).await.is_err() {
             tracing::debug!("some connections did not finish before the drain timeout");
@@ -190,7 +206,7 @@ struct Startup {
 /// The tasks whose results the server awaits.
 struct CoreTasks {
     event_loop: JoinHandle<Result<Option<String>, Error>>,
-    journal: JoinHandle<Result<(), Error>>,
+    journal: JoinHandle<()>,
 }
 
 impl Startup {
@@ -301,7 +317,7 @@ impl Startup {
             stats.clone(),
             reported,
         )?;
-        let (journal, durable, write) = Journal::new(file);
+        let (journal, durable, write) = Journal::new(file, stats.disk.clone());
         let journal_task = tokio::task::spawn_blocking(write);
 
         let has_recovered_work = !state.tasks.is_empty() || !state.executors.is_empty();
@@ -323,6 +339,13 @@ impl Startup {
         tracker.spawn(stop_external.clone().run_until_cancelled_owned(Box::pin(enrollment)));
         tracker.spawn(link.run(stop_external.clone()));
         Ok(CoreTasks { event_loop, journal: journal_task })
+    }
+
+    async fn start_disk_monitor(&self) {
+        let mut monitor =
+            DiskMonitor::new(self.stats.disk.clone(), &self.layout, self.config.min_free_disk_bytes);
+        monitor.probe().await;
+        self.tracker.spawn(self.stop_external.clone().run_until_cancelled_owned(monitor.run()));
     }
 
     fn start_garbage_collector(&self) {
@@ -384,21 +407,6 @@ async fn listen(config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
     let listener = TcpListener::bind(requested).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     Ok((listener, address))
-}
-
-/// Returns the IP address to advertise: the listen address or, if that is unspecified, the local address of the route
-/// to the first master.
-fn advertised_ip(config: &Config) -> IpAddr {
-    if !config.ip.is_unspecified() {
-        return config.ip;
-    }
-    let route = || {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        // Sends nothing; it only selects a route.
-        socket.connect(config.masters.first().map_or("", String::as_str))?;
-        socket.local_addr()
-    };
-    route().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
 }
 
 fn executable(config: &Config) -> Result<PathBuf, Error> {

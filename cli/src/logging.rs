@@ -1,15 +1,18 @@
 //! Logging setup: the log filter, the destination and runtime verbosity changes.
 
-use std::fs::OpenOptions;
+mod destination;
+mod json;
+
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::Context;
 use tepui_proto::text::{escape_control, truncate};
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::FmtContext;
+use tracing_subscriber::fmt::format::{DefaultFields, Format, FormatEvent, FormatFields, Writer};
+use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::output::sanitize::redact_urls;
 
@@ -33,6 +36,30 @@ impl<'writer> FormatFields<'writer> for SanitizedFields {
     }
 }
 
+/// Format of a log line.
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+pub enum LogFormat {
+    /// Plain text.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+impl FormatEvent<Registry, SanitizedFields> for LogFormat {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, Registry, SanitizedFields>,
+        writer: Writer<'_>,
+        event: &tracing::Event<'_>,
+    ) -> std::fmt::Result {
+        match self {
+            Self::Text => Format::default().format_event(context, writer, event),
+            Self::Json => json::write_event(writer, event),
+        }
+    }
+}
+
 /// Logging flags.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Logging")]
@@ -41,9 +68,12 @@ pub struct LogArgs {
     /// from openraft].
     #[arg(long, env = "TEPUI_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// Append the log to this file instead of writing it to standard error.
+    /// Append the log to this file instead of writing it to standard error. Servers reopen it on SIGHUP.
     #[arg(long, value_name = "FILE")]
     pub log_file: Option<PathBuf>,
+    /// Format of the log.
+    #[arg(long, value_name = "FORMAT", value_enum, default_value_t)]
+    pub log_format: LogFormat,
 }
 
 impl LogArgs {
@@ -54,33 +84,36 @@ impl LogArgs {
     pub(crate) fn start(&self, default: &str) -> anyhow::Result<SetVerbosity> {
         let text = self.log.as_deref().unwrap_or(default);
         let filter = EnvFilter::try_new(text).with_context(|| format!("parse the log filter {text:?}"))?;
-        let builder = tracing_subscriber::fmt().fmt_fields(SanitizedFields);
-        let text = text.to_owned();
-        let (started, set): (_, SetVerbosity) = match &self.log_file {
-            Some(path) => {
-                let file = OpenOptions::new()
-                    .create(true)
-                    .append(true)
-                    .open(path)
-                    .with_context(|| format!("open the log file {}", path.display()))?;
-                let builder = builder.with_ansi(false).with_writer(Mutex::new(file));
-                let builder = builder.with_env_filter(filter).with_filter_reloading();
-                let handle = builder.reload_handle();
-                let set = move |level| drop(handle.reload(filter_for_level(&text, level)));
-                (builder.try_init(), Arc::new(set))
-            }
-            None => {
-                let is_colored = std::io::stderr().is_terminal() && !crate::output::no_color();
-                let builder = builder.with_ansi(is_colored).with_writer(std::io::stderr);
-                let builder = builder.with_env_filter(filter).with_filter_reloading();
-                let handle = builder.reload_handle();
-                let set = move |level| drop(handle.reload(filter_for_level(&text, level)));
-                (builder.try_init(), Arc::new(set))
-            }
-        };
+        self.open_file()?;
+        let is_colored =
+            self.log_file.is_none() && std::io::stderr().is_terminal() && !crate::output::no_color();
+        let builder = tracing_subscriber::fmt()
+            .with_ansi(is_colored)
+            .fmt_fields(SanitizedFields)
+            .event_format(self.log_format)
+            .with_writer(|| destination::LogWriter)
+            .with_env_filter(filter)
+            .with_filter_reloading();
+        let (handle, text) = (builder.reload_handle(), text.to_owned());
         // Fails if a subscriber is already installed, as in a test that runs several commands in one process.
-        let _ = started;
-        Ok(set)
+        let _ = builder.try_init();
+        Ok(Arc::new(move |level| drop(handle.reload(filter_for_level(&text, level)))))
+    }
+
+    /// Opens or reopens the log file, if there is one.
+    pub(crate) fn open_file(&self) -> anyhow::Result<()> {
+        self.log_file.as_deref().map_or(Ok(()), destination::open)
+    }
+
+    /// Logs the error that ends a server, unless the log is the same text stream on which the caller prints it.
+    pub(crate) fn log_fatal(&self, error: &anyhow::Error) {
+        if self.log_file.is_some() || self.is_json() {
+            tracing::error!("{error:#}");
+        }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        matches!(self.log_format, LogFormat::Json)
     }
 }
 

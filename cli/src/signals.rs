@@ -1,4 +1,6 @@
-//! Handling of termination signals: SIGINT, SIGTERM and SIGHUP.
+//! Handling of termination signals: SIGINT, SIGTERM and, except in servers, SIGHUP.
+
+pub(crate) mod reload;
 
 use std::io;
 

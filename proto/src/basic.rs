@@ -56,6 +56,7 @@ impl Credentials {
     /// # Errors
     /// The file is malformed, or a principal is invalid or duplicated. The error includes no secret.
     pub fn parse(text: &str) -> Result<Credentials, CredentialsError> {
+        let text = text.trim_start_matches('\u{feff}');
         let entries = if text.trim_start().starts_with('{') {
             // Report only the position: serde's message could quote a secret.
             let file: File = serde_json::from_str(text).map_err(|error| {
@@ -82,6 +83,11 @@ impl Credentials {
     /// Returns whether there are no principals.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Returns whether a principal is listed.
+    pub fn contains(&self, principal: &str) -> bool {
+        self.entries.iter().any(|credential| credential.principal == principal)
     }
 
     /// Returns the principal that this `Authorization` header authenticates. The timing reveals neither how much of a

@@ -8,6 +8,7 @@ pub(crate) mod cluster_identity;
 pub(crate) mod feature_levels;
 pub(crate) mod join;
 pub(crate) mod node_identity;
+pub(crate) mod readdress;
 pub(crate) mod reconciler;
 pub(crate) mod record;
 pub(crate) mod view;
@@ -259,14 +260,18 @@ impl MembershipChanger {
         self.commit_change(&latest, ChangeMembers::SetNodes(BTreeMap::from([(id, record)])), timeout).await
     }
 
-    /// Completes an unfinished joint consensus change, or binds members to the incarnations that they reported. Does at
-    /// most one of these, and nothing while another change is in progress.
+    /// Completes an unfinished joint consensus change, commits pending moves, or binds members to the incarnations that
+    /// they reported. Does at most one of these, and nothing while another change is in progress.
     pub(crate) async fn reconcile(&self, timeout: Duration) -> Result<(), MembershipError> {
         let Ok(_guard) = self.change_lock.try_lock() else { return Ok(()) };
         let latest = self.latest_membership()?;
         if latest.membership.get_joint_config().len() > 1 {
             tracing::info!(membership = %latest.membership, "completing an interrupted membership change");
             return self.commit_change(&latest, ChangeMembers::AddVoterIds(BTreeSet::new()), timeout).await;
+        }
+        let moved = self.view.moved_records(&latest.membership);
+        if !moved.is_empty() {
+            return self.commit_change(&latest, ChangeMembers::SetNodes(moved), timeout).await;
         }
         let bind = self.view.pending_bindings(&latest.membership);
         if bind.is_empty() {

@@ -138,6 +138,11 @@ impl RaftStore {
         self.node.view.watch()
     }
 
+    /// Returns the addresses at which this replica contacts a member.
+    pub fn member_address(&self, id: NodeId) -> Option<Peer> {
+        self.node.view.address(id)
+    }
+
     /// Proposes a command and resolves once it has been applied locally. The command is queued when `propose` is
     /// called, not when the future is first polled. Many proposals can be in flight, and those from one task enter the
     /// log in call order. Dropping the future does not cancel the proposal.
@@ -279,7 +284,12 @@ impl RaftStore {
         }
         let (raft, timeout) = (self.node.raft.clone(), self.node.config.contact_timeout());
         let work = async move {
-            let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
+            let policy = if mutants::on(Mutant::ReadFromLease) {
+                ReadPolicy::LeaseRead
+            } else {
+                ReadPolicy::ReadIndex
+            };
+            let option = LinearizerOption::from(policy).with_wait_timeout(timeout);
             let linearizer = raft.get_read_linearizer(option).await.ok()?;
             let ready = linearizer.try_await_ready(&raft, Some(timeout)).await.ok()?.ok()?;
             ready.applied().map(|id| (id.leader_id, id.index))
@@ -465,7 +475,7 @@ fn closed_message() -> String {
 /// Returns whether a membership change is in progress. Raft uses the latest membership in its log even if no other
 /// replica has it. Until that entry is committed, a quorum may be impossible without the current leader, so the change
 /// is not complete.
-fn is_changing(metrics: &Metrics) -> bool {
+pub(crate) fn is_changing(metrics: &Metrics) -> bool {
     let (latest, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
     latest.membership().get_joint_config().len() > 1 || latest.log_id() != committed.log_id()
 }

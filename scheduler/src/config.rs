@@ -2,15 +2,17 @@
 //!
 //! This is plain data. Reading flags, environment variables and files is left to the CLI.
 
+mod addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use tepui_proto::address;
 use tepui_proto::basic::Credentials;
 use tepui_proto::origin::Origin;
 use tepui_raft_store::{DiskLimits, NodeId, Timing};
@@ -18,50 +20,10 @@ use tepui_scheduler_core::allocator::{Minimums, MinimumsError, Sorter};
 use tepui_scheduler_core::rate_limits::RateLimits;
 use tepui_scheduler_core::registry::FEATURE_LEVEL;
 
+pub use self::addresses::MasterAddress;
 use crate::artifacts::ArtifactLimits;
 use crate::secret::Secret;
 use crate::security::SecurityConfig;
-
-/// One entry of the list of masters: `1=host:peer_port/api_port`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MasterAddress {
-    pub node_id: NodeId,
-    /// Host name or IPv4 address at which other masters, agents and frameworks reach this master.
-    pub host: String,
-    pub peer_port: u16,
-    pub api_port: u16,
-}
-
-impl MasterAddress {
-    /// Converts the address to the form that the Raft store keeps.
-    pub fn peer(&self) -> tepui_raft_store::Peer {
-        tepui_raft_store::Peer {
-            peer_addr: format!("{}:{}", self.host, self.peer_port),
-            api_addr: format!("{}:{}", self.host, self.api_port),
-        }
-    }
-}
-
-impl FromStr for MasterAddress {
-    type Err = ConfigError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let invalid = || ConfigError::Master(text.to_owned());
-        let (id, rest) = text.split_once('=').ok_or_else(invalid)?;
-        let (peer, api_port) = rest.rsplit_once('/').ok_or_else(invalid)?;
-        let (host, peer_port) = peer.rsplit_once(':').ok_or_else(invalid)?;
-        // Clients of the v1 API split addresses at the first colon, so an IPv6 literal cannot be advertised.
-        if host.is_empty() || host.contains([':', '/', ' ']) {
-            return Err(invalid());
-        }
-        Ok(MasterAddress {
-            node_id: id.trim().parse().map_err(|_| invalid())?,
-            host: host.to_owned(),
-            peer_port: peer_port.parse().map_err(|_| invalid())?,
-            api_port: api_port.parse().map_err(|_| invalid())?,
-        })
-    }
-}
 
 /// Intervals and timeouts. All are configurable so that tests can run fast.
 #[derive(Clone, Debug, PartialEq)]
@@ -320,15 +282,22 @@ pub struct Config {
 /// Error for an invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("master {0:?} is not of the form id=host:peer_port/api_port")]
+    #[error(
+        "master {0:?} is not of the form id=host:peer_port/api_port, such as 1=m1:5060/5050 or \
+         1=[fd00::1]:5060/5050; only agents and clients take host:port"
+    )]
     Master(String),
+    #[error(
+        "port {0} is given twice; --port (for the API), --peer-port (for Raft) and --zk-port must differ"
+    )]
+    SharedPort(u16),
     #[error("node ID {0} appears twice in the list of masters")]
     DuplicateMaster(NodeId),
     #[error("node ID {0} is not in the list of masters")]
     NotAMaster(NodeId),
     #[error("invalid --join: {0}")]
     Join(String),
-    #[error("hostname {0:?} cannot be advertised: use a host name or an IPv4 address without a port")]
+    #[error("hostname {0:?} cannot be advertised: use a host name or an IP address without a port")]
     Hostname(String),
     #[error("feature level {0} exceeds {FEATURE_LEVEL}, the highest that this build supports")]
     FeatureLevel(u32),
@@ -401,12 +370,18 @@ impl Config {
         if !self.masters.is_empty() && !seen.contains_key(&self.node_id) {
             return Err(ConfigError::NotAMaster(self.node_id));
         }
+        let mut ports = BTreeSet::new();
+        for port in [self.port, self.peer_port].into_iter().chain(self.zk_port) {
+            if port != 0 && !ports.insert(port) {
+                return Err(ConfigError::SharedPort(port));
+            }
+        }
         self.validate_join()?;
         if self.feature_level > FEATURE_LEVEL {
             return Err(ConfigError::FeatureLevel(self.feature_level));
         }
         if let Some(hostname) = &self.hostname
-            && (hostname.is_empty() || hostname.contains([':', '/', ' ']))
+            && !addresses::is_host(hostname)
         {
             return Err(ConfigError::Hostname(hostname.clone()));
         }
@@ -468,15 +443,11 @@ impl Config {
         if self.peer_port == 0 {
             return invalid("peer_port cannot be 0, because the other masters must know it in advance");
         }
-        let host = |contact: &str| {
-            let (host, port) = contact.rsplit_once(':')?;
-            (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| host.to_owned())
-        };
-        let local = |host: &str| host == "localhost" || host.starts_with("127.");
+        let local = address::is_loopback;
         for contact in &self.join {
-            match host(contact) {
+            match address::split(contact) {
                 None => return invalid(&format!("{contact:?} is not of the form host:peer_port")),
-                Some(remote_host) if local(&self.advertised_host()) && !local(&remote_host) => {
+                Some((remote_host, _)) if local(&self.advertised_host()) && !local(remote_host) => {
                     return invalid(
                         "this master would advertise a loopback address; set --ip or --hostname to a reachable one",
                     );
@@ -538,17 +509,9 @@ mod tests {
 
     #[test]
     fn malformed_master_addresses_are_rejected() {
-        for text in [
-            "",
-            "1",
-            "1=host",
-            "1=host:1",
-            "1=host/2",
-            "x=host:1/2",
-            "1=:1/2",
-            "1=host:1/99999",
-            "1=[::1]:1/2",
-        ] {
+        for text in
+            ["", "1", "1=host", "1=host:1", "1=host/2", "x=host:1/2", "1=:1/2", "1=host:1/99999", "1=::1:1/2"]
+        {
             assert_eq!(text.parse::<MasterAddress>(), Err(ConfigError::Master(text.to_owned())), "{text}");
         }
     }

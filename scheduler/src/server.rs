@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tepui_proto::connections;
+use tepui_proto::{address, connections};
 use tepui_raft_store::{
     BootstrapError, Expelled, HandOverError, JoinError, NodeId, OpenError, Peer, RaftStore,
 };
@@ -47,7 +47,7 @@ use crate::runtime::role::Role;
 use crate::runtime::streams::{QueueLimits, StreamTable};
 use crate::runtime::verbosity::Verbosity;
 use crate::runtime::{events, feature_level, regions, timers, whitelist};
-use crate::security::{self, Security, SecurityError};
+use crate::security::{self, Reloader, Security, SecurityError};
 use crate::settings;
 use crate::stats::{Metrics, Stats, TransitionCounter};
 use crate::view::master::MESOS_VERSION;
@@ -116,6 +116,7 @@ pub struct Addresses {
 pub struct Server {
     config: Config,
     addresses: Addresses,
+    reloader: Reloader,
     store: RaftStore,
     handle: EventLoopHandle,
     role: watch::Receiver<Role>,
@@ -138,6 +139,9 @@ impl Server {
 
     async fn open(mut config: Config) -> Result<Self, ServerError> {
         config.validate()?;
+        for finding in config.diagnose_addresses() {
+            tracing::warn!("{finding}");
+        }
         prepare_work_dir(&config)?;
         let listener = listen(SocketAddr::new(config.ip, config.port))?;
         let api = listener.local_addr().map_err(|source| ServerError::Listen {
@@ -146,7 +150,7 @@ impl Server {
         })?;
         let zookeeper = config.zk_port.map(|port| listen(SocketAddr::new(config.ip, port))).transpose()?;
         let host = config.advertised_host();
-        let advertised = format!("{host}:{}", api.port());
+        let advertised = address::join(&host, api.port());
         let security = Security::open(&config, &advertised).await?;
         let tls = security.tls().clone();
         if !config.join.is_empty() && !security.peers().is_empty() {
@@ -183,6 +187,8 @@ impl Server {
         let members = members(&config, &addresses);
         bootstrap(&config, &store, members.clone()).await?;
         write_endpoint(&config, &addresses)?;
+        let comparison =
+            config.clone().compare_with_membership(store.clone(), members[&config.node_id].clone());
 
         // The membership in the log is more recent than the flags.
         let known = store.members().borrow().list.clone();
@@ -210,6 +216,7 @@ impl Server {
             audit,
         };
         let server = assemble(config, addresses, store, artifact_disk, listener, parts);
+        server.tracker.spawn(server.stop.clone().run_until_cancelled_owned(comparison));
         if let Some(listener) = zookeeper {
             zookeeper::start(listener, &server);
         }
@@ -220,6 +227,11 @@ impl Server {
     /// Returns this master's addresses.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
+    }
+
+    /// Returns the handle that replaces settings at runtime.
+    pub fn reloader(&self) -> Reloader {
+        self.reloader.clone()
     }
 
     /// Returns whether this master is the leader and is serving requests.
@@ -435,6 +447,7 @@ fn assemble(
         handle: handle.clone(),
         updates,
     };
+    tracker.spawn(Box::pin(crate::monitor::run(app.clone(), config.work_dir.clone())));
     tracker.spawn(announcer.run(stop.clone()));
     tracker.spawn(operator_events.run(stop.clone()));
     tracker.spawn(
@@ -453,6 +466,7 @@ fn assemble(
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });
     tracker.spawn(security::maintain(app.clone()));
+    let reloader = Reloader(app.clone());
     let router = http::router::router(app);
     let connection_bounds = connections::Bounds::new(limits.connections);
     let serving = http::listener::serve(
@@ -465,7 +479,7 @@ fn assemble(
         stop.clone(),
     );
     tracker.spawn(serving);
-    Server { config, addresses, store, handle, role, applied_state, event_loop, tracker, stop }
+    Server { config, addresses, reloader, store, handle, role, applied_state, event_loop, tracker, stop }
 }
 
 fn info(config: &Config, addresses: &Addresses) -> ProcessInfo {
@@ -504,7 +518,7 @@ fn peer_address(config: &Config, port: u16) -> String {
     let listed = config.masters.iter().find(|master| master.node_id == config.node_id);
     match listed.filter(|master| master.peer_port != 0) {
         Some(master) => master.peer().peer_addr,
-        None => format!("{}:{port}", config.advertised_host()),
+        None => address::join(&config.advertised_host(), port),
     }
 }
 

@@ -82,11 +82,7 @@ pub(crate) fn store_config(config: &Config, me: Peer) -> tepui_raft_store::Confi
 /// Returns the configuration as name-value pairs for operators, without secrets.
 pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
     let timers = &config.timers;
-    let masters: Vec<String> = config
-        .masters
-        .iter()
-        .map(|m| format!("{}={}:{}/{}", m.node_id, m.host, m.peer_port, m.api_port))
-        .collect();
+    let masters: Vec<String> = config.masters.iter().map(ToString::to_string).collect();
     let text = |value: &dyn std::fmt::Display| value.to_string();
     let secs = |value: Duration| format!("{}secs", value.as_secs_f64());
     let millis = |value: u64| format!("{value}ms");

@@ -271,6 +271,11 @@ impl Agent {
         }
     }
 
+    /// Returns a call that may be sent at any time, or `None` if the agent is not registered.
+    pub fn build_pong(&self) -> Option<Call> {
+        (self.link.state == LinkState::Up).then(|| self.call(call::Type::Pong))
+    }
+
     pub(crate) fn send_accepted(&self, turn: &mut Turn<'_>) {
         self.send(turn, self.call(call::Type::Accepted));
     }

@@ -40,6 +40,8 @@ pub(crate) struct JournalFile {
     compacted_bytes: u64,
     /// End of the preallocated space.
     reserved: u64,
+    /// After an I/O error the content of the file is unknown, and a second fsync would prove nothing.
+    needs_rewrite: bool,
 }
 
 impl JournalFile {
@@ -61,8 +63,15 @@ impl JournalFile {
                 false => Err(error),
             });
         let (file, size) = written.map_err(Error::file("write", path))?;
-        let mut journal =
-            Self { path: path.to_owned(), file, state, bytes: size, compacted_bytes: size, reserved: 0 };
+        let mut journal = Self {
+            path: path.to_owned(),
+            file,
+            state,
+            bytes: size,
+            compacted_bytes: size,
+            reserved: 0,
+            needs_rewrite: false,
+        };
         journal.reserve();
         Ok(journal)
     }
@@ -71,40 +80,45 @@ impl JournalFile {
         &self.state
     }
 
-    /// Appends records as one batch and fsyncs them. If the disk is full, appends nothing and returns `false`.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Appends records as one batch and fsyncs them.
     ///
     /// # Errors
-    /// The file cannot be written and must not be used any more.
-    pub(crate) fn append(&mut self, records: &[Record]) -> Result<bool, Error> {
+    /// The batch is not durable, and the call can be repeated.
+    pub(crate) fn append(&mut self, records: &[Record]) -> std::io::Result<()> {
+        if self.needs_rewrite {
+            self.rewrite()?;
+        }
         let frame = encode_frame(records);
-        let appended = self.file.write_all(&frame).and_then(|()| self.file.sync_data());
-        if let Err(error) = appended {
-            if !is_disk_full(&error) {
-                return Err(Error::file("append to", &self.path)(error));
-            }
-            truncate(&mut self.file, self.bytes).map_err(Error::file("truncate", &self.path))?;
-            return Ok(false);
+        if let Err(error) = self.file.write_all(&frame).and_then(|()| self.file.sync_data()) {
+            self.needs_rewrite = !is_disk_full(&error) || truncate(&mut self.file, self.bytes).is_err();
+            return Err(error);
         }
         for record in records {
             self.state.apply(record);
         }
         self.bytes += frame.len() as u64;
-        if self.bytes > COMPACTION_THRESHOLD_BYTES && self.bytes > 4 * self.compacted_bytes {
-            match write_compacted(&self.path, &self.state) {
-                Ok((file, bytes)) => {
-                    (self.file, self.bytes, self.compacted_bytes, self.reserved) = (file, bytes, bytes, 0)
-                }
-                // Retry once the journal has grown by a third. Delete the partial new file, which takes up scarce
-                // space.
-                Err(error) if is_disk_full(&error) => {
-                    let _none = fs::remove_file(self.path.with_extension("new"));
-                    self.compacted_bytes = self.bytes / 3;
-                }
-                Err(error) => return Err(Error::file("rewrite", &self.path)(error)),
-            }
+        let is_due = self.bytes > COMPACTION_THRESHOLD_BYTES && self.bytes > 4 * self.compacted_bytes;
+        if is_due && let Err(error) = self.rewrite() {
+            // On a full disk, retry once the journal has grown by a third.
+            self.compacted_bytes = self.bytes / 3;
+            self.needs_rewrite = !is_disk_full(&error);
         }
         self.reserve();
-        Ok(true)
+        Ok(())
+    }
+
+    /// Replaces the file with a compacted one.
+    fn rewrite(&mut self) -> std::io::Result<()> {
+        // A partial new file would take up scarce space.
+        let (file, bytes) = write_compacted(&self.path, &self.state)
+            .inspect_err(|_| drop(fs::remove_file(self.path.with_extension("new"))))?;
+        (self.file, self.bytes, self.compacted_bytes, self.reserved) = (file, bytes, bytes, 0);
+        self.needs_rewrite = false;
+        Ok(())
     }
 
     /// Preallocates space beyond the end of the file, unless enough is left.
@@ -278,6 +292,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, _) = journal(dir.path());
         assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 3);
+    }
+
+    #[test]
+    fn after_a_write_error_the_journal_is_rewritten_from_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, _) = journal(dir.path());
+        let mut journal = JournalFile::open(&path).unwrap();
+        journal.file = File::open(&path).unwrap();
+        fs::write(&path, "garbage").unwrap();
+        assert!(journal.append(&[epoch(4)]).is_err());
+        assert_eq!(journal.state().epoch, 3);
+        journal.append(&[epoch(4)]).unwrap();
+        assert_eq!(JournalFile::open(&path).unwrap().state().epoch, 4);
     }
 
     #[test]

@@ -1,20 +1,21 @@
 //! Journal writer thread, with group commit: the records that accumulate during one fsync form the next batch. This
 //! thread waits for the disk so that the event loop does not have to.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tepui_agent_core::checkpoint::Record;
 use tokio::sync::{mpsc, watch};
 
 use super::JournalFile;
-use crate::Error;
+use crate::disk_health::{DiskHealth, describe_error};
 use crate::fail_point;
 
 /// Number of event loop turns whose records can be queued before back-pressure blocks the loop.
 const QUEUE_CAPACITY: usize = 4096;
 const MAX_BATCH_RECORDS: usize = 512;
-/// Retry interval for writing to a full disk.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Retry interval for writing to a full or failing disk.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The event loop's handle to the journal writer.
 pub(crate) struct Journal {
@@ -28,10 +29,11 @@ impl Journal {
     /// dedicated thread. The writer returns when the handle is dropped.
     pub(crate) fn new(
         file: JournalFile,
-    ) -> (Self, watch::Receiver<u64>, impl FnOnce() -> Result<(), Error> + Send + 'static) {
+        health: Arc<DiskHealth>,
+    ) -> (Self, watch::Receiver<u64>, impl FnOnce() + Send + 'static) {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (durable, newest) = watch::channel(0);
-        (Self { records: sender, buffered: None }, newest, move || write(file, receiver, &durable))
+        (Self { records: sender, buffered: None }, newest, move || write(file, receiver, &durable, &health))
     }
 
     /// Buffers a record until the end of the turn. If the first were sent at once, the second would wait for two
@@ -53,7 +55,8 @@ fn write(
     mut file: JournalFile,
     mut records: mpsc::Receiver<(u64, Vec<Record>)>,
     durable: &watch::Sender<u64>,
-) -> Result<(), Error> {
+    health: &DiskHealth,
+) {
     while let Some((mut last, mut batch)) = records.blocking_recv() {
         while batch.len() < MAX_BATCH_RECORDS {
             let Ok((id, more)) = records.try_recv() else { break };
@@ -61,19 +64,21 @@ fn write(
             batch.extend(more);
         }
         fail_point::hit("checkpoint-due");
-        let mut logged = false;
-        while !file.append(&batch)? {
+        while let Err(error) = file.append(&batch) {
             if records.is_closed() {
                 // The agent is stopping. Unconfirmed records have had no effect and can be dropped.
-                return Ok(());
+                return;
             }
-            if !std::mem::replace(&mut logged, true) {
-                tracing::error!("the disk is full; the agent is stalled until the journal can be written");
+            if health.journal_fault.swap(Some(Arc::new(describe_error(file.path(), &error)))).is_none() {
+                let path = file.path().display();
+                tracing::error!(%path, %error, "the agent is stalled until the journal can be written");
             }
-            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        if health.journal_fault.load().is_some() {
+            health.journal_fault.store(None);
         }
         fail_point::hit("checkpoint-written");
         durable.send_replace(last);
     }
-    Ok(())
 }

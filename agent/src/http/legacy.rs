@@ -88,7 +88,7 @@ fn render(app: &AppState, snapshot: &AgentSnapshot) -> Value {
     add_field(&mut object, "reserved_resources_allocated", Some(reserved.1));
     add_field(&mut object, "unreserved_resources_allocated", Some(unreserved.1));
     let master = app.stats.master();
-    let host = master.as_deref().and_then(|address| address.rsplit_once(':'));
+    let host = master.as_deref().and_then(|address| tepui_proto::address::split(address));
     add_field(&mut object, "master_hostname", host.map(|(host, _)| json!(host)));
     let log_dir = app.settings.log_file.as_deref().and_then(|path| path.parent());
     add_field(&mut object, "log_dir", log_dir.map(|path| json!(path.display().to_string())));

@@ -52,6 +52,8 @@ pub(super) async fn prometheus(app: &Arc<AppState>) -> Result<Response, HttpErro
     };
     let help = "1 while this agent is registered with a master";
     write("tepui_agent_registered", MetricType::Gauge, help, f64::from(metrics.registered));
+    let help = "1 while a full or failing disk keeps new tasks off this agent";
+    write("tepui_agent_disk_fault", MetricType::Gauge, help, f64::from(app.stats.disk.fault().is_some()));
     let help = "seconds since the agent started";
     write("tepui_agent_uptime_seconds", MetricType::Gauge, help, app.stats.uptime().as_secs_f64());
     write("tepui_agent_epoch", MetricType::Gauge, "highest epoch seen", u64_to_f64(metrics.epoch));

@@ -51,11 +51,11 @@ pub(super) enum LinkError {
 }
 
 impl LinkError {
-    /// Returns whether the master denied access, which retrying will not fix.
-    pub(super) fn is_forbidden(&self) -> bool {
+    /// Returns whether the master denied access or the address is not its API, which retrying will not fix.
+    pub(super) fn is_permanent(&self) -> bool {
         match self {
-            Self::Rejected { status, .. } => *status == StatusCode::FORBIDDEN,
-            Self::BeforeFirstEvent(cause) => cause.is_forbidden(),
+            Self::Rejected { status, .. } => matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND),
+            Self::BeforeFirstEvent(cause) => cause.is_permanent(),
             _ => false,
         }
     }

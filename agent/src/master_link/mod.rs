@@ -144,10 +144,10 @@ impl MasterLink {
                 }
                 SessionOutcome::Failed { error } => {
                     let reason = error.to_string();
-                    // Log a repeated failure only once. Most failures are transient, but a 403 is not.
+                    // Log a repeated failure only once.
                     if reason == last_failure {
                         tracing::debug!(address, reason, "failed to register");
-                    } else if error.is_forbidden() {
+                    } else if error.is_permanent() {
                         tracing::warn!(address, reason, "failed to register");
                     } else {
                         tracing::info!(address, reason, "failed to register");

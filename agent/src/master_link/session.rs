@@ -145,7 +145,8 @@ impl Session<'_> {
         candidates: &mut MasterCandidates,
         calls: &mut mpsc::Receiver<OutgoingCall>,
     ) -> Result<EventStream, LinkError> {
-        let register = calls.recv().await.ok_or(LinkError::NotReady)?;
+        let mut register = calls.recv().await.ok_or(LinkError::NotReady)?;
+        register.call.disk_fault = self.stats.disk.fault();
         let body = Bytes::from(register.call.encode_to_vec());
         for _ in 0..MAX_REDIRECTS {
             let address = candidates.current().to_owned();
@@ -244,6 +245,7 @@ impl Session<'_> {
                 call.more.push(next.call);
                 permits.push(next._permit);
             }
+            call.disk_fault = self.stats.disk.fault();
             let body = Bytes::from(call.encode_to_vec());
             match self.post(address, Some(stream_id), body, self.timers.call_timeout).await {
                 Ok(response) if response.status() == StatusCode::ACCEPTED => {

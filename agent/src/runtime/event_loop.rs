@@ -113,6 +113,13 @@ impl EventLoop {
                     Some(message) => self.on_message(message).await?,
                     None => return Ok(None),
                 },
+                () = self.stats.disk.changed.notified() => {
+                    // The link adds the fault to every request, so any call reports it.
+                    if let Some(call) = self.agent.build_pong() {
+                        self.perform(Effect::Send(Box::new(call)));
+                        self.handle(Input::Tick).await?;
+                    }
+                }
                 () = wake => {
                     self.wake_at = None;
                     self.handle(Input::Tick).await?;

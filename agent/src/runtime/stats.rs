@@ -10,6 +10,8 @@ use tepui_agent_core::{Effect, Input, LogEvent};
 use tepui_proto::v1::TaskState;
 use tokio::sync::watch;
 
+use crate::disk_health::DiskHealth;
+
 /// Counters since the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Counter {
@@ -69,6 +71,7 @@ impl Counter {
 
 /// Counters and status shared by all components of an agent.
 pub(crate) struct AgentStats {
+    pub(crate) disk: Arc<DiskHealth>,
     counts: [AtomicU64; Counter::ALL.len()],
     recovered: AtomicBool,
     recovery_ms: AtomicU64,
@@ -81,6 +84,7 @@ pub(crate) struct AgentStats {
 impl AgentStats {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
+            disk: Arc::default(),
             counts: Default::default(),
             recovered: AtomicBool::new(false),
             recovery_ms: AtomicU64::new(0),
@@ -134,7 +138,8 @@ impl AgentStats {
     pub(super) fn record_input(&self, input: &Input) {
         match input {
             Input::LaunchFailed { .. } | Input::ExecutorLaunchFailed { .. } => {
-                self.add(Counter::LaunchErrors, 1)
+                self.add(Counter::LaunchErrors, 1);
+                self.disk.suspected.notify_one();
             }
             Input::Exited { .. } | Input::ExecutorExited { .. } => self.add(Counter::ExecutorsTerminated, 1),
             _ => {}

@@ -12,9 +12,9 @@ use tepui_sdk::environment::parse_masters;
 
 use super::master::offer_flags::parse_domain;
 use super::pull_flags::PullFlags;
-use crate::args::{check_masters, parse_bytes, parse_duration};
+use crate::args::{Command, check_masters, parse_bytes, parse_duration};
 use crate::logging::{LogArgs, SetVerbosity};
-use crate::signals::interrupted;
+use crate::signals::reload::{ServerSignals, ensure_unchanged, read_secret, reread_settings};
 
 /// Flags of `tepui agent`.
 #[derive(Clone, Debug, clap::Args)]
@@ -49,6 +49,10 @@ pub struct AgentArgs {
     /// `cpus:0.5;mem:2048` [default: mem:1024;disk:5120, but at most half of the detected amount].
     #[arg(long, value_name = "RESOURCES")]
     host_reserve: Option<String>,
+    /// Take no new tasks while the disk of --work-dir has less free space than this [default: 256MiB, but at most 5% of
+    /// the disk].
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    min_free_disk: Option<u64>,
     /// Extra CPUs to offer as revocable resources, to frameworks with the REVOCABLE_RESOURCES capability. Tasks on them
     /// get the lowest CPU weight.
     #[arg(long, value_name = "CPUS")]
@@ -219,10 +223,33 @@ struct TimerArgs {
 /// # Errors
 /// Fails if the agent cannot start or hits a fatal error.
 pub async fn run(args: AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    let mut config = build_config(&args)?;
+    serve(&args, verbosity).await.inspect_err(|error| args.log.log_fatal(error))
+}
+
+async fn serve(args: &AgentArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
+    let mut signals = ServerSignals::listen().context("handle SIGHUP")?;
+    let mut config = build_config(args)?;
+    let secret = read_secret(args.secret_file.as_deref())?;
     config.log_level = Some(LogLevelSetter::new(move |level| verbosity(level)));
     let server = Server::start(config).await.context("start the agent")?;
-    server.run_until(interrupted()).await.context("run the agent")?;
+    let (add_masters, mut masters) = (server.master_adder(), args.masters.clone());
+    let reload_until_terminated = async {
+        while let Some(mut reload) = signals.next_reload(&args.log).await {
+            let settings = reread_settings().and_then(|command| {
+                let Command::Agent(mut new) = command else { return Ok(()) };
+                if new.masters != masters {
+                    add_masters(&parse_masters(&new.masters))?;
+                    tracing::info!(masters = new.masters, "added the masters of the settings file");
+                }
+                masters = std::mem::replace(&mut new.masters, args.masters.clone());
+                ensure_unchanged(args, &new)
+            });
+            reload.check("the settings file", settings);
+            reload.check_secret(args.secret_file.as_deref(), secret.as_deref());
+            reload.finish();
+        }
+    };
+    server.run_until(reload_until_terminated).await.context("run the agent")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -233,18 +260,12 @@ fn build_config(args: &AgentArgs) -> anyhow::Result<Config> {
     config.hostname = args.hostname.clone();
     config.resources = args.resources.clone();
     config.host_reserve.clone_from(&args.host_reserve);
+    config.min_free_disk_bytes = args.min_free_disk;
     config.oversubscribed_cpus = args.oversubscribed_cpus;
     config.attributes = args.attributes.clone();
     config.domain.clone_from(&args.domain);
     config.reconfiguration = args.reconfiguration_policy;
-    config.secret = match &args.secret_file {
-        Some(path) => {
-            let text = std::fs::read_to_string(path)
-                .with_context(|| format!("read the secret file {}", path.display()))?;
-            Some(Secret::new(&text))
-        }
-        None => None,
-    };
+    config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
     config.token_file.clone_from(&args.token_file);
     config.shared_variables.clone_from(&args.share_env);
     config.jwt_secret_key.clone_from(&args.jwt_secret_key);
@@ -306,7 +327,6 @@ fn build_isolation(args: &IsolationArgs) -> anyhow::Result<Isolation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Command;
 
     #[test]
     fn flags_reach_the_configuration() {

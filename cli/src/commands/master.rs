@@ -22,9 +22,9 @@ use self::http_flags::HttpArgs;
 use self::offer_flags::OfferArgs;
 use self::removal_flags::RemovalArgs;
 use self::security_flags::SecurityArgs;
-use crate::args::parse_duration;
+use crate::args::{Command, parse_duration};
 use crate::logging::LogArgs;
-use crate::signals::interrupted;
+use crate::signals::reload::{ServerSignals, ensure_unchanged, read_secret, reread_settings};
 
 /// Flags of `tepui master`.
 #[derive(Clone, Debug, clap::Args)]
@@ -59,7 +59,7 @@ pub struct MasterArgs {
     /// `zk://HOST:PORT,…/mesos`. It has no TLS or authentication [default: off].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     zk_port: Option<u16>,
-    /// Hostname or IPv4 address to advertise to clients [default: this master's host in --masters, else --ip].
+    /// Hostname or IP address to advertise to clients [default: this master's host in --masters, else --ip].
     #[arg(long, value_name = "HOST")]
     hostname: Option<String>,
     /// Directory for the master's Raft log, snapshots and node identity.
@@ -181,7 +181,7 @@ struct TimerArgs {
     #[arg(long, value_name = "BOOL")]
     root_submissions: Option<bool>,
     /// Maximum size of a request body in bytes. Larger requests get HTTP 413 [default: 83886080].
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes_usize)]
     max_body_bytes: Option<usize>,
 }
 
@@ -208,14 +208,35 @@ impl RaftProfile {
 /// # Errors
 /// Fails if the master cannot start or hits a fatal error.
 pub async fn run(args: MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
-    let mut config = build_config(&args)?;
+    serve(&args, verbosity).await.inspect_err(|error| args.log.log_fatal(error))
+}
+
+async fn serve(args: &MasterArgs, verbosity: SetVerbosity) -> anyhow::Result<ExitCode> {
+    let mut signals = ServerSignals::listen().context("handle SIGHUP")?;
+    let mut config = build_config(args)?;
+    let secret = read_secret(args.secret_file.as_deref())?;
     config.log = LogConfig { file: args.log.log_file.clone(), set_verbosity: Some(verbosity) };
     let admin_file = (config.bootstrap && config.security.secure).then(|| config.admin_file());
     let server = Server::start(config).await.context("start the master")?;
-    if let Some(admin_file) = admin_file.filter(|path| path.exists()) {
+    if let Some(admin_file) = admin_file.filter(|path| path.exists() && !args.log.is_json()) {
         security_flags::print_next_steps(&admin_file, &server.addresses().advertised);
     }
-    server.run_until(interrupted()).await.context("run the master")?;
+    let reloader = server.reloader();
+    let reload_until_terminated = async {
+        while let Some(mut reload) = signals.next_reload(&args.log).await {
+            args.http.reload(&reloader, &mut reload);
+            reload.check("--acls", args.security.reload_acls(&reloader).await);
+            reload.check("--tls-cert", reloader.reload_certificate().map_err(Into::into));
+            let settings = reread_settings().and_then(|command| match command {
+                Command::Master(new) => ensure_unchanged(args, &new),
+                _ => Ok(()),
+            });
+            reload.check("the settings file", settings);
+            reload.check_secret(args.secret_file.as_deref(), secret.as_deref());
+            reload.finish();
+        }
+    };
+    server.run_until(reload_until_terminated).await.context("run the master")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -235,7 +256,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.port = args.port;
     config.peer_port = args.peer_port;
     config.zk_port = args.zk_port;
-    config.hostname = args.hostname.clone();
+    config.hostname = args.hostname.as_deref().map(|host| tepui_proto::address::unbracket(host).to_owned());
     config.masters = args.masters.clone();
     config.bootstrap = args.bootstrap;
     config.join = args.join.clone();
@@ -243,14 +264,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     config.cluster = args.cluster.clone();
     config.origin = crate::ORIGIN;
     config.feature_level = args.feature_level.unwrap_or(config.feature_level);
-    config.secret = match &args.secret_file {
-        Some(path) => {
-            let text = std::fs::read_to_string(path)
-                .with_context(|| format!("read the secret file {}", path.display()))?;
-            Some(Secret::new(&text))
-        }
-        None => None,
-    };
+    config.secret = read_secret(args.secret_file.as_deref())?.as_deref().map(Secret::new);
     args.security.apply(&mut config)?;
     args.http.apply(&mut config)?;
     args.offers.apply(&mut config);
@@ -304,7 +318,6 @@ fn milliseconds(duration: Option<Duration>, default: u64) -> anyhow::Result<u64>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Command;
 
     fn parsed(line: &str) -> Config {
         let line = line.split_whitespace().map(Into::into);

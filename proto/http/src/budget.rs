@@ -208,6 +208,11 @@ pub fn release_call() {
     RequestAccount::current().lock().call = None;
 }
 
+/// Keeps the current request's memory charged until the result is dropped, for a call that may outlive its request.
+pub fn hold_call() -> Option<Arc<dyn Send + Sync>> {
+    Some(ACCOUNT.try_with(Arc::clone).ok()?)
+}
+
 /// Returns the next chunk of a body, and charges it to the current request until the next call is decoded. In a
 /// streaming request, the previous call must have been handled.
 ///

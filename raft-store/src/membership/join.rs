@@ -102,7 +102,11 @@ pub(crate) async fn claim_node_id(
                 }
                 Ok(JoinResponse::Rejected(text)) => return Err(JoinError::Refused(text)),
                 Ok(other) => last = describe_response(&other),
-                Err(error) => last = error.to_string(),
+                Err(error) => {
+                    if std::mem::replace(&mut last, error.to_string()) != last {
+                        tracing::warn!(%error, "cannot join yet; each contact must be the peer port of a member");
+                    }
+                }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -16,6 +16,7 @@ use crate::membership::MembershipChanger;
 use crate::membership::view::MembershipView;
 use crate::network::Network;
 use crate::status::Leadership;
+use crate::store::is_changing;
 use crate::types::Raft;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,6 +49,11 @@ impl MembershipReconciler {
                 self.check_own_membership().await;
                 tokio::time::sleep(LEADERLESS_CHECK_INTERVAL - RECONCILE_INTERVAL).await;
             }
+            if self.are_moves_committed()
+                && let Some(moves) = self.view.replace_moves(None)
+            {
+                moves.delete();
+            }
             tokio::select! {
                 biased;
                 () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
@@ -55,6 +61,15 @@ impl MembershipReconciler {
                 changed = leadership.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    fn are_moves_committed(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let latest = &metrics.membership_config;
+        latest.log_id().is_some()
+            && !is_changing(&metrics)
+            && self.view.moved_records(latest.membership()).is_empty()
     }
 
     async fn check_own_membership(&self) {

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::{NodeId, Peer};
 use crate::fatal::FatalReporter;
+use crate::membership::readdress::PendingMoves;
 use crate::membership::record::{self, Incarnation, MemberRecord};
 use crate::types::{Membership, StoredMembership};
 
@@ -70,6 +71,7 @@ struct State {
     /// Incarnations that peers have reported, independent of the log.
     reported: BTreeMap<NodeId, Incarnation>,
     expelled: Option<Expelled>,
+    moves: Option<PendingMoves>,
 }
 
 /// Maximum number of reported incarnations kept in addition to those in the log.
@@ -133,7 +135,24 @@ impl MembershipView {
 
     /// Returns the current addresses of a member.
     pub(crate) fn address(&self, id: NodeId) -> Option<Peer> {
-        self.state().effective.get(&id).map(|record| record.peer.clone())
+        let state = self.state();
+        let recorded = &state.effective.get(&id)?.peer;
+        Some(state.moves.as_ref().and_then(|moves| moves.find(id, recorded)).unwrap_or(recorded).clone())
+    }
+
+    /// Replaces the pending moves, and returns the previous ones.
+    pub(crate) fn replace_moves(&self, moves: Option<PendingMoves>) -> Option<PendingMoves> {
+        std::mem::replace(&mut self.state().moves, moves)
+    }
+
+    /// Returns the records that pending moves change, with their new addresses.
+    pub(crate) fn moved_records(&self, membership: &Membership) -> BTreeMap<NodeId, MemberRecord> {
+        let state = self.state();
+        let moved = membership.nodes().filter_map(|(id, record)| {
+            let peer = state.moves.as_ref()?.find(*id, &record.peer)?.clone();
+            Some((*id, MemberRecord { peer, ..record.clone() }))
+        });
+        moved.collect()
     }
 
     /// Returns the incarnation bound to a node ID: from the log, else `from_record` (from the caller's member record),

@@ -112,6 +112,9 @@ impl PeerServer {
             .route(path::QUERY, post(query))
             .route(path::HELLO, post(hello))
             .route(path::JOIN, post(join))
+            .fallback(async || {
+                (StatusCode::NOT_FOUND, "this is a master's peer port; clients and agents need its API port")
+            })
             .layer(axum::middleware::map_response(add_level_header))
             .layer(axum::middleware::map_response_with_state(self.clone(), add_incarnation_header))
             .with_state(self)

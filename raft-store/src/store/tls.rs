@@ -7,6 +7,7 @@ use std::time::Duration;
 use tepui_tls::Tls;
 
 use crate::membership::join;
+use crate::membership::readdress::PendingMoves;
 use crate::node::Node;
 use crate::{Config, JoinError, NodeId, OpenError, Peer, RaftStore, StateMachine};
 
@@ -21,7 +22,9 @@ impl RaftStore {
         state_machine: S,
         tls: Tls,
     ) -> Result<RaftStore, OpenError> {
+        let moves = PendingMoves::read(&config.dir)?;
         let node = Node::open(config, Box::new(state_machine), tls).await?;
+        node.view.replace_moves(moves);
         Ok(RaftStore { node: Arc::new(node) })
     }
 

@@ -8,7 +8,7 @@
 //! api          routes and the commit of changes      messages    their JSON
 //! hosts        joining, renewal, agent IDs           tokens      creation and revocation
 //! transitions  enable, strict, CA rotation           activity    who still uses plain HTTP or an old CA
-//! client       calls to other masters
+//! client       calls to other masters                reload      replaceable passwords and ACLs
 //! ```
 
 mod activity;
@@ -16,6 +16,7 @@ pub(crate) mod api;
 mod client;
 pub(crate) mod hosts;
 pub mod messages;
+mod reload;
 mod startup;
 pub(crate) mod state;
 mod tokens;
@@ -29,6 +30,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 pub use ipnet::IpNet;
 use tepui_http::join::Policy;
+use tepui_proto::basic::Credentials;
 use tepui_scheduler_core::Registry;
 pub use tepui_scheduler_core::authorization::Acls;
 use tepui_scheduler_core::registry::SecurityMode;
@@ -37,6 +39,7 @@ use tokio::sync::watch;
 
 pub use self::client::{enable, recover_admin};
 pub(crate) use self::hosts::{agent_host, speaks_for};
+pub use self::reload::Reloader;
 use self::state::{CachedState, Signer};
 use crate::config::Config;
 use crate::http::App;
@@ -115,6 +118,8 @@ pub(crate) struct Security {
     config: Config,
     tls: Tls,
     active: ArcSwap<ActiveState>,
+    credentials: ArcSwap<Credentials>,
+    acls: Option<reload::AclVersions>,
     /// Serializes the writers of `active` and of the cache.
     refresh_lock: Mutex<()>,
     /// Serializes changes to the registry, each of which depends on the previous version.
@@ -130,6 +135,8 @@ impl Security {
             config: config.clone(),
             tls: Tls::new(),
             active: ArcSwap::default(),
+            credentials: ArcSwap::from_pointee(config.authentication.credentials.clone()),
+            acls: config.security.acls.clone().map(reload::AclVersions::new),
             refresh_lock: Mutex::default(),
             commit_lock: tokio::sync::Mutex::default(),
             restrictions: watch::Sender::new(()),
@@ -162,10 +169,6 @@ impl Security {
 
     pub(crate) fn allows_plain_client(&self, ip: IpAddr) -> bool {
         self.config.security.plain_clients_from.iter().any(|network| network.contains(&ip.to_canonical()))
-    }
-
-    pub(crate) fn acls(&self) -> Option<&Acls> {
-        self.config.security.acls.as_deref()
     }
 
     pub(crate) fn tls(&self) -> &Tls {

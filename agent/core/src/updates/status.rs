@@ -138,8 +138,9 @@ fn find_networks(config: &Config, networks: &ContainerNetworks, container_id: &s
         Some(own) if own.is_empty() => vec![v1::NetworkInfo::default()],
         Some(own) => own.clone(),
         None => {
+            use v1::network_info::Protocol::{IPv4, IPv6};
             let address = v1::network_info::IpAddress {
-                protocol: Some(v1::network_info::Protocol::IPv4.into()),
+                protocol: Some(if config.ip.contains(':') { IPv6 } else { IPv4 }.into()),
                 ip_address: Some(config.ip.clone()),
             };
             vec![v1::NetworkInfo { ip_addresses: vec![address], ..Default::default() }]

@@ -12,11 +12,11 @@ use crate::args::parse_duration;
 pub(crate) struct DiskArgs {
     /// Free space in bytes below which this master transfers leadership and stops seeking it; 0 disables all free-space
     /// checks [default: 1073741824].
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
     disk_low: Option<u64>,
     /// Free space in bytes below which the leader rejects writes. A quarter of this amount is held in reserve [default:
     /// 268435456].
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
     disk_full: Option<u64>,
     /// Treat the disk as slow when p99 fsync latency over one second exceeds this; 0secs disables the check [default:
     /// 100ms].

@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use tepui_proto::basic::Credentials;
+use tepui_scheduler::security::Reloader;
 use tepui_scheduler::{Authentication, Config, RateLimits, parse_rate_limits};
+
+use crate::signals::reload::Reload;
 
 /// HTTP API flags.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,7 +33,7 @@ pub(crate) struct HttpArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true, action = clap::ArgAction::Set)]
     publish_per_framework_metrics: bool,
     /// Maximum bytes buffered for one event stream subscriber before it is disconnected [default: 67108864].
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes_usize)]
     max_stream_bytes: Option<usize>,
     /// Close new client connections while this many are open [default: 65536].
     #[arg(long, value_name = "N")]
@@ -46,21 +49,7 @@ impl HttpArgs {
     /// # Errors
     /// Fails if the credentials or the rate limits cannot be read.
     pub(crate) fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
-        let credentials = match &self.credentials {
-            Some(path) => {
-                // Mesos also accepts a `file://` URL. Strip the scheme from the string: `Path::strip_prefix` would
-                // remove the leading slash too.
-                let path = path
-                    .to_str()
-                    .and_then(|text| text.strip_prefix("file://"))
-                    .map_or(path.as_path(), Path::new);
-                let text = std::fs::read_to_string(path)
-                    .with_context(|| format!("read the credentials {}", path.display()))?;
-                Credentials::parse(&text)
-                    .with_context(|| format!("parse the credentials {}", path.display()))?
-            }
-            None => Credentials::default(),
-        };
+        let credentials = self.credentials.as_deref().map(load_credentials).transpose()?.unwrap_or_default();
         config.authentication = Authentication {
             readonly: self.authenticate_http_readonly,
             readwrite: self.authenticate_http_readwrite,
@@ -78,6 +67,27 @@ impl HttpArgs {
         }
         Ok(())
     }
+
+    /// Reads the credentials and the rate limits again.
+    pub(crate) fn reload(&self, master: &Reloader, reload: &mut Reload) {
+        if let Some(path) = &self.credentials {
+            reload.check(
+                "--credentials",
+                load_credentials(path).and_then(|new| Ok(master.set_credentials(new)?)),
+            );
+        }
+        if let Some(value) = &self.rate_limits {
+            reload.check("--rate-limits", load_rate_limits(value).map(|new| master.set_rate_limits(&new)));
+        }
+    }
+}
+
+fn load_credentials(path: &Path) -> anyhow::Result<Credentials> {
+    // Mesos also accepts a `file://` URL. `Path::strip_prefix` would remove the leading slash too.
+    let path = path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new);
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("read the credentials {}", path.display()))?;
+    Credentials::parse(&text).with_context(|| format!("parse the credentials {}", path.display()))
 }
 
 /// Parses `--rate-limits`: inline JSON or, as in Mesos, the path of a JSON file.
@@ -89,7 +99,8 @@ fn load_rate_limits(value: &str) -> anyhow::Result<RateLimits> {
             std::fs::read_to_string(path).with_context(|| format!("read the rate limits {path}"))?
         }
     };
-    parse_rate_limits(&text).map_err(|error| anyhow::anyhow!("invalid rate_limits: {error}"))
+    parse_rate_limits(text.trim_start_matches('\u{feff}'))
+        .map_err(|error| anyhow::anyhow!("invalid rate_limits: {error}"))
 }
 
 #[cfg(test)]

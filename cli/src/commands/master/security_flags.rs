@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tepui_scheduler::Config;
-use tepui_scheduler::security::{Acls, IpNet, SecurityConfig};
+use tepui_scheduler::security::{Acls, IpNet, Reloader, SecurityConfig};
 
 use crate::args::parse_duration;
 use crate::output;
@@ -74,6 +74,11 @@ impl SecurityArgs {
             audit_log: self.audit_log.clone(),
         };
         Ok(())
+    }
+
+    pub(super) async fn reload_acls(&self, master: &Reloader) -> anyhow::Result<()> {
+        let Some(value) = &self.acls else { return Ok(()) };
+        Ok(master.set_acls(load_acls(value)?).await?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod backup;
 mod members;
+mod readdress;
 mod recover;
 mod restore;
 mod status;
@@ -26,6 +27,8 @@ enum RaftCommand {
     Remove(members::RemoveArgs),
     /// Change the address of a master.
     Move(members::MoveArgs),
+    /// Give a stopped master new addresses for the members, after a majority of them has moved.
+    Readdress(readdress::ReaddressArgs),
     /// Transfer leadership to another master.
     Transfer(members::TransferArgs),
     /// Make a master take a snapshot of its state now.
@@ -48,6 +51,7 @@ pub async fn run(args: RaftArgs) -> anyhow::Result<ExitCode> {
         RaftCommand::Add(args) => members::add(args).await,
         RaftCommand::Remove(args) => members::remove(args).await,
         RaftCommand::Move(args) => members::relocate(args).await,
+        RaftCommand::Readdress(args) => readdress::run(args).await,
         RaftCommand::Transfer(args) => members::transfer(args).await,
         RaftCommand::Snapshot(args) => members::snapshot(args).await,
         RaftCommand::Backup(args) => backup::run(args).await,

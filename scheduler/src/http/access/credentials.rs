@@ -8,6 +8,7 @@ use tepui_tls::{JoinToken, constant_time_eq, digest};
 use super::signed::{self, Audience, Claims};
 use crate::http::App;
 use crate::runtime::timers::wall_ms;
+use crate::security::Security;
 use crate::view::viewer::Identity;
 
 pub(crate) const DRIVER_TOKEN_HEADER: &str = "tepui-driver-token";
@@ -44,6 +45,16 @@ impl Proof {
                 registry.driver(name).is_some_and(|driver| self.belongs_to(driver, registry))
             }
             _ => *identity == Identity::Anonymous,
+        }
+    }
+
+    /// Returns whether it rests on the password of a principal that has since been removed from `--credentials`.
+    pub(super) fn is_unlisted(&self, identity: &Identity, security: &Security) -> bool {
+        match (self, identity) {
+            (Proof::User { token_id: None, .. }, Identity::User(name)) => {
+                !security.credentials().contains(name)
+            }
+            _ => false,
         }
     }
 
@@ -86,7 +97,7 @@ pub(super) fn verify_user(
     header: Option<&str>,
     agent_id: Option<&str>,
 ) -> Verification {
-    if let Some(principal) = app.authentication.credentials.principal(header) {
+    if let Some(principal) = app.security.credentials().principal(header) {
         return confirm(app, registry, principal, Proof::User { token_id: None, expires_ms: None });
     }
     let Some(secret) = header.and_then(parse_secret).filter(|secret| secret.starts_with(TOKEN_PREFIX)) else {
@@ -132,7 +143,7 @@ fn confirm(app: &App, registry: &Registry, principal: &str, proof: Proof) -> Ver
     let identity = Identity::User(principal.to_owned());
     // A registry that is still being replayed may lack a revocation.
     let is_ready = app.security.mode(registry) == SecurityMode::Off || app.security.is_ready(registry);
-    if is_ready && proof.is_valid(&identity, registry) {
+    if is_ready && proof.is_valid(&identity, registry) && !proof.is_unlisted(&identity, &app.security) {
         Verification::Valid(identity, proof)
     } else {
         Verification::Unknown

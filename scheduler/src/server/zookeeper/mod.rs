@@ -9,7 +9,7 @@ mod session;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ async fn publish_leader(
 
 async fn build_node(epoch: u64, mut leader: LeaderRecord) -> LeaderNode {
     // Clients connect to the IP address, but the record has the one that the leader listens on.
-    let is_specific = |ip: &str| ip.parse::<Ipv4Addr>().is_ok_and(|ip| !ip.is_unspecified());
+    let is_specific = |ip: &str| ip.parse::<IpAddr>().is_ok_and(|ip| !ip.is_unspecified());
     if is_specific(&leader.hostname) || !is_specific(&leader.ip) {
         let resolved = timeout(RESOLVE_TIMEOUT, lookup_host((leader.hostname.clone(), 0))).await;
         let mut ips = resolved.into_iter().flatten().flatten().map(|address| address.ip());

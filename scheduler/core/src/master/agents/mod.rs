@@ -1,6 +1,7 @@
 //! Agents on the leader: registration, re-registration, sessions and calls.
 
 pub(super) mod calls;
+mod disk_faults;
 pub(super) mod display_state;
 pub(super) mod registration;
 pub(super) mod registration_split;

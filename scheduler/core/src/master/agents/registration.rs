@@ -79,7 +79,7 @@ impl Master {
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
         self.connections.insert(connection, Peer::Agent(id.clone()));
-        let session = AgentSession::new(connection, stream_id);
+        let session = AgentSession::new(connection, stream_id, call.disk_fault);
         if !request.boot_id().is_empty() {
             self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());
         }
@@ -328,7 +328,7 @@ impl Master {
         self.reregistrations.connected.insert(id.clone());
         self.rescind_offers_on(id);
         let is_offered = |record: &Arc<AgentRecord>| !record.deactivated && record.unreachable_ms.is_none();
-        if is_ready && self.registry.agents.get(id).is_some_and(is_offered) {
+        if is_ready && !self.publish_disk_fault(id) && self.registry.agents.get(id).is_some_and(is_offered) {
             self.allocator.activate_agent(id);
         } else {
             self.sync_allocator_agent(id);

@@ -105,7 +105,9 @@ impl Master {
             self.validate_domain(info.and_then(|info| info.domain.as_ref()))?;
         }
         self.connections.insert(connection, Peer::Agent(id.clone()));
-        if let Some(old) = self.agents.insert(id.clone(), AgentSession::new(connection, stream_id)) {
+        if let Some(old) =
+            self.agents.insert(id.clone(), AgentSession::new(connection, stream_id, call.disk_fault))
+        {
             // The agent has abandoned its previous stream.
             self.close(old.connection);
         }

@@ -1,10 +1,12 @@
 //! Agent sessions: event streams, pings, and the handling of disconnected and unreachable agents.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use tepui_proto::tepui::agent_link::{Event, event};
+use tepui_proto::tepui::agent_link::{DiskFault, Event, event};
 use tepui_proto::v1::{self, scheduler};
 
+use super::disk_faults::truncate_fault;
 use crate::ids::{AgentId, FrameworkId};
 use crate::master::core::{Master, Peer};
 use crate::master::effect::{LocalChange, LogLevel};
@@ -35,12 +37,14 @@ pub(crate) struct AgentSession {
     pub(crate) awaits_full_state: bool,
     /// The drain last sent to the agent. `None` if none was sent or the drain has ended.
     pub(crate) sent_drain: Option<DrainRecord>,
+    /// The disk fault in the agent's latest request.
+    pub(super) disk_fault: Option<Arc<DiskFault>>,
     /// Number of pings sent since the agent's last call.
     missed_pings: u32,
 }
 
 impl AgentSession {
-    pub(crate) fn new(connection: ConnectionId, stream_id: String) -> Self {
+    pub(crate) fn new(connection: ConnectionId, stream_id: String, disk_fault: Option<DiskFault>) -> Self {
         Self {
             connection,
             stream_id,
@@ -48,6 +52,7 @@ impl AgentSession {
             difference: Reregistered::default(),
             awaits_full_state: false,
             sent_drain: None,
+            disk_fault: disk_fault.map(truncate_fault),
             missed_pings: 0,
         }
     }
@@ -254,6 +259,7 @@ impl Master {
 
     /// Updates the allocator's view of an agent.
     pub(crate) fn sync_allocator_agent(&mut self, id: &AgentId) {
+        let has_disk_fault = self.publish_disk_fault(id);
         let record = self.registry.agents.get(id).cloned();
         match record.filter(|record| record.unreachable_ms.is_none()) {
             None => self.remove_agent_usage(id),
@@ -263,7 +269,7 @@ impl Master {
                 self.allocator.set_agent(id, &info);
                 self.usage.add_agent(id);
                 let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
-                if disconnected || record.deactivated {
+                if disconnected || record.deactivated || has_disk_fault {
                     self.allocator.deactivate_agent(id);
                 }
             }

@@ -41,7 +41,7 @@ final class ExecutorCommand {
         javaOptions.forEach(option -> argv.add(Utils.substituteAppNExecIds(option, applicationId, executor.id)));
         argv.addAll(List.of("org.apache.spark.executor.CoarseGrainedExecutorBackend", "--driver-url", driverUrl,
                 "--executor-id", executor.id, "--cores", Integer.toString(executor.cores), "--app-id", applicationId,
-                "--hostname", hostname));
+                "--hostname", hostname.contains(":") && !hostname.startsWith("[") ? "[" + hostname + "]" : hostname));
         settings.taskLabels.forEach(task::label);
         DriverEnvironment.fromEnv().map(DriverEnvironment::secrets).ifPresent(task::secrets);
         return task.command(argv).env(environment).uris(uris).killGrace(settings.decommissionTimeout);

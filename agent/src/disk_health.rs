@@ -1,0 +1,241 @@
+//! Disk health monitor: detects a full, read-only or failing disk under the agent's checkpoint or sandboxes.
+//!
+//! Every request to the master carries the current fault, and the master withholds the agent from offers meanwhile.
+//! A fault ends after several good probes in a row with a margin above the thresholds. The first probe precedes the
+//! registration and also requires the margin, so a restart does not end a fault.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use tepui_proto::tepui::agent_link::DiskFault;
+use tepui_proto::tepui::agent_link::disk_fault::Kind;
+use tokio::sync::{Notify, oneshot};
+
+use crate::layout::{Layout, is_disk_full};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between the probes that failed launches trigger.
+const TRIGGER_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// While the disk is healthy, only one in this many probes writes to it.
+const PROBES_PER_WRITE: u64 = 10;
+const PROBES_TO_RECOVER: u32 = 3;
+const PROBE_FILE: &str = ".probe";
+/// The default thresholds. A small disk needs only 5% of its size.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+const MIN_FREE_INODES: u64 = 1024;
+
+/// The monitor's result, shared by the components of the agent.
+#[derive(Default)]
+pub(crate) struct DiskHealth {
+    fault: ArcSwapOption<DiskFault>,
+    /// Why the journal cannot be written.
+    pub(crate) journal_fault: ArcSwapOption<DiskFault>,
+    /// Notified when a fault begins, ends or changes its kind.
+    pub(crate) changed: Notify,
+    /// Notified when a launch fails, so that a fault is found before more tasks are lost to it.
+    pub(crate) suspected: Notify,
+}
+
+impl DiskHealth {
+    pub(crate) fn fault(&self) -> Option<DiskFault> {
+        self.fault.load().as_deref().cloned()
+    }
+}
+
+pub(crate) struct DiskMonitor {
+    health: Arc<DiskHealth>,
+    dirs: Vec<PathBuf>,
+    min_free_bytes: Option<u64>,
+    probes: u64,
+    good_probes: u32,
+}
+
+impl DiskMonitor {
+    pub(crate) fn new(health: Arc<DiskHealth>, layout: &Layout, min_free_bytes: Option<u64>) -> Self {
+        let dirs = vec![layout.work_dir().to_owned(), layout.meta(), layout.sandboxes()];
+        Self { health, dirs, min_free_bytes, probes: 0, good_probes: 0 }
+    }
+
+    /// Probes periodically. Never completes.
+    pub(crate) async fn run(mut self) {
+        loop {
+            let is_triggered =
+                tokio::time::timeout(PROBE_INTERVAL, self.health.suspected.notified()).await.is_ok();
+            self.probe().await;
+            if is_triggered {
+                tokio::time::sleep(TRIGGER_INTERVAL).await;
+            }
+        }
+    }
+
+    pub(crate) async fn probe(&mut self) {
+        let is_suspect = self.probes == 0 || self.health.fault().is_some();
+        let writes = is_suspect || self.probes.is_multiple_of(PROBES_PER_WRITE);
+        self.probes += 1;
+        let (dirs, min_free_bytes) = (self.dirs.clone(), self.min_free_bytes);
+        let (sender, mut result) = oneshot::channel();
+        // A hung disk would keep a blocking task, and with it the process, from ever ending.
+        let _skipped_on_error = std::thread::Builder::new().name("disk-probe".to_owned()).spawn(move || {
+            drop(sender.send(probe_dirs(&dirs, min_free_bytes, is_suspect, writes)));
+        });
+        match tokio::time::timeout(PROBE_TIMEOUT, &mut result).await {
+            Ok(Ok(found)) => self.record(found.or(self.health.journal_fault.load_full().as_deref().cloned())),
+            Ok(Err(_no_thread)) => {}
+            Err(_elapsed) => {
+                let cause = format!("the disk has not responded for {PROBE_TIMEOUT:?}");
+                self.record(Some(build_fault(Kind::Failing, &self.dirs[0], cause)));
+                drop(result.await);
+            }
+        }
+    }
+
+    fn record(&mut self, mut found: Option<DiskFault>) {
+        let before = self.health.fault();
+        self.good_probes = if found.is_some() { 0 } else { self.good_probes.saturating_add(1) };
+        match (&mut found, &before) {
+            (None, _) if self.good_probes < PROBES_TO_RECOVER => return,
+            (Some(found), Some(before)) => found.since_wall_ms = before.since_wall_ms,
+            _ => {}
+        }
+        self.health.fault.store(found.clone().map(Arc::new));
+        if found.as_ref().map(DiskFault::kind) == before.map(|before| before.kind()) {
+            return;
+        }
+        match found {
+            Some(fault) => tracing::warn!(
+                path = fault.path(),
+                cause = fault.cause(),
+                "taking no new tasks until the disk has free space and is writable"
+            ),
+            None => tracing::info!("the disk has recovered; taking new tasks again"),
+        }
+        self.health.changed.notify_one();
+    }
+}
+
+/// Returns the first fault. Each file system is probed once. Blocking.
+fn probe_dirs(
+    dirs: &[PathBuf],
+    min_free_bytes: Option<u64>,
+    needs_margin: bool,
+    writes: bool,
+) -> Option<DiskFault> {
+    let mut devices = Vec::new();
+    let mut probe = |dir: &Path| -> io::Result<Option<DiskFault>> {
+        let (stat, device) = (rustix::fs::statvfs(dir)?, rustix::fs::stat(dir)?.st_dev);
+        if stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+            return Err(ErrorKind::ReadOnlyFilesystem.into());
+        }
+        if devices.contains(&device) {
+            return Ok(None);
+        }
+        devices.push(device);
+        let bytes = [stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize));
+        let shortage = find_shortage(bytes, [stat.f_favail, stat.f_files], min_free_bytes, needs_margin);
+        if shortage.is_none() && writes {
+            let path = dir.join(PROBE_FILE);
+            let mut file = File::create(&path)?;
+            fs::remove_file(&path)?;
+            file.write_all(&[1; 4096])?;
+            file.sync_data()?;
+        }
+        Ok(shortage.map(|(kind, cause)| build_fault(kind, dir, cause)))
+    };
+    dirs.iter().find_map(|dir| match probe(dir) {
+        Ok(found) => found,
+        // An operator may delete all sandboxes to free space. The next launch creates their directory again.
+        Err(error) if error.kind() == ErrorKind::NotFound && Some(dir) == dirs.last() => None,
+        Err(error) => Some(describe_error(dir, &error)),
+    })
+}
+
+/// Compares free space and inodes with their thresholds. A file system without a limit reports a total of zero.
+fn find_shortage(
+    [free_bytes, total_bytes]: [u64; 2],
+    [free_inodes, total_inodes]: [u64; 2],
+    min_free_bytes: Option<u64>,
+    needs_margin: bool,
+) -> Option<(Kind, String)> {
+    let with_margin = |minimum: u64| minimum.saturating_add(minimum / 4);
+    let is_short = |free, minimum| free < if needs_margin { with_margin(minimum) } else { minimum };
+    let minimum = min_free_bytes.unwrap_or(MIN_FREE_BYTES.min(total_bytes / 20));
+    if total_bytes > 0 && is_short(free_bytes, minimum) {
+        let (free, total, needed) =
+            (free_bytes >> 20, total_bytes >> 20, with_margin(minimum).div_ceil(1 << 20));
+        return Some((
+            Kind::Full,
+            format!("the disk is full: {free} of {total} MiB free, {needed} MiB needed"),
+        ));
+    }
+    let minimum = MIN_FREE_INODES.min(total_inodes / 20);
+    is_short(free_inodes, minimum).then(|| {
+        let counts = format!("{free_inodes} of {total_inodes} free, {} needed", with_margin(minimum));
+        (Kind::NoInodes, format!("the disk is out of inodes: {counts}"))
+    })
+}
+
+/// Returns the fault that a failed write indicates.
+pub(crate) fn describe_error(path: &Path, error: &io::Error) -> DiskFault {
+    let (kind, cause) = match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => (Kind::ReadOnly, "the disk is read-only".to_owned()),
+        _ if is_disk_full(error) => (Kind::Full, format!("the disk is full: {error}")),
+        _ => (Kind::Failing, format!("the disk cannot be written: {error}")),
+    };
+    build_fault(kind, path, cause)
+}
+
+fn build_fault(kind: Kind, path: &Path, cause: String) -> DiskFault {
+    DiskFault {
+        kind: Some(kind.into()),
+        path: Some(path.display().to_string()),
+        cause: Some(cause),
+        since_wall_ms: Some(tepui_tls::unix_now() * 1000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_needs_a_quarter_more_than_the_threshold() {
+        for (free_mib, free_inodes, needs_margin, expected) in [
+            (256, 1024, false, None),
+            (255, 1024, false, Some(Kind::Full)),
+            (256, 1023, false, Some(Kind::NoInodes)),
+            (319, 1280, true, Some(Kind::Full)),
+            (320, 1279, true, Some(Kind::NoInodes)),
+            (320, 1280, true, None),
+        ] {
+            let found = find_shortage([free_mib << 20, 1 << 40], [free_inodes, 1 << 20], None, needs_margin);
+            assert_eq!(found.map(|(kind, _)| kind), expected, "{free_mib} {free_inodes}");
+        }
+        assert_eq!(find_shortage([0, 0], [0, 0], Some(1), true), None, "a file system without limits");
+    }
+
+    #[test]
+    fn a_fault_keeps_its_start_and_ends_after_three_good_probes_in_a_row() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut monitor = DiskMonitor::new(Arc::default(), &Layout::open(dir.path()).unwrap().0, None);
+        for since in [Some(1), None, None, Some(2), None, None] {
+            monitor.record(since.map(|ms| DiskFault { since_wall_ms: Some(ms), ..Default::default() }));
+            assert_eq!(monitor.health.fault().unwrap().since_wall_ms(), 1);
+        }
+        monitor.record(None);
+        assert_eq!(monitor.health.fault(), None);
+    }
+
+    #[test]
+    fn a_failed_write_is_reported_with_its_path_and_cause() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(PROBE_FILE)).unwrap();
+        let fault = probe_dirs(&[dir.path().to_owned()], Some(0), false, true).unwrap();
+        assert_eq!((fault.kind(), Path::new(fault.path())), (Kind::Failing, dir.path()));
+        assert!(fault.cause().contains("Is a directory"), "{fault:?}");
+    }
+}

@@ -1,0 +1,95 @@
+//! Reloading of a master or an agent on SIGHUP. Each step that fails is logged and keeps its previous value.
+
+use std::io;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::args::Command;
+use crate::logging::LogArgs;
+use crate::settings::{self, ParseError};
+
+/// A server's signals.
+pub(crate) struct ServerSignals {
+    hangup: Signal,
+    /// SIGINT and SIGTERM. They keep their default action until the server has started, which can take minutes.
+    termination: Option<[Signal; 2]>,
+}
+
+impl ServerSignals {
+    /// From now on SIGHUP is queued and no longer ends the process.
+    pub(crate) fn listen() -> io::Result<Self> {
+        Ok(Self { hangup: signal(SignalKind::hangup())?, termination: None })
+    }
+
+    /// Waits for SIGHUP and reopens the log. Returns `None` on SIGINT or SIGTERM.
+    pub(crate) async fn next_reload(&mut self, log: &LogArgs) -> Option<Reload> {
+        let [interrupt, terminate] = self.termination.get_or_insert_with(|| {
+            [SignalKind::interrupt(), SignalKind::terminate()]
+                .map(|kind| signal(kind).expect("it worked for SIGHUP"))
+        });
+        tokio::select! {
+            _ = interrupt.recv() => return None,
+            _ = terminate.recv() => return None,
+            _ = self.hangup.recv() => {}
+        }
+        let mut reload = Reload { failures: 0 };
+        reload.check("--log-file", log.open_file());
+        Some(reload)
+    }
+}
+
+/// One reload in progress.
+pub(crate) struct Reload {
+    failures: u32,
+}
+
+impl Reload {
+    /// Logs the failure of a step.
+    pub(crate) fn check(&mut self, what: &str, result: anyhow::Result<()>) {
+        if let Err(error) = result {
+            self.failures += 1;
+            tracing::error!(
+                error = format!("{error:#}"),
+                "failed to reload {what}; keeping the previous value"
+            );
+        }
+    }
+
+    /// Reports a change of the cluster secret, which all servers must make together.
+    pub(crate) fn check_secret(&mut self, path: Option<&Path>, in_use: Option<&str>) {
+        let result = read_secret(path).and_then(|secret| match secret.as_deref() == in_use {
+            true => Ok(()),
+            false => bail!("a new cluster secret requires a restart"),
+        });
+        self.check("--secret-file", result);
+    }
+
+    pub(crate) fn finish(self) {
+        tracing::info!(failures = self.failures, "reloaded on SIGHUP");
+    }
+}
+
+/// Reads `--secret-file`.
+pub(crate) fn read_secret(path: Option<&Path>) -> anyhow::Result<Option<String>> {
+    let Some(path) = path else { return Ok(None) };
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("read the secret file {}", path.display()))?;
+    Ok(Some(text.trim_start_matches('\u{feff}').trim().to_owned()))
+}
+
+/// Parses this process's command line with the current settings file.
+pub(crate) fn reread_settings() -> anyhow::Result<Command> {
+    match settings::parse(std::env::args_os()) {
+        Ok(cli) => Ok(cli.command),
+        Err(ParseError::Usage(error)) => Err(error.into()),
+        Err(ParseError::File(error)) => Err(error),
+    }
+}
+
+/// Fails if two sets of flags differ.
+pub(crate) fn ensure_unchanged(old: &dyn std::fmt::Debug, new: &dyn std::fmt::Debug) -> anyhow::Result<()> {
+    anyhow::ensure!(format!("{old:?}") == format!("{new:?}"), "it has changes that require a restart");
+    Ok(())
+}

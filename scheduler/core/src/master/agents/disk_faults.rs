@@ -1,0 +1,127 @@
+//! Disk faults that agents report. An agent is not offered while it has one, and keeps its tasks.
+//!
+//! Every request of the agent repeats its fault, including the one that opens its stream. So the state is leader-local,
+//! and independent of an operator's deactivation.
+
+use std::sync::Arc;
+
+use tepui_proto::tepui::agent_link::DiskFault;
+use tepui_proto::text::truncate;
+
+use crate::ids::AgentId;
+use crate::master::core::Master;
+use crate::master::effect::{LocalChange, LogLevel};
+
+const MAX_TEXT_BYTES: usize = 512;
+
+pub(super) fn truncate_fault(fault: DiskFault) -> Arc<DiskFault> {
+    let [path, cause] =
+        [fault.path(), fault.cause()].map(|text| Some(truncate(text, MAX_TEXT_BYTES).into_owned()));
+    Arc::new(DiskFault { path, cause, ..fault })
+}
+
+impl Master {
+    pub(super) fn on_disk_report(&mut self, id: &AgentId, fault: Option<DiskFault>) {
+        let fault = fault.map(truncate_fault);
+        let Some(session) = self.agents.get_mut(id).filter(|session| session.disk_fault != fault) else {
+            return;
+        };
+        let affects_offers = session.disk_fault.is_some() != fault.is_some();
+        session.disk_fault = fault;
+        if affects_offers && session.registered {
+            self.rescind_offers_on(id);
+            self.sync_allocator_agent(id);
+            self.notify_changed(LocalChange::Agent(id.clone()));
+        } else {
+            self.publish_disk_fault(id);
+        }
+    }
+
+    /// Copies the fault of a registered agent to the view. Returns whether it has one.
+    pub(super) fn publish_disk_fault(&mut self, id: &AgentId) -> bool {
+        let session = self.agents.get(id).filter(|session| session.registered);
+        let Some(fault) = session.and_then(|session| session.disk_fault.clone()) else {
+            if self.view.disk_faults.contains_key(id) {
+                self.view.disk_faults.remove(id);
+            }
+            return false;
+        };
+        if self.view.disk_faults.insert(id.clone(), fault.clone()).is_none() {
+            let (path, cause) = (fault.path().to_owned(), fault.cause().to_owned());
+            let fields = vec![("agent_id", id.to_string()), ("path", path), ("cause", cause)];
+            self.log(LogLevel::Warn, "agent gets no new tasks until its disk recovers", fields);
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tepui_proto::tepui::agent_link::{Call, call};
+
+    use super::*;
+    use crate::master::{FleetCall, Input, OperatorCall};
+    use crate::testing::{AgentPeer, Harness};
+
+    fn call_with_fault(agent: &AgentPeer, kind: call::Type) -> Call {
+        Call {
+            format: Some(1),
+            r#type: Some(kind.into()),
+            agent_id: Some(agent.id.to_proto()),
+            disk_fault: Some(DiskFault { path: Some("/work".into()), ..Default::default() }),
+            ..Default::default()
+        }
+    }
+
+    fn report_fault(harness: &mut Harness, agent: &AgentPeer) {
+        let (request, call) = (harness.next_id(), call_with_fault(agent, call::Type::Pong));
+        harness.input(Input::AgentCall { request, stream_id: Some(agent.stream_id.clone()), call });
+    }
+
+    /// Returns the numbers of offers and of faults.
+    fn count(harness: &mut Harness) -> (usize, usize) {
+        harness.advance(1_500);
+        let view = harness.master.local_view();
+        (view.offers.len(), view.disk_faults.len())
+    }
+
+    #[test]
+    fn a_disk_fault_and_a_deactivation_withhold_an_agent_independently() {
+        let harness = &mut Harness::new();
+        let agent = harness.agent("cpus:1;mem:64");
+        harness.framework("f");
+        assert_eq!(count(harness), (1, 0));
+        report_fault(harness, &agent);
+        assert_eq!(count(harness), (0, 1));
+        harness.operator(OperatorCall::Fleet(FleetCall::Deactivate(agent.id.clone())), None);
+        harness.pong(&agent);
+        assert_eq!(count(harness), (0, 0));
+        report_fault(harness, &agent);
+        harness.operator(OperatorCall::Fleet(FleetCall::Reactivate(agent.id.clone())), None);
+        assert_eq!(count(harness), (0, 1));
+        harness.pong(&agent);
+        assert_eq!(count(harness), (1, 0));
+        report_fault(harness, &agent);
+        harness.break_stream(agent.connection);
+        assert_eq!(count(harness), (0, 0));
+    }
+
+    #[test]
+    fn a_new_leader_learns_of_a_disk_fault_before_its_first_offer() {
+        let harness = &mut Harness::new();
+        let mut agent = harness.agent("cpus:1;mem:64");
+        harness.elect();
+        harness.framework("f");
+        agent.connection = harness.next_id();
+        let attach = call::Attach { standing: Some(agent.state_digest()), ..Default::default() };
+        let call = Call { attach: Some(attach), ..call_with_fault(&agent, call::Type::Attach) };
+        harness.input(Input::AgentReregister {
+            connection: agent.connection,
+            stream_id: agent.stream_id.clone(),
+            call,
+        });
+        assert_eq!(count(harness), (0, 1));
+        harness.pong(&agent);
+        assert_eq!(count(harness), (1, 0));
+    }
+}
