@@ -74,14 +74,23 @@ pub struct Disk {
     hard_links: bool,
     /// `RENAME_NOREPLACE` is available. Tests disable this too.
     rename_noreplace: bool,
+    /// The size at which a driver starts another output file. Tests lower it.
+    pub(crate) min_part_bytes: usize,
 }
 
 impl Disk {
     /// Every file and directory change is fsynced.
-    pub const DURABLE: Self =
-        Self { sync: true, overwrites: false, hard_links: true, rename_noreplace: true };
+    pub const DURABLE: Self = Self {
+        sync: true,
+        overwrites: false,
+        hard_links: true,
+        rename_noreplace: true,
+        min_part_bytes: 8 << 20,
+    };
     /// Nothing is fsynced: for tests.
     pub const VOLATILE: Self = Self { sync: false, ..Self::DURABLE };
+    #[cfg(test)]
+    pub(crate) const WITH_SMALL_PARTS: Self = Self { min_part_bytes: 100, ..Self::VOLATILE };
     #[cfg(test)]
     pub(crate) const OVERWRITING: Self = Self { overwrites: true, ..Self::VOLATILE };
     #[cfg(test)]
@@ -228,6 +237,8 @@ pub(crate) fn read_and_verify(
 ) -> Result<Vec<u8>, FileFault> {
     let path = dir.path.join(&reference.name);
     let mut content = Vec::new();
+    // Growing would hold two copies. A length too large to reserve is left to the check below.
+    let _ = content.try_reserve_exact(usize::try_from(reference.bytes).unwrap_or_default());
     // One byte more than expected is enough to see that a file is too long.
     file.take(reference.bytes.saturating_add(1))
         .read_to_end(&mut content)

@@ -21,7 +21,7 @@ pub(crate) struct BatchOutcome {
     pub(crate) results: Vec<SlotResult>,
     pub(crate) state: StateRefs,
     /// Output of closed windows, in addition to that of the slots.
-    pub(crate) closed_output: Option<OutputFile>,
+    pub(crate) closed_output: Vec<OutputFile>,
     pub(crate) windows_closed: u64,
     pub(crate) watermark_ms: Option<i64>,
 }
@@ -154,6 +154,8 @@ mod tests {
             max_event_ms: Some(100 + i64::from(slot)),
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            memory_bytes: 0,
+            samples: Vec::new(),
             delta: None,
             output: None,
         }
@@ -161,7 +163,7 @@ mod tests {
 
     fn outcome(results: Vec<SlotResult>) -> BatchOutcome {
         let state = StateRefs::default();
-        BatchOutcome { results, state, closed_output: None, windows_closed: 3, watermark_ms: Some(90) }
+        BatchOutcome { results, state, closed_output: Vec::new(), windows_closed: 3, watermark_ms: Some(90) }
     }
 
     #[test]

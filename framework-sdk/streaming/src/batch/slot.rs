@@ -4,13 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tepui_proto::stream_status::RecordSample;
+
 use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::DeadLetters;
+use super::samples::{sample_bad, sample_late};
 use super::task::{SlotFailure, SlotResult, SlotTask};
 use crate::files::Disk;
-use crate::job::{Job, OnBadRecord, OnLate, Operator};
+use crate::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
 use crate::names;
-use crate::ops::{Observed, PartialAggregates, Pipeline, StatefulOperators};
+use crate::ops::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::sink::files::FileSink;
 use crate::sink::postgres::find_key_inputs;
 use crate::sink::{EncodedRows, rejection_reason};
@@ -31,6 +34,8 @@ pub(crate) struct SlotRunner {
     sink: FileSink,
     /// Pipeline columns that become the sink's key, and must not be null.
     sink_key: Vec<usize>,
+    /// Whether there are values that the sink cannot write.
+    sink_rejects_values: bool,
     state_dir: StorageLocation,
     disk: Disk,
 }
@@ -44,11 +49,12 @@ pub(super) struct SlotProgress {
     pub(super) filtered: u64,
     late: u64,
     bad: u64,
+    samples: Vec<RecordSample>,
     max_event_ms: Option<i64>,
     pub(super) newest_ms: BTreeMap<String, i64>,
     pub(super) absent_columns: Option<BTreeSet<String>>,
     dead_letters: DeadLetters,
-    groups: PartialAggregates,
+    groups: Option<GroupTable>,
     /// Rows for the driver to deduplicate.
     candidates: RowBuffer,
     pub(super) output: EncodedRows,
@@ -69,6 +75,7 @@ impl SlotRunner {
             reader: RangeReader::new(job),
             sink: FileSink::new(job, disk),
             sink_key: find_key_inputs(job),
+            sink_rejects_values: matches!(job.sink.format, SinkFormat::Copy | SinkFormat::Lines),
             state_dir: job.checkpoint.state_dir(),
             disk,
         }
@@ -103,7 +110,7 @@ impl SlotRunner {
             .publish(&self.job, task, self.disk)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
         let mut delta = None;
-        let groups = progress.groups.into_groups();
+        let groups = progress.groups.unwrap_or_default();
         if !groups.is_empty() {
             let name = names::unique(task.batch, task.generation, &format!("delta{:05}", task.slot));
             let written = state::write(self.disk, &self.state_dir, &name, &groups);
@@ -117,6 +124,7 @@ impl SlotRunner {
             .sink
             .stage_encoded(task.batch, task.generation, task.slot, &progress.output)
             .map_err(|error| SlotFailure::transient(error.to_string()))?;
+        let buffered = groups.memory_bytes() + progress.output.text.len() + progress.output.columns.bytes();
         Ok(SlotResult {
             generation: task.generation,
             batch: task.batch,
@@ -129,9 +137,11 @@ impl SlotRunner {
             filtered: progress.filtered,
             late: progress.late,
             bad: progress.bad,
+            samples: progress.samples,
             max_event_ms: progress.max_event_ms,
             newest_ms: progress.newest_ms,
             absent_columns: progress.absent_columns,
+            memory_bytes: buffered as u64 + delta.as_ref().map_or(0, |file| file.bytes),
             delta,
             output,
         })
@@ -139,6 +149,7 @@ impl SlotRunner {
 
     /// Fails the slot if split or function output takes too much memory. The output is buffered until the slot ends and
     /// a plan is never re-split, so an executor that ran out of memory would do so on every retry.
+    #[inline]
     pub(super) fn check_output_size(&self, progress: &SlotProgress) -> Result<(), SlotFailure> {
         let mib = self.job.executors.mem_mib;
         let bytes =
@@ -167,6 +178,7 @@ impl SlotRunner {
             return progress.dead_letters.add_late(file, offset, &error, text, self.job.executors.mem_mib);
         }
         progress.bad += 1;
+        progress.samples.extend(sample_bad(progress.bad, file, offset, &error, text));
         match self.job.source.on_bad_record {
             OnBadRecord::Skip => Ok(()),
             OnBadRecord::DeadLetter => progress.dead_letters.add(file, offset, error, text),
@@ -180,12 +192,30 @@ impl SlotRunner {
         task: &SlotTask,
         progress: &mut SlotProgress,
     ) -> Result<(), Box<RecordError>> {
-        let Row { values, event_ms } = row;
+        let Row { mut values, event_ms } = row;
+        self.process_values(&mut values, event_ms, task, progress)
+    }
+
+    /// Processes one record. Afterward `values` is good only for its allocations.
+    #[inline]
+    pub(super) fn process_values(
+        &self,
+        values: &mut Vec<Value>,
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        if self.pipeline.is_empty() {
+            return self.add_rows(std::slice::from_ref(values), event_ms, task, progress);
+        }
         let mut rows = std::mem::take(&mut progress.rows);
         rows.clear();
         let applied =
             self.pipeline.apply(values, &mut rows).map_err(|error| RecordError::Operator(error).into());
         let added = applied.and_then(|()| self.add_rows(&rows, event_ms, task, progress));
+        if let Some(row) = rows.pop() {
+            *values = row;
+        }
         progress.rows = rows;
         added
     }
@@ -204,14 +234,8 @@ impl SlotRunner {
         Ok(())
     }
 
-    /// Adds all the rows produced from one record, or none of them.
-    fn add_rows(
-        &self,
-        rows: &[Vec<Value>],
-        event_ms: Option<i64>,
-        task: &SlotTask,
-        progress: &mut SlotProgress,
-    ) -> Result<(), Box<RecordError>> {
+    /// Rejects rows with a value that the sink cannot write.
+    fn check_writable(&self, rows: &[Vec<Value>], event_ms: Option<i64>) -> Result<(), Box<RecordError>> {
         let aggregator = self.stateful.as_ref().and_then(|stateful| stateful.aggregator.as_ref());
         let event_time = event_ms.filter(|_| aggregator.is_some()).map(Value::Time);
         let rejection_of = |value: &Value| rejection_reason(self.job.sink.format, value);
@@ -230,6 +254,20 @@ impl SlotRunner {
             if self.sink_key.iter().any(|index| values[*index].is_null()) {
                 return Err(RecordError::Unwritable("a column of `sink.key` is null").into());
             }
+        }
+        Ok(())
+    }
+
+    /// Adds all the rows produced from one record, or none of them.
+    fn add_rows(
+        &self,
+        rows: &[Vec<Value>],
+        event_ms: Option<i64>,
+        task: &SlotTask,
+        progress: &mut SlotProgress,
+    ) -> Result<(), Box<RecordError>> {
+        if self.sink_rejects_values {
+            self.check_writable(rows, event_ms)?;
         }
         // Check filtered records too, since their event time also advances the watermark.
         self.check_event_time(event_ms, task)?;
@@ -261,9 +299,10 @@ impl SlotRunner {
                 return Err(RecordError::OutsideCalendar.into());
             }
             Some(aggregator) if stateful.deduplicator.is_none() => {
+                let groups = progress.groups.get_or_insert_with(|| aggregator.new_table());
                 for values in rows {
                     observed = aggregator
-                        .observe(&mut progress.groups, values, time_ms, task.watermark_ms)
+                        .observe(groups, values, time_ms, task.watermark_ms)
                         .map_err(RecordError::Overflow)?;
                 }
             }
@@ -274,6 +313,7 @@ impl SlotRunner {
         }
         if observed == Observed::Late {
             progress.late += 1;
+            progress.samples.extend(sample_late(progress.late, time_ms, task.watermark_ms, &rows[0]));
             if self.job.source.event_time.as_ref().is_some_and(|time| time.on_late == OnLate::DeadLetter) {
                 return Err(RecordError::Late(time_ms).into());
             }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tepui_proto::stream_status::RecordSample;
 
 use crate::files::FileRef;
 use crate::register::{OutputFile, SlotRanges};
@@ -71,6 +72,12 @@ pub(crate) struct SlotResult {
     /// The declared columns that no JSON record of the slot had. `None` if there was no such record.
     #[serde(default)]
     pub(crate) absent_columns: Option<BTreeSet<String>>,
+    /// Estimated peak memory of the slot's groups, delta and output, without its input. 0 from an older executor.
+    #[serde(default)]
+    pub(crate) memory_bytes: u64,
+    /// The first few late and bad records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) samples: Vec<RecordSample>,
     /// The state delta (partial aggregates), if the job aggregates.
     pub(crate) delta: Option<FileRef>,
     /// Staged output, if the job does not aggregate.

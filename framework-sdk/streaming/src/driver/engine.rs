@@ -9,6 +9,7 @@
 //! All its state is in the register or derived from it, and it never publishes output before the register commits it.
 //! It has no knowledge of sockets or masters: the register, the executors and the probe are injected.
 
+mod early_merge;
 mod notes;
 mod planning;
 mod storage;
@@ -21,10 +22,13 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use self::early_merge::EarlyResults;
+use super::details::DetailsWriter;
 use super::error::EngineError;
 use super::history::BatchHistory;
 use super::merge::Merger;
 use super::publisher::Publisher;
+use crate::batch::pacing::Pacer;
 use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::environment::DriverOptions;
 use crate::files::Disk;
@@ -49,6 +53,7 @@ pub(crate) struct BatchWork {
     pub(crate) batch: u64,
     /// One task per slot, without attempt IDs.
     pub(crate) tasks: Vec<SlotTask>,
+    pub(crate) early_results: EarlyResults,
 }
 
 /// Runs slots, retrying them on other executors if necessary.
@@ -93,6 +98,8 @@ pub(crate) struct Engine<S, X, P> {
     /// Files that the register's last encoding refers to.
     spilled: Vec<String>,
     history: BatchHistory,
+    details: DetailsWriter,
+    pacer: Pacer,
     stalls: StallTracker,
     /// How late the current batch started, in milliseconds.
     delay_ms: u64,
@@ -116,6 +123,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             version: 0,
             spilled: Vec::new(),
             history: BatchHistory::default(),
+            details: DetailsWriter::new(job),
+            pacer: Pacer::default(),
             stalls: StallTracker::default(),
             delay_ms: 0,
             active_at: Instant::now(),
@@ -163,6 +172,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if let Some(error) = mistake.filter(|_| !self.extension.legacy) {
             return Err(SlotFailure::fatal(error).into());
         }
+        Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
         self.stalls.begin(StallReason::Checkpoint);
         let job = self.setup.job.clone();
         let owner = blocking(move || shared_dirs::claim_owner(&job)).await??;
@@ -189,8 +199,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 Some(plan) => self.run_batch(plan).await?,
                 None => self.plan_first().await?,
             }
-            due = started + self.batch_interval();
-            if !self.register.finished {
+            Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
+            due = started + self.setup.job.batch.interval;
+            if self.register.plan.as_ref().is_some_and(|plan| self.pacer.is_due(&self.setup.job, plan)) {
+                due = due.min(Instant::now());
+            } else if !self.register.finished {
                 tokio::time::sleep_until(due).await;
             }
         }
@@ -225,18 +238,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.stalls.clone()
     }
 
-    // The first plan runs immediately. Without input, the source is polled once per interval.
-    fn batch_interval(&self) -> Duration {
-        let is_first_plan = self.register.plan.as_ref().is_some_and(|plan| plan.batch == 1);
-        if is_first_plan { Duration::ZERO } else { self.setup.job.batch.interval }
-    }
-
     async fn run_batch(&mut self, plan: Plan) -> Result<(), EngineError> {
         let batch = plan.batch;
         self.setup.probe.reach(Point::Planned, batch).await?;
         let started = Instant::now();
         let next_position = self.register.planned_position();
-        let work = self.batch_work(&plan, &BTreeMap::new());
+        let mut work = self.batch_work(&plan, &BTreeMap::new());
+        let early_results = work.early_results.subscribe(work.tasks.len());
         // Scan the input of the next batch while this one runs.
         let (limits, enumerator, stalls) = (self.scan_limits(), &mut self.enumerator, &self.stalls);
         let slots_done = CancellationToken::new();
@@ -251,16 +259,18 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             Ok::<_, SourceError>(scan)
         };
         let slots = &mut self.setup.slots;
+        let merging = Box::pin(early_merge::merge(&mut self.shards, early_results, stalls));
         let running = async {
-            let results = slots.run(work, stalls).await;
+            let (results, merged) = tokio::join!(slots.run(work, stalls), merging);
             slots_done.cancel();
-            (results, started.elapsed())
+            (results, merged, started.elapsed())
         };
-        let (scan, (results, slot_time)) = tokio::join!(scanning, running);
-        let results = match results {
+        let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
+        let mut results = match results {
             Ok(results) => results,
             Err(failure) => Box::pin(self.rerun_with_moved_files(&plan, failure)).await?,
         };
+        early_merge::substitute(&mut results, &merged?);
         let scan = scan?;
         self.check_source(&scan)?;
         let sum = |of: fn(&SlotResult) -> u64| results.iter().map(of).sum();
@@ -270,12 +280,15 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         extension.files = extension.planned_files.take();
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
         extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
+        // They are written only after the commit.
+        results.iter().for_each(|result| self.details.add_samples(batch, &result.samples));
         let merging = Instant::now();
         self.stalls.begin(StallReason::Checkpoint);
         let outcome = self.merge(&plan, results).await?;
         self.stalls.set(StallReason::Checkpoint, None);
         // Excludes the time spent scanning the next batch's input.
         let ms = millis(slot_time + merging.elapsed());
+        self.pacer.record_batch(&self.setup.job, &plan, &outcome.results, Duration::from_millis(ms));
         let next = if plan.end_of_input { None } else { self.plan(batch + 1, &scan, &mut extension).await? };
         let mut register = batch::next_register(&self.register, outcome, next)?;
         self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
@@ -320,7 +333,11 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             legacy: self.extension.legacy,
             moved: moved.clone(),
         };
-        BatchWork { batch: plan.batch, tasks: plan.slots.iter().enumerate().map(task).collect() }
+        BatchWork {
+            batch: plan.batch,
+            tasks: plan.slots.iter().enumerate().map(task).collect(),
+            early_results: EarlyResults::default(),
+        }
     }
 
     async fn merge(&mut self, plan: &Plan, results: Vec<SlotResult>) -> Result<BatchOutcome, EngineError> {
@@ -338,7 +355,13 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             .max(self.idle_watermark_ms);
         let Some(mut shards) = self.shards.take() else {
             let state = StateRefs::default();
-            return Ok(BatchOutcome { results, state, closed_output: None, windows_closed: 0, watermark_ms });
+            return Ok(BatchOutcome {
+                results,
+                state,
+                closed_output: Vec::new(),
+                windows_closed: 0,
+                watermark_ms,
+            });
         };
         let merger = Merger {
             sink: self.sink.clone(),

@@ -79,6 +79,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         Ok(MemoryDecision::Fail(error)) => options.fatal_error = Some(error),
         Err(error) => warn!(%error, "failed to check whether the previous driver ran out of memory"),
     }
+    super::requests::spawn_server();
     let code = Box::pin(run(&job, &environment, options)).await?;
     info!(code, "driver exiting");
     Ok(code)

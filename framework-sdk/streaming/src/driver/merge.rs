@@ -3,11 +3,17 @@
 
 use super::error::EngineError;
 use crate::batch::{BatchOutcome, SlotResult};
-use crate::files::Disk;
+use crate::files::{Disk, FileFault};
 use crate::ops::Aggregator;
+use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::files::FileSink;
-use crate::state::{PendingDelta, ShardedState, StateError};
+use crate::state::{PendingDelta, ShardedState};
+use crate::value::Value;
+
+/// A part is at least this fraction of the parts before it, so that their number grows only logarithmically and the
+/// register can list them all.
+const PART_GROWTH_DIVISOR: usize = 8;
 
 /// The parameters of one batch's merge.
 pub(crate) struct Merger {
@@ -39,15 +45,13 @@ impl Merger {
                 .try_for_each(|delta| shards.add(delta))?;
         }
         let watermark_ms = operators.watermark_after(self.batch_time_ms, self.watermark_ms);
-        let (rows, windows_closed) = match &operators.aggregator {
+        let (closed_output, windows_closed) = match &operators.aggregator {
             Some(aggregator) => self.emit(aggregator, shards, watermark_ms)?,
             None => {
-                drop(shards.advance(watermark_ms));
-                (EncodedRows::default(), 0)
+                shards.expire(watermark_ms);
+                (Vec::new(), 0)
             }
         };
-        let closed_output = self.sink.stage_encoded(self.batch, self.generation, 0, &rows)?;
-        drop(rows);
         let state = shards.save(self.disk, self.batch, self.generation)?;
         Ok(BatchOutcome { results, state, closed_output, windows_closed, watermark_ms })
     }
@@ -65,32 +69,55 @@ impl Merger {
         Ok(shards.add_pending(delta, self.disk, self.batch, self.generation)?)
     }
 
-    /// Advances the watermark. Returns the aggregation's output and the number of windows closed.
-    ///
-    /// The last batch of a finite job may close the entire state, so each group is freed as soon as it is encoded.
+    /// Advances the watermark. Returns the aggregation's staged output and the number of windows closed.
     fn emit(
         &self,
         aggregator: &Aggregator,
         shards: &mut ShardedState,
         watermark_ms: Option<i64>,
-    ) -> Result<(EncodedRows, u64), EngineError> {
-        let mut rows = EncodedRows::default();
-        let mut selector = aggregator.selection().selector(|row| self.sink.encode(&row, &mut rows));
-        for (key, accumulators) in shards.take_updated() {
-            selector.push(aggregator.row(key, accumulators).map_err(StateError::from)?)?;
-        }
-        let closed = shards.advance(watermark_ms);
-        let (mut windows, mut window_start) = (0, None);
-        // A running aggregate was emitted when it was last updated, so it expires without a row.
-        if !aggregator.is_running() {
-            for (key, accumulators) in closed {
-                let is_new_start = window_start.replace(key.window_start) != Some(key.window_start);
-                windows += u64::from(is_new_start || aggregator.has_sessions());
-                selector.push(aggregator.row(&key, &accumulators).map_err(StateError::from)?)?;
+    ) -> Result<(Vec<OutputFile>, u64), EngineError> {
+        let mut parts =
+            PartWriter { merger: self, rows: EncodedRows::default(), staged_bytes: 0, files: Vec::new() };
+        let mut written = Ok(());
+        let mut selector = aggregator.selection().selector(|row| {
+            if written.is_ok() {
+                written = parts.push(row);
             }
-        }
+        });
+        let windows = shards.advance(watermark_ms, |row| selector.push(row).map_err(EngineError::from))?;
         selector.finish();
-        Ok((rows, windows))
+        written?;
+        parts.stage()?;
+        Ok((parts.files, windows))
+    }
+}
+
+/// Stages rows as consecutive files, since one batch may close the entire state. The cuts depend only on the rows.
+struct PartWriter<'a> {
+    merger: &'a Merger,
+    rows: EncodedRows,
+    /// Before compression.
+    staged_bytes: usize,
+    files: Vec<OutputFile>,
+}
+
+impl PartWriter<'_> {
+    fn push(&mut self, row: &[Value]) -> Result<(), FileFault> {
+        self.merger.sink.encode(row, &mut self.rows);
+        let bytes = self.rows.text.len() + self.rows.columns.bytes();
+        if bytes >= self.merger.disk.min_part_bytes.max(self.staged_bytes / PART_GROWTH_DIVISOR) {
+            self.staged_bytes += bytes;
+            self.stage()?;
+        }
+        Ok(())
+    }
+
+    fn stage(&mut self) -> Result<(), FileFault> {
+        let (Merger { sink, batch, generation, .. }, part) = (self.merger, self.files.len() as u32);
+        self.files.extend(sink.stage_encoded(*batch, *generation, part, &self.rows)?);
+        self.rows.text = std::mem::take(&mut self.rows).text;
+        self.rows.text.clear();
+        Ok(())
     }
 }
 

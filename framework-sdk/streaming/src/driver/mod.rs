@@ -11,9 +11,11 @@
 //! resources.rs         the resources of drivers and executors
 //! memory.rs            relaunches a driver that ran out of memory with more
 //! history.rs           the history of recent batches
+//! requests.rs          savepoints and scaling for the dashboard
 //! error.rs             errors that stop the engine
 //! ```
 
+mod details;
 mod engine;
 mod error;
 mod fleet;
@@ -25,6 +27,7 @@ pub(crate) mod memory;
 mod merge;
 pub(crate) mod pool;
 mod publisher;
+mod requests;
 mod resources;
 #[cfg(test)]
 mod tests;

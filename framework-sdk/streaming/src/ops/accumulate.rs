@@ -109,6 +109,21 @@ impl Accumulator {
         Ok(())
     }
 
+    /// Returns an estimate of the memory that the accumulator points to.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let text = |value: &Value| if let Value::Text(text) = value { text.len() } else { 0 };
+        match self {
+            Self::Min(value) | Self::Max(value) => text(value),
+            Self::Floats(sum) => sum.memory_bytes(),
+            // A B-tree node has room for 11 values, and all but the root are at least half full.
+            Self::Distinct(values) => {
+                (2 * values.len()).max(11) * size_of::<Value>() + values.iter().map(text).sum::<usize>()
+            }
+            Self::First(Some(timed)) | Self::Last(Some(timed)) => size_of_val(&**timed) + text(&timed.1),
+            _ => 0,
+        }
+    }
+
     /// Returns the final result.
     pub(crate) fn result(&self, spec: &AggregateValue) -> Result<Value, Overflow> {
         let kind = spec.column.as_ref().map_or(Type::Int, |c| c.kind);
@@ -153,7 +168,7 @@ fn update_min(min: &mut Value, value: Option<&Value>) {
         && !value.is_null()
         && (min.is_null() || value < min)
     {
-        *min = value.clone();
+        min.assign(value);
     }
 }
 
@@ -162,6 +177,6 @@ fn update_max(max: &mut Value, value: Option<&Value>) {
         && !value.is_null()
         && (max.is_null() || value > max)
     {
-        *max = value.clone();
+        max.assign(value);
     }
 }

@@ -7,48 +7,16 @@
 //! A running aggregate is a single window without an end. With expiry it is stored as sessions, of which a key's latest
 //! is its current value. A record behind the watermark is then not late, but keeps its key alive from the watermark on.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
-
-use serde::{Deserialize, Serialize};
+use std::iter;
 
 use super::accumulate::{Accumulator, Overflow};
 use super::calendar_windows::{CALENDAR_RANGE_MS, CalendarWindows};
 use super::fixed_windows::FixedWindows;
-use super::sessions::SessionWindows;
+use super::groups::{Group, GroupLayout, GroupTable};
 use crate::job::{Aggregate, Input, Job, Selection, Window};
 use crate::source::Position;
 use crate::time::Zone;
 use crate::value::{Column, Value};
-
-/// Identifies a group: a window and the key values. `sessions.rs` describes how sessions are encoded.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct GroupKey {
-    /// Milliseconds since the Unix epoch.
-    pub(crate) window_start: i64,
-    pub(crate) keys: Vec<Value>,
-}
-
-/// Keyed state: the accumulators of all open groups.
-pub(crate) type KeyedState = BTreeMap<GroupKey, Vec<Accumulator>>;
-
-/// The partial aggregates that a slot adds its records to.
-#[derive(Default)]
-pub(crate) struct PartialAggregates {
-    /// A hash map, because every record looks up its groups.
-    windows: HashMap<GroupKey, Vec<Accumulator>>,
-    /// Ordered, because sessions are found through their neighbors.
-    sessions: KeyedState,
-    /// Reusable lookup key, which avoids an allocation per record.
-    lookup_key: GroupKey,
-}
-
-impl PartialAggregates {
-    /// Returns all groups, sorted.
-    pub(crate) fn into_groups(self) -> KeyedState {
-        self.windows.into_iter().chain(self.sessions).collect()
-    }
-}
 
 /// Whether a record was aggregated or dropped as late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +28,9 @@ pub(crate) enum Observed {
 #[derive(Clone)]
 enum Windows {
     Fixed(FixedWindows),
-    Sessions(SessionWindows),
+    Sessions {
+        gap_ms: i64,
+    },
     Calendar(CalendarWindows),
     /// One window that lasts until the end of the input.
     Global,
@@ -76,22 +46,12 @@ impl Windows {
                 Self::Fixed(FixedWindows { size_ms, every_ms, offset_ms })
             }
             Window::Session { session_gap_ms: gap_ms }
-            | Window::Running { expire_after_ms: Some(gap_ms) } => Self::Sessions(SessionWindows { gap_ms }),
+            | Window::Running { expire_after_ms: Some(gap_ms) } => Self::Sessions { gap_ms },
             Window::Calendar { unit, size, every, offset_ms } => {
                 let zone = spec.zone.clone().unwrap_or_else(Zone::utc);
                 Self::Calendar(CalendarWindows { unit, size, every, offset_ms, zone })
             }
             Window::Running { expire_after_ms: None } => Self::Global,
-        }
-    }
-
-    /// Returns the start and end of a group's window.
-    fn span(&self, key: &GroupKey, accumulators: &[Accumulator]) -> (i64, i64) {
-        match self {
-            Self::Fixed(windows) => (key.window_start, windows.end(key.window_start)),
-            Self::Calendar(windows) => (key.window_start, windows.end(key.window_start)),
-            Self::Sessions(sessions) => sessions.span(key, accumulators),
-            Self::Global => (i64::MIN, i64::MAX),
         }
     }
 }
@@ -128,7 +88,7 @@ impl Aggregator {
     }
 
     pub(crate) fn has_sessions(&self) -> bool {
-        matches!(self.windows, Windows::Sessions(_))
+        matches!(self.windows, Windows::Sessions { .. })
     }
 
     pub(crate) fn selection(&self) -> &Selection {
@@ -147,161 +107,83 @@ impl Aggregator {
                 windows.covering(event_ms).all(|start| windows.end(start) <= watermark_ms)
             }
             Windows::Calendar(windows) => windows.covering(event_ms, Some(watermark_ms)).next().is_none(),
-            Windows::Sessions(_) | Windows::Global => !self.is_running() && event_ms < watermark_ms,
+            Windows::Sessions { .. } | Windows::Global => !self.is_running() && event_ms < watermark_ms,
         }
     }
 
-    /// Adds one row to `partials`, unless it is late at `watermark_ms`.
+    pub(crate) fn new_table(&self) -> GroupTable {
+        let accumulators = self.spec.values.iter().map(Accumulator::empty).collect();
+        let gap_ms = if let Windows::Sessions { gap_ms } = self.windows { gap_ms } else { 0 };
+        GroupTable::new(GroupLayout::new(self.keys.len(), accumulators, self.has_sessions()), gap_ms)
+    }
+
+    /// Adds one row to `groups`, unless it is late at `watermark_ms`.
     pub(crate) fn observe(
         &self,
-        partials: &mut PartialAggregates,
+        groups: &mut GroupTable,
         row: &[Value],
         event_ms: i64,
         watermark_ms: Option<i64>,
     ) -> Result<Observed, Overflow> {
-        match &self.windows {
+        let (keys, inputs) = (&self.keys, &self.inputs);
+        let is_added = match &self.windows {
             Windows::Fixed(windows) => {
                 let is_open = |start: &i64| watermark_ms.is_none_or(|at| windows.end(*start) > at);
-                self.add_to_windows(partials, row, event_ms, windows.covering(event_ms).take_while(is_open))
+                groups.add(windows.covering(event_ms).take_while(is_open), keys, inputs, row, event_ms)?
             }
             Windows::Calendar(windows) => {
-                self.add_to_windows(partials, row, event_ms, windows.covering(event_ms, watermark_ms))
+                groups.add(windows.covering(event_ms, watermark_ms), keys, inputs, row, event_ms)?
             }
-            _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => Ok(Observed::Late),
-            Windows::Global => self.add_to_windows(partials, row, event_ms, [0]),
-            Windows::Sessions(sessions) => {
-                let mut accumulators = self.new_accumulators();
-                self.add(&mut accumulators, row, event_ms)?;
-                let keys = self.keys.iter().map(|index| row[*index].clone()).collect();
+            _ if watermark_ms.is_some_and(|at| self.is_late(event_ms, at)) => false,
+            Windows::Global | Windows::Sessions { .. } => {
                 let active_ms = watermark_ms.map_or(event_ms, |at| at.max(event_ms));
-                sessions.add(&mut partials.sessions, keys, active_ms, accumulators)?;
-                Ok(Observed::Added)
+                let start_ms = if self.has_sessions() { active_ms } else { 0 };
+                groups.add(iter::once(start_ms), keys, inputs, row, event_ms)?
             }
+        };
+        Ok(if is_added { Observed::Added } else { Observed::Late })
+    }
+
+    /// Returns the end of a group with this [`Group::last_ms`]. It is monotonic.
+    pub(crate) fn end_of(&self, last_ms: i64) -> i64 {
+        match &self.windows {
+            Windows::Fixed(windows) => windows.end(last_ms),
+            Windows::Calendar(windows) => windows.end(last_ms),
+            Windows::Sessions { gap_ms } => last_ms.saturating_add(*gap_ms),
+            Windows::Global => i64::MAX,
         }
     }
 
-    fn add_to_windows(
+    /// Returns the greatest [`Group::last_ms`] of a group that has ended at `watermark_ms`, if any can have.
+    pub(crate) fn find_cutoff(&self, watermark_ms: i64) -> Option<i64> {
+        let has_ended = |last_ms: &i64| self.end_of(*last_ms) <= watermark_ms;
+        let mut cutoff_ms = Some(i64::MIN).filter(has_ended)?;
+        for bit in (0..i64::BITS).rev() {
+            cutoff_ms = cutoff_ms.checked_add_unsigned(1 << bit).filter(has_ended).unwrap_or(cutoff_ms);
+        }
+        Some(cutoff_ms)
+    }
+
+    /// Overwrites `row`, which is empty or an earlier output row, with that of a group.
+    pub(crate) fn fill_row(
         &self,
-        partials: &mut PartialAggregates,
-        row: &[Value],
-        event_ms: i64,
-        starts: impl IntoIterator<Item = i64>,
-    ) -> Result<Observed, Overflow> {
-        let mut observed = Observed::Late;
-        let PartialAggregates { windows: groups, lookup_key, .. } = partials;
-        lookup_key.keys.resize(self.keys.len(), Value::Null);
-        for (key, index) in lookup_key.keys.iter_mut().zip(&self.keys) {
-            key.assign(&row[*index]);
-        }
-        for window_start in starts {
-            lookup_key.window_start = window_start;
-            match groups.get_mut(lookup_key) {
-                Some(accumulators) => self.add(accumulators, row, event_ms)?,
-                None => {
-                    let mut accumulators = self.new_accumulators();
-                    self.add(&mut accumulators, row, event_ms)?;
-                    groups.insert(lookup_key.clone(), accumulators);
-                }
-            }
-            observed = Observed::Added;
-        }
-        Ok(observed)
-    }
-
-    /// Returns a group's key values, without the window or session start.
-    pub(crate) fn keys_of<'a>(&self, group: &'a GroupKey) -> &'a [Value] {
-        group.keys.get(..self.keys.len()).unwrap_or(&group.keys)
-    }
-
-    /// Merges `delta` into `groups`. Deltas must be merged in input order.
-    pub(crate) fn merge(
-        &self,
-        groups: &mut KeyedState,
-        delta: impl IntoIterator<Item = (GroupKey, Vec<Accumulator>)>,
+        layout: &GroupLayout,
+        group: &Group<'_>,
+        row: &mut Vec<Value>,
     ) -> Result<(), Overflow> {
-        for (key, accumulators) in delta {
-            match self.windows {
-                Windows::Sessions(sessions) => sessions.merge(groups, key, accumulators)?,
-                _ => match groups.entry(key) {
-                    Entry::Occupied(existing) => merge_accumulators(existing.into_mut(), &accumulators)?,
-                    Entry::Vacant(entry) => {
-                        entry.insert(accumulators);
-                    }
-                },
-            }
+        let bounds = if self.is_running() { 0 } else { 2 };
+        row.resize(bounds + self.keys.len() + self.inputs.len(), Value::Null);
+        // The end of a calendar window is costly, so it is computed once per window.
+        if bounds > 0 && (self.has_sessions() || row[0] != Value::Time(group.start_ms)) {
+            (row[0], row[1]) = (Value::Time(group.start_ms), Value::Time(self.end_of(group.last_ms)));
+        }
+        let (keys, values) = row[bounds..].split_at_mut(self.keys.len());
+        group.unpack_key(keys);
+        for (position, (value, spec)) in values.iter_mut().zip(&self.spec.values).enumerate() {
+            *value = layout.with_accumulator(group, position, |accumulator| accumulator.result(spec))?;
         }
         Ok(())
     }
-
-    /// Removes and returns the groups whose window has ended at `watermark_ms`, sorted.
-    pub(crate) fn close(&self, groups: &mut KeyedState, watermark_ms: i64) -> KeyedState {
-        if let Windows::Sessions(sessions) = self.windows {
-            return sessions.close(groups, watermark_ms);
-        }
-        let first_open = groups.iter().find(|(key, values)| self.windows.span(key, values).1 > watermark_ms);
-        match first_open.map(|(key, _)| key.clone()) {
-            None => std::mem::take(groups),
-            Some(key) => {
-                let open = groups.split_off(&key);
-                std::mem::replace(groups, open)
-            }
-        }
-    }
-
-    /// Returns the latest end, up to `at_most_ms`, of a window in `groups`.
-    pub(crate) fn latest_window_end(&self, groups: &KeyedState, at_most_ms: i64) -> Option<i64> {
-        let ends = groups.iter().map(|(key, accumulators)| self.windows.span(key, accumulators).1);
-        match self.spec.window {
-            Window::Running { .. } => None,
-            Window::Session { .. } => ends.filter(|end| *end <= at_most_ms).max(),
-            _ => ends.take_while(|end| *end <= at_most_ms).last(),
-        }
-    }
-
-    /// Returns the group with the current value of a running aggregate, for `keys` that are in `groups`.
-    pub(crate) fn find_current(
-        groups: &KeyedState,
-        mut keys: Vec<Value>,
-    ) -> Option<(&GroupKey, &Vec<Accumulator>)> {
-        keys.push(Value::Time(i64::MAX));
-        groups.range(..=GroupKey { window_start: 0, keys }).next_back()
-    }
-
-    /// Returns the output row of a group.
-    pub(crate) fn row(&self, key: &GroupKey, accumulators: &[Accumulator]) -> Result<Vec<Value>, Overflow> {
-        let mut row = Vec::with_capacity(2 + self.keys.len() + self.inputs.len());
-        if !self.is_running() {
-            let (start, end) = self.windows.span(key, accumulators);
-            row.extend([Value::Time(start), Value::Time(end)]);
-        }
-        row.extend_from_slice(self.keys_of(key));
-        for (accumulator, spec) in accumulators.iter().zip(&self.spec.values) {
-            row.push(accumulator.result(spec)?);
-        }
-        Ok(row)
-    }
-
-    fn new_accumulators(&self) -> Vec<Accumulator> {
-        self.spec.values.iter().map(Accumulator::empty).collect()
-    }
-
-    fn add(&self, accumulators: &mut [Accumulator], row: &[Value], time_ms: i64) -> Result<(), Overflow> {
-        for (accumulator, input) in accumulators.iter_mut().zip(&self.inputs) {
-            accumulator.add(input.map(|index| &row[index]), time_ms)?;
-        }
-        Ok(())
-    }
-}
-
-/// Merges accumulators of the same functions.
-pub(super) fn merge_accumulators(
-    accumulators: &mut [Accumulator],
-    others: &[Accumulator],
-) -> Result<(), Overflow> {
-    if accumulators.len() != others.len() {
-        return Err(Overflow);
-    }
-    accumulators.iter_mut().zip(others).try_for_each(|(a, b)| a.merge(b))
 }
 
 /// Returns the event time that drives the watermark, normally the latest one seen.
@@ -330,6 +212,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::ops::tests::{close, merge};
 
     const JOB: &str = r#"
         name = "t"
@@ -363,11 +246,11 @@ mod tests {
     fn windows_end_at_the_watermark() {
         let job = Job::from_toml_str(JOB).unwrap();
         let aggregator = Aggregator::new(&job).unwrap();
-        let mut groups = KeyedState::new();
-        let add = |groups: &mut KeyedState, value, at, watermark| {
-            let mut partials = PartialAggregates::default();
+        let mut groups = aggregator.new_table();
+        let add = |groups: &mut GroupTable, value, at, watermark| {
+            let mut partials = aggregator.new_table();
             let observed = aggregator.observe(&mut partials, &row(1, value), at, watermark).unwrap();
-            aggregator.merge(groups, partials.into_groups()).unwrap();
+            merge(groups, &partials);
             observed
         };
         assert_eq!(add(&mut groups, Some(1), 106, None), Observed::Added);
@@ -375,13 +258,12 @@ mod tests {
         assert_eq!(add(&mut groups, None, 206, Some(206)), Observed::Added);
         assert_eq!(add(&mut groups, Some(9), 206, Some(207)), Observed::Late);
         assert_eq!(add(&mut groups, Some(4), -1, Some(6)), Observed::Added);
-        let starts = |groups: &KeyedState| groups.keys().map(|k| k.window_start).collect::<Vec<_>>();
-        assert_eq!(starts(&groups), [-93, 7, 107]);
-        assert!(aggregator.close(&mut groups, 6).is_empty());
-        assert_eq!(starts(&aggregator.close(&mut groups, 107)), [-93, 7]);
-        let closed = aggregator.close(&mut groups, i64::MAX);
+        let starts = |rows: Vec<Vec<Value>>| rows.iter().map(|row| row[0].clone()).collect::<Vec<_>>();
+        assert_eq!(groups.len(), 3);
+        assert!(close(&aggregator, &mut groups, 6).is_empty());
+        assert_eq!(starts(close(&aggregator, &mut groups, 107)), [-93, 7].map(Value::Time));
+        let closed = close(&aggregator, &mut groups, i64::MAX);
         assert!(groups.is_empty());
-        let (key, accumulators) = closed.iter().next().unwrap();
         let expected = [
             Value::Time(107),
             Value::Time(207),
@@ -393,7 +275,7 @@ mod tests {
             Value::Int(2),
             Value::Decimal(2_000_000),
         ];
-        assert_eq!(aggregator.row(key, accumulators).unwrap(), expected);
+        assert_eq!(closed, [expected]);
         assert_eq!(watermark_ms(&job, Some(50), false), Some(40));
         assert_eq!(watermark_ms(&job, None, false), None);
         assert_eq!(watermark_ms(&job, None, true), Some(i64::MAX));
@@ -403,11 +285,9 @@ mod tests {
     fn no_values_give_a_zero_sum_and_null_min_and_max() {
         let job = Job::from_toml_str(JOB).unwrap();
         let aggregator = Aggregator::new(&job).unwrap();
-        let mut partials = PartialAggregates::default();
+        let mut partials = aggregator.new_table();
         aggregator.observe(&mut partials, &row(1, None), 50, None).unwrap();
-        let groups = partials.into_groups();
-        let (key, accumulators) = groups.iter().next().unwrap();
-        let result = &aggregator.row(key, accumulators).unwrap()[3..];
+        let result = &close(&aggregator, &mut partials, i64::MAX)[0][3..];
         assert_eq!(
             result,
             [Value::Int(1), Value::Int(0), Value::Int(0), Value::Null, Value::Null, Value::Null]
@@ -423,21 +303,21 @@ mod tests {
             let job = Job::from_toml_str(JOB).unwrap();
             let aggregator = Aggregator::new(&job).unwrap();
             let add = |rows: &[(u8, Option<i64>, i64)]| {
-                let mut partials = PartialAggregates::default();
+                let mut partials = aggregator.new_table();
                 for (key, value, at) in rows {
                     aggregator.observe(&mut partials, &row(*key, *value), *at, None).unwrap();
                 }
-                partials.into_groups()
+                partials
             };
-            let whole = add(&rows);
+            let mut whole = add(&rows);
             let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(rows.len())).collect();
             cuts.extend([0, rows.len()]);
             cuts.sort_unstable();
-            let mut merged = KeyedState::new();
+            let mut merged = aggregator.new_table();
             for pair in cuts.windows(2).rev() {
-                aggregator.merge(&mut merged, add(&rows[pair[0]..pair[1]])).unwrap();
+                merge(&mut merged, &add(&rows[pair[0]..pair[1]]));
             }
-            prop_assert_eq!(whole, merged);
+            prop_assert_eq!(close(&aggregator, &mut whole, i64::MAX), close(&aggregator, &mut merged, i64::MAX));
         }
     }
 }

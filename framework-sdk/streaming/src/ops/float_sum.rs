@@ -48,6 +48,10 @@ impl FloatSum {
         (self.count > 0).then(|| self.divide(self.count))
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(self.limbs.as_slice())
+    }
+
     fn add_limb(&mut self, index: u8, term: i128) -> Result<(), Overflow> {
         match self.limbs.binary_search_by_key(&index, |limb| limb.0) {
             Ok(at) => self.limbs[at].1 = self.limbs[at].1.checked_add(term).ok_or(Overflow)?,

@@ -9,19 +9,18 @@ mod calendar_windows;
 mod deduplicate;
 mod fixed_windows;
 mod float_sum;
+mod groups;
 mod lookup;
 mod pipeline;
-mod sessions;
 mod stateful;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use accumulate::Accumulator;
 pub use accumulate::Overflow;
-pub(crate) use aggregate::{
-    Aggregator, GroupKey, KeyedState, Observed, PartialAggregates, watermark_event_ms, watermark_ms,
-};
-pub(crate) use deduplicate::{Deduplicator, SeenKeys};
+pub(crate) use aggregate::{Aggregator, Observed, watermark_event_ms, watermark_ms};
+pub(crate) use deduplicate::{Deduplicator, SeenKey, SeenKeys};
+pub(crate) use groups::{GroupId, GroupLayout, GroupTable, StoredGroup, merge_sorted};
 pub(crate) use lookup::check_table;
 pub(crate) use pipeline::{OperatorError, Pipeline};
 pub(crate) use stateful::StatefulOperators;

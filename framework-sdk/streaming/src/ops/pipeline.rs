@@ -101,13 +101,18 @@ impl Pipeline {
         })
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
     /// Runs `row` through the operators and appends the results to `rows`: none if filtered, several if split.
+    /// Afterward `row` is good only for its allocations.
     ///
     /// # Errors
     /// If an operator fails. The caller must then discard the appended rows.
     pub(crate) fn apply(
         &self,
-        row: Vec<Value>,
+        row: &mut Vec<Value>,
         rows: &mut Vec<Vec<Value>>,
     ) -> Result<(), Box<OperatorError>> {
         let mut bytes_left = MAX_SPLIT_BYTES;
@@ -117,21 +122,20 @@ impl Pipeline {
 
 fn run_steps(
     steps: &[Step],
-    mut row: Vec<Value>,
+    row: &mut Vec<Value>,
     rows: &mut Vec<Vec<Value>>,
     bytes_left: &mut usize,
 ) -> Result<(), Box<OperatorError>> {
     for (index, step) in steps.iter().enumerate() {
         match step {
             Step::Filter(expr) => {
-                if !expr.accepts(&row).map_err(OperatorError::Filter)? {
+                if !expr.accepts(row).map_err(OperatorError::Filter)? {
                     return Ok(());
                 }
             }
             Step::Map { term, index: to, name } => {
-                let value = term
-                    .evaluate(&row)
-                    .map_err(|error| OperatorError::Map { column: name.clone(), error })?;
+                let value =
+                    term.evaluate(row).map_err(|error| OperatorError::Map { column: name.clone(), error })?;
                 let value = value.into_owned();
                 match row.get_mut(*to) {
                     Some(old) => *old = value,
@@ -149,7 +153,7 @@ fn run_steps(
                     *bytes_left = left.ok_or(OperatorError::SplitTooLarge)?;
                     let mut row = row.clone();
                     row[*column] = Value::Text(part.to_owned());
-                    run_steps(&steps[index + 1..], row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
                 };
                 return match separator {
                     Some(separator) => {
@@ -159,14 +163,14 @@ fn run_steps(
                 };
             }
             Step::Call { function, columns, call } => {
-                let output = (function.call)(columns, row, &call.columns);
+                let output = (function.call)(columns, std::mem::take(row), &call.columns);
                 let output =
                     output.map_err(|error| OperatorError::Call { function: call.function.clone(), error })?;
-                return output.into_iter().try_for_each(|row| -> Result<(), Box<OperatorError>> {
+                return output.into_iter().try_for_each(|mut row| -> Result<(), Box<OperatorError>> {
                     let left = bytes_left.checked_sub(row.iter().map(memory_bytes).sum::<usize>());
                     *bytes_left =
                         left.ok_or_else(|| OperatorError::CallTooLarge { function: call.function.clone() })?;
-                    run_steps(&steps[index + 1..], row, rows, bytes_left)
+                    run_steps(&steps[index + 1..], &mut row, rows, bytes_left)
                 });
             }
             Step::Project(project) => {
@@ -174,7 +178,7 @@ fn run_steps(
                     let value = row.get(*index).unwrap_or(&Value::Null);
                     value.cast(column.kind).ok_or_else(|| cast_error(value, column))
                 };
-                row = project.iter().map(cast).collect::<Result<_, _>>()?;
+                *row = project.iter().map(cast).collect::<Result<_, _>>()?;
             }
             Step::Join { lookup, on, missing, width } => match lookup.get(&row[*on]) {
                 Some(found) => row.extend_from_slice(found),
@@ -183,7 +187,7 @@ fn run_steps(
             },
         }
     }
-    rows.push(row);
+    rows.push(std::mem::take(row));
     Ok(())
 }
 
@@ -216,7 +220,7 @@ mod tests {
         ))
         .unwrap();
         let mut rows = Vec::new();
-        Pipeline::new(&job).apply(row.to_vec(), &mut rows).map_err(|error| error.to_string())?;
+        Pipeline::new(&job).apply(&mut row.to_vec(), &mut rows).map_err(|error| error.to_string())?;
         assert!(rows.iter().all(|row| row.len() == job.pipeline_columns().len()));
         let text = |row: &Vec<Value>| {
             let mut text = String::new();

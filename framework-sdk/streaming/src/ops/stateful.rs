@@ -3,7 +3,7 @@
 //! The clock is event time if the source has one. Otherwise it is the batch time, which is then committed as the
 //! watermark, so that it never runs backward and a new driver knows which state has expired.
 
-use super::{Aggregator, Deduplicator};
+use super::{Aggregator, Deduplicator, GroupTable};
 use crate::job::Job;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,11 @@ impl StatefulOperators {
         };
         let (deduplicator, aggregator) = (Deduplicator::new(job), Aggregator::new(job));
         (deduplicator.is_some() || aggregator.is_some()).then_some(Self { deduplicator, aggregator, clock })
+    }
+
+    /// Returns an empty table, which stays empty in a job without aggregation.
+    pub(crate) fn new_table(&self) -> GroupTable {
+        self.aggregator.as_ref().map(Aggregator::new_table).unwrap_or_default()
     }
 
     /// Returns the time of a record, or `None` if it lacks a required event time.

@@ -47,9 +47,29 @@ fn job(window: Window) -> Job {
     job
 }
 
-fn collect(aggregator: &Aggregator, closed: &KeyedState, seen: &mut WindowSums) {
-    for (key, accumulators) in closed {
-        let row = aggregator.row(key, accumulators).unwrap();
+/// Merges `delta` through its stored form.
+pub(crate) fn merge(groups: &mut GroupTable, delta: &GroupTable) {
+    let mut bytes = Vec::new();
+    delta.write(&mut bytes);
+    let (count, mut rest) = postcard::take_from_bytes::<u64>(&bytes).unwrap();
+    let stored: Vec<_> = (0..count).map(|_| delta.layout().read_group(&mut rest).unwrap()).collect();
+    groups.merge(&stored, false).unwrap();
+}
+
+/// Removes the groups that have ended at the watermark, and returns their rows.
+pub(crate) fn close(aggregator: &Aggregator, groups: &mut GroupTable, watermark_ms: i64) -> Vec<Vec<Value>> {
+    let mut ids = groups.take_closed(aggregator.find_cutoff(watermark_ms).unwrap());
+    groups.sort(&mut ids);
+    let mut rows = vec![Vec::new(); ids.len()];
+    for (group, row) in merge_sorted(vec![(groups, &ids)]).zip(&mut rows) {
+        aggregator.fill_row(groups.layout(), &group, row).unwrap();
+    }
+    groups.remove(&ids);
+    rows
+}
+
+fn collect(closed: Vec<Vec<Value>>, seen: &mut WindowSums) {
+    for row in closed {
         let [Value::Time(start), Value::Time(end), Value::Text(key), Value::Int(count), Value::Int(sum)] =
             &row[..]
         else {
@@ -66,33 +86,34 @@ type Batch = (Vec<Vec<Record>>, bool);
 /// Processes the batches as slots and drivers would.
 fn run(job: &Job, batches: &[Batch]) -> WindowSums {
     let aggregator = Aggregator::new(job).unwrap();
-    let (mut groups, mut deltas, mut seen) = (KeyedState::new(), Vec::new(), WindowSums::new());
+    let (mut groups, mut deltas, mut seen) = (aggregator.new_table(), Vec::new(), WindowSums::new());
     let (mut newest, mut watermark) = (None, None);
     for (slots, replaced) in batches {
         for slot in slots {
-            let mut partials = PartialAggregates::default();
+            let mut partials = aggregator.new_table();
             for (key, at, amount) in slot {
                 let row = [Value::Text(key.to_string()), Value::Int(*amount), Value::Int(*at)];
                 assert_eq!(aggregator.observe(&mut partials, &row, *at, watermark), Ok(Observed::Added));
                 newest = newest.max(Some(*at));
             }
-            let delta = partials.into_groups();
-            aggregator.merge(&mut groups, delta.clone()).unwrap();
-            deltas.push(delta);
+            merge(&mut groups, &partials);
+            deltas.push(partials);
         }
         watermark = watermark_ms(job, newest, false);
-        let close =
-            |groups: &mut KeyedState| watermark.map(|at| aggregator.close(groups, at)).unwrap_or_default();
-        collect(&aggregator, &close(&mut groups), &mut seen);
+        let advance =
+            |groups: &mut GroupTable| watermark.map(|at| close(&aggregator, groups, at)).unwrap_or_default();
+        collect(advance(&mut groups), &mut seen);
         if *replaced {
             // Like `ShardedState::load`: replay every delta since the last base, including closed windows.
-            let mut loaded = KeyedState::new();
-            deltas.iter().for_each(|delta| aggregator.merge(&mut loaded, delta.clone()).unwrap());
-            close(&mut loaded);
-            assert_eq!(loaded, groups);
+            let mut loaded = aggregator.new_table();
+            deltas.iter().for_each(|delta| merge(&mut loaded, delta));
+            advance(&mut loaded);
+            let expected = close(&aggregator, &mut groups, i64::MAX);
+            merge(&mut groups, &loaded);
+            assert_eq!(close(&aggregator, &mut loaded, i64::MAX), expected);
         }
     }
-    collect(&aggregator, &aggregator.close(&mut groups, i64::MAX), &mut seen);
+    collect(close(&aggregator, &mut groups, i64::MAX), &mut seen);
     assert!(groups.is_empty());
     seen
 }
@@ -153,11 +174,11 @@ fn a_record_merges_two_sessions_of_its_key() {
 #[test]
 fn records_behind_the_watermark_count_only_in_open_windows() {
     let add = |window, at, watermark| {
-        let mut partials = PartialAggregates::default();
+        let aggregator = Aggregator::new(&job(window)).unwrap();
+        let mut partials = aggregator.new_table();
         let row = [Value::Text("1".into()), Value::Int(1), Value::Int(at)];
-        let observed =
-            Aggregator::new(&job(window)).unwrap().observe(&mut partials, &row, at, Some(watermark));
-        (observed.unwrap(), partials.into_groups().len())
+        let observed = aggregator.observe(&mut partials, &row, at, Some(watermark));
+        (observed.unwrap(), partials.len())
     };
     let hopping = Window::Hopping { size_ms: 100, every_ms: 30, offset_ms: 0 };
     assert_eq!(add(hopping, 100, 100), (Observed::Added, 3), "the windows starting at 30, 60 and 90");

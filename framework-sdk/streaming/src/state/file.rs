@@ -1,12 +1,12 @@
 //! File format of keyed state, for both deltas and bases.
 //!
-//! Layout: `TPSD`, the format version (u32, little endian), then the groups in key order, encoded with postcard. The
+//! Layout: `TPSD`, the format version (u32, little endian), then the groups in any order, encoded with postcard. The
 //! SHA-256 is stored in the file's reference.
 //!
 //! Format 2 appends the keys that deduplication has seen. A file without such keys is written in format 1.
 
-use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::ops::{Accumulator, GroupKey, KeyedState, Overflow, SeenKeys};
+use crate::files::{Disk, FileFault, FileRef};
+use crate::ops::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
 use crate::storage::StorageLocation;
 
 const MAGIC: &[u8; 4] = b"TPSD";
@@ -31,7 +31,7 @@ pub(crate) fn write(
     disk: Disk,
     dir: &StorageLocation,
     name: &str,
-    groups: &KeyedState,
+    groups: &GroupTable,
 ) -> Result<FileRef, StateError> {
     write_with_seen(disk, dir, name, groups, &SeenKeys::new())
 }
@@ -41,45 +41,104 @@ pub(super) fn write_with_seen(
     disk: Disk,
     dir: &StorageLocation,
     name: &str,
-    groups: &KeyedState,
+    groups: &GroupTable,
     seen: &SeenKeys,
 ) -> Result<FileRef, StateError> {
-    let header = |format: u32| [*MAGIC, format.to_le_bytes()].concat();
-    let items: Vec<(&GroupKey, &Vec<Accumulator>)> = groups.iter().collect();
-    let content = if seen.is_empty() {
-        postcard::to_extend(&items, header(FORMAT))
-    } else {
-        postcard::to_extend(&(items, seen), header(FORMAT_WITH_SEEN_KEYS))
-    };
-    let content = content
-        .map_err(|error| StateError::Unreadable { name: name.to_owned(), detail: error.to_string() })?;
+    let format = if seen.is_empty() { FORMAT } else { FORMAT_WITH_SEEN_KEYS };
+    let mut content = [*MAGIC, format.to_le_bytes()].concat();
+    groups.write(&mut content);
+    if !seen.is_empty() {
+        content = postcard::to_extend(seen, content).map_err(|error| unreadable(name, error))?;
+    }
     Ok(disk.write_new(dir, name, &content)?)
 }
 
-/// Reads and verifies a state file.
-pub(super) fn read(dir: &StorageLocation, reference: &FileRef) -> Result<(KeyedState, SeenKeys), StateError> {
-    let content = read_verified(dir, reference)?;
-    let unreadable =
-        |detail: &str| StateError::Unreadable { name: reference.name.clone(), detail: detail.to_owned() };
-    let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable("wrong magic number"))?;
-    let (format, body) = rest.split_first_chunk::<4>().ok_or_else(|| unreadable("truncated header"))?;
-    let decoded = match u32::from_le_bytes(*format) {
-        FORMAT => postcard::from_bytes(body).map(|items| (items, SeenKeys::new())),
-        FORMAT_WITH_SEEN_KEYS => postcard::from_bytes(body),
-        found => return Err(StateError::UnknownFormat { name: reference.name.clone(), found }),
-    };
-    let (items, seen): (Vec<(GroupKey, Vec<Accumulator>)>, _) =
-        decoded.map_err(|error| unreadable(&error.to_string()))?;
-    Ok((items.into_iter().collect(), seen))
+/// Decodes the content of a state file: first all its groups, then its seen keys.
+pub(super) struct StateReader<'a> {
+    name: &'a str,
+    rest: &'a [u8],
+    has_seen_keys: bool,
+    pub(super) groups_left: usize,
+}
+
+impl<'a> StateReader<'a> {
+    pub(super) fn new(name: &'a str, content: &'a [u8]) -> Result<Self, StateError> {
+        let rest = content.strip_prefix(MAGIC).ok_or_else(|| unreadable(name, "wrong magic number"))?;
+        let (format, body) = rest.split_first_chunk().ok_or_else(|| unreadable(name, "truncated header"))?;
+        let has_seen_keys = match u32::from_le_bytes(*format) {
+            FORMAT => false,
+            FORMAT_WITH_SEEN_KEYS => true,
+            found => return Err(StateError::UnknownFormat { name: name.to_owned(), found }),
+        };
+        let (groups_left, rest) = postcard::take_from_bytes(body).map_err(|error| unreadable(name, error))?;
+        Ok(Self { name, rest, has_seen_keys, groups_left })
+    }
+
+    #[inline]
+    pub(super) fn read_group(&mut self, layout: &GroupLayout) -> Result<StoredGroup<'a>, StateError> {
+        self.groups_left -= 1;
+        let group = layout.read_group(&mut self.rest);
+        group.ok_or_else(|| unreadable(self.name, "a group does not match the job's aggregation"))
+    }
+
+    pub(super) fn read_seen_keys(self) -> Result<Vec<SeenKey>, StateError> {
+        if !self.has_seen_keys {
+            return Ok(Vec::new());
+        }
+        postcard::from_bytes(self.rest).map_err(|error| unreadable(self.name, error))
+    }
+}
+
+fn unreadable(name: &str, detail: impl ToString) -> StateError {
+    StateError::Unreadable { name: name.to_owned(), detail: detail.to_string() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::files::read_verified;
+    use crate::ops::Accumulator;
     use crate::value::Value;
 
-    fn groups() -> KeyedState {
-        let key = |n: i64| GroupKey { window_start: n, keys: vec![Value::Text(n.to_string()), Value::Null] };
+    /// Builds a table from groups that serde has encoded.
+    fn table(
+        layout: GroupLayout,
+        groups: impl IntoIterator<Item = (i64, Vec<Value>, Vec<Accumulator>)>,
+    ) -> GroupTable {
+        let mut table = GroupTable::new(layout.clone(), 0);
+        for group in groups {
+            let bytes = postcard::to_extend(&group, Vec::new()).unwrap();
+            assert!((0..bytes.len()).all(|length| layout.read_group(&mut &bytes[..length]).is_none()));
+            table.merge(&[layout.read_group(&mut bytes.as_slice()).unwrap()], false).unwrap();
+        }
+        table
+    }
+
+    fn encode(groups: &GroupTable) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        groups.write(&mut bytes);
+        bytes
+    }
+
+    fn read_as(
+        layout: &GroupLayout,
+        dir: &StorageLocation,
+        reference: &FileRef,
+    ) -> Result<(Vec<u8>, SeenKeys), StateError> {
+        let (content, mut groups) = (read_verified(dir, reference)?, GroupTable::new(layout.clone(), 0));
+        let mut reader = StateReader::new(&reference.name, &content)?;
+        while reader.groups_left > 0 {
+            groups.merge(&[reader.read_group(layout)?], false)?;
+        }
+        Ok((encode(&groups), reader.read_seen_keys()?.into_iter().collect()))
+    }
+
+    fn read(dir: &StorageLocation, reference: &FileRef) -> Result<(Vec<u8>, SeenKeys), StateError> {
+        read_as(groups().layout(), dir, reference)
+    }
+
+    fn groups() -> GroupTable {
+        let key = |n: i64| vec![Value::Text(n.to_string()), Value::Null];
         let accumulators = |n: i64| {
             vec![
                 Accumulator::Count(n.unsigned_abs()),
@@ -87,14 +146,15 @@ mod tests {
                 Accumulator::Min(Value::Int(n)),
             ]
         };
-        (-3..3).map(|n| (key(n), accumulators(n))).collect()
+        let empty = vec![Accumulator::Count(0), Accumulator::Sum(0), Accumulator::Min(Value::Null)];
+        table(GroupLayout::new(2, empty, false), (-3..3).map(|n| (n, key(n), accumulators(n))))
     }
 
     #[test]
     fn state_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let reference = write(Disk::VOLATILE, &StorageLocation::local(dir.path()), "d", &groups()).unwrap();
-        assert_eq!(read(&StorageLocation::local(dir.path()), &reference).unwrap().0, groups());
+        assert_eq!(read(&StorageLocation::local(dir.path()), &reference).unwrap().0, encode(&groups()));
         let path = dir.path().join("d");
         let mut content = std::fs::read(&path).unwrap();
         let last = content.len() - 1;
@@ -125,7 +185,13 @@ mod tests {
             Accumulator::First(Some(Box::new((5, Value::Bool(true))))),
             Accumulator::Last(None),
         ];
-        let groups = KeyedState::from([(GroupKey::default(), accumulators)]);
+        let empty = vec![
+            Accumulator::Floats(Box::default()),
+            Accumulator::Distinct([].into()),
+            Accumulator::First(None),
+            Accumulator::Last(None),
+        ];
+        let groups = table(GroupLayout::new(0, empty, false), [(0, Vec::new(), accumulators)]);
         let seen = SeenKeys::from([([1u8, 0].into(), -2)]);
         let dir = tempfile::tempdir().unwrap();
         let location = StorageLocation::local(dir.path());
@@ -141,7 +207,8 @@ mod tests {
             &[1, 2, 1, 0, 3],
         ];
         assert_eq!(std::fs::read(dir.path().join("d")).unwrap(), expected.concat());
-        assert_eq!(read(&location, &reference).unwrap(), (groups, seen));
+        assert_eq!(read_as(groups.layout(), &location, &reference).unwrap(), (encode(&groups), seen));
+        assert!(read(&location, &reference).unwrap_err().to_string().contains("does not match"));
     }
 
     #[test]

@@ -13,9 +13,12 @@
 //! This module never modifies or removes a file. The state consists of the files that the register references.
 
 mod file;
+mod parallel;
 mod refs;
 mod rows;
 mod shards;
+#[cfg(test)]
+mod tests;
 
 pub use file::StateError;
 pub(crate) use file::write;

@@ -1,27 +1,27 @@
 //! The driver's in-memory keyed state, by shard, with references to the files from which another driver can restore it.
 
-use std::collections::BTreeSet;
-
-use super::file::{self, StateError};
+use super::file::{self, StateError, StateReader};
+use super::parallel;
 use super::refs::{Shard, StateRefs};
 use super::rows::read_rows;
-use crate::files::{Disk, FileRef};
+use crate::files::{Disk, FileRef, read_verified};
 use crate::job::Checkpoint;
 use crate::names;
-use crate::ops::{
-    Accumulator, Aggregator, GroupKey, KeyedState, PartialAggregates, SeenKeys, StatefulOperators,
-};
+use crate::ops::{GroupId, GroupTable, SeenKeys, StatefulOperators, merge_sorted};
 use crate::register::Committed;
 use crate::storage::StorageLocation;
 use crate::value::Value;
 
-/// The content of a shard or a state file.
-type StateContent = (KeyedState, SeenKeys);
+/// Number of a file's groups that are divided among the shards and merged in one step.
+const MERGE_STEP_GROUPS: usize = if cfg!(test) { 1 << 12 } else { 1 << 16 };
+
+/// The content of a shard.
+type StateContent = (GroupTable, SeenKeys);
 
 /// The delta that the driver builds while it deduplicates a batch.
 #[derive(Default)]
 pub(crate) struct PendingDelta {
-    groups: PartialAggregates,
+    groups: Option<GroupTable>,
     seen: SeenKeys,
 }
 
@@ -35,8 +35,6 @@ pub(crate) struct ShardedState {
     refs: StateRefs,
     /// The watermark that the state was last advanced to.
     watermark_ms: Option<i64>,
-    /// The keys of a running aggregate that the current batch has updated.
-    updated: BTreeSet<Vec<Value>>,
 }
 
 impl ShardedState {
@@ -47,23 +45,17 @@ impl ShardedState {
         committed: &Committed,
     ) -> Result<Self, StateError> {
         let (dir, refs) = (checkpoint.state_dir(), &committed.state);
-        let shards = read_bases(&dir, refs)?;
+        let shards = (0..checkpoint.shards).map(|_| (operators.new_table(), SeenKeys::new())).collect();
         let mut state =
-            Self { operators, dir, shards, refs: refs.clone(), watermark_ms: None, updated: BTreeSet::new() };
-        for (position, reference) in refs.deltas.iter().enumerate() {
-            let delta = file::read(&state.dir, reference)?;
-            state.distribute(delta, |index| {
-                refs.shards.get(index).is_none_or(|shard| shard.covers <= position)
-            })?;
+            Self { operators, dir, shards, refs: refs.clone(), watermark_ms: committed.watermark_ms };
+        for base in refs.shards.iter().filter_map(|shard| shard.base.as_ref()) {
+            state.merge_file(base, &[], false)?;
         }
-        drop(state.advance(committed.watermark_ms));
-        if state.shards.len() != checkpoint.shards {
-            for shard in
-                std::mem::replace(&mut state.shards, vec![StateContent::default(); checkpoint.shards])
-            {
-                state.distribute(shard, |_| true)?;
-            }
+        for (position, delta) in refs.deltas.iter().enumerate() {
+            let covered: Vec<bool> = refs.shards.iter().map(|shard| shard.covers > position).collect();
+            state.merge_file(delta, &covered, false)?;
         }
+        state.expire(committed.watermark_ms);
         Ok(state)
     }
 
@@ -71,9 +63,10 @@ impl ShardedState {
         &self.operators
     }
 
-    /// Merges the delta of a slot.
+    /// Merges a delta. Deltas must be merged in input order.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
-        self.add_delta(file::read(&self.dir, reference)?, reference.clone())
+        self.refs.deltas.push(reference.clone());
+        self.merge_file(reference, &[], self.is_running())
     }
 
     /// Reads the row file of a slot and returns the number of duplicates. The other rows are recorded in `delta`, and
@@ -98,7 +91,8 @@ impl ShardedState {
             match &self.operators.aggregator {
                 // The slot has already removed the late rows.
                 Some(aggregator) => {
-                    _ = aggregator.observe(&mut delta.groups, row, time_ms, self.watermark_ms)?
+                    let groups = delta.groups.get_or_insert_with(|| aggregator.new_table());
+                    aggregator.observe(groups, row, time_ms, self.watermark_ms)?;
                 }
                 None => emit(row),
             }
@@ -118,44 +112,47 @@ impl ShardedState {
         if delta.seen.is_empty() {
             return Ok(());
         }
-        let (groups, name) = (delta.groups.into_groups(), names::unique(batch, generation, "delta"));
+        let (groups, name) = (delta.groups.unwrap_or_default(), names::unique(batch, generation, "delta"));
         let reference = file::write_with_seen(disk, &self.dir, &name, &groups, &delta.seen)?;
-        self.add_delta((groups, delta.seen), reference)
+        drop((groups, delta.seen));
+        self.add(&reference)
     }
 
-    /// Returns the running aggregates that were updated since the last call, sorted by key.
-    pub(crate) fn take_updated(&mut self) -> impl Iterator<Item = (&GroupKey, &Vec<Accumulator>)> {
-        let (updated, state) = (std::mem::take(&mut self.updated), &*self);
-        updated.into_iter().filter_map(move |keys| {
-            let (groups, _) = &state.shards[state.shard_of(shard_hash(&keys))];
-            Aggregator::find_current(groups, keys)
-        })
-    }
-
-    /// Removes the state that has ended at the watermark, and returns its groups, sorted.
-    pub(crate) fn advance(
+    /// Removes the state that has ended at the watermark, and returns the number of windows closed. Passes their rows
+    /// to `emit` in output order, or for a running aggregate, the rows of the keys updated since the last call.
+    pub(crate) fn advance<E: From<StateError>>(
         &mut self,
         watermark_ms: Option<i64>,
-    ) -> impl Iterator<Item = (GroupKey, Vec<Accumulator>)> + use<> {
-        self.watermark_ms = watermark_ms;
-        let mut closed = Vec::new();
-        if let Some(watermark_ms) = watermark_ms {
-            for (groups, seen) in &mut self.shards {
-                if let Some(deduplicator) = &self.operators.deduplicator {
-                    deduplicator.expire(seen, watermark_ms);
-                }
-                if let Some(aggregator) = &self.operators.aggregator {
-                    closed.push(aggregator.close(groups, watermark_ms));
-                }
-            }
+        mut emit: impl FnMut(&[Value]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        if self.is_running() {
+            let mut updated: Vec<_> =
+                self.shards.iter_mut().map(|(groups, _)| groups.take_updated()).collect();
+            self.emit_sorted(&mut updated, &mut emit)?;
+            // A running aggregate was emitted when it was last updated, so it expires without a row.
+            self.expire(watermark_ms);
+            return Ok(0);
         }
-        merge_sorted(closed)
+        let mut closed = self.take_closed(watermark_ms);
+        let windows = self.emit_sorted(&mut closed, &mut emit)?;
+        self.remove(&closed);
+        Ok(windows)
+    }
+
+    /// Removes the state that has ended at the watermark, without output.
+    pub(crate) fn expire(&mut self, watermark_ms: Option<i64>) {
+        let closed = self.take_closed(watermark_ms);
+        self.remove(&closed);
     }
 
     /// Returns the latest end, up to `at_most_ms`, of an open window.
     pub(crate) fn latest_window_end(&self, at_most_ms: i64) -> Option<i64> {
-        let aggregator = self.operators.aggregator.as_ref()?;
-        self.shards.iter().filter_map(|(groups, _)| aggregator.latest_window_end(groups, at_most_ms)).max()
+        let aggregator = self.operators.aggregator.as_ref().filter(|_| !self.is_running())?;
+        let cutoff_ms = aggregator.find_cutoff(at_most_ms)?;
+        Some(
+            aggregator
+                .end_of(self.shards.iter().filter_map(|(groups, _)| groups.find_latest(cutoff_ms)).max()?),
+        )
     }
 
     /// Writes the bases that are due, and returns the references for the commit of `batch`.
@@ -168,44 +165,103 @@ impl ShardedState {
         }
         let resharded = !refs.shards.is_empty() && refs.shards.len() != count;
         refs.shards.resize(count, Shard { base: None, batch: batch.saturating_sub(1), covers: 0 });
-        for index in if resharded { (0..count).collect() } else { refs.due_shards(batch) } {
-            let (shard, name) = (&self.shards[index], names::unique(batch, generation, "base"));
-            let base =
-                (!is_empty(shard)).then(|| file::write_with_seen(disk, &self.dir, &name, &shard.0, &shard.1));
+        let due = if resharded { (0..count).collect() } else { refs.due_shards(batch) };
+        let groups = due.iter().map(|index| self.shards[*index].0.len()).sum();
+        let bases = parallel::map(due.iter(), groups, |index| {
+            let (shard, name) = (&self.shards[*index], names::unique(batch, generation, "base"));
+            (!is_empty(shard)).then(|| file::write_with_seen(disk, &self.dir, &name, &shard.0, &shard.1))
+        });
+        for (index, base) in due.into_iter().zip(bases) {
             refs.shards[index] = Shard { base: base.transpose()?, batch, covers: refs.deltas.len() };
         }
         refs.trim();
         Ok(refs.clone())
     }
 
-    fn add_delta(&mut self, delta: StateContent, reference: FileRef) -> Result<(), StateError> {
-        if let Some(aggregator) = self.operators.aggregator.as_ref().filter(|a| a.is_running()) {
-            self.updated.extend(delta.0.keys().map(|key| aggregator.keys_of(key).to_vec()));
-        }
-        self.refs.deltas.push(reference);
-        self.distribute(delta, |_| true)
-    }
-
-    /// Merges each group and seen key into its shard, if `needs_merge` is true for that shard.
-    fn distribute(
+    /// Merges a file into the shards. `covered` says which of the stored shards, whose number may differ, have it in
+    /// their base already.
+    fn merge_file(
         &mut self,
-        (groups, seen): StateContent,
-        needs_merge: impl Fn(usize) -> bool,
+        reference: &FileRef,
+        covered: &[bool],
+        tracks_updates: bool,
     ) -> Result<(), StateError> {
-        for key in seen {
-            let index = self.shard_of(crc32fast::hash(&key.0));
-            if needs_merge(index) {
+        let is_needed = |hash: u32| covered.is_empty() || !covered[hash as usize % covered.len()];
+        let content = read_verified(&self.dir, reference)?;
+        let mut reader = StateReader::new(&reference.name, &content)?;
+        let layout = self.shards[0].0.layout().clone();
+        // Old files have windows that are closed by now. An ended session may be a part of one that is still open.
+        let cutoff_ms = self.find_cutoff().filter(|_| !layout.has_sessions);
+        let (hash_key, mut parts) = (shard_hasher(layout.keys), vec![Vec::new(); self.shards.len()]);
+        while reader.groups_left > 0 {
+            let groups = reader.groups_left.min(MERGE_STEP_GROUPS);
+            parts.iter_mut().for_each(Vec::clear);
+            for _ in 0..groups {
+                let group = reader.read_group(&layout)?;
+                let hash = hash_key(group.key);
+                if is_needed(hash) && Some(group.start_ms) > cutoff_ms {
+                    parts[self.shard_of(hash)].push(group);
+                }
+            }
+            let shards = self.shards.iter_mut().zip(&parts);
+            for merged in parallel::map(shards, groups, |(shard, part)| shard.0.merge(part, tracks_updates)) {
+                merged?;
+            }
+        }
+        for key in reader.read_seen_keys()? {
+            let hash = crc32fast::hash(&key.0);
+            if is_needed(hash) {
+                let index = self.shard_of(hash);
                 self.shards[index].1.insert(key);
             }
         }
-        let Some(aggregator) = &self.operators.aggregator else { return Ok(()) };
-        for (key, accumulators) in groups {
-            let index = self.shard_of(shard_hash(aggregator.keys_of(&key)));
-            if needs_merge(index) {
-                aggregator.merge(&mut self.shards[index].0, [(key, accumulators)])?;
-            }
-        }
         Ok(())
+    }
+
+    /// Sets the watermark, forgets expired seen keys, and returns the groups of each shard that have ended.
+    fn take_closed(&mut self, watermark_ms: Option<i64>) -> Vec<Vec<GroupId>> {
+        self.watermark_ms = watermark_ms;
+        if let Some((deduplicator, watermark_ms)) = self.operators.deduplicator.as_ref().zip(watermark_ms) {
+            self.shards.iter_mut().for_each(|(_, seen)| deduplicator.expire(seen, watermark_ms));
+        }
+        let Some(cutoff_ms) = self.find_cutoff() else { return Vec::new() };
+        self.shards.iter_mut().map(|(groups, _)| groups.take_closed(cutoff_ms)).collect()
+    }
+
+    fn remove(&mut self, ids: &[Vec<GroupId>]) {
+        let groups = ids.iter().map(Vec::len).sum();
+        parallel::map(self.shards.iter_mut().zip(ids), groups, |(shard, ids)| shard.0.remove(ids));
+    }
+
+    /// Emits these groups of each shard, and returns the number of their windows.
+    fn emit_sorted<E: From<StateError>>(
+        &self,
+        ids: &mut [Vec<GroupId>],
+        emit: &mut impl FnMut(&[Value]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        let Some(aggregator) = &self.operators.aggregator else { return Ok(0) };
+        let groups = ids.iter().map(Vec::len).sum();
+        let runs = parallel::map(self.shards.iter().zip(ids), groups, |((table, _), ids)| {
+            table.sort(ids);
+            (table, ids.as_slice())
+        });
+        let (layout, mut row) = (self.shards[0].0.layout(), Vec::new());
+        let (mut windows, mut start_ms) = (0, None);
+        for group in merge_sorted(runs) {
+            windows +=
+                u64::from(start_ms.replace(group.start_ms) != Some(group.start_ms) || layout.has_sessions);
+            aggregator.fill_row(layout, &group, &mut row).map_err(StateError::from)?;
+            emit(&row)?;
+        }
+        Ok(windows)
+    }
+
+    fn find_cutoff(&self) -> Option<i64> {
+        self.operators.aggregator.as_ref()?.find_cutoff(self.watermark_ms?)
+    }
+
+    fn is_running(&self) -> bool {
+        self.operators.aggregator.as_ref().is_some_and(|aggregator| aggregator.is_running())
     }
 
     fn shard_of(&self, hash: u32) -> usize {
@@ -213,35 +269,16 @@ impl ShardedState {
     }
 }
 
-/// Merges the groups of several shards in key order, and frees the maps as it goes.
-fn merge_sorted(shards: Vec<KeyedState>) -> impl Iterator<Item = (GroupKey, Vec<Accumulator>)> {
-    let mut shards: Vec<_> = shards.into_iter().map(KeyedState::into_iter).collect();
-    let count = shards.len();
-    let mut next_of = move |index: usize| shards[index].next().map(|(key, values)| (key, values, index));
-    // The next group of each shard, smallest key last.
-    let mut heads: Vec<_> = (0..count).filter_map(&mut next_of).collect();
-    heads.sort_by(|a, b| b.0.cmp(&a.0));
-    std::iter::from_fn(move || {
-        let (key, accumulators, index) = heads.pop()?;
-        if let Some(next) = next_of(index) {
-            heads.insert(heads.partition_point(|head| head.0 > next.0), next);
-        }
-        Some((key, accumulators))
-    })
-}
-
-/// Returns the content of each shard's base, for at least one shard.
-fn read_bases(dir: &StorageLocation, refs: &StateRefs) -> Result<Vec<StateContent>, StateError> {
-    let base = |index: usize| refs.shards.get(index)?.base.as_ref();
-    let read = |index| base(index).map_or(Ok(StateContent::default()), |base| file::read(dir, base));
-    (0..refs.shards.len().max(1)).map(read).collect()
-}
-
-/// Hashes keys for sharding: the CRC-32 of their postcard encoding. This is part of the state format.
-fn shard_hash(keys: &[Value]) -> u32 {
-    let mut crc = flate2::Crc::new();
-    crc.update(&postcard::to_extend(keys, Vec::with_capacity(64)).expect("values always serialize"));
-    crc.sum()
+/// Returns the hash function that shards packed keys of `values` values: the CRC-32 of their postcard encoding as a
+/// sequence. This is part of the state format.
+fn shard_hasher(values: usize) -> impl Fn(&[u8]) -> u32 {
+    let mut prefix = crc32fast::Hasher::new();
+    prefix.update(&postcard::to_extend(&values, Vec::new()).expect("integers always serialize"));
+    move |key| {
+        let mut crc = prefix.clone();
+        crc.update(key);
+        crc.finalize()
+    }
 }
 
 #[cfg(test)]
@@ -250,10 +287,14 @@ mod tests {
 
     use super::*;
     use crate::job::Job;
+    use crate::ops::Aggregator;
+    use crate::ops::tests::{close, merge};
+    use crate::state::tests::advance;
 
     #[test]
     fn the_shard_hash_is_stable() {
-        assert_eq!(shard_hash(&[Value::Text("JFK".into()), Value::Int(7)]), 4_141_281_200);
+        let key = postcard::to_extend(&(Value::Text("JFK".into()), Value::Int(7)), Vec::new()).unwrap();
+        assert_eq!(shard_hasher(2)(&key), 4_141_281_200);
     }
 
     proptest! {
@@ -276,27 +317,26 @@ mod tests {
             )).unwrap();
             let (aggregator, files) = (Aggregator::new(&job).unwrap(), job.checkpoint.state_dir());
             Disk::VOLATILE.prepare(&files).unwrap();
-            let (mut committed, mut unsharded) = (Committed::default(), KeyedState::new());
+            let (mut committed, mut unsharded) = (Committed::default(), aggregator.new_table());
             let mut shards = ShardedState::load(StatefulOperators::new(&job).unwrap(), &job.checkpoint, &committed).unwrap();
             for (batch, (records, restart)) in (1..).zip(batches) {
-                let (now, mut partials) = (10 * i64::try_from(batch).unwrap(), PartialAggregates::default());
+                let (now, mut partials) = (10 * i64::try_from(batch).unwrap(), aggregator.new_table());
                 for (key, ahead) in records {
                     aggregator.observe(&mut partials, &[Value::Int(key), Value::Null], now + ahead, committed.watermark_ms).unwrap();
                 }
-                let delta = partials.into_groups();
-                shards.add(&file::write(Disk::VOLATILE, &files, &batch.to_string(), &delta).unwrap()).unwrap();
-                aggregator.merge(&mut unsharded, delta).unwrap();
-                let closed = aggregator.close(&mut unsharded, now);
-                let ends = closed.iter().map(|(key, values)| aggregator.row(key, values).unwrap().remove(1));
+                shards.add(&file::write(Disk::VOLATILE, &files, &batch.to_string(), &partials).unwrap()).unwrap();
+                merge(&mut unsharded, &partials);
+                let closed = close(&aggregator, &mut unsharded, now);
+                let ends = closed.iter().map(|row| row[1].clone());
                 prop_assert_eq!(shards.latest_window_end(now).map(Value::Time), ends.max());
-                prop_assert_eq!(Vec::from_iter(shards.advance(Some(now))), Vec::from_iter(closed));
+                prop_assert_eq!(advance(&mut shards, now), closed);
                 (committed.state, committed.watermark_ms) = (shards.save(Disk::VOLATILE, batch, 1).unwrap(), Some(now));
                 if let Some(count) = restart {
                     job.checkpoint.shards = count;
                     shards = ShardedState::load(StatefulOperators::new(&job).unwrap(), &job.checkpoint, &committed).unwrap();
                 }
             }
-            prop_assert_eq!(Vec::from_iter(shards.advance(Some(i64::MAX))), Vec::from_iter(unsharded));
+            prop_assert_eq!(advance(&mut shards, i64::MAX), close(&aggregator, &mut unsharded, i64::MAX));
         }
     }
 }

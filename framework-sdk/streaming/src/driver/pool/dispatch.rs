@@ -207,6 +207,11 @@ impl SlotScheduler {
         Some(self.slots.iter_mut().filter_map(|slot| slot.result.take()).collect())
     }
 
+    /// Returns the accepted result of the slot at `index`, which is never replaced.
+    pub(super) fn result(&self, index: usize) -> Option<&SlotResult> {
+        self.slots.get(index)?.result.as_ref()
+    }
+
     /// Describes the first slot without a result, and its last failure.
     pub(super) fn describe_unfinished(&self) -> Option<String> {
         let slot = self.slots.iter().find(|slot| slot.result.is_none())?;
@@ -267,6 +272,8 @@ mod tests {
             max_event_ms: None,
             newest_ms: BTreeMap::new(),
             absent_columns: None,
+            memory_bytes: 0,
+            samples: Vec::new(),
             delta: None,
             output: None,
         }

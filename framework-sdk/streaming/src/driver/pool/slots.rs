@@ -137,9 +137,14 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let mut ticks = interval(CHECK_INTERVAL);
         let start = Instant::now();
         let mut warn_at = start + WARNING_INTERVAL;
+        let mut reported = 0;
         loop {
             self.connected.health()?;
             self.start_attempts(&mut scheduler);
+            while let Some(result) = scheduler.result(reported) {
+                work.early_results.report(result);
+                reported += 1;
+            }
             if let Some(results) = scheduler.take_results() {
                 stalls.set(StallReason::Executors, None);
                 return Ok(results);

@@ -56,7 +56,7 @@ impl Selection {
     }
 
     /// Returns a selector that passes the selected rows to `emit`.
-    pub(crate) fn selector<F: FnMut(Vec<Value>)>(&self, emit: F) -> RowSelector<'_, F> {
+    pub(crate) fn selector<F: FnMut(&[Value])>(&self, emit: F) -> RowSelector<'_, F> {
         RowSelector { selection: self, best: Vec::new(), emit }
     }
 }
@@ -69,13 +69,13 @@ pub(crate) struct RowSelector<'a, F> {
     emit: F,
 }
 
-impl<F: FnMut(Vec<Value>)> RowSelector<'_, F> {
+impl<F: FnMut(&[Value])> RowSelector<'_, F> {
     /// Adds a row. Rows must be sorted by window and then by key; the key order breaks ties.
     ///
     /// # Errors
     /// If `having` cannot be evaluated for the row.
-    pub(crate) fn push(&mut self, row: Vec<Value>) -> Result<(), Uncomputable> {
-        if !self.selection.having.as_ref().map_or(Ok(true), |having| having.accepts(&row))? {
+    pub(crate) fn push(&mut self, row: &[Value]) -> Result<(), Uncomputable> {
+        if !self.selection.having.as_ref().map_or(Ok(true), |having| having.accepts(row))? {
             return Ok(());
         }
         let Some(top) = self.selection.top else {
@@ -88,7 +88,7 @@ impl<F: FnMut(Vec<Value>)> RowSelector<'_, F> {
         } else if self.best.len() / 2 >= top.groups {
             self.rank();
         }
-        self.best.push(row);
+        self.best.push(row.to_vec());
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl<F: FnMut(Vec<Value>)> RowSelector<'_, F> {
 
     fn flush(&mut self) {
         self.rank();
-        self.best.drain(..).for_each(&mut self.emit);
+        self.best.drain(..).for_each(|row| (self.emit)(&row));
     }
 
     fn rank(&mut self) {
@@ -124,8 +124,8 @@ mod tests {
 
     fn select(selection: &Selection, rows: &[Vec<Value>]) -> Result<Vec<Vec<Value>>, Uncomputable> {
         let mut selected = Vec::new();
-        let mut selector = selection.selector(|row| selected.push(row));
-        rows.iter().try_for_each(|row| selector.push(row.clone()))?;
+        let mut selector = selection.selector(|row| selected.push(row.to_vec()));
+        rows.iter().try_for_each(|row| selector.push(row))?;
         selector.finish();
         Ok(selected)
     }

@@ -84,7 +84,7 @@ struct Scenario {
 
 impl Scenario {
     fn new(sink_kind: SinkKind) -> Self {
-        Self { sink_kind, fenced: true, disk: Disk::VOLATILE, bucket: None }
+        Self { sink_kind, fenced: true, disk: Disk::WITH_SMALL_PARTS, bucket: None }
     }
 }
 

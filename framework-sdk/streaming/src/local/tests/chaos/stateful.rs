@@ -248,6 +248,12 @@ async fn run_seed(seed: u64) -> (u64, SeedReport) {
     if workload.grouping == Grouping::Sessions {
         found.rows.sort();
     }
+    if workload.grouping == Grouping::Hopping {
+        assert!(
+            total("output_files") > stored["committed"]["batch"].as_u64().unwrap(),
+            "no batch has several parts"
+        );
+    }
     if found != expected || (total("dropped_late"), total("bad_records")) != (expected.late.len() as u64, 0) {
         report.recount = Some(format!("{:?}: {found:?}, expected {expected:?}", workload.grouping));
     }

@@ -1,0 +1,41 @@
+//! Fork-join parallelism over the shards of the keyed state.
+
+use std::num::NonZero;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::thread;
+
+/// Each thread holds a shard's base or sort keys, so this bounds the driver's peak memory.
+const MAX_THREADS: usize = 4;
+/// Less work is done sooner than a thread starts.
+const MIN_GROUPS_PER_THREAD: usize = 2048;
+
+static THREADS: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS));
+
+/// Applies `work` to each item and returns the results in order. `groups` is the size of all items together.
+pub(super) fn map<T: Send, R: Send>(
+    items: impl ExactSizeIterator<Item = T> + Send,
+    groups: usize,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    let threads = items.len().min(groups / MIN_GROUPS_PER_THREAD).min(*THREADS);
+    let mut results: Vec<Option<R>> = (0..items.len()).map(|_| None).collect();
+    let queue = Mutex::new(items.zip(&mut results));
+    let next = move || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    run_on_threads(threads, &move || {
+        while let Some((item, result)) = next() {
+            *result = Some(work(item));
+        }
+    });
+    results.into_iter().flatten().collect()
+}
+
+fn run_on_threads(threads: usize, work: &(dyn Fn() + Sync)) {
+    thread::scope(|scope| {
+        for _ in 1..threads {
+            // If a thread cannot start, the others do its work.
+            let _ = thread::Builder::new().name("shard".to_owned()).spawn_scoped(scope, work);
+        }
+        work();
+    });
+}
