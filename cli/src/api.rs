@@ -5,14 +5,29 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tepui_sdk::MediaType;
-use tepui_sdk::leader_call::{LeaderCaller, Repeat};
+use tepui_sdk::leader_call::{CallError, LeaderCaller, Repeat};
+use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::transport::{Answer, Request};
 use tokio::time::Instant;
 
 use crate::args::ClientArgs;
+
+/// How long a read that any master can serve waits for the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_LISTED_AGENTS: usize = 100_000;
+pub(crate) const CLUSTER_PATH: &str = "/tepui/v1/view/cluster";
+
+/// A row of the masters' agent list, which has states that `GET_AGENTS` lacks.
+#[derive(Deserialize)]
+pub(crate) struct AgentRow {
+    pub(crate) agent_id: String,
+    pub(crate) hostname: String,
+    pub(crate) port: i32,
+}
 
 pub(crate) async fn get<T: DeserializeOwned>(args: &ClientArgs, path: &str) -> anyhow::Result<T> {
     decode(&send(args.client()?.caller(), path, None, args.timeout).await?)
@@ -44,4 +59,93 @@ pub(crate) fn send<'a>(
 pub(crate) fn decode<T: DeserializeOwned>(response: &Answer) -> anyhow::Result<T> {
     let body: &[u8] = if response.body.is_empty() { b"null" } else { &response.body };
     serde_json::from_slice(body).context("decode the master's response")
+}
+
+/// Reads from the leader, over the client's existing connections.
+pub(crate) fn read<'a>(client: &'a Client, path: &'a str) -> BoxFuture<'a, anyhow::Result<Value>> {
+    Box::pin(
+        async move { decode(&send(client.caller(), path, None, client.deadline() - Instant::now()).await?) },
+    )
+}
+
+/// Reads from the leader or, if there is none, from the first master that responds.
+pub(crate) async fn read_from_any(args: &ClientArgs, client: &Client, path: &str) -> anyhow::Result<Value> {
+    let (deadline, request, masters) = (client.deadline(), Request::get(path), args.masters());
+    loop {
+        let error = match send(client.caller(), path, None, LEADER_TIMEOUT.min(args.timeout / 2)).await {
+            Err(error) if rejection_status(&error).is_none() && !masters.is_empty() => error,
+            response => return decode(&response?),
+        };
+        let calls = masters.iter().map(|master| Box::pin(client.caller().call_at(master, &request)));
+        if let Ok(Ok((response, _))) =
+            tokio::time::timeout_at(deadline, futures::future::select_ok(calls)).await
+        {
+            return decode(&response);
+        }
+        if Instant::now() + LEADER_TIMEOUT >= deadline {
+            return Err(error);
+        }
+        tokio::time::sleep(LEADER_TIMEOUT / 10).await;
+    }
+}
+
+/// Sends a request that must not take effect twice, so a lost response is an error.
+pub(crate) async fn post_once(client: &Client, path: &str, body: Bytes) -> anyhow::Result<Value> {
+    let request = Request::post(path, MediaType::Json, body);
+    decode(&Box::pin(client.caller().call(&request, Repeat::Never, client.deadline())).await?)
+}
+
+pub(crate) async fn list_agents_in_state(client: &Client, state: &str) -> anyhow::Result<Vec<AgentRow>> {
+    let mut rows = Vec::new();
+    while rows.len() < MAX_LISTED_AGENTS {
+        let path = format!("/tepui/v1/view/agents?state={state}&limit=500&offset={}", rows.len());
+        let page = read(client, &path).await?;
+        rows.extend(Vec::<AgentRow>::deserialize(&page["items"])?);
+        if items(&page["items"]).is_empty() || page["total"].as_u64() <= Some(rows.len() as u64) {
+            break;
+        }
+    }
+    Ok(rows)
+}
+
+/// Appends percent-encoded parameters to a path, omitting those with an empty value.
+pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
+    let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
+    // The host is a placeholder: only the path and query are used.
+    let url = reqwest::Url::parse_with_params(&format!("http://master{path}"), parameters);
+    url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default())).unwrap_or_default()
+}
+
+/// Returns the HTTP status with which a master rejected a request.
+pub(crate) fn rejection_status(error: &anyhow::Error) -> Option<u16> {
+    error.chain().find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
+        (Some(OperatorError::Call(CallError::Refused { status, .. })), _)
+        | (_, Some(CallError::Refused { status, .. })) => Some(*status),
+        _ => None,
+    })
+}
+
+/// Replaces a 404 that comes from masters without the dashboard's API, and returns any other error unchanged.
+pub(crate) async fn explain_if_too_old(client: &Client, error: anyhow::Error) -> anyhow::Error {
+    let is_missing = |error: &anyhow::Error| rejection_status(error) == Some(404);
+    if is_missing(&error) && read(client, CLUSTER_PATH).await.is_err_and(|error| is_missing(&error)) {
+        return anyhow::anyhow!(
+            "the masters are too old for this; upgrade them (`tepui version` shows their builds)"
+        );
+    }
+    error
+}
+
+/// Returns the elements of a JSON array, or none for any other value.
+pub(crate) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a JSON scalar as text, which is empty for `null`.
+pub(crate) fn to_text(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
 }

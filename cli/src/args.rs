@@ -23,6 +23,7 @@ use crate::output::Format;
 const DURATION_UNITS: &str = "ns, us, ms, s, secs, m, mins, h, hrs, d, days or weeks";
 
 const EXAMPLES: &str = "Examples:
+  tepui status                 find out what is wrong, why, and what to do
   tepui local                  start a cluster on this host
   tepui run -- echo hello      run one command as a task
   tepui job run web.toml       run a service or a batch job
@@ -46,6 +47,8 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Show what needs attention in the cluster, why, and what to do.
+    Status(commands::status::StatusArgs),
     /// Run a master.
     Master(Box<commands::master::MasterArgs>),
     /// Run an agent.
@@ -67,7 +70,6 @@ pub(crate) enum Command {
     /// Run Apache Flink jobs.
     Flink(Box<commands::flink::FlinkArgs>),
     /// List supervised drivers, or show one in detail.
-    #[command(visible_alias = "status")]
     Drivers(commands::drivers::DriversArgs),
     /// Terminate a supervised driver without restarting it.
     KillDriver(commands::drivers::kill::KillDriverArgs),
@@ -85,6 +87,22 @@ pub(crate) enum Command {
     Explain(commands::explain::ExplainArgs),
     /// List tasks.
     Tasks(commands::tasks::TasksArgs),
+    /// Show a task with its host, ports, health, problems and status updates.
+    Describe(commands::task::TaskArgs),
+    /// Kill a task of any framework. The framework may replace it.
+    Kill(commands::task::TaskArgs),
+    /// Show the CPU and memory that tasks use.
+    Top(commands::top::TopArgs),
+    /// Print the timeline of cluster events, such as failovers, lost agents and failed tasks.
+    Events(commands::events::EventsArgs),
+    /// List roles with their weights, allocations, reservations and quotas.
+    Roles(commands::roles::ListArgs),
+    /// List, set or remove the guarantees and limits of roles.
+    Quota(commands::roles::QuotaArgs),
+    /// List or set the weights of roles.
+    Weights(commands::roles::WeightsArgs),
+    /// List, add or remove reservations of agents' resources.
+    Reservations(commands::reservations::ReservationsArgs),
     /// Print the output of a task, a driver or all tasks of a framework.
     Logs(commands::logs::LogsArgs),
     /// Run a command or a shell in the container of a running task.
@@ -109,6 +127,12 @@ pub(crate) enum Command {
     Doctor(commands::doctor::DoctorArgs),
     /// Inspect the settings of a master or an agent.
     Config(commands::config::ConfigArgs),
+    /// Show the builds of this program and of the masters.
+    Version(commands::about::VersionArgs),
+    /// Print a shell completion script.
+    Completions(commands::about::CompletionsArgs),
+    /// Write a man page for each command.
+    Man(commands::about::ManArgs),
     /// Run the shim of one container (started by the agent).
     #[command(hide = true)]
     Supervise(commands::shim::ShimArgs),
@@ -132,7 +156,7 @@ pub(crate) enum Command {
 pub struct ClientArgs {
     /// Comma-separated API addresses of the masters. The leader is discovered through any of them [default: those of
     /// the context, or 127.0.0.1:5050].
-    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…", value_parser = check_masters)]
+    #[arg(long, env = MASTERS, value_name = "HOST:PORT,…", value_parser = check_api_addresses)]
     pub masters: Option<String>,
     /// Context of the client file to use, or `none` [default: $TEPUI_CONTEXT, or the current one].
     #[arg(long, value_name = "NAME")]
@@ -189,46 +213,39 @@ pub(crate) fn check_masters(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-/// Parses a duration with a Mesos unit (`10secs`, `5mins`) or a job file's (`10s`, `5m`).
+/// Rejects a client's `--masters` if none of its entries can work.
+fn check_api_addresses(text: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        !text.split(',').all(|entry| entry.contains('=')),
+        "ID=HOST:PEER_PORT/API_PORT is the form for `tepui master`; list API addresses, HOST:PORT"
+    );
+    anyhow::ensure!(
+        !text.split(',').all(|entry| entry.matches(':').count() > 1 && !entry.contains(['[', '/', '@'])),
+        "an IPv6 address needs brackets, as in [::1]:5050"
+    );
+    check_masters(text)
+}
+
+/// Parses a duration, such as `10s`, `10secs` or `1h30m`.
 pub(crate) fn parse_duration(text: &str) -> anyhow::Result<Duration> {
-    let trimmed = text.trim();
-    let number = trimmed.trim_end_matches(char::is_alphabetic);
-    let unit = &trimmed[number.len()..];
-    let mesos_unit = match unit {
-        "s" => "secs",
-        "m" | "min" => "mins",
-        "h" => "hrs",
-        "d" => "days",
-        other => other,
-    };
-    duration::parse(&format!("{number}{mesos_unit}")).map_err(|error| {
+    duration::parse_human(text).map_err(|error| {
         let cause = match error {
             DurationError::Range(_) => "is out of range".to_owned(),
-            DurationError::Unit(_) if number.trim().parse::<f64>().is_ok() => match unit {
-                "" => format!("has no unit; use {DURATION_UNITS}"),
-                _ => format!("has the unknown unit '{unit}'; use {DURATION_UNITS}"),
-            },
-            DurationError::Unit(_) | DurationError::Number(_) => {
-                "is not a number followed by a unit".to_owned()
-            }
+            DurationError::Unit(_) => format!("has a missing or unknown unit; use {DURATION_UNITS}"),
+            DurationError::Number(_) => "is not a number followed by a unit".to_owned(),
         };
         anyhow!("'{text}' {cause}; expected a duration such as 10secs, 500ms or 5mins")
     })
 }
 
-/// Parses a size in Mesos syntax: `512B`, `64KB`, `100MB`, `2GB`.
+/// Parses a size, such as `512`, `100MB` or `2GiB`.
 pub(crate) fn parse_bytes(text: &str) -> anyhow::Result<u64> {
-    let digits = text.trim_end_matches(|character: char| !character.is_ascii_digit());
-    let shift = match &text[digits.len()..] {
-        "" | "B" => Some(0),
-        "KB" => Some(10),
-        "MB" => Some(20),
-        "GB" => Some(30),
-        "TB" => Some(40),
-        _ => None,
-    };
-    let bytes = shift.and_then(|shift| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.ok_or_else(|| anyhow!("'{text}' is not a valid size; expected a size such as 64KB, 100MB or 2GB"))
+    Ok(tepui_proto::size::parse(text)?)
+}
+
+/// Like [`parse_bytes`], for a size in memory.
+pub(crate) fn parse_bytes_usize(text: &str) -> anyhow::Result<usize> {
+    Ok(parse_bytes(text)?.try_into()?)
 }
 
 pub(crate) fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
@@ -260,7 +277,7 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Agent(args) => args.log.start(SERVER_LOG)?,
         Command::StreamDriver(args) | Command::StreamExecutor(args) => args.log.start("info")?,
         Command::JobDriver(log) => log.start("info")?,
-        _ => LogArgs { log: std::env::var("TEPUI_LOG").ok(), log_file: None }.start("warn")?,
+        _ => LogArgs { log: std::env::var("TEPUI_LOG").ok(), ..LogArgs::default() }.start("warn")?,
     };
     match command {
         Command::Master(args) => Box::pin(commands::master::run(*args, verbosity)).await,
@@ -293,6 +310,18 @@ async fn run_command(command: Command, config: Option<PathBuf>) -> anyhow::Resul
         Command::Secret(args) => Box::pin(commands::secret::run(args)).await,
         Command::Security(args) => Box::pin(commands::security::run(args)).await,
         Command::Ca(args) => Box::pin(commands::ca::run(args)).await,
+        Command::Status(args) => Box::pin(commands::status::run(args)).await,
+        Command::Describe(args) => Box::pin(commands::task::describe(args)).await,
+        Command::Kill(args) => Box::pin(commands::task::kill(args)).await,
+        Command::Events(args) => Box::pin(commands::events::run(args)).await,
+        Command::Quota(args) => Box::pin(commands::roles::run_quota(args)).await,
+        Command::Weights(args) => Box::pin(commands::roles::run_weights(args)).await,
+        Command::Reservations(args) => Box::pin(commands::reservations::run(args)).await,
+        Command::Version(args) => Box::pin(commands::about::print_versions(args)).await,
+        Command::Roles(args) => Box::pin(commands::roles::list(&args, commands::roles::Listing::Roles)).await,
+        Command::Completions(args) => commands::about::print_completions(&args),
+        Command::Man(args) => commands::about::write_man_pages(&args),
+        Command::Top(args) => Box::pin(commands::top::run(args)).await,
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Config(args) => commands::config::run(args, config),
         Command::Supervise(args) => Ok(commands::shim::run(args)),
@@ -312,7 +341,7 @@ mod tests {
             (["250ms", "0.25s", "250000us"], 250),
             (["10s", "10secs", " 10 s "], 10_000),
             (["5m", "5min", "5mins"], 300_000),
-            (["1.5h", "1.5hrs", "90m"], 5_400_000),
+            (["1.5h", "1.5hrs", "1h30m"], 5_400_000),
             (["7d", "7days", "1weeks"], 604_800_000),
         ] {
             assert_eq!(
@@ -326,10 +355,10 @@ mod tests {
     #[test]
     fn an_invalid_duration_is_rejected_with_its_cause() {
         for (text, expected) in [
-            ("10", "'10' has no unit; use ns, us, ms, s, "),
-            ("10sec", "'10sec' has the unknown unit 'sec'; use ns, us, ms, s, "),
-            ("10µs", "'10µs' has the unknown unit 'µs'"),
-            ("1h30m", "'1h30m' is not a number followed by a unit"),
+            ("10", "'10' has a missing or unknown unit; use ns, us, ms, s, "),
+            ("10M", "'10M' has a missing or unknown unit"),
+            ("10µs", "'10µs' has a missing or unknown unit"),
+            ("1h30", "'1h30' has a missing or unknown unit"),
             ("s", "'s' is not a number followed by a unit"),
             ("", "'' is not a number followed by a unit"),
             ("-1s", "'-1s' is out of range"),
@@ -343,7 +372,7 @@ mod tests {
     #[test]
     fn bytes_have_units() {
         assert_eq!(["7", "2GB", "64KB"].map(|text| parse_bytes(text).unwrap()), [7, 2 << 30, 65_536]);
-        for bad in ["", "GB", "1.5GB", "2 GB", "-1B", "99999999TB"] {
+        for bad in ["", "GB", "1.5B", "2 XB", "-1B", "99999999TB"] {
             assert!(parse_bytes(bad).is_err(), "{bad}");
         }
     }

@@ -41,7 +41,7 @@ impl ContainerClient {
         let task_id = logs::resolve_task_id(client, name, None).await?;
         let deadline = Instant::now() + START_TIMEOUT;
         let (task, id) = loop {
-            let task = logs::find_task(client, &task_id, framework).await?;
+            let task = crate::resolve::find_task(client, &task_id, framework).await?;
             let state = task.state();
             anyhow::ensure!(!state.is_terminal(), "task {task_id} is not running: {}", state.as_str_name());
             let status = task.statuses.iter().rev().find_map(|status| status.container_status.as_ref());

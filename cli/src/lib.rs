@@ -8,6 +8,7 @@
 //! cluster/, live   local clusters of child processes; a live view of a cluster
 //! demo/            the end-to-end demo
 //! jvm/             building the plugins of Spark and Flink, and submitting their drivers
+//! resolve, fit     names and ID prefixes; checks of resource requests
 //! the others       helpers of the commands: container and sandbox access, exit codes, logging, signals, terminals
 //! ```
 
@@ -20,14 +21,17 @@ mod container;
 pub mod demo;
 mod exit;
 mod files;
+mod fit;
 mod jvm;
 pub mod live;
 pub mod logging;
 pub mod output;
+mod resolve;
 mod sandbox;
 mod settings;
 pub(crate) mod signals;
 mod terminal;
+mod watch;
 
 use std::process::ExitCode;
 

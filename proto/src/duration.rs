@@ -1,4 +1,5 @@
-//! Parsing and formatting of Mesos-style durations in flags and environment variables: `5secs`, `1.5hrs`, `2weeks`.
+//! Parsing and formatting of durations. The wire and executors' environments use Mesos' syntax: `5secs`, `1.5hrs`.
+//! Flags and files use [`parse_human`], which accepts more.
 
 use std::time::Duration;
 
@@ -58,6 +59,46 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
     let nanos = (real * *scale as f64).round();
     #[expect(clippy::cast_possible_truncation, reason = "just checked")]
     if nanos.abs() < 9.2e18 { Ok(nanos as i64) } else { Err(DurationError::Range(text.to_owned())) }
+}
+
+/// Parses a duration in a flag or a file: `10s`, `10secs`, `1.5h`, `2 days`, or a sum such as `1h30m`.
+///
+/// # Errors
+/// See [`DurationError`].
+pub fn parse_human(text: &str) -> Result<Duration, DurationError> {
+    let (mut rest, mut total) = (text.trim(), Duration::ZERO);
+    loop {
+        let (number, after) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
+        let (unit, after) =
+            after.split_at(after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len()));
+        if number.trim().parse::<f64>().is_err() {
+            return Err(DurationError::Number(text.to_owned()));
+        }
+        let unit = to_mesos_unit(unit.trim()).ok_or_else(|| DurationError::Unit(text.to_owned()))?;
+        let sum = parse(&format!("{number}{unit}")).ok().map(|term| total + term);
+        total = sum
+            .filter(|sum| i64::try_from(sum.as_nanos()).is_ok())
+            .ok_or_else(|| DurationError::Range(text.to_owned()))?;
+        if after.is_empty() {
+            return Ok(total);
+        }
+        rest = after;
+    }
+}
+
+fn to_mesos_unit(unit: &str) -> Option<&'static str> {
+    Some(match unit.to_ascii_lowercase().as_str() {
+        "ns" => "ns",
+        "us" => "us",
+        "ms" | "millis" | "millisecond" | "milliseconds" => "ms",
+        "s" | "sec" | "secs" | "second" | "seconds" => "secs",
+        // `M` is a month in some tools and a minute in others.
+        "m" | "min" | "mins" | "minute" | "minutes" if unit != "M" => "mins",
+        "h" | "hr" | "hrs" | "hour" | "hours" => "hrs",
+        "d" | "day" | "days" => "days",
+        "w" | "week" | "weeks" => "weeks",
+        _ => return None,
+    })
 }
 
 /// Formats a duration in the largest unit that divides it exactly: `90secs`, `15mins`.

@@ -15,6 +15,7 @@ mod impls {
 /// A protobuf-encoded `FileDescriptorSet` of all messages, as declared in the `.proto` files.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+pub mod address;
 pub mod artifact;
 pub mod basic;
 #[cfg(feature = "connections")]
@@ -41,6 +42,7 @@ pub mod restarts;
 pub mod role;
 pub mod routes;
 pub mod secret;
+pub mod size;
 pub mod state_digest;
 pub mod stream_status;
 mod task_state;

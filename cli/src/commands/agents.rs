@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use tepui_sdk::operator::Client;
 use tepui_sdk::v1::DrainState;
 
 use self::lifecycle::Action;
+use crate::api;
 use crate::args::ClientArgs;
 use crate::output::resources::{ScalarTotals, non_revocable};
 use crate::output::{self, Table};
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui agents`.
 #[derive(Clone, Debug, clap::Args)]
@@ -19,13 +22,15 @@ use crate::output::{self, Table};
     args_conflicts_with_subcommands = true,
     after_help = "Examples:
   tepui agents
-  tepui agents drain 5f0e…-S3 --max-grace 30secs
+  tepui agents drain node-3 --max-grace 30secs
   tepui agents reactivate 5f0e…-S3
   tepui agents --masters m1:5050,m2:5050 --output json"
 )]
 pub struct AgentsArgs {
     #[command(subcommand)]
     action: Option<Action>,
+    #[command(flatten)]
+    watch: WatchFlag,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -39,13 +44,20 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
         return self::lifecycle::run(action).await;
     }
     let client = args.client.client()?;
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+}
+
+async fn render(args: &AgentsArgs, client: &Client) -> anyhow::Result<String> {
     let agents = client.get_agents().await.context("get the agents")?;
     let tasks = client.get_tasks().await.context("get the tasks")?.tasks;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for task in &tasks {
         *counts.entry(task.agent_id.as_ref().map_or("", |id| id.value())).or_default() += 1;
     }
-    output::print(args.client.output, &agents, || {
+    // Older masters report neither state.
+    let disk_faults = api::list_agents_in_state(client, "disk_fault").await.unwrap_or_default();
+    let unreachable = api::list_agents_in_state(client, "unreachable").await.unwrap_or_default();
+    output::render(args.client.output, &agents, || {
         let headings = ["ID", "ADDRESS", "STATE", "CPUS", "MEM", "DISK", "GPUS", "TASKS"];
         let mut table = Table::new(headings, "no agents");
         for agent in &agents.agents {
@@ -58,13 +70,14 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
                 _ if drain == Some(DrainState::Draining) => "draining",
                 _ if drain == Some(DrainState::Drained) => "drained",
                 (_, true) => "deactivated",
+                (true, _) if disk_faults.iter().any(|row| row.agent_id == id) => "disk_fault",
                 (true, _) => "registered",
                 (false, _) => "disconnected",
             };
             let count = counts.get(id.as_str()).copied().unwrap_or_default();
             table.row([
                 id,
-                format!("{}:{}", info.hostname(), info.port.unwrap_or(5051)),
+                tepui_proto::address::join(info.hostname(), info.port.unwrap_or(5051)),
                 state.to_owned(),
                 used.share(&total, "cpus"),
                 used.share(&total, "mem"),
@@ -75,11 +88,17 @@ pub async fn run(args: AgentsArgs) -> anyhow::Result<ExitCode> {
         }
         for info in &agents.recovered_agents {
             let id = info.id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
-            let address = format!("{}:{}", info.hostname(), info.port.unwrap_or(5051));
+            let address = tepui_proto::address::join(info.hostname(), info.port.unwrap_or(5051));
             let blank = String::new;
             table.row([id, address, "recovered".to_owned(), blank(), blank(), blank(), blank(), blank()]);
         }
+        for row in unreachable {
+            table.row([
+                row.agent_id,
+                tepui_proto::address::join(&row.hostname, row.port),
+                "unreachable".to_owned(),
+            ]);
+        }
         table.render()
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

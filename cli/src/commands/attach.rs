@@ -20,13 +20,13 @@ use crate::terminal::{self, InputOptions, RawMode};
 Press Ctrl-P and then Ctrl-Q to detach and leave the task running."
 )]
 pub struct AttachArgs {
-    /// Task ID or driver name.
+    /// Task ID, ID prefix or name, or driver name.
     task: String,
     /// Do not forward standard input, even if the task has a terminal.
     #[arg(long)]
     no_stdin: bool,
-    /// Framework ID; required if several frameworks have a task with this ID.
-    #[arg(long, value_name = "ID")]
+    /// Framework ID, ID prefix or name; required if several frameworks have such a task.
+    #[arg(long, value_name = "FRAMEWORK")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,

@@ -1,4 +1,4 @@
-//! `tepui drivers` (alias `tepui status`): lists the supervised drivers, or shows one with its launches and registers.
+//! `tepui drivers`: lists the supervised drivers, or shows one with its launches and registers.
 
 pub mod kill;
 pub mod restart;
@@ -10,30 +10,37 @@ use std::process::ExitCode;
 use anyhow::Context;
 use serde::Serialize;
 use tepui_proto::resources::Resources;
+use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Attempt, Driver, DriverState};
 
 use crate::args::ClientArgs;
-use crate::output::{self, Table, milliseconds};
+use crate::output::task::HostNames;
+use crate::output::{self, Format, Table, milliseconds};
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui drivers`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui drivers
-  tepui status flights            show one driver with its launches and registers
+  tepui drivers flights           show one driver with its launches and registers
   tepui drivers --output json")]
 pub struct DriversArgs {
     /// Show only this driver, with its launch history and registers.
     name: Option<String>,
     #[command(flatten)]
+    watch: WatchFlag,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
 #[derive(Serialize)]
-struct Drivers<'a> {
-    drivers: &'a [Driver],
+pub(super) struct DriverList {
+    pub(super) drivers: Vec<Driver>,
     /// By framework ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    web_ui_urls: &'a BTreeMap<String, String>,
+    web_ui_urls: BTreeMap<String, String>,
+    #[serde(skip)]
+    hosts: HostNames,
 }
 
 /// Prints the supervised drivers.
@@ -42,23 +49,41 @@ struct Drivers<'a> {
 /// Fails if no leading master responds or the named driver does not exist.
 pub async fn run(args: DriversArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let drivers = client.get_drivers(args.name.as_deref()).await.context("get the drivers")?;
-    if let Some(name) = &args.name {
+    args.watch
+        .print(args.client.output, &|| Box::pin(render(&client, args.name.as_deref(), args.client.output)))
+        .await
+}
+
+pub(super) async fn render(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<String> {
+    let list = fetch(client, name, format).await?;
+    let problems = match name {
+        Some(name) => {
+            super::status::describe_problems(client, format, &[("kind", "driver"), ("id", name)]).await
+        }
+        None => String::new(),
+    };
+    output::render(format, &list, || {
+        let mut text = render_overview(&list);
+        if name.is_some() {
+            list.drivers.iter().for_each(|driver| text.push_str(&render_detail(driver)));
+        }
+        text + &problems
+    })
+}
+
+pub(super) async fn fetch(client: &Client, name: Option<&str>, format: Format) -> anyhow::Result<DriverList> {
+    let drivers = client.get_drivers(name).await.context("get the drivers")?;
+    if let Some(name) = name {
         anyhow::ensure!(!drivers.is_empty(), "driver {name:?} not found");
     }
-    let mut links = BTreeMap::new();
+    let mut web_ui_urls = BTreeMap::new();
     if drivers.iter().any(|driver| driver.state() == DriverState::DriverRunning) {
-        links = web_ui::web_ui_urls_or_warn(&client).await;
-        links.retain(|id, _| drivers.iter().any(|driver| framework_id(driver) == id));
+        web_ui_urls = web_ui::web_ui_urls_or_warn(client).await;
+        web_ui_urls.retain(|id, _| drivers.iter().any(|driver| framework_id(driver) == id));
     }
-    output::print(args.client.output, &Drivers { drivers: &drivers, web_ui_urls: &links }, || {
-        let mut text = render_overview(&drivers, &links);
-        if args.name.is_some() {
-            drivers.iter().for_each(|driver| text.push_str(&render_detail(driver)));
-        }
-        text
-    })?;
-    Ok(ExitCode::SUCCESS)
+    let shows_hosts = format == Format::Table && drivers.iter().any(|driver| driver.agent_id.is_some());
+    let hosts = if shows_hosts { HostNames::fetch(client).await } else { HostNames::default() };
+    Ok(DriverList { drivers, web_ui_urls, hosts })
 }
 
 /// Returns a driver's state without the `DRIVER_` prefix.
@@ -99,18 +124,18 @@ fn queued_reason(driver: &Driver) -> Option<String> {
     Some(format!("waiting for an agent with {resources} free for role {}", spec.role()))
 }
 
-fn render_overview(drivers: &[Driver], links: &BTreeMap<String, String>) -> String {
-    let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "AGENT", "TASK", "NOTE"];
+pub(super) fn render_overview(list: &DriverList) -> String {
+    let headings = ["NAME", "STATE", "GENERATION", "RESTARTS", "HOST", "TASK", "NOTE"];
     let mut table = Table::new(headings, "no drivers");
-    for driver in drivers {
-        let link = links.get(framework_id(driver)).map(|url| format!("web UI: {url}"));
+    for driver in &list.drivers {
+        let link = list.web_ui_urls.get(framework_id(driver)).map(|url| format!("web UI: {url}"));
         let note = describe(driver).into_iter().chain(link).collect::<Vec<_>>().join("; ");
         table.row([
             driver.spec.as_ref().map(|spec| spec.name().to_owned()).unwrap_or_default(),
             state_name(driver).to_owned(),
             driver.generation().to_string(),
             driver.restarts().to_string(),
-            driver.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
+            driver.agent_id.as_ref().map(|id| list.hosts.get(id.value())).unwrap_or_default(),
             driver.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
             note,
         ]);

@@ -20,7 +20,7 @@ use crate::terminal::{self, InputOptions, RawMode};
 
 Exits with the command's exit code, or 128 + n if signal n terminated it.")]
 pub struct ExecArgs {
-    /// Task ID or driver name.
+    /// Task ID, ID prefix or name, or driver name.
     task: String,
     /// Program to run and its arguments, after `--` [default: /bin/sh].
     #[arg(last = true, value_name = "COMMAND")]
@@ -28,8 +28,8 @@ pub struct ExecArgs {
     /// Do not allocate a terminal, even if standard input and output are one.
     #[arg(long)]
     no_tty: bool,
-    /// Framework ID; required if several frameworks have a task with this ID.
-    #[arg(long, value_name = "ID")]
+    /// Framework ID, ID prefix or name; required if several frameworks have such a task.
+    #[arg(long, value_name = "FRAMEWORK")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,

@@ -23,7 +23,7 @@ use crate::output::{self, Table, milliseconds, quantity};
 
 `tepui frameworks` lists the framework IDs.")]
 pub struct ExplainArgs {
-    /// Framework ID or driver name.
+    /// Framework ID, ID prefix or name, or driver name.
     #[arg(value_name = "FRAMEWORK")]
     framework: String,
     #[command(flatten)]
@@ -43,15 +43,17 @@ pub async fn run(args: ExplainArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Explains the framework with this ID, or else that of the driver with this name.
+/// Explains the framework with this ID, else that of the driver with this name, else one with this name or prefix.
 async fn explain(client: &Client, name: &str) -> anyhow::Result<ExplainOffers> {
     let is_unknown =
         |error: &OperatorError| matches!(error, OperatorError::Call(CallError::Refused { status: 404, .. }));
-    let unknown = match client.explain_offers(name).await {
-        Err(error) if is_unknown(&error) => error,
+    match client.explain_offers(name).await {
+        Err(error) if is_unknown(&error) => {}
         result => return Ok(result?),
+    }
+    let Some(driver) = client.get_drivers(Some(name)).await?.pop() else {
+        return Ok(client.explain_offers(&crate::resolve::find_framework(client, name).await?).await?);
     };
-    let driver = client.get_drivers(Some(name)).await?.pop().ok_or(unknown)?;
     match client.explain_offers(drivers::framework_id(&driver)).await {
         Err(error) if is_unknown(&error) => {
             let note =

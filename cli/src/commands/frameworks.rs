@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use tepui_sdk::operator::Client;
 
 use crate::args::ClientArgs;
 use crate::output::resources::{ScalarTotals, format_roles};
 use crate::output::{self, Table};
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui frameworks`.
 #[derive(Clone, Debug, clap::Args)]
@@ -19,6 +21,8 @@ pub struct FrameworksArgs {
     #[arg(long, short)]
     all: bool,
     #[command(flatten)]
+    watch: WatchFlag,
+    #[command(flatten)]
     client: ClientArgs,
 }
 
@@ -28,6 +32,10 @@ pub struct FrameworksArgs {
 /// Fails if no leading master responds.
 pub async fn run(args: FrameworksArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+}
+
+async fn render(args: &FrameworksArgs, client: &Client) -> anyhow::Result<String> {
     let mut frameworks = client.get_frameworks().await.context("get the frameworks")?;
     if !args.all {
         frameworks.completed_frameworks.clear();
@@ -37,7 +45,7 @@ pub async fn run(args: FrameworksArgs) -> anyhow::Result<ExitCode> {
     for task in &tasks {
         *counts.entry(task.framework_id.as_ref().map_or("", |id| id.value())).or_default() += 1;
     }
-    output::print(args.client.output, &frameworks, || {
+    output::render(args.client.output, &frameworks, || {
         let headings = ["ID", "NAME", "USER", "ROLES", "STATE", "TASKS", "CPUS", "MEM"];
         let mut table = Table::new(headings, "no frameworks");
         let active = frameworks.frameworks.iter().map(|framework| (framework, false));
@@ -64,6 +72,5 @@ pub async fn run(args: FrameworksArgs) -> anyhow::Result<ExitCode> {
             ]);
         }
         table.render()
-    })?;
-    Ok(ExitCode::SUCCESS)
+    })
 }

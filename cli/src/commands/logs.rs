@@ -14,6 +14,7 @@ use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
 use crate::output::print_status;
+use crate::resolve::{find_framework, find_task};
 use crate::sandbox::{SandboxFile, SandboxId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +29,7 @@ const POLLS_PER_STATE_CHECK: u32 = 5;
   tepui logs flights --generation 2 --stderr
   tepui logs --framework 5f0c2a1e-0003 -f     follow all its tasks, prefixing lines with the task ID")]
 pub struct LogsArgs {
-    /// Task ID or driver name. If omitted, prints the output of all tasks of --framework.
+    /// Task ID, ID prefix or name, or driver name. If omitted, prints the output of all tasks of --framework.
     #[arg(required_unless_present = "framework")]
     task: Option<String>,
     /// Keep printing until the task or the framework terminates. Reports each task's final state on standard error.
@@ -41,14 +42,14 @@ pub struct LogsArgs {
     #[arg(long, value_name = "NAME", conflicts_with = "stderr")]
     file: Option<String>,
     /// Start this many bytes before the current end of the file. Applies only with TASK.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
     tail: Option<u64>,
     /// Generation of the driver whose output to print [default: the latest].
     #[arg(long, value_name = "N")]
     generation: Option<u64>,
-    /// Framework ID. Without TASK, selects all its tasks; with TASK, required if several frameworks have a task with
-    /// this ID.
-    #[arg(long, value_name = "ID")]
+    /// Framework ID, ID prefix or name. Without TASK, selects all its tasks; with TASK, required if several frameworks
+    /// have such a task.
+    #[arg(long, value_name = "FRAMEWORK")]
     framework: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -62,8 +63,8 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let name = args.file.as_deref().unwrap_or(if args.stderr { "stderr" } else { "stdout" });
     let Some(wanted) = &args.task else {
-        let framework = args.framework.as_deref().unwrap_or_default();
-        merged::run(&client, framework, name, args.follow).await?;
+        let framework = find_framework(&client, args.framework.as_deref().unwrap_or_default()).await?;
+        merged::run(&client, &framework, name, args.follow).await?;
         return Ok(ExitCode::SUCCESS);
     };
     let task_id = resolve_task_id(&client, wanted, args.generation).await?;
@@ -72,7 +73,6 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
     }
     let task = find_task(&client, &task_id, args.framework.as_deref()).await?;
     let sandbox = SandboxId::of(&task);
-    let framework_id = sandbox.framework_id.clone();
     let mut file = SandboxFile::new(client.caller(), &sandbox, name);
     if let Some(bytes) = args.tail {
         file.skip_to_last(bytes).await.context("read the sandbox")?;
@@ -101,7 +101,7 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
         tokio::time::sleep(POLL_INTERVAL).await;
         polls += 1;
         if polls % POLLS_PER_STATE_CHECK == 0 {
-            let task = find_task(&client, &task_id, Some(&framework_id)).await;
+            let task = find_task(&client, &sandbox.task_id, Some(&sandbox.framework_id)).await;
             termination = task.ok().as_ref().and_then(termination_message);
         }
     }
@@ -169,27 +169,6 @@ pub(crate) async fn resolve_task_id(
     current.or(last).with_context(|| format!("driver {name} has not been launched yet"))
 }
 
-pub(crate) async fn find_task(
-    client: &Client,
-    task_id: &str,
-    framework_id: Option<&str>,
-) -> anyhow::Result<v1::Task> {
-    let tasks = client.get_tasks().await.context("get the tasks")?;
-    let all = tasks.tasks.into_iter().chain(tasks.unreachable_tasks).chain(tasks.completed_tasks);
-    let mut found: Vec<v1::Task> = all
-        .filter(|task| task.task_id.as_ref().is_some_and(|id| id.value() == task_id))
-        .filter(|task| {
-            let owner = task.framework_id.as_ref().map(|id| id.value());
-            framework_id.is_none_or(|wanted| owner == Some(wanted))
-        })
-        .collect();
-    anyhow::ensure!(
-        found.len() <= 1,
-        "several frameworks have a task {task_id}: choose one with --framework"
-    );
-    found.pop().with_context(|| format!("task or driver {task_id} not found"))
-}
-
 /// Returns `host:port` of an agent.
 pub(crate) async fn agent_address(client: &Client, agent_id: &str) -> anyhow::Result<String> {
     let agents = client.get_agents().await.context("get the agents")?;
@@ -198,5 +177,5 @@ pub(crate) async fn agent_address(client: &Client, agent_id: &str) -> anyhow::Re
         .chain(&agents.recovered_agents)
         .find(|info| info.id.as_ref().is_some_and(|id| id.value() == agent_id))
         .with_context(|| format!("agent {agent_id} is no longer registered"))?;
-    Ok(format!("{}:{}", info.hostname(), info.port.unwrap_or(5051)))
+    Ok(tepui_proto::address::join(info.hostname(), info.port.unwrap_or(5051)))
 }

@@ -1,5 +1,6 @@
 //! Subcommands of `tepui`. Each module defines one command's flags and its implementation.
 
+pub(crate) mod about;
 pub mod agent;
 pub mod agents;
 pub mod attach;
@@ -9,6 +10,7 @@ pub mod config;
 pub mod context;
 pub mod doctor;
 pub mod drivers;
+pub(crate) mod events;
 pub mod exec;
 pub mod executor;
 pub mod explain;
@@ -21,13 +23,18 @@ pub mod maintenance;
 pub mod master;
 mod pull_flags;
 pub mod raft;
+pub(crate) mod reservations;
+pub(crate) mod roles;
 pub mod run;
 pub mod secret;
 pub mod security;
 pub mod shim;
 pub mod spark;
 pub mod state;
+pub(crate) mod status;
 pub mod stream;
 pub mod submit;
+pub(crate) mod task;
 pub mod tasks;
 pub mod token;
+pub(crate) mod top;

@@ -18,14 +18,14 @@ use tepui_streaming::job::read_job_text;
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
     apply_defaults, attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable,
-    inherit_memory, inherit_savepoint,
+    inherit_default_resources, inherit_memory, inherit_savepoint,
 };
 
 use super::secret::SecretFlags;
 use super::stream::savepoint;
 use super::{drivers, run};
 use crate::args::{ClientArgs, parse_duration};
-use crate::{files, output};
+use crate::{files, fit, output};
 
 /// The demo submits while its cluster is still coming up.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,8 +77,8 @@ pub struct SubmitArgs {
     user: Option<String>,
     #[command(flatten)]
     secrets: SecretFlags,
-    /// Resources of the driver, with mem and disk in MiB [default: cpus:0.5;mem:128 for a job, cpus:0.1;mem:64 for a
-    /// command].
+    /// Resources of the driver, with mem and disk in MiB or with a unit [default: cpus:0.5;mem:128 for a job (mem:384
+    /// with keyed state), cpus:0.1;mem:64 for a command].
     #[arg(long, value_name = "RESOURCES")]
     resources: Option<String>,
     /// Set an environment variable for the command. May be repeated.
@@ -154,6 +154,7 @@ const DEFAULT_RESOURCES: &str = "cpus:0.1;mem:64";
 /// Fails if the job is invalid, no leading master responds, or a different driver has the same name.
 pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let local_files = files::parse_all(&args.file)?;
+    let mut executor = None;
     let mut spec = match &args.job {
         Some(path) => {
             let job = read_job(path)?.with_identity(args.user.as_deref(), &args.secrets.secret)?;
@@ -174,6 +175,8 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
                 return Ok(ExitCode::SUCCESS);
             }
             ensure_no_local_run(&job)?;
+            executor =
+                Resources::parse(&format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib)).ok();
             spec
         }
         None => command_spec(&args)?,
@@ -185,6 +188,9 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     if args.job.is_some() {
         for message in Box::pin(attach_files(&client, &mut spec, &local_files, !args.clear_files)).await? {
             output::print_status(&message);
+        }
+        if args.resources.is_none() {
+            inherit_default_resources(&client, &mut spec).await?;
         }
         inherit_memory(&client, &mut spec).await?;
         let register =
@@ -211,7 +217,13 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &args.savepoint {
         savepoint::take(&client, spec.name(), dir).await?;
     }
-    send(&client, spec, args.replace, args.client.output).await
+    let role = spec.role.clone();
+    let code = send(&client, spec, args.replace, args.client.output).await?;
+    if let Some(executor) = executor {
+        fit::warn_if_unplaceable(&client, "an executor", &executor, role.as_deref().unwrap_or("*"), &[])
+            .await;
+    }
+    Ok(code)
 }
 
 /// Submits a driver or, with `replace`, updates an active one of the same name, and prints the result.
@@ -221,10 +233,15 @@ pub(crate) async fn send(
     replace: bool,
     format: output::Format,
 ) -> anyhow::Result<ExitCode> {
+    let (resources, role) = (Resources::from_proto(&spec.resources)?, spec.role.clone());
+    let check_fit =
+        || fit::warn_if_unplaceable(client, "the driver", &resources, role.as_deref().unwrap_or("*"), &[]);
     if replace && is_active(client, spec.name()).await? {
         let name = spec.name().to_owned();
         client.update_driver(spec, None).await.context("update the driver")?;
-        output::print_status(&format!("driver {name} is restarting with the new specification"));
+        let result = serde_json::json!({"name": name, "created": false});
+        output::confirm(format, &result, &format!("driver {name} is restarting with the new specification"))?;
+        check_fit().await;
         return Ok(ExitCode::SUCCESS);
     }
     let response = match client.submit_driver(spec).await {
@@ -239,6 +256,7 @@ pub(crate) async fn send(
         let verb = if response.created() { "submitted" } else { "was already submitted" };
         format!("driver {} {verb}\n", response.name())
     })?;
+    check_fit().await;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -293,7 +311,7 @@ impl SubmitArgs {
             duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
         };
         if let Some(resources) = &self.resources {
-            spec.resources = Resources::parse(resources).context("parse --resources")?.to_proto();
+            spec.resources = fit::parse_request(resources).context("parse --resources")?.to_proto();
         }
         spec.lease_ms = milliseconds(self.lease).or(spec.lease_ms);
         if !self.final_exit.is_empty() {

@@ -3,30 +3,62 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
+use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 
 use crate::args::ClientArgs;
 use crate::output::resources::ScalarTotals;
-use crate::output::{self, Table};
+use crate::output::task::{
+    HostNames, agent_id, fetch_framework_names, format_health, format_ports, framework_id, task_id,
+};
+use crate::output::{self, Format, Table};
+use crate::resolve;
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui tasks`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui tasks
+  tepui tasks --watch
   tepui tasks --all --framework 6c2f…-0001
-  tepui tasks --agent 6c2f…-S0 --output json")]
+  tepui tasks --agent node-3 --output json")]
 pub struct TasksArgs {
     /// Include completed tasks.
     #[arg(long, short)]
     all: bool,
-    /// List only the tasks of the framework with this ID or name.
-    #[arg(long, value_name = "ID|NAME")]
-    framework: Option<String>,
-    /// List only the tasks on the agent with this ID.
-    #[arg(long, value_name = "ID")]
-    agent: Option<String>,
+    #[command(flatten)]
+    filter: TaskFilter,
+    #[command(flatten)]
+    watch: WatchFlag,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct TaskFilter {
+    /// Only the tasks of the framework with this ID, ID prefix or name.
+    #[arg(long, value_name = "FRAMEWORK")]
+    framework: Option<String>,
+    /// Only the tasks on the agent with this ID, ID prefix or host name.
+    #[arg(long, value_name = "AGENT")]
+    agent: Option<String>,
+}
+
+impl TaskFilter {
+    async fn fetch(&self, client: &Client) -> anyhow::Result<v1::master::response::GetTasks> {
+        let mut all = client.get_tasks().await.context("get the tasks")?;
+        let mut retain = |ids: Vec<String>, id_of: fn(&v1::Task) -> &str| {
+            for tasks in [&mut all.tasks, &mut all.unreachable_tasks, &mut all.completed_tasks] {
+                tasks.retain(|task| ids.iter().any(|id| id == id_of(task)));
+            }
+        };
+        if let Some(wanted) = &self.framework {
+            retain(resolve::find_frameworks(client, wanted).await?, framework_id);
+        }
+        if let Some(wanted) = &self.agent {
+            retain(resolve::find_agents(client, wanted).await?, agent_id);
+        }
+        Ok(all)
+    }
 }
 
 /// Prints the tasks.
@@ -35,54 +67,35 @@ pub struct TasksArgs {
 /// Fails if no leading master responds.
 pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    let mut tasks = client.get_tasks().await.context("get the tasks")?;
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+}
+
+async fn render(args: &TasksArgs, client: &Client) -> anyhow::Result<String> {
+    let mut tasks = args.filter.fetch(client).await?;
     if !args.all {
         tasks.completed_tasks.clear();
     }
-    let framework = match &args.framework {
-        Some(wanted) => {
-            let frameworks = client.get_frameworks().await.context("get the frameworks")?;
-            Some(matching_framework_ids(wanted, &frameworks))
-        }
-        None => None,
+    let (hosts, frameworks) = match args.client.output {
+        Format::Table => tokio::join!(HostNames::fetch(client), fetch_framework_names(client)),
+        Format::Json => Default::default(),
     };
-    let wanted = |task: &v1::Task| {
-        let is_of = |ids: &Vec<String>| {
-            ids.iter().any(|id| Some(id.as_str()) == task.framework_id.as_ref().map(|id| id.value()))
-        };
-        framework.as_ref().is_none_or(is_of)
-            && args
-                .agent
-                .as_ref()
-                .is_none_or(|agent| task.agent_id.as_ref().map(|id| id.value()) == Some(agent))
-    };
-    tasks.tasks.retain(wanted);
-    tasks.unreachable_tasks.retain(wanted);
-    tasks.completed_tasks.retain(wanted);
-    output::print(args.client.output, &tasks, || {
-        let headings = ["ID", "NAME", "STATE", "FRAMEWORK", "AGENT", "CPUS", "MEM"];
+    output::render(args.client.output, &tasks, || {
+        let headings = ["ID", "NAME", "STATE", "HEALTH", "HOST", "PORTS", "CPUS", "MEM", "FRAMEWORK"];
         let mut table = Table::new(headings, "no tasks");
         for task in tasks.tasks.iter().chain(&tasks.unreachable_tasks).chain(&tasks.completed_tasks) {
             let used = ScalarTotals::of(&task.resources);
             table.row([
-                task.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
+                task_id(task).to_owned(),
                 task.name().to_owned(),
                 task.state().as_str_name().to_owned(),
-                task.framework_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
-                task.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default(),
+                format_health(task).to_owned(),
+                hosts.get(agent_id(task)),
+                format_ports(task),
                 used.amount("cpus"),
                 used.amount("mem"),
+                frameworks.get(framework_id(task)).map_or(framework_id(task), String::as_str).to_owned(),
             ]);
         }
         table.render()
-    })?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the framework IDs that match `wanted`, which is an ID or a name.
-fn matching_framework_ids(wanted: &str, frameworks: &v1::master::response::GetFrameworks) -> Vec<String> {
-    let infos = frameworks.frameworks.iter().chain(&frameworks.completed_frameworks);
-    let infos = infos.filter_map(|framework| framework.framework_info.as_ref());
-    let ids = infos.filter(|info| info.name() == wanted).filter_map(|info| info.id.as_ref());
-    ids.map(|id| id.value().to_owned()).chain([wanted.to_owned()]).collect()
+    })
 }

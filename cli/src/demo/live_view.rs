@@ -77,5 +77,5 @@ pub fn registered_agents(live: &LiveView) -> usize {
 pub fn agent_address(live: &LiveView, agent_id: &str) -> Option<String> {
     let agents = live.all("agent");
     let agent = agents.iter().find(|agent| agent["agent_id"] == agent_id)?;
-    Some(format!("{}:{}", agent["ip"].as_str()?, agent["port"].as_u64()?))
+    Some(tepui_proto::address::join(agent["ip"].as_str()?, agent["port"].as_u64()?))
 }

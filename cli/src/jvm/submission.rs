@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use tepui_proto::resources::Resources;
 use tepui_proto::{final_exit, ids};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::{Call, DriverSpec, Supervise, call};
@@ -206,7 +205,7 @@ impl DriverArgs {
             );
         }
         let derived = format!("cpus:{};mem:{}", submission.cpus, submission.mem_mib);
-        let resources = Resources::parse(self.resources.as_ref().unwrap_or(&derived));
+        let resources = crate::fit::parse_request(self.resources.as_ref().unwrap_or(&derived));
 
         let label =
             |key: &str, value: &str| v1::Label { key: Some(key.to_owned()), value: Some(value.to_owned()) };
@@ -287,6 +286,8 @@ fn escape_non_ascii(json: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tepui_proto::resources::Resources;
+
     use clap::Parser;
 
     use super::*;

@@ -4,6 +4,7 @@ mod json;
 pub(crate) mod resources;
 pub(crate) mod sanitize;
 mod table;
+pub(crate) mod task;
 
 use std::io::{self, IsTerminal, Write};
 
@@ -25,12 +26,35 @@ pub enum Format {
 /// # Errors
 /// Fails if standard output cannot be written.
 pub fn print<T: Serialize>(format: Format, value: &T, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+    print_text(&render(format, value, text)?)
+}
+
+/// Returns what [`print()`] would print.
+pub(crate) fn render<T: Serialize>(
+    format: Format,
+    value: &T,
+    text: impl FnOnce() -> String,
+) -> anyhow::Result<String> {
     match format {
         // A script gets values, such as that of a register, unchanged.
-        Format::Table if io::stdout().is_terminal() => print_text(&sanitize::escape_styled(&text())),
-        Format::Table => print_text(&text()),
-        Format::Json => print_text(&json::pretty(value)?),
+        Format::Table if io::stdout().is_terminal() => Ok(sanitize::escape_styled(&text())),
+        Format::Table => Ok(text()),
+        Format::Json => json::pretty(value),
     }
+}
+
+/// Confirms a change on standard error and, with `--output json`, prints its result.
+pub(crate) fn confirm(format: Format, result: &serde_json::Value, message: &str) -> anyhow::Result<()> {
+    print_status(message);
+    print(format, result, String::new)
+}
+
+/// Formats labeled lines, omitting those with an empty value. Control characters are escaped.
+pub(crate) fn format_fields(fields: &[(&str, String)]) -> String {
+    let fields = fields.iter().filter(|(_, value)| !value.is_empty());
+    fields
+        .map(|(label, value)| format!("{label:<10} {}\n", tepui_proto::text::escape_control(value)))
+        .collect()
 }
 
 /// Prints text with a final newline. Unlike `println!`, it does not panic on a closed pipe.

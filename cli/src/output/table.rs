@@ -93,9 +93,9 @@ fn colorize(cell: &str, is_heading: bool) -> String {
     let code = match cell {
         _ if is_heading => "1",
         "RUNNING" | "TASK_RUNNING" | "FINISHED" | "TASK_FINISHED" | "SUCCEEDED" | "HEALTHY" | "leader"
-        | "yes" | "registered" => "32",
+        | "yes" | "registered" | "healthy" => "32",
         "FAILED" | "TASK_FAILED" | "TASK_LOST" | "TASK_ERROR" | "TASK_DROPPED" | "TASK_GONE"
-        | "unreachable" | "unresponsive" => "31",
+        | "unreachable" | "unresponsive" | "unhealthy" | "disk_fault" => "31",
         "BACKOFF" | "UNREACHABLE" | "TASK_UNREACHABLE" | "disconnected" | "KILLED" | "TASK_KILLED" => "33",
         _ => return cell.to_owned(),
     };

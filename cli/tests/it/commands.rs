@@ -157,6 +157,7 @@ async fn listing_commands_print_json() {
         (["agents", "-o", "json"], "/agents/0/agent_info/hostname", "host-1"),
         (["frameworks", "-o", "json"], "/frameworks/0/framework_info/name", "shop"),
         (["state", "-o", "json"], "/get_tasks/tasks/0/state", "TASK_RUNNING"),
+        (["status", "-o", "json"], "/drivers/0/spec/name", "flights"),
         (["drivers", "-o", "json"], "/drivers/0/spec/name", "flights"),
     ] {
         let output = tepui(master.address(), &arguments).await;
@@ -170,10 +171,16 @@ async fn listing_commands_print_json() {
 async fn exit_codes_distinguish_kinds_of_error() {
     let master = master().await;
     let good = master.address();
-    let cases: [(&str, &[&str], i32, &str); 8] = [
+    let cases: [(&str, &[&str], i32, &str); 13] = [
         (good, &["tasks"], 0, ""),
         (good, &["status", "flights"], 0, ""),
         (good, &["status", "gone"], 1, "driver \"gone\" not found"),
+        // Like the masters of the first release, this one lacks the dashboard's routes.
+        (good, &["status"], 0, ""),
+        (good, &["status", "--check"], 1, "needs attention"),
+        (good, &["events"], 1, "too old"),
+        (good, &["kill", "t-1"], 1, "too old"),
+        (good, &["agents", "gone", "host-1"], 1, "use the full ID"),
         (good, &["logs", "nothing"], 1, ""),
         (good, &["task"], 2, "unrecognized subcommand"),
         (good, &["tasks", "--timeout", "soon"], 2, "10secs"),

@@ -225,7 +225,7 @@ impl<'a> Section<'a> {
     /// Reads a size in bytes: an integer, or a string such as `8MiB`.
     pub fn bytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
         if let Some(Value::String(text)) = self.table.get(key) {
-            let parsed = units::parse_bytes(text);
+            let parsed = tepui_proto::size::parse(text).ok();
             self.take(key);
             return match parsed {
                 Some(value) if (min..=max).contains(&value) => value,
@@ -240,6 +240,21 @@ impl<'a> Section<'a> {
             };
         }
         self.integer(key, default, min, max)
+    }
+
+    /// Reads a size in MiB: an integer, or a string such as `4GiB`, which is rounded up.
+    pub fn mebibytes(&mut self, key: &str, default: u64, min: u64, max: u64) -> u64 {
+        let Some(Value::String(text)) = self.table.get(key) else {
+            return self.integer(key, default, min, max);
+        };
+        let parsed = tepui_proto::size::parse_mib(text).map(|mib| mib.ceil() as u64);
+        self.take(key);
+        match parsed {
+            Ok(mib) if (min..=max).contains(&mib) => return mib,
+            Ok(_) => self.report(key, format!("must be between {min} and {max} MiB")),
+            Err(_) => self.report(key, "expected a number of MiB such as 512, or a size such as \"2GiB\""),
+        }
+        default
     }
 
     /// Reads a duration such as `500ms`, `10s`, `1h` or `1d`. Returns `None` if it is missing or invalid.
@@ -269,8 +284,11 @@ impl<'a> Section<'a> {
     }
 
     fn report_invalid_duration(&mut self, key: &str, text: &str) {
-        let rule =
-            if units::parse_months(text).is_some() { "a fixed length" } else { "a whole number and a unit" };
+        let rule = if units::parse_months(text).is_some() {
+            "a fixed length"
+        } else {
+            "a number and a unit, in whole milliseconds"
+        };
         let examples = "\"500ms\", \"10s\", \"5m\", \"1h\" or \"1d\"";
         self.report(key, format!("expected a duration such as {examples}: {rule}, not {text:?}"));
     }

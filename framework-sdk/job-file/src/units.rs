@@ -1,21 +1,11 @@
-//! Parsers for the durations and byte sizes in job files.
+//! Parsers for the durations in job files.
 
 use std::time::Duration;
 
-/// Parses `500ms`, `1 day`, sums such as `1h30m`, and the Mesos units that flags use: `10secs` to `2weeks`.
+/// Parses an unsigned duration in the syntax of flags. Jobs store milliseconds, so a finer duration is invalid.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let total = sum_quantities(text, |unit| {
-        Some(match unit {
-            "ms" | "millis" | "millisecond" | "milliseconds" => 1,
-            "s" | "sec" | "secs" | "second" | "seconds" => 1000,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
-            "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
-            "d" | "day" | "days" => 86_400_000,
-            "w" | "week" | "weeks" => 604_800_000,
-            _ => return None,
-        })
-    });
-    total.map(Duration::from_millis)
+    let duration = tepui_proto::duration::parse_human(text).ok().filter(|_| !text.contains(['+', '-']))?;
+    duration.subsec_nanos().is_multiple_of(1_000_000).then_some(duration)
 }
 
 /// Parses a duration with an optional sign, which applies to all of it.
@@ -42,8 +32,7 @@ fn sum_quantities(text: &str, unit_size: impl Fn(&str) -> Option<u64>) -> Option
     loop {
         let (number, after) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
-        // `M` is a month in some tools and a minute in others.
-        let size = unit_size(&unit.trim().to_ascii_lowercase()).filter(|_| unit.trim() != "M")?;
+        let size = unit_size(&unit.trim().to_ascii_lowercase())?;
         total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(size)?)?;
         if after.is_empty() {
             return Some(total);
@@ -52,35 +41,18 @@ fn sum_quantities(text: &str, unit_size: impl Fn(&str) -> Option<u64>) -> Option
     }
 }
 
-/// Parses `65536`, `64KiB`, `8MiB`, `1GiB`.
-pub fn parse_bytes(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let number: u64 = text.get(..digits)?.parse().ok()?;
-    let unit: u64 = match text.get(digits..)?.trim() {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => return None,
-    };
-    number.checked_mul(unit)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn durations_and_sizes() {
+    fn durations_are_whole_milliseconds() {
         assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
         assert_eq!(parse_duration("1 d"), Some(Duration::from_secs(86_400)));
-        for text in ["", "10", "s", "1.5s", "-1s", "99999999999999999999s", "18446744073709551615d"] {
+        for text in ["", "10", "s", "1.5ms", "-1s", "99999999999999999999s", "18446744073709551615d"] {
             assert_eq!(parse_duration(text), None, "{text}");
         }
-        assert_eq!(parse_bytes("8MiB"), Some(8 << 20));
-        assert_eq!(parse_bytes("12"), Some(12));
-        assert_eq!(parse_bytes("8MB"), None);
+        assert_eq!(parse_duration("1.5secs"), Some(Duration::from_millis(1500)));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Text format of resources and attributes in flags: `cpus:4;mem(web):1024;ports:[31000-32000];zones:{a,b}`. Resources
-//! may also be given as JSON.
+//! may also be given as JSON. `mem` and `disk` count MiB, unless they have a unit: `mem:4GiB`.
 
 use std::fmt;
 
@@ -7,6 +7,7 @@ use super::amount::Amount;
 use super::collection::Resources;
 use super::error::TextError;
 use super::identity::{Identity, ReservationKind};
+use crate::size::{self, SizeError};
 use crate::v1::value::{self, Type};
 use crate::v1::{Attribute, Resource};
 
@@ -33,8 +34,8 @@ impl Resources {
                 }
                 None => (name, None),
             };
-            let value =
-                ParsedValue::read(value).map_err(|problem| bad_value(&name_value(name, value), problem))?;
+            let value = ParsedValue::read_resource(name, value)
+                .map_err(|problem| bad_value(&name_value(name, value), problem))?;
             let mut resource = Resource { name: Some(name.to_owned()), role, ..Default::default() };
             match value {
                 ParsedValue::Scalar(scalar) => {
@@ -125,6 +126,8 @@ enum ValueError {
     TextResource,
     #[error("an attribute cannot be a set")]
     SetAttribute,
+    #[error(transparent)]
+    Size(#[from] SizeError),
 }
 
 enum ParsedValue {
@@ -135,6 +138,15 @@ enum ParsedValue {
 }
 
 impl ParsedValue {
+    fn read_resource(name: &str, text: &str) -> Result<Self, ValueError> {
+        match Self::read(text)? {
+            Self::Text(_) if matches!(name, "mem" | "disk") => {
+                Ok(Self::Scalar(value::Scalar { value: Some(size::parse_mib(text)?) }))
+            }
+            value => Ok(value),
+        }
+    }
+
     fn read(text: &str) -> Result<Self, ValueError> {
         if let Some(inner) = text.strip_prefix('[') {
             let inner = inner.strip_suffix(']').ok_or(ValueError::MissingDelimiter(']'))?;

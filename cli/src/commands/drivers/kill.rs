@@ -34,6 +34,7 @@ pub async fn run(args: KillDriverArgs) -> anyhow::Result<ExitCode> {
         .kill_driver(&args.name, grace_ms)
         .await
         .with_context(|| format!("kill the driver {}", args.name))?;
-    output::print_status(&format!("driver {} is being killed", args.name));
+    let result = serde_json::json!({"action": "kill", "name": args.name});
+    output::confirm(args.client.output, &result, &format!("driver {} is being killed", args.name))?;
     Ok(ExitCode::SUCCESS)
 }

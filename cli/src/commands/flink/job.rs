@@ -175,7 +175,12 @@ impl FlinkJob {
             stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
             anyhow::Ok(serde_json::from_slice(&response)?)
         };
-        let context = || format!("no response from the JobManager at {}:{}", control.host, control.port);
+        let context = || {
+            format!(
+                "no response from the JobManager at {}",
+                tepui_proto::address::join(&control.host, control.port)
+            )
+        };
         tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.with_context(context)?.with_context(context)
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct JobLogsArgs {
     #[arg(long)]
     stderr: bool,
     /// Start this many bytes before the current end of each file.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = crate::args::parse_bytes)]
     tail: Option<u64>,
     #[command(flatten)]
     driver: DriverArgs,

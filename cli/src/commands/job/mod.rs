@@ -15,6 +15,7 @@ use tepui_jobs_core::Command;
 use self::change::ChangeArgs;
 use self::target::DriverArgs;
 use crate::output::Format;
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui job`.
 #[derive(Clone, Debug, clap::Args)]
@@ -60,6 +61,8 @@ enum JobCommand {
         /// Show only the tasks of this index.
         #[arg(long, requires = "name", value_name = "N")]
         index: Option<u32>,
+        #[command(flatten)]
+        watch: WatchFlag,
         #[command(flatten)]
         args: DriverArgs,
     },
@@ -140,8 +143,12 @@ pub async fn run(args: JobArgs) -> anyhow::Result<ExitCode> {
         JobCommand::Plan { file, args } => file::plan(&file, &args).await,
         JobCommand::Validate { file, output } => file::validate(&file, output),
         JobCommand::Import { file, output } => file::import(&file, output),
-        JobCommand::Status { name: None, args, .. } => status::list(&args).await,
-        JobCommand::Status { name: Some(name), index, args } => status::show(&name, index, &args).await,
+        JobCommand::Status { name: None, watch, args, .. } => {
+            watch.print(args.client.output, &|| Box::pin(status::list(&args))).await.map(drop)
+        }
+        JobCommand::Status { name: Some(name), index, watch, args } => {
+            watch.print(args.client.output, &|| Box::pin(status::show(&name, index, &args))).await.map(drop)
+        }
         JobCommand::Endpoints { name, port, args } => {
             status::list_endpoints(&name, port.as_deref(), &args).await
         }

@@ -9,15 +9,18 @@ use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
+use crate::commands::status::describe_problems;
 use crate::output::{self, Table};
 
 /// How long `endpoints` waits for a driver to confirm that a job without endpoints exists.
 const EXISTENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<()> {
+pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
     let mut table = Table::new(["NAME", "ROLE", "KIND", "VERSION", "STATE", "TASKS", "DETAILS"], "no jobs");
     let mut jobs = Vec::new();
-    for driver in args.list_drivers().await? {
+    let drivers = args.list_drivers().await?;
+    let hint = if drivers.is_empty() { args.describe_owners().await? } else { String::new() };
+    for driver in drivers {
         let mut after = None;
         while let Some(response) = Box::pin(driver.send(&Command::List { after: after.take() })).await? {
             let Response::Jobs(page) = response else { bail!(UNEXPECTED_RESPONSE) };
@@ -43,13 +46,15 @@ pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<()> {
             }
         }
     }
-    output::print(args.client.output, &jobs, || table.render())
+    output::render(args.client.output, &jobs, || table.render() + hint.trim_start())
 }
 
-pub(super) async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<()> {
+pub(super) async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<String> {
     let job = args.find_job(name).await?;
     let status = job.get_status(index).await?;
-    output::print(args.client.output, &status, || format_status(&status, job.driver.role()))
+    let object = [("kind", "job"), ("id", name), ("parent", job.driver.driver_name())];
+    let problems = describe_problems(&args.client.client()?, args.client.output, &object).await;
+    output::render(args.client.output, &status, || format_status(&status, job.driver.role()) + &problems)
 }
 
 /// The masters serve endpoints, so this works without the driver and without the right to send it commands.

@@ -1,12 +1,18 @@
 //! Selection of the job driver that a command goes to. A principal has one driver for each role.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, bail};
 use futures::future::LocalBoxFuture;
+use tepui_http::auth::{UserInfo, WHOAMI_PATH};
 use tepui_jobs::driver::{JobClient, JobClientError};
 use tepui_jobs::job_file::JobFile;
 use tepui_jobs_core::{Command, JobStatus, Rejection, Response};
+use tepui_proto::job_driver;
+use tepui_proto::resources::{Millis, Resources};
 
 use crate::args::ClientArgs;
+use crate::{api, fit};
 
 pub(super) const UNEXPECTED_RESPONSE: &str = "the job driver sent an unexpected response";
 
@@ -33,13 +39,43 @@ impl DriverArgs {
     pub(super) async fn list_drivers(&self) -> anyhow::Result<Vec<JobClient>> {
         let mut drivers =
             Box::pin(JobClient::connect_all(self.client.client()?, self.owner.as_deref())).await?;
+        if let Some(owner) = self.owner.as_deref().filter(|_| drivers.is_empty()) {
+            let user: UserInfo = api::get(&self.client, WHOAMI_PATH).await?;
+            if owner != user.principal.unwrap_or_default() {
+                let hint = self.describe_owners().await?;
+                bail!("{owner:?} has no jobs, or you may not view them; see `tepui auth whoami`{hint}");
+            }
+        }
         drivers.retain(|driver| self.role.as_ref().is_none_or(|role| role == driver.role()));
         Ok(drivers)
     }
 
+    /// Returns a line that names the owners of the visible job drivers, if there are any.
+    pub(super) async fn describe_owners(&self) -> anyhow::Result<String> {
+        let specs =
+            self.client.client()?.get_drivers(None).await?.into_iter().filter_map(|driver| driver.spec);
+        let specs = specs.filter(|spec| job_driver::is_reserved(spec.name()));
+        let owners: BTreeSet<_> = specs.map(|spec| format!("{:?}", spec.principal())).collect();
+        let owners = Vec::from_iter(owners).join(", ");
+        Ok(if owners.is_empty() { owners } else { format!("\nvalues for --owner: {owners}") })
+    }
+
+    /// Selects the driver for a job file, and warns if the job fits no agent.
     pub(super) async fn select_for_file(&self, file: &JobFile) -> anyhow::Result<JobHandle> {
         let role = self.role.as_deref().or(file.role.as_deref());
         let driver = Box::pin(JobClient::connect(self.client.client()?, role, self.owner.as_deref())).await?;
+        let task = &file.spec.task;
+        let amounts =
+            task.resources.iter().filter_map(|(name, amount)| Some((&**name, Millis::from_f64(*amount)?)));
+        let wanted = Resources::from_scalars(amounts);
+        fit::warn_if_unplaceable(
+            &self.client.client()?,
+            "the job",
+            &wanted,
+            driver.role(),
+            &task.constraints,
+        )
+        .await;
         Ok(JobHandle { driver, name: file.spec.name.clone() })
     }
 

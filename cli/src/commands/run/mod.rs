@@ -21,9 +21,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use tepui_proto::size;
 use tepui_sdk::leader_call::LeaderCaller;
 use tepui_sdk::master_detector::MasterDetector;
 use tepui_sdk::scheduler::Driver;
+use tepui_sdk::v1::framework_info::capability;
 use tepui_sdk::{artifacts, v1};
 use tepui_streaming::submit::find_defaults;
 
@@ -42,7 +44,7 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui run -- echo hello
-  tepui run --cpus 2 --mem 512 -- make test
+  tepui run --cpus 2 --mem 4GiB -- make test
   tepui run 'for i in 1 2 3; do echo $i; sleep 1; done'    one argument is a shell command
   tepui run --env LEVEL=3 --name nightly -- ./job.sh
   tepui run --file job.sh --file in.csv -- ./job.sh in.csv  upload files that the agents lack
@@ -55,14 +57,17 @@ pub struct RunArgs {
     /// CPUs to allocate to the task.
     #[arg(long, default_value_t = 0.5)]
     cpus: f64,
-    /// Memory to allocate to the task, in MiB.
-    #[arg(long, default_value_t = 128.0)]
+    /// Memory to allocate to the task, in MiB or with a unit, such as 4GiB.
+    #[arg(long, default_value_t = 128.0, value_parser = size::parse_mib, value_name = "SIZE")]
     mem: f64,
-    /// Disk space to allocate to the task, in MiB.
-    #[arg(long, default_value_t = 0.0)]
+    /// Disk space to allocate to the task, in MiB or with a unit, such as 4GiB.
+    #[arg(long, default_value_t = 0.0, value_parser = size::parse_mib, value_name = "SIZE")]
     disk: f64,
-    /// Resources in Mesos syntax, such as `cpus:2;mem:512`, instead of --cpus, --mem and --disk.
-    #[arg(long, value_name = "RESOURCES", conflicts_with_all = ["cpus", "mem", "disk"])]
+    /// GPUs to allocate to the task.
+    #[arg(long, default_value_t = 0)]
+    gpus: u32,
+    /// Resources in Mesos syntax, such as `cpus:2;mem:512`, instead of --cpus, --mem, --disk and --gpus.
+    #[arg(long, value_name = "RESOURCES", conflicts_with_all = ["cpus", "mem", "disk", "gpus"])]
     resources: Option<String>,
     /// Task name [default: the program's name].
     #[arg(long)]
@@ -121,7 +126,10 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         checkpoint: Some(true),
         labels: (!labels.is_empty()).then_some(v1::Labels { labels }),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
-        capabilities: vec![capability(v1::framework_info::capability::Type::PartitionAware)],
+        capabilities: vec![
+            capability(capability::Type::PartitionAware),
+            capability(capability::Type::GpuResources),
+        ],
         ..Default::default()
     };
     let transport = client.caller().transport().clone();
@@ -146,6 +154,6 @@ pub async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     outcome.map(ExitCode::from)
 }
 
-fn capability(kind: v1::framework_info::capability::Type) -> v1::framework_info::Capability {
+fn capability(kind: capability::Type) -> v1::framework_info::Capability {
     v1::framework_info::Capability { r#type: Some(kind as i32) }
 }

@@ -121,13 +121,30 @@ impl Runner {
                 () = &mut hint, if !is_hinted => {
                     is_hinted = true;
                     if self.launches == 0 && !self.framework_id.is_empty() {
-                        self.print_status(&format!("waiting for an agent with {} free", self.spec.format_resources()));
-                        if self.spec.has_fixed_port() {
-                            self.print_status("agents offer ports 31000-32000 by default; `-p PORT` picks one");
-                        }
+                        self.explain_wait().await;
                     }
                 }
             }
+        }
+    }
+
+    async fn explain_wait(&self) {
+        self.print_status(&format!("waiting for an agent with {} free", self.spec.format_resources()));
+        if self.spec.has_fixed_port() {
+            self.print_status("agents offer ports 31000-32000 by default; `-p PORT` picks one");
+        }
+        if !self.is_quiet {
+            // The task uses a reservation only if its resources name it.
+            let role = self.spec.resources.iter().find_map(|(identity, _)| identity.reservation_role());
+            let client = tepui_sdk::operator::Client::with(self.masters.clone());
+            crate::fit::warn_if_unplaceable(
+                &client,
+                "the task",
+                &self.spec.resources,
+                role.unwrap_or("*"),
+                &[],
+            )
+            .await;
         }
     }
 
@@ -254,7 +271,7 @@ impl Runner {
             return Ok(());
         }
         match failed.outcome {
-            Outcome::Refused { status, reason } if status != 403 => {
+            Outcome::Refused { status, reason } if !matches!(status, 403 | 429) => {
                 anyhow::bail!("the master rejected the launch: {status} {reason}")
             }
             Outcome::Refused { .. } | Outcome::NotSent { .. } => self.relaunch().await,
@@ -288,5 +305,5 @@ fn agent_address(offer: &v1::Offer) -> String {
     let listed = offer.url.as_ref().and_then(|url| url.address.as_ref());
     let host = listed.and_then(|address| address.ip.clone().or_else(|| address.hostname.clone()));
     let port = listed.and_then(|address| address.port).unwrap_or(5051);
-    format!("{}:{port}", host.unwrap_or_else(|| offer.hostname().to_owned()))
+    tepui_proto::address::join(host.as_deref().unwrap_or(offer.hostname()), port)
 }

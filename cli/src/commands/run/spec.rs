@@ -13,7 +13,7 @@ use crate::terminal;
 pub(super) struct TaskSpec {
     pub(super) name: String,
     pub(super) user: String,
-    resources: Resources,
+    pub(super) resources: Resources,
     pub(super) command: v1::CommandInfo,
     /// Set if the task needs a terminal or an image.
     container: Option<v1::ContainerInfo>,
@@ -22,11 +22,12 @@ pub(super) struct TaskSpec {
 impl TaskSpec {
     pub(super) fn new(args: &RunArgs) -> anyhow::Result<Self> {
         let mut resources = match &args.resources {
-            Some(text) => Resources::parse(text).context("parse --resources")?,
+            Some(text) => crate::fit::parse_request(text).context("parse --resources")?,
             None => Resources::from_scalars([
                 ("cpus", parse_amount("--cpus", args.cpus)?),
                 ("mem", parse_amount("--mem", args.mem)?),
                 ("disk", parse_amount("--disk", args.disk)?),
+                ("gpus", parse_amount("--gpus", args.gpus.into())?),
             ]),
         };
         anyhow::ensure!(!resources.is_empty(), "a task needs some resources");

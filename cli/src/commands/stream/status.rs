@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -16,9 +16,8 @@ use tepui_streaming::infer::escape_controls;
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
 use crate::commands::drivers;
-use crate::output::{self, Format, Table, milliseconds, quantity};
-
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+use crate::output::{self, Table, milliseconds, quantity};
+use crate::watch::WatchFlag;
 
 /// Flags of `tepui stream status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,9 +33,8 @@ pub(super) struct StatusArgs {
     /// Number of recent batches to show with NAME; JSON output may have more. About 1000 are retained.
     #[arg(long, default_value_t = 15, value_name = "N")]
     batches: usize,
-    /// Refresh every second until Ctrl-C.
-    #[arg(long, short)]
-    watch: bool,
+    #[command(flatten)]
+    watch: WatchFlag,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -58,27 +56,18 @@ struct JobReport {
 
 pub(super) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    loop {
-        let streams = fetch_streams(&client, args.name.as_deref(), args.batches).await?;
-        if args.watch && args.client.output == Format::Table {
-            // Move the cursor to the top left and clear the screen.
-            output::print_text("\x1b[H\x1b[J")?;
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+}
+
+async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
+    let streams = fetch_streams(client, args.name.as_deref(), args.batches).await?;
+    output::render(args.client.output, &streams, || {
+        let mut text = render_overview(&streams);
+        if args.name.is_some() {
+            streams.iter().for_each(|stream| text.push_str(&render_batches(stream, args.batches)));
         }
-        output::print(args.client.output, &streams, || {
-            let mut text = render_overview(&streams);
-            if args.name.is_some() {
-                streams.iter().for_each(|stream| text.push_str(&render_batches(stream, args.batches)));
-            }
-            text
-        })?;
-        if !args.watch {
-            return Ok(ExitCode::SUCCESS);
-        }
-        tokio::select! {
-            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
-            _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
-        }
-    }
+        text
+    })
 }
 
 async fn fetch_streams(

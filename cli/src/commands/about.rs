@@ -1,0 +1,104 @@
+//! `tepui version`, `tepui completions` and `tepui man`: the commands that describe the program itself.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::CommandFactory;
+use serde_json::{Value, json};
+use tepui_sdk::transport::Request;
+
+use crate::api::{self, to_text};
+use crate::args::{Cli, ClientArgs};
+use crate::output::{self, Table};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct VersionArgs {
+    /// Show only this program's version, and contact no cluster.
+    #[arg(long = "client")]
+    client_only: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui completions bash > ~/.local/share/bash-completion/completions/tepui
+  tepui completions fish > ~/.config/fish/completions/tepui.fish")]
+pub(crate) struct CompletionsArgs {
+    /// Shell to print the script for.
+    shell: clap_complete::Shell,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui man ~/.local/share/man/man1")]
+pub(crate) struct ManArgs {
+    /// Directory for the pages. It is created if needed.
+    dir: PathBuf,
+}
+
+pub(crate) async fn print_versions(args: VersionArgs) -> anyhow::Result<ExitCode> {
+    let own = json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "git_sha": crate::ORIGIN.git_sha,
+        "build_date": env!("TEPUI_BUILD_DATE"),
+    });
+    let mut masters = Vec::new();
+    if !args.client_only {
+        let (client, request) = (args.client.client()?, Request::get("/version"));
+        let fetch = async |address: String| {
+            let response =
+                tokio::time::timeout_at(client.deadline(), client.caller().call_at(&address, &request)).await;
+            match response.context("no response").and_then(|response| api::decode::<Value>(&response?)) {
+                Ok(build) => json!({
+                    "address": address,
+                    "mesos_version": build["version"],
+                    "git_sha": build["git_sha"],
+                    "build_date": build["build_date"],
+                }),
+                Err(error) => json!({"address": address, "error": error.to_string()}),
+            }
+        };
+        masters = futures::future::join_all(args.client.masters().into_iter().map(fetch)).await;
+    }
+    let mut table = Table::new(["COMPONENT", "VERSION", "COMMIT", "BUILT"], "");
+    for build in std::iter::once(&own).chain(&masters) {
+        let name =
+            build["address"].as_str().map_or("client".to_owned(), |address| format!("master {address}"));
+        let version = match (build["version"].as_str(), build["mesos_version"].as_str()) {
+            (Some(version), _) => format!("tepui {version}"),
+            (None, Some(version)) => format!("Mesos API {version}"),
+            (None, None) => "unreachable".to_owned(),
+        };
+        table.row([
+            name,
+            version,
+            to_text(&build["git_sha"]).chars().take(12).collect(),
+            to_text(&build["build_date"]),
+        ]);
+    }
+    output::print(args.client.output, &json!({"client": own, "masters": masters}), || table.render())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn print_completions(args: &CompletionsArgs) -> anyhow::Result<ExitCode> {
+    // The generator would offer hidden commands, and panics if it cannot write.
+    let all = Cli::command();
+    let mut visible = clap::Command::new("tepui")
+        .version(env!("CARGO_PKG_VERSION"))
+        .args(all.get_arguments())
+        .subcommands(all.get_subcommands().filter(|command| !command.is_hide_set()));
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut visible, "tepui", &mut script);
+    output::print_text(&String::from_utf8_lossy(&script))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn write_man_pages(ManArgs { dir }: &ManArgs) -> anyhow::Result<ExitCode> {
+    std::fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(crate::command_line(), dir))
+        .with_context(|| format!("write the man pages to {}", dir.display()))?;
+    output::print_status(&format!("wrote the man pages to {}", dir.display()));
+    Ok(ExitCode::SUCCESS)
+}

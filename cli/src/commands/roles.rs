@@ -1,0 +1,227 @@
+//! `tepui roles`, `tepui quota` and `tepui weights`: show and change how roles share the cluster.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use serde_json::{Value, json};
+use tepui_proto::size;
+use tepui_sdk::operator::Client;
+
+use crate::api::{self, items, to_text};
+use crate::args::ClientArgs;
+use crate::output::resources::format_scalar;
+use crate::output::{self, Format, Table, quantity};
+use crate::watch::WatchFlag;
+
+/// New amounts by resource name. `None` removes one.
+type QuotaChanges = BTreeMap<String, Option<f64>>;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    watch: WatchFlag,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:
+  tepui quota
+  tepui quota set web --guarantee cpus:2 --limit 'cpus:8;mem:16GiB'
+  tepui quota set web --limit mem:none
+  tepui quota remove web"
+)]
+pub(crate) struct QuotaArgs {
+    #[command(subcommand)]
+    action: Option<QuotaAction>,
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum QuotaAction {
+    /// Change amounts of a role's quota. The others stay as they are.
+    Set {
+        /// Role name.
+        role: String,
+        /// Amounts to hold back for the role, such as `cpus:2;mem:4GiB`. The amount `none` removes one.
+        #[arg(long, value_parser = parse_changes, value_name = "RESOURCES", required_unless_present = "limit")]
+        guarantee: Option<QuotaChanges>,
+        /// Amounts that the role may use at most, in the same form.
+        #[arg(long, value_parser = parse_changes, value_name = "RESOURCES")]
+        limit: Option<QuotaChanges>,
+        /// Accept guarantees above the cluster's capacity, and limits below the role's consumption.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove all guarantees and limits of a role.
+    Remove {
+        /// Role name.
+        role: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:
+  tepui weights
+  tepui weights set web 2.5"
+)]
+pub(crate) struct WeightsArgs {
+    #[command(subcommand)]
+    action: Option<WeightsAction>,
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum WeightsAction {
+    /// Set the weight of a role.
+    Set {
+        /// Role name.
+        role: String,
+        /// Positive number. The fair share of a role is proportional to its weight, which is 1 unless set.
+        weight: f64,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Listing {
+    Roles,
+    Quota,
+    Weights,
+}
+
+pub(crate) async fn list(args: &ListArgs, listing: Listing) -> anyhow::Result<ExitCode> {
+    let (client, format) = (args.client.client()?, args.client.output);
+    args.watch.print(format, &|| Box::pin(render(&client, listing, format))).await
+}
+
+async fn render(client: &Client, listing: Listing, format: Format) -> anyhow::Result<String> {
+    let roles = api::read(client, "/roles").await.context("get the roles")?;
+    let mut table = match listing {
+        Listing::Roles => Table::new(
+            ["ROLE", "WEIGHT", "FRAMEWORKS", "ALLOCATED", "RESERVED", "GUARANTEE", "LIMIT"],
+            "no roles",
+        ),
+        Listing::Quota => Table::new(["ROLE", "GUARANTEE", "LIMIT", "CONSUMED"], "no role has a quota"),
+        Listing::Weights => Table::new(["ROLE", "WEIGHT"], "no roles"),
+    };
+    let mut objects = Vec::new();
+    for role in items(&roles["roles"]) {
+        let (name, quota) = (to_text(&role["name"]), &role["quota"]);
+        let weight = quantity(role["weight"].as_f64().unwrap_or(1.0));
+        let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&quota[key], true));
+        match listing {
+            Listing::Roles => {
+                let [allocated, reserved] =
+                    ["allocated", "reserved"].map(|key| format_amounts(&role[key], false));
+                let frameworks = items(&role["frameworks"]).len().to_string();
+                objects.push(role.clone());
+                table.row([name, weight, frameworks, allocated, reserved, guarantee, limit]);
+            }
+            Listing::Quota if guarantee == "-" && limit == "-" => {}
+            Listing::Quota => {
+                objects.push(quota.clone());
+                table.row([name, guarantee, limit, format_amounts(&quota["consumed"], false)]);
+            }
+            Listing::Weights => {
+                objects.push(json!({"role": name, "weight": role["weight"]}));
+                table.row([name, weight]);
+            }
+        }
+    }
+    output::render(format, &objects, || table.render())
+}
+
+fn format_amounts(amounts: &Value, shows_zero: bool) -> String {
+    let amounts = amounts.as_object().into_iter().flatten().filter_map(|(name, amount)| {
+        amount.as_f64().filter(|amount| shows_zero || *amount > 0.0).map(|amount| format_scalar(name, amount))
+    });
+    amounts.reduce(|all, amount| format!("{all};{amount}")).unwrap_or("-".to_owned())
+}
+
+/// Unlike a list of resources, a quota distinguishes an amount of zero from an absent one.
+fn parse_changes(text: &str) -> anyhow::Result<QuotaChanges> {
+    let mut changes = QuotaChanges::new();
+    for item in text.trim().trim_end_matches(';').split(';') {
+        let expected =
+            || format!("'{item}' is not of the form cpus:2, mem:4GiB or gpus:none; separate them with ';'");
+        let (name, amount) = item.split_once(':').with_context(expected)?;
+        let amount = match (name.trim(), amount.trim()) {
+            (_, "none") => None,
+            ("cpu" | "memory" | "gpu", _) => {
+                anyhow::bail!("the standard resources are cpus, mem, disk and gpus")
+            }
+            ("mem" | "disk", amount) => Some(size::parse_mib(amount)?),
+            (_, amount) => Some(
+                amount
+                    .parse()
+                    .ok()
+                    .filter(|amount| (0.0..f64::MAX).contains(amount))
+                    .with_context(expected)?,
+            ),
+        };
+        anyhow::ensure!(changes.insert(name.trim().to_owned(), amount).is_none(), "'{name}' appears twice");
+    }
+    Ok(changes)
+}
+
+pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
+    let Some(action) = &args.action else { return list(&args.list, Listing::Quota).await };
+    let (QuotaAction::Set { role, client, .. } | QuotaAction::Remove { role, client }) = action;
+    let roles = api::read(&client.client()?, "/roles").await.context("get the current quota")?;
+    let current = items(&roles["roles"]).iter().find(|known| known["name"] == *role);
+    let mut config = json!({"role": role});
+    let mut result = json!({"role": role, "guarantee": {}, "limit": {}});
+    if let QuotaAction::Set { guarantee, limit, .. } = action {
+        for (key, config_key, changes) in [("guarantee", "guarantees", guarantee), ("limit", "limits", limit)]
+        {
+            let current = current.and_then(|role| role["quota"][key].as_object()).into_iter().flatten();
+            let mut amounts: QuotaChanges =
+                current.map(|(name, amount)| (name.clone(), amount.as_f64())).collect();
+            amounts.extend(changes.clone().unwrap_or_default());
+            for (name, amount) in amounts.iter().filter(|(_, amount)| amount.is_some()) {
+                config[config_key][name] = json!({"value": amount});
+                result[key][name] = json!(amount);
+            }
+        }
+    } else {
+        anyhow::ensure!(
+            current.is_some(),
+            "role {role} not found; `tepui quota` lists the roles with a quota"
+        );
+    }
+    let force = matches!(action, QuotaAction::Set { force: true, .. });
+    let call = json!({"type": "UPDATE_QUOTA", "update_quota": {"force": force, "quota_configs": [config]}});
+    api::post::<Value>(client, "/api/v1", &call)
+        .await
+        .with_context(|| format!("update the quota of {role}"))?;
+    let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&result[key], true));
+    output::confirm(client.output, &result, &format!("role {role}: guarantee {guarantee}, limit {limit}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn run_weights(args: WeightsArgs) -> anyhow::Result<ExitCode> {
+    let Some(WeightsAction::Set { role, weight, client }) = &args.action else {
+        return list(&args.list, Listing::Weights).await;
+    };
+    anyhow::ensure!(weight.is_finite() && *weight > 0.0, "the weight must be a positive number");
+    let info = json!({"role": role, "weight": weight});
+    let call = json!({"type": "UPDATE_WEIGHTS", "update_weights": {"weight_infos": [info]}});
+    api::post::<Value>(client, "/api/v1", &call)
+        .await
+        .with_context(|| format!("set the weight of {role}"))?;
+    output::confirm(client.output, &info, &format!("role {role}: weight {weight}"))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,149 @@
+//! `tepui status`: shows what needs attention in the cluster, why, and what to do.
+//!
+//! It also does all that `tepui drivers` does, with the same JSON keys and exit codes, because scripts use it for that.
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use serde_json::{Value, json};
+use tepui_jobs_core::schedule::format_utc;
+use tepui_sdk::operator::Client;
+
+use super::drivers;
+use crate::api::{self, items, to_text};
+use crate::args::ClientArgs;
+use crate::output::{self, Format, format_fields, megabytes, quantity};
+use crate::watch::WatchFlag;
+
+const GUIDE: &str = "docs/operations/troubleshooting.md";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui status
+  tepui status --watch
+  tepui status --check --output json")]
+pub(crate) struct StatusArgs {
+    /// Show only this driver, as `tepui drivers NAME` does.
+    name: Option<String>,
+    /// Exit with 1 if there is a problem, or if the masters cannot report problems.
+    #[arg(long, conflicts_with_all = ["name", "watch"])]
+    check: bool,
+    #[command(flatten)]
+    watch: WatchFlag,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
+    let client = args.client.client()?;
+    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+}
+
+async fn render(args: &StatusArgs, client: &Client) -> anyhow::Result<String> {
+    let format = args.client.output;
+    if args.name.is_some() {
+        return drivers::render(client, args.name.as_deref(), format).await;
+    }
+    let (drivers, report) = tokio::join!(
+        Box::pin(drivers::fetch(client, None, format)),
+        Box::pin(fetch_report(&args.client, client))
+    );
+    let (mut text, mut report) = match report {
+        Ok(report) => (format_report(&report), report),
+        Err(_) if drivers.is_err() => return drivers.map(|_| String::new()),
+        Err(error) => {
+            let reason = api::explain_if_too_old(client, error).await.to_string();
+            (format!("Problems are unknown: {reason}\n"), json!({"problems": null, "problems_error": reason}))
+        }
+    };
+    if let Ok(list) = &drivers {
+        if let (Value::Object(report), Value::Object(list)) = (&mut report, json!(list)) {
+            report.extend(list);
+        }
+        if !list.drivers.is_empty() {
+            text += &format!("\nDrivers:\n{}", drivers::render_overview(list));
+        }
+    }
+    let text = output::render(format, &report, || text)?;
+    let error = match drivers {
+        Err(error) if !args.watch.watch => error,
+        _ if args.check && report["problems"] != json!([]) => anyhow::anyhow!("the cluster needs attention"),
+        _ => return Ok(text),
+    };
+    // A closed pipe must not hide the failure.
+    let _ = output::print_text(&text);
+    Err(error)
+}
+
+async fn fetch_report(args: &ClientArgs, client: &Client) -> anyhow::Result<Value> {
+    let read = |path| api::read_from_any(args, client, path);
+    let (mut report, mut overview) =
+        tokio::try_join!(read(api::CLUSTER_PATH), read("/tepui/v1/view/overview"))?;
+    // Only the dashboard needs these keys.
+    for part in [&mut report, &mut overview] {
+        let part = part.as_object_mut().context("the master's response is not a JSON object")?;
+        part.retain(|key, _| !matches!(key.as_str(), "now_ms" | "history" | "actions"));
+    }
+    report["overview"] = overview;
+    Ok(report)
+}
+
+/// Returns the problems of one object, to append to its table. Older masters report none.
+pub(super) async fn describe_problems(client: &Client, format: Format, object: &[(&str, &str)]) -> String {
+    if format == Format::Json {
+        return String::new();
+    }
+    let cluster = api::read(client, &api::with_query(api::CLUSTER_PATH, object)).await.unwrap_or_default();
+    format!("\n{}", format_problems(&cluster["problems"])).trim_end().to_owned()
+}
+
+fn format_report(report: &Value) -> String {
+    let mut text = format_problems(&report["problems"]);
+    if text.is_empty() {
+        text += "No problems.\n\n";
+    }
+    if let Some(omitted @ 1..) = report["problems_omitted"].as_u64() {
+        text += &format!("{omitted} more problems of these kinds are not shown.\n\n");
+    }
+    let masters = items(&report["masters"]).iter();
+    let masters: Vec<_> =
+        masters.map(|master| format!("{} {}", master["node_id"], to_text(&master["state"]))).collect();
+    let overview = &report["overview"];
+    let format_share = |name: &str, format: fn(f64) -> String| {
+        let amounts = overview["allocated"][name]
+            .as_f64()
+            .zip(overview["total"][name].as_f64().filter(|total| *total > 0.0));
+        amounts
+            .map(|(used, total)| format!("{} of {} allocated", format(used), format(total)))
+            .unwrap_or_default()
+    };
+    text + &format_fields(&[
+        ("masters", masters.join(", ")),
+        ("agents", format!("{} of {} active", overview["active_agents"], overview["agents"])),
+        ("tasks", format!("{} of {} running", overview["running_tasks"], overview["tasks"])),
+        ("cpus", format_share("cpus", quantity)),
+        ("mem", format_share("mem", megabytes)),
+        ("gpus", format_share("gpus", quantity)),
+    ])
+}
+
+/// Formats a list of problems, each followed by an empty line.
+pub(super) fn format_problems(problems: &Value) -> String {
+    let format_problem = |problem: &Value| {
+        format_fields(&[
+            (
+                if problem["severity"] == "critical" { "CRITICAL" } else { "WARNING" },
+                to_text(&problem["what"]),
+            ),
+            ("  since", problem["since_ms"].as_u64().map(format_utc).unwrap_or_default()),
+            ("  why", to_text(&problem["why"])),
+            ("  fix", to_text(&problem["remedy"])),
+            ("  run", to_text(&problem["command"])),
+            (
+                "  see",
+                problem["anchor"].as_str().map(|anchor| format!("{GUIDE}#{anchor}")).unwrap_or_default(),
+            ),
+        ]) + "\n"
+    };
+    items(problems).iter().map(format_problem).collect()
+}

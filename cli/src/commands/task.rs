@@ -1,0 +1,101 @@
+//! `tepui describe` and `tepui kill`: show or terminate one task of any framework.
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+use tepui_jobs_core::schedule::format_utc;
+use tepui_proto::resources::Resources;
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+
+use super::status::format_problems;
+use crate::api::{self, items, to_text};
+use crate::args::ClientArgs;
+use crate::output::resources::format_resources;
+use crate::output::task::{agent_id, format_health, framework_id, task_id};
+use crate::output::{self, Table, format_fields};
+use crate::resolve;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TaskArgs {
+    /// Task ID, ID prefix or name.
+    task: String,
+    /// Framework ID, ID prefix or name; required if several frameworks have such a task.
+    #[arg(long)]
+    framework: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl TaskArgs {
+    async fn find(&self) -> anyhow::Result<(Client, v1::Task)> {
+        let client = self.client.client()?;
+        let task = resolve::find_task(&client, &self.task, self.framework.as_deref()).await?;
+        Ok((client, task))
+    }
+}
+
+pub(crate) async fn kill(args: TaskArgs) -> anyhow::Result<ExitCode> {
+    let (client, task) = args.find().await?;
+    let (id, framework) = (task_id(&task), framework_id(&task));
+    anyhow::ensure!(
+        !task.state().is_terminal(),
+        "task {id} has already ended as {}",
+        task.state().as_str_name()
+    );
+    let action = json!({"action": "kill", "kind": "task", "id": id, "parent": framework});
+    if let Err(error) = api::post_once(&client, "/tepui/v1/actions", action.to_string().into()).await {
+        return Err(api::explain_if_too_old(&client, error).await.context(format!("kill task {id}")));
+    }
+    let result = json!({"action": "kill", "task_id": id, "framework_id": framework});
+    output::confirm(
+        args.client.output,
+        &result,
+        &format!("task {id} is being killed; its framework may replace it"),
+    )?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn describe(args: TaskArgs) -> anyhow::Result<ExitCode> {
+    let (client, task) = args.find().await?;
+    let path =
+        api::with_query("/tepui/v1/view/task", &[("parent", framework_id(&task)), ("id", task_id(&task))]);
+    match api::read(&client, &path).await {
+        Ok(detail) => output::print(args.client.output, &detail, || format_task(&task, &detail))?,
+        Err(error) => return Err(api::explain_if_too_old(&client, error).await),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn format_task(task: &v1::Task, detail: &Value) -> String {
+    let field = |key: &str| to_text(&detail[key]);
+    let ports = items(&detail["ports"]).iter().map(|port| match port["name"].as_str() {
+        Some(name) => format!("{} ({name})", port["port"]),
+        None => port["port"].to_string(),
+    });
+    let labels = detail["labels"].as_object().into_iter().flatten();
+    let labels = labels.map(|(key, value)| format!("{key}={}", to_text(value)));
+    let fields = format_fields(&[
+        ("task", task_id(task).to_owned()),
+        ("name", task.name().to_owned()),
+        ("state", task.state().as_str_name().to_owned()),
+        ("health", format_health(task).to_owned()),
+        ("framework", format!("{} ({})", field("framework_name"), framework_id(task))),
+        ("agent", format!("{} ({})", field("hostname"), agent_id(task))),
+        ("ports", ports.collect::<Vec<_>>().join(", ")),
+        ("resources", format_resources(&Resources::from_proto(&task.resources).unwrap_or_default())),
+        ("role", field("role")),
+        ("user", field("user")),
+        ("image", field("image")),
+        ("command", field("command")),
+        ("executor", field("executor_id")),
+        ("labels", labels.collect::<Vec<_>>().join(", ")),
+    ]);
+    let mut events = Table::new(["TIME", "STATE", "REASON", "MESSAGE"], "no status updates yet");
+    for status in items(&detail["statuses"]) {
+        let [state, reason, message] = ["state", "reason", "message"].map(|key| to_text(&status[key]));
+        let time = format_utc(status["at_ms"].as_u64().unwrap_or_default());
+        events.row([time, state, reason.trim_start_matches("REASON_").to_owned(), message]);
+    }
+    format!("{fields}\n{}{}", format_problems(&detail["problems"]), events.render())
+}

@@ -1,0 +1,100 @@
+//! Checks of resource requests: a malformed one is rejected, and one that fits no present agent gets a warning.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use futures::future::BoxFuture;
+use tepui_jobs_core::spec::Constraint;
+use tepui_proto::resources::{Resources, ValueKind};
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+
+use crate::output::print_status;
+use crate::output::resources::format_resources;
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Parses resources, and rejects a standard resource whose value has a type that agents do not offer.
+pub(crate) fn parse_request(text: &str) -> anyhow::Result<Resources> {
+    let resources = Resources::parse(text)?;
+    for (identity, amount) in resources.iter() {
+        match (identity.name(), identity.kind()) {
+            ("ports", ValueKind::Scalar | ValueKind::Set) => {
+                bail!("'ports:{amount}' is not a range of port numbers, such as 'ports:[31000-31000]'")
+            }
+            (name @ ("cpus" | "mem" | "disk" | "gpus"), ValueKind::Ranges | ValueKind::Set) => {
+                bail!("'{name}:{amount}' is not a number")
+            }
+            _ => {}
+        }
+    }
+    Ok(resources)
+}
+
+/// Warns if no agent could hold `wanted` even when idle. The work is already queued, so a failed lookup is no error.
+pub(crate) fn warn_if_unplaceable<'a>(
+    client: &'a Client,
+    subject: &'a str,
+    wanted: &'a Resources,
+    role: &'a str,
+    constraints: &'a [Constraint],
+) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        if let Ok(Ok(agents)) = tokio::time::timeout(LOOKUP_TIMEOUT, client.get_agents()).await
+            && let Some(obstacle) = find_obstacle(&agents, wanted, role, constraints)
+        {
+            print_status(&format!("warning: {obstacle}; {subject} waits until an agent fits"));
+        }
+    })
+}
+
+fn find_obstacle(
+    agents: &v1::master::response::GetAgents,
+    wanted: &Resources,
+    role: &str,
+    constraints: &[Constraint],
+) -> Option<String> {
+    let registered = agents.agents.iter().filter(|agent| !agent.deactivated());
+    let registered =
+        registered.filter_map(|agent| Some((agent.agent_info.as_ref()?, &agent.total_resources)));
+    let mut agents: Vec<_> =
+        registered.chain(agents.recovered_agents.iter().map(|info| (info, &info.resources))).collect();
+    if agents.is_empty() {
+        return Some("`tepui agents` lists no active agent".to_owned());
+    }
+    agents.retain(|(info, _)| constraints.iter().all(|rule| rule.matches(info.hostname(), &info.attributes)));
+    if agents.is_empty() {
+        return Some("no active agent matches the constraints".to_owned());
+    }
+    let mut totals = Vec::new();
+    for (_, total) in agents {
+        let total = Resources::from_proto(total).ok()?.allocatable_to(role);
+        totals.push(strip_reservations(&total.filter(|identity| !identity.is_revocable())));
+    }
+    let wanted = strip_reservations(wanted);
+    let fits = |wanted: &Resources| totals.iter().any(|total| total.contains(wanted));
+    if fits(&wanted) {
+        return None;
+    }
+    let subject = if constraints.is_empty() { "no agent" } else { "no agent that matches the constraints" };
+    for name in wanted.names() {
+        let select = |resources: &Resources| resources.filter(|identity| identity.name() == name);
+        if !fits(&select(&wanted)) {
+            let largest = totals.iter().max_by_key(|total| total.scalar(name))?;
+            let (wanted, largest) = (format_resources(&select(&wanted)), select(largest));
+            let hint = if largest.is_empty() {
+                String::new()
+            } else {
+                format!(" (the largest has {})", format_resources(&largest))
+            };
+            return Some(format!("{subject} has {wanted} for role {role}{hint}"));
+        }
+    }
+    Some(format!("{subject} has all of {} for role {role}", format_resources(&wanted)))
+}
+
+/// Returns the same amounts without reservations and volumes.
+pub(crate) fn strip_reservations(resources: &Resources) -> Resources {
+    let plain: Vec<_> = resources.to_proto().iter().map(tepui_proto::resources::base).collect();
+    Resources::from_proto(&plain).unwrap_or_default()
+}

@@ -1,0 +1,69 @@
+//! The fields of a task as tables show them: IDs, host, health and ports.
+
+use std::collections::BTreeMap;
+
+use tepui_proto::resources::Resources;
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+
+/// Host names by agent ID.
+#[derive(Default)]
+pub(crate) struct HostNames(BTreeMap<String, String>);
+
+impl HostNames {
+    /// Looks up the names. If that fails, as it does without the right to view agents, IDs stand in for them.
+    pub(crate) async fn fetch(client: &Client) -> Self {
+        let all = client.get_agents().await.unwrap_or_default();
+        let infos = all.agents.into_iter().filter_map(|agent| agent.agent_info).chain(all.recovered_agents);
+        Self(infos.filter_map(|info| Some((info.id?.value?, info.hostname?))).collect())
+    }
+
+    pub(crate) fn get(&self, agent_id: &str) -> String {
+        self.0.get(agent_id).map_or(agent_id, String::as_str).to_owned()
+    }
+}
+
+/// Returns the framework names by ID, or none if the lookup fails.
+pub(crate) async fn fetch_framework_names(client: &Client) -> BTreeMap<String, String> {
+    let all = client.get_frameworks().await.unwrap_or_default();
+    let infos =
+        all.frameworks.into_iter().chain(all.completed_frameworks).filter_map(|found| found.framework_info);
+    infos.filter_map(|info| Some((info.id?.value?, info.name?))).collect()
+}
+
+pub(crate) fn task_id(task: &v1::Task) -> &str {
+    task.task_id.as_ref().map_or("", v1::TaskId::value)
+}
+
+pub(crate) fn framework_id(task: &v1::Task) -> &str {
+    task.framework_id.as_ref().map_or("", v1::FrameworkId::value)
+}
+
+pub(crate) fn agent_id(task: &v1::Task) -> &str {
+    task.agent_id.as_ref().map_or("", v1::AgentId::value)
+}
+
+/// Formats the latest result of a running task's health check.
+pub(crate) fn format_health(task: &v1::Task) -> &'static str {
+    match task.statuses.iter().rev().find_map(|status| status.healthy) {
+        _ if task.state() != v1::TaskState::TaskRunning => "-",
+        Some(true) => "healthy",
+        Some(false) => "unhealthy",
+        None if task.health_check.is_some() => "pending",
+        None => "-",
+    }
+}
+
+/// Formats the host ports: `31000,31005-31007`.
+pub(crate) fn format_ports(task: &v1::Task) -> String {
+    let ranges = Resources::from_proto(&task.resources).unwrap_or_default().ports().to_proto().range;
+    let format_range = |range: &v1::value::Range| match (range.begin(), range.end()) {
+        (begin, end) if begin == end => begin.to_string(),
+        (begin, end) => format!("{begin}-{end}"),
+    };
+    if ranges.is_empty() {
+        "-".to_owned()
+    } else {
+        ranges.iter().map(format_range).collect::<Vec<_>>().join(",")
+    }
+}

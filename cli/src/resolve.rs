@@ -1,0 +1,209 @@
+//! Resolution of names and ID prefixes to tasks, agents and frameworks.
+//!
+//! An exact ID wins over a name, and a name over an ID prefix. Among equal matches, active objects win over ended ones.
+//! Several remaining matches are an error that lists them.
+
+use anyhow::Context;
+use tepui_proto::address;
+use tepui_sdk::operator::Client;
+use tepui_sdk::v1;
+
+use crate::api;
+use crate::output::task::{framework_id, task_id};
+
+const MAX_LISTED_CANDIDATES: usize = 10;
+/// A longer run of digits is part of a random ID, not a counter.
+const MAX_COUNTER_DIGITS: usize = 6;
+
+struct Candidate {
+    id: String,
+    /// The first one is shown in errors.
+    names: Vec<String>,
+    is_active: bool,
+}
+
+/// Returns the positions of the best matches, ended ones included.
+fn find_matches(wanted: &str, candidates: &[Candidate]) -> Vec<usize> {
+    let rank = |candidate: &Candidate| {
+        let has_name = candidate.names.iter().any(|name| name == wanted);
+        [candidate.id == wanted, has_name, is_prefix(wanted, &candidate.id)]
+            .iter()
+            .position(|matches| *matches)
+    };
+    let best = candidates.iter().filter_map(rank).min().filter(|_| !wanted.is_empty());
+    (0..candidates.len()).filter(|index| best.is_some() && rank(&candidates[*index]) == best).collect()
+}
+
+/// A prefix never splits a counter, so that the ID of a removed agent `…-S1` does not select `…-S10`.
+fn is_prefix(prefix: &str, id: &str) -> bool {
+    let Some(rest) = id.strip_prefix(prefix) else { return false };
+    let is_separator = |character: char| !character.is_ascii_alphanumeric();
+    let head = prefix.rsplit(is_separator).next().unwrap_or_default().trim_start_matches(char::is_alphabetic);
+    let tail = rest.split(is_separator).next().unwrap_or_default();
+    head.len() + tail.len() > MAX_COUNTER_DIGITS
+        || head.parse::<u32>().is_err()
+        || tail.parse::<u32>().is_err()
+}
+
+fn find_best(wanted: &str, candidates: &[Candidate]) -> Vec<usize> {
+    let mut found = find_matches(wanted, candidates);
+    if found.iter().any(|index| candidates[*index].is_active) {
+        found.retain(|index| candidates[*index].is_active);
+    }
+    found
+}
+
+/// Returns the ID of the only match. Without a match it returns `wanted`, which the masters may still know.
+fn select_one(kind: &str, wanted: &str, candidates: &[Candidate]) -> anyhow::Result<String> {
+    let found: Vec<_> = find_best(wanted, candidates).into_iter().map(|index| &candidates[index]).collect();
+    if found.iter().any(|candidate| candidate.id != found[0].id) {
+        let listed = found.iter().take(MAX_LISTED_CANDIDATES);
+        let lines: Vec<_> = listed.map(|found| format!("  {} {:?}", found.id, found.names[0])).collect();
+        anyhow::bail!(
+            "{wanted:?} matches {} {kind}s; use an ID, such as:\n{}",
+            found.len(),
+            lines.join("\n")
+        );
+    }
+    Ok(found.first().map_or(wanted, |candidate| &candidate.id).to_owned())
+}
+
+/// Like [`select_one`], but a name selects all objects that have it.
+fn select_all(kind: &str, wanted: &str, candidates: &[Candidate]) -> anyhow::Result<Vec<String>> {
+    let found = find_matches(wanted, candidates).into_iter().map(|index| &candidates[index]);
+    let named = found.filter(|found| found.names.iter().any(|name| name == wanted));
+    let ids: Vec<_> = named.map(|found| found.id.clone()).collect();
+    Ok(if ids.is_empty() { vec![select_one(kind, wanted, candidates)?] } else { ids })
+}
+
+/// Finds a task. If all matches are ended attempts under one name, as in a crash loop, it returns the latest.
+pub(crate) async fn find_task(
+    client: &Client,
+    wanted: &str,
+    framework: Option<&str>,
+) -> anyhow::Result<v1::Task> {
+    let all = client.get_tasks().await.context("get the tasks")?;
+    let mut tasks: Vec<_> =
+        all.tasks.into_iter().chain(all.unreachable_tasks).chain(all.completed_tasks).collect();
+    if let Some(framework) = framework {
+        let is_id = tasks.iter().any(|task| framework_id(task) == framework);
+        let ids = if is_id { vec![framework.to_owned()] } else { find_frameworks(client, framework).await? };
+        tasks.retain(|task| ids.iter().any(|id| id == framework_id(task)));
+    }
+    let to_candidate = |task: &v1::Task| Candidate {
+        id: task_id(task).to_owned(),
+        names: vec![task.name().to_owned()],
+        is_active: !task.state().is_terminal(),
+    };
+    let candidates: Vec<_> = tasks.iter().map(to_candidate).collect();
+    let found: Vec<_> = find_best(wanted, &candidates).into_iter().map(|index| &tasks[index]).collect();
+    let updated_at = |task: &v1::Task| task.statuses.last().map_or(0.0, v1::TaskStatus::timestamp);
+    let latest = found.iter().copied().max_by(|a, b| updated_at(a).total_cmp(&updated_at(b)));
+    let latest =
+        latest.with_context(|| format!("task or driver {wanted} not found; see `tepui tasks --all`"))?;
+    let is_one_framework = found.iter().all(|task| framework_id(task) == framework_id(latest));
+    if !(is_one_framework && found.iter().all(|task| task.state().is_terminal() && task.name() == wanted)) {
+        let id = select_one("task", wanted, &candidates)?;
+        anyhow::ensure!(is_one_framework, "several frameworks have a task {id}: choose one with --framework");
+    }
+    Ok(latest.clone())
+}
+
+pub(crate) async fn find_framework(client: &Client, wanted: &str) -> anyhow::Result<String> {
+    select_one("framework", wanted, &list_frameworks(client).await?)
+}
+
+/// Returns the framework IDs that a filter selects.
+pub(crate) async fn find_frameworks(client: &Client, wanted: &str) -> anyhow::Result<Vec<String>> {
+    select_all("framework", wanted, &list_frameworks(client).await?)
+}
+
+async fn list_frameworks(client: &Client) -> anyhow::Result<Vec<Candidate>> {
+    let all = client.get_frameworks().await.context("get the frameworks")?;
+    let mut candidates = Vec::new();
+    for (frameworks, is_active) in [(all.frameworks, true), (all.completed_frameworks, false)] {
+        for info in frameworks.into_iter().filter_map(|framework| framework.framework_info) {
+            let id = info.id.and_then(|id| id.value).unwrap_or_default();
+            candidates.push(Candidate { id, names: vec![info.name.unwrap_or_default()], is_active });
+        }
+    }
+    Ok(candidates)
+}
+
+/// Finds an agent by ID, ID prefix, host name, `host:port`, or the last part of its ID, such as `S3`. For an
+/// irreversible action, only an ID is accepted unless the masters list the unreachable agents that a name may mean.
+pub(crate) async fn find_agent(
+    client: &Client,
+    wanted: &str,
+    is_irreversible: bool,
+) -> anyhow::Result<String> {
+    let (candidates, is_complete) = list_agents(client).await?;
+    let id = select_one("agent", wanted, &candidates)?;
+    anyhow::ensure!(
+        is_complete || !is_irreversible || id == wanted,
+        "{wanted:?} may be {id} or an unreachable agent that the masters did not list; use the full ID"
+    );
+    Ok(id)
+}
+
+/// Returns the agent IDs that a filter selects.
+pub(crate) async fn find_agents(client: &Client, wanted: &str) -> anyhow::Result<Vec<String>> {
+    select_all("agent", wanted, &list_agents(client).await?.0)
+}
+
+/// Also returns whether the unreachable agents are included.
+async fn list_agents(client: &Client) -> anyhow::Result<(Vec<Candidate>, bool)> {
+    let to_candidate = |id: &str, host: &str, port: i32| {
+        let suffix = id.rsplit('-').next().unwrap_or_default();
+        let names = vec![address::join(host, port), host.to_owned(), suffix.to_owned()];
+        Candidate { id: id.to_owned(), names, is_active: true }
+    };
+    let all = match client.get_agents().await.context("get the agents") {
+        // The right to change an agent does not depend on the right to list it.
+        Err(error) if api::rejection_status(&error) == Some(403) => return Ok((Vec::new(), false)),
+        all => all?,
+    };
+    let infos = all.agents.iter().filter_map(|agent| agent.agent_info.as_ref()).chain(&all.recovered_agents);
+    let mut candidates: Vec<_> = infos
+        .filter_map(|info| Some(to_candidate(info.id.as_ref()?.value(), info.hostname(), info.port())))
+        .collect();
+    let unreachable = api::list_agents_in_state(client, "unreachable").await;
+    candidates
+        .extend(unreachable.iter().flatten().map(|row| to_candidate(&row.agent_id, &row.hostname, row.port)));
+    Ok((candidates, unreachable.is_ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_wins_over_a_name_and_a_name_over_a_prefix() {
+        let candidates = [
+            ("db", "web", false),
+            ("db2", "db", true),
+            ("web.1", "a", true),
+            ("web.2", "a", true),
+            ("12345678-S10", "b", true),
+            ("old", "b", false),
+        ]
+        .map(|(id, name, is_active)| Candidate {
+            id: id.into(),
+            names: vec![name.into()],
+            is_active,
+        });
+        for (wanted, id) in [
+            ("db", "db"),
+            ("web", "db"),
+            ("123", "12345678-S10"),
+            ("b", "12345678-S10"),
+            ("12345678-S1", "12345678-S1"),
+            ("", ""),
+        ] {
+            assert_eq!(select_one("task", wanted, &candidates).unwrap(), id, "{wanted}");
+        }
+        let error = select_all("task", "we", &candidates).unwrap_err().to_string();
+        assert!(error.contains("2 tasks") && error.contains("web.1") && error.contains("web.2"), "{error}");
+        assert_eq!(select_all("task", "a", &candidates).unwrap(), ["web.1", "web.2"]);
+    }
+}

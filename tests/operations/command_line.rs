@@ -1,0 +1,131 @@
+//! Tests of the operator's commands on a cluster whose only agent has a GPU.
+
+use std::process::Stdio;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tepui_testkit::child_process;
+use tepui_tests::harness::{self, WAIT_TIMEOUT, eventually, wait_for_text};
+use tokio::process::Command;
+
+const TEPUI: &str = env!("CARGO_BIN_EXE_tepui-under-test");
+const SERVICE: &str = r#"
+name = "web"
+kind = "service"
+count = 2
+command = "exec sleep 600"
+ports = ["http"]
+resources = { cpus = 0.1, mem = "0.25GB" }
+"#;
+
+struct Shell {
+    dir: tempfile::TempDir,
+    masters: String,
+}
+
+impl Shell {
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::from(child_process::command(TEPUI));
+        command.args(line.split(' ')).current_dir(&self.dir).env("TEPUI_MASTERS", &self.masters);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    /// Checks a command's exit code and that it prints `text`. Returns its stdout.
+    async fn expect(&self, line: &str, code: i32, text: &str) -> Result<String> {
+        let output = tokio::time::timeout(WAIT_TIMEOUT, self.command(line).output()).await??;
+        let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        let has_text = stdout.contains(text) || stderr.contains(text);
+        ensure!(
+            output.status.code() == Some(code) && has_text,
+            "{line}: {}\n{stdout}{stderr}",
+            output.status
+        );
+        Ok(stdout)
+    }
+
+    async fn wait_for(&self, line: &str, text: &str) -> Result<String> {
+        eventually(line, || async { self.expect(line, 0, text).await.ok() }).await
+    }
+
+    async fn read_json(&self, line: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.expect(&format!("{line} -o json"), 0, "").await?)?)
+    }
+}
+
+#[tokio::test]
+async fn an_operator_manages_roles_and_tasks_by_name() -> Result<()> {
+    let mut options = harness::stable_options(TEPUI, 1, 1);
+    options.resources = "cpus:4;mem:4GiB;gpus:1".to_owned();
+    let test = harness::start(options).await?;
+    test.wait_for_agents(1).await?;
+    let shell = Shell { dir: tempfile::tempdir()?, masters: test.cluster.masters().join(",") };
+    for (line, code, text) in [
+        ("submit --name big --resources cpus:1;ports:1 -- true", 1, "'ports:1' is not a range"),
+        ("submit --name big --resources mem:8g -- true", 0, "mem:8GiB for role * (the largest has mem:4GiB)"),
+        ("run --mem 1g --gpus 1 -- echo done", 0, "done"),
+        ("job status --owner other", 1, "you may not view them"),
+    ] {
+        shell.expect(line, code, text).await?;
+    }
+    manage_roles(&shell).await?;
+    manage_tasks(&shell).await?;
+    shell.wait_for("status", "  why ").await?;
+    shell.expect("status --check", 1, "big").await?;
+    assert_eq!(shell.read_json("status").await?["drivers"][0]["spec"]["name"], "big");
+    let drained = shell.read_json("agents drain S0").await?;
+    assert_eq!(
+        drained["agent_id"],
+        shell.read_json("agents").await?["agents"][0]["agent_info"]["id"]["value"]
+    );
+    shell.wait_for("events agent S0", "drain").await.map(drop)
+}
+
+async fn manage_roles(shell: &Shell) -> Result<()> {
+    let watched = shell.dir.path().join("watched");
+    let _watch = shell.command("weights --watch").stdout(std::fs::File::create(&watched)?).spawn()?;
+    wait_for_text(&watched, "\n").await?;
+    for (line, code, text) in [
+        ("weights set a 2.5", 0, ""),
+        ("quota set a --guarantee cpus:1 --limit cpus:2;mem:1GB;gpus:0", 0, ""),
+        ("quota set a --limit cpus:none", 0, ""),
+        ("reservations add S0 a cpus:1;mem:1g", 0, ""),
+        ("reservations remove S0 a cpus:1.5", 1, "lack cpus:0.5"),
+        ("reservations remove S0 a cpus:0.25", 0, ""),
+        ("reservations", 0, "dynamic  cpus:0.75;mem:1GiB"),
+        ("roles", 0, "cpus:0.75;mem:1GiB"),
+    ] {
+        shell.expect(line, code, text).await?;
+    }
+    let quota = shell.read_json("quota").await?;
+    assert_eq!(quota[0]["guarantee"], json!({"cpus": 1.0}));
+    assert_eq!(quota[0]["limit"], json!({"gpus": 0.0, "mem": 1024.0}));
+    shell.expect("quota remove a", 0, "").await?;
+    assert_eq!(shell.read_json("quota").await?, json!([]));
+    wait_for_text(&watched, "2.5").await.map(drop)
+}
+
+async fn manage_tasks(shell: &Shell) -> Result<()> {
+    std::fs::write(shell.dir.path().join("web.toml"), SERVICE)?;
+    shell.expect("job run web.toml --wait", 0, "").await?;
+    let status = shell.read_json("job status web").await?;
+    let id = status["tasks"][0]["task_id"].as_str().unwrap_or_default();
+    let prefix = &id[..id.len() - 1];
+    shell.expect("kill web", 1, "matches 2 tasks").await?;
+    shell.expect(&format!("describe {prefix}"), 0, "cpus:0.1;mem:256MiB").await?;
+    let port = shell.expect(&format!("exec {prefix} -- printenv PORT_HTTP"), 0, "").await?;
+    shell.expect("tasks --agent S0", 0, &format!(" {} ", port.trim().parse::<u16>()?)).await?;
+    shell.wait_for("top", id).await?;
+    assert_eq!(shell.read_json(&format!("kill {prefix}")).await?["task_id"], id);
+    shell.wait_for(&format!("describe {id}"), "TASK_KILLED").await.map(drop)
+}
+
+#[tokio::test]
+async fn completions_and_man_pages_cover_the_visible_commands() -> Result<()> {
+    let shell = Shell { dir: tempfile::tempdir()?, masters: String::new() };
+    assert!(!shell.expect("completions bash", 0, "--guarantee").await?.contains("stream-executor"));
+    shell.expect("man man1", 0, "").await?;
+    assert!(std::fs::read_to_string(shell.dir.path().join("man1/tepui-quota-set.1"))?.contains("guarantee"));
+    assert_eq!(shell.read_json("version --client").await?["client"]["version"], env!("CARGO_PKG_VERSION"));
+    Ok(())
+}
