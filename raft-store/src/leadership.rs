@@ -6,6 +6,7 @@
 //! one has a higher serial.
 
 pub(crate) mod candidacy;
+pub(crate) mod crash_detector;
 pub(crate) mod heartbeat_suppression;
 pub(crate) mod transfer;
 

@@ -30,6 +30,10 @@ pub enum Mutant {
     ForgetPlace,
     /// A command takes effect in a term other than the one it was proposed in.
     IgnoreTerm,
+    /// A follower whose connection the leader refuses campaigns without a pre-vote.
+    SkipPreVote,
+    /// A read relies on the leader lease, which followers give up when they detect a crash.
+    ReadFromLease,
 }
 
 #[cfg(any(test, feature = "simulation"))]
@@ -45,6 +49,8 @@ impl Mutant {
         (Mutant::SkipInstall, "skip-install"),
         (Mutant::ForgetPlace, "forget-place"),
         (Mutant::IgnoreTerm, "ignore-term"),
+        (Mutant::SkipPreVote, "skip-pre-vote"),
+        (Mutant::ReadFromLease, "read-from-lease"),
     ];
 }
 

@@ -184,6 +184,14 @@ impl Node {
             self.cancel.clone(),
         );
         self.tasks.spawn_on(watching, &self.handle);
+        let detector = leadership::crash_detector::CrashDetector {
+            me: self.config.node_id,
+            raft: self.raft.clone(),
+            gate: Arc::clone(&self.gate),
+            network: self.network.clone(),
+            timing: self.config.timing,
+        };
+        self.spawn_until_cancelled(Box::pin(detector.run()));
     }
 
     fn spawn_peer_server(&self, serving: ServeFn, query_handler: QueryHandler) {

@@ -3,6 +3,8 @@
 //!
 //! The write is a compare-and-set that returns OK. A 202 response would not prove that anything was committed.
 
+mod etcd;
+
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -16,7 +18,7 @@ use tepui_sdk::operator::Client;
 use tepui_tls::{Expect, Tls};
 
 use super::{Figure, Settings};
-use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, task};
+use crate::harness::{MachineLock, WAIT_TIMEOUT, eventually, find_peer, task};
 
 const DRIVER_NAME: &str = "bench";
 
@@ -28,7 +30,7 @@ struct Bench {
     token: String,
     generation: u64,
     version: u64,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Bench {
@@ -74,7 +76,7 @@ impl Bench {
             cluster,
             operator,
             http,
-            _dir: dir,
+            dir,
         })
     }
 
@@ -153,12 +155,18 @@ impl Bench {
     }
 }
 
-/// P4: failover after the leader is killed.
+/// P4: failover after the leader is killed, in turns with etcd if `.ci/peers etcd` has installed it.
 pub(super) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Vec<Figure>> {
     let _lock = MachineLock::exclusive()?;
     let mut bench = Bench::start(settings, secure).await?;
-    let mut samples = Vec::new();
+    let program = (!secure && !settings.short).then(|| find_peer("etcd")).flatten();
+    let mut etcd = program.map(|program| etcd::EtcdCluster::start(program, bench.dir.path())).transpose()?;
+    let (mut samples, mut etcd_samples) = (Vec::new(), Vec::new());
     for _round in 0..if settings.short { 3 } else { 100 } {
+        if let Some(etcd) = &mut etcd {
+            bench.wait_until_healthy().await?;
+            etcd_samples.push(etcd.kill_leader().await?);
+        }
         let leader = bench.wait_until_healthy().await?;
         let others = bench.others(leader);
         let at = bench.cluster.kill_master(leader);
@@ -171,13 +179,14 @@ pub(super) async fn kill(settings: &Settings, secure: bool) -> anyhow::Result<Ve
         settings.profile_name(),
         distribution(&samples)
     );
-    Ok(vec![Figure::of(
-        if secure { "tls-failover" } else { "P4" },
-        &what,
-        "ms",
-        "p50 <= 350, p99 <= 1000",
-        samples,
-    )])
+    let id = if secure { "tls-failover" } else { "P4" };
+    let mut figures = vec![Figure::of(id, &what, "ms", "p50 <= 100, p99 <= 1000", samples)];
+    figures.extend(
+        etcd.map(|_| {
+            Figure::of(id, "the same for etcd with timers of 30 and 150 ms", "ms", "", etcd_samples)
+        }),
+    );
+    Ok(figures)
 }
 
 /// P6: leadership transfer after the leader receives SIGTERM.

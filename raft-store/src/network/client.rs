@@ -116,6 +116,21 @@ impl Network {
         PeerClient { shared: Arc::clone(&self.shared), target, record: record.clone(), lane }
     }
 
+    /// Returns whether nothing listens on a peer's port. A peer that is slow or out of reach does not count.
+    pub(crate) async fn refuses_connections(
+        &self,
+        target: NodeId,
+        record: &MemberRecord,
+        timeout: Duration,
+    ) -> bool {
+        let client = self.peer_client(target, record, Lane::Control);
+        let body = RequestBody::Buffered(Vec::new());
+        let Ok(request) = client.build_request(Lane::Control, path::HELLO, body, Some(timeout)) else {
+            return false;
+        };
+        matches!(self.shared.transport.send(request).await, Err(TransportError::Refused(_)))
+    }
+
     /// Sends a hello request outside of Raft, from which each side learns whether it is still a member.
     pub(crate) async fn send_hello(&self, target: NodeId, record: &MemberRecord, timeout: Duration) {
         let client = self.peer_client(target, record, Lane::Control);
@@ -244,7 +259,7 @@ impl PeerClient {
 
     fn to_rpc_error(&self, e: &TransportError, action: RPCTypes, timeout: Duration) -> RpcError {
         match e {
-            TransportError::Unreachable(_) => Unreachable::new(e).into(),
+            TransportError::Unreachable(_) | TransportError::Refused(_) => Unreachable::new(e).into(),
             TransportError::TimedOut => {
                 Timeout { action, id: self.shared.node_id, target: self.target, timeout }.into()
             }

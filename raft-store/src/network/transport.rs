@@ -47,6 +47,9 @@ pub(crate) enum TransportError {
     /// The request was definitely not delivered.
     #[error("not reachable: {0}")]
     Unreachable(String),
+    /// Not delivered either: the host responded that nothing listens on the port.
+    #[error("not reachable: {0}")]
+    Refused(String),
     #[error("request timed out")]
     TimedOut,
     /// The request may have been delivered.
@@ -101,6 +104,12 @@ impl Transport for HttpTransport {
 
 fn to_transport_error(e: &reqwest::Error) -> TransportError {
     if e.is_connect() {
+        let refused = std::iter::successors(std::error::Error::source(e), |cause| cause.source())
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+        if refused {
+            return TransportError::Refused(format_error_chain(e));
+        }
         return TransportError::Unreachable(format_error_chain(e));
     }
     if e.is_timeout() {

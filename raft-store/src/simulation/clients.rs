@@ -60,6 +60,8 @@ pub(super) struct Clients {
     rng: Rng,
     attempts: u64,
     request_numbers: Vec<u64>,
+    /// A replica that is sent only reads.
+    pub(super) read_only_replica: Option<u64>,
 }
 
 impl Clients {
@@ -71,6 +73,7 @@ impl Clients {
             rng: Rng::new(seed),
             attempts: 0,
             request_numbers: vec![0; count],
+            read_only_replica: None,
         }
     }
 
@@ -100,7 +103,7 @@ impl Clients {
         let request_number = self.request_numbers[number as usize];
         let deadline = now + CLIENT_TIMEOUT_MS;
         let outcomes = Arc::clone(&self.outcomes);
-        if client.retry.is_none() && self.rng.percent(10) {
+        if client.retry.is_none() && (self.rng.percent(10) || self.read_only_replica == Some(replica)) {
             client.pending = Some(PendingRequest { command: None, floor, replica, deadline });
             let (store, lead, state) = (process.store.clone(), lead.clone(), Arc::clone(&process.state));
             process.spawn(async move {

@@ -1,5 +1,5 @@
-//! Failover time test: how long writes are unavailable after the leader dies, while one follower has a nearly full disk
-//! and should not lead.
+//! Failover time test: how long writes are unavailable after the leader dies, also while one follower has a nearly
+//! full disk and should not lead.
 //!
 //! It runs in virtual time, so the results depend only on the timers.
 
@@ -67,4 +67,12 @@ fn a_nearly_full_disk_makes_no_failover_longer_than_its_timers() {
         assert!(all.iter().all(|ms| *ms < 1_000), "{free_bytes} bytes free: {all:?}");
         assert!(all[all.len() / 2] <= 400, "{free_bytes} bytes free: {all:?}");
     }
+}
+
+#[test]
+fn a_crashed_leader_is_replaced_before_its_lease_expires() {
+    // There is no replica 0, so all disks are healthy.
+    let mut times = kill_leaders(1, 9, 0, 0).unwrap();
+    times.sort_unstable();
+    assert!(times[times.len() / 2] < crate::Timing::LAN.election_max_ms, "{times:?}");
 }

@@ -157,6 +157,7 @@ enum Event {
     Request { call: u64, packet: Packet },
     Response { call: u64, by: u64, response: Response<Bytes> },
     Reset { call: u64 },
+    Refused { call: u64 },
 }
 
 /// One process on the network.
@@ -177,6 +178,8 @@ pub(super) struct Network {
     calls: BTreeMap<u64, Call>,
     in_flight: BTreeMap<(u64, u64), Event>,
     pub(super) faults: NetworkFaults,
+    /// Whether partitioned links refuse connections, as a firewall may. A live replica then looks as if it had crashed.
+    pub(super) partitions_refuse: bool,
     rng: Rng,
     next_id: u64,
     pub(super) delivered: u64,
@@ -193,6 +196,7 @@ impl Network {
             calls: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             faults: NetworkFaults::default(),
+            partitions_refuse: seed.is_multiple_of(3),
             rng: Rng::new(seed),
             next_id: 0,
             delivered: 0,
@@ -300,6 +304,9 @@ impl Network {
         self.calls.insert(call, Call { from, generation, sent_at: now, handler: None, reply: Some(reply) });
         let to = self.addresses.get(&packet.to).copied().unwrap_or(0);
         trace.record(now, packet.path, &[from, to, fnv1a(0, &packet.body)]);
+        if self.partitions_refuse && self.faults.cut.contains(&(from, to)) {
+            return self.schedule(now, 1, Event::Refused { call });
+        }
         if self.rng.percent(self.faults.duplicate_percent)
             && let Some(delay) = self.draw_latency(from, to)
         {
@@ -330,9 +337,7 @@ impl Network {
                     pending.handler = Some(to);
                 }
                 match self.hosts.get_mut(&to) {
-                    None => {
-                        self.fail_call(call, TransportError::Unreachable("connection refused".to_owned()))
-                    }
+                    None => self.fail_call(call, TransportError::Refused("connection refused".to_owned())),
                     Some(host) if host.paused => host.held.push(Event::Request { call, packet }),
                     Some(host) => {
                         // A process that is shutting down accepts no more requests.
@@ -361,6 +366,7 @@ impl Network {
                 }
                 self.calls.remove(&call);
             }
+            Event::Refused { call } => self.fail_call(call, TransportError::Refused("filtered".to_owned())),
             Event::Reset { call } => self.fail_call(call, TransportError::ConnectionLost("reset".to_owned())),
         }
     }

@@ -31,6 +31,8 @@ pub(super) fn scenario_for(mutant: Mutant) -> Option<Scenario> {
         Mutant::RefuseReplaced => Some(mute_leader),
         Mutant::ForgetPlace => Some(restart_leader),
         Mutant::IgnoreTerm => Some(submit_late_command),
+        Mutant::SkipPreVote => Some(mislead_one_follower),
+        Mutant::ReadFromLease => Some(mislead_all_followers),
         _ => None,
     }
 }
@@ -55,6 +57,30 @@ fn run_for(world: &mut World, ms: u64) -> Result<(), String> {
 fn mute_leader(world: &mut World, leader: u64) -> Result<(), String> {
     world.start_fault(Fault::Mute(leader), MUTE_MS);
     run_for(world, MUTE_MS)
+}
+
+/// Makes the leader look crashed to `followers` for a while.
+fn refuse_connections(world: &mut World, leader: u64, followers: &[u64]) -> Result<(), String> {
+    world.network.partitions_refuse = true;
+    world.network.faults.cut.extend(followers.iter().flat_map(|id| [(*id, leader), (leader, *id)]));
+    run_for(world, 200)?;
+    world.network.faults.cut.clear();
+    run_for(world, 300)
+}
+
+/// The leader must survive the suspicion of a minority.
+fn mislead_one_follower(world: &mut World, leader: u64) -> Result<(), String> {
+    let before = world.leading();
+    refuse_connections(world, leader, &[leader % 3 + 1])?;
+    if world.leading() == before { Ok(()) } else { Err("one follower deposed a healthy leader".to_owned()) }
+}
+
+/// A new leader commits commands while the lease of the old one, which is alive, has not expired.
+fn mislead_all_followers(world: &mut World, leader: u64) -> Result<(), String> {
+    // Otherwise every client would soon wait for a write on the old leader.
+    world.clients.read_only_replica = Some(leader);
+    run_for(world, 100)?;
+    refuse_connections(world, leader, &[leader % 3 + 1, (leader + 1) % 3 + 1])
 }
 
 fn restart_leader(world: &mut World, leader: u64) -> Result<(), String> {

@@ -71,3 +71,13 @@ fn a_snapshot_that_is_installed_twice_is_detected() {
 fn a_command_that_takes_effect_in_another_term_is_detected() {
     assert_detected(Mutant::IgnoreTerm, "which was rejected");
 }
+
+#[test]
+fn an_early_election_without_a_pre_vote_is_detected() {
+    assert_detected(Mutant::SkipPreVote, "deposed a healthy leader");
+}
+
+#[test]
+fn a_read_that_relies_on_the_lease_is_detected() {
+    assert_detected(Mutant::ReadFromLease, "a read saw entry");
+}
