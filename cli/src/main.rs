@@ -1,7 +1,10 @@
 //! Entry point of the `tepui` executable. The implementation is in the library.
 
+mod memory_allocator;
+
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    memory_allocator::configure();
     tepui::main()
 }

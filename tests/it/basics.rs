@@ -65,3 +65,16 @@ async fn the_example_of_the_docs_runs() -> anyhow::Result<()> {
 #[path = "../../framework-sdk/examples/hello.rs"]
 #[expect(dead_code, unreachable_pub, reason = "a standalone program whose main is not called here")]
 mod example;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_task_may_use_transparent_huge_pages() -> anyhow::Result<()> {
+    if !std::fs::read_to_string("/proc/self/status")?.contains("THP_enabled:\t1") {
+        eprintln!("skipped: transparent huge pages are disabled here");
+        return Ok(());
+    }
+    let test = harness::start(harness::options(TEPUI, 1, 1)).await?;
+    let mut framework = TestFramework::subscribe(test.cluster.masters(), "pages").await?;
+    framework.launch(vec![task("probe", "grep -q 'THP_enabled:.1' /proc/self/status")]).await?;
+    framework.wait_state("probe", TaskFinished).await?;
+    Ok(())
+}

@@ -159,6 +159,8 @@ impl JobRunner {
         let (program, arguments) = self.shim_command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         command.args(arguments).arg("pull").stdin(Stdio::piped()).stdout(Stdio::piped());
+        // The allocator's reserved address space must not count against the helper's memory limit.
+        command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0");
         // In the agent's process group, a Ctrl-C would fail the task instead of leaving it to the agent's next run.
         command.process_group(0).kill_on_drop(true).spawn()
     }

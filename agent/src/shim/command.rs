@@ -81,6 +81,14 @@ impl NamespaceMode {
 /// # Errors
 /// The command was not started.
 pub(super) fn start(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
+    // Tepui's allocator disables transparent huge pages for its process, and the command would inherit that.
+    let _unsupported = nix::sys::prctl::set_thp_disable(false);
+    let started = spawn(spec, streams);
+    let _unsupported = nix::sys::prctl::set_thp_disable(true);
+    started
+}
+
+fn spawn(spec: &ContainerSpec, streams: StdioFiles) -> io::Result<(Pid, Option<StatusPipe>)> {
     let place = if spec.has_image() { "the image" } else { &spec.sandbox };
     let describe_error = |error: &io::Error| format!("failed to start {} in {place}: {error}", spec.program);
     if vfork::is_supported(spec) {
