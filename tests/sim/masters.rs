@@ -576,7 +576,9 @@ impl World {
         master.up = true;
         master.paused_until = 0;
         master.leader_seen_at = self.now;
-        master.core = core::Master::new(config());
+        // Two of three masters return with a small launch window, so that their offers pause and resume all the time.
+        let launch_window_bytes = [1, 8 << 10, config().launch_window_bytes][node % 3];
+        master.core = core::Master::new(core::Config { launch_window_bytes, ..config() });
         master.registry = load_snapshot(&master.log.snapshot)
             .map_err(|error| format!("the snapshot of master {node}: {error}"))?;
         master.applied = master.log.snapshot.length;
