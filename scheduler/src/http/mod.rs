@@ -11,6 +11,7 @@ pub(crate) mod legacy;
 pub(crate) mod listener;
 pub(crate) mod metrics;
 pub(crate) mod middleware;
+mod proxy;
 pub(crate) mod response;
 mod route;
 pub(crate) mod router;

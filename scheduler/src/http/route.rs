@@ -35,8 +35,12 @@ pub(crate) enum Route {
     Backup,
     /// A range of a file in a task's sandbox.
     Sandbox,
-    /// The dashboard's event stream.
+    /// The stream of state changes.
     Events,
+    /// The JSON views of the dashboard and the CLI.
+    View,
+    /// Their actions.
+    Actions,
     Health,
     Version,
     Redirect,
@@ -85,6 +89,7 @@ impl Route {
             Route::Security(endpoint) => (!endpoint.is_open()).then_some(Realm::ReadWrite),
             Route::Operator
             | Route::Secrets
+            | Route::Actions
             | Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket)
             | Route::TepuiOperator
             | Route::Backup
@@ -96,6 +101,7 @@ impl Route {
             Route::Events
             | Route::Endpoints(_)
             | Route::Sandbox
+            | Route::View
             | Route::Metrics
             | Route::MetricsSnapshot
             | Route::Legacy(_)
@@ -172,7 +178,9 @@ pub(crate) enum Asset {
     Page,
     Style,
     Script,
+    Module,
 }
+
 const TABLE: &Table<Route> = &[
     ("", Tail::None, Route::Asset(Asset::Page)),
     ("allocator(1)/offer_constraints_debug", Tail::Any, Route::Diagnostics(Diagnostic::Constraints)),
@@ -225,6 +233,8 @@ const TABLE: &Table<Route> = &[
     ("teardown", Tail::Any, Route::Teardown),
     ("tepui/assets/app.css", Tail::None, Route::Asset(Asset::Style)),
     ("tepui/assets/app.js", Tail::None, Route::Asset(Asset::Script)),
+    ("tepui/assets/modules", Tail::Any, Route::Asset(Asset::Module)),
+    ("tepui/v1/actions", Tail::None, Route::Actions),
     ("tepui/v1/agent", Tail::None, Route::AgentLink),
     ("tepui/v1/artifacts", Tail::Any, Route::Artifacts),
     ("tepui/v1/auth/artifact-token", Tail::None, Route::Auth(AuthEndpoint::ArtifactToken)),
@@ -244,6 +254,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/scheduler", Tail::None, Route::SchedulerBatch),
     ("tepui/v1/secrets", Tail::None, Route::Secrets),
     ("tepui/v1/secrets/release", Tail::None, Route::SecretRelease),
+    ("tepui/v1/view", Tail::Any, Route::View),
     ("unreserve", Tail::Any, Route::Resources(ResourceEndpoint::Unreserve)),
     ("version", Tail::Any, Route::Version),
     ("weights", Tail::Any, Route::Setting(SettingEndpoint::Weights)),

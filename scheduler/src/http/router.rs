@@ -6,14 +6,15 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
 use tepui_http::{HttpError, response};
 
-use crate::http::access::{self, Caller, guard};
+use crate::http::access::{self, Caller, guard, origin};
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
-    agent_link, artifacts, backup, batch_api, diagnostics, discovery, events, files, maintenance, masters,
-    operator_api, resources, sandbox, scheduler_api, secrets, tepui_api,
+    actions, agent_link, artifacts, backup, batch_api, diagnostics, discovery, events, files, maintenance,
+    masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
 };
 use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{gzip, redirect};
@@ -31,7 +32,14 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
     let route = route::find(request.uri().path());
     let gzip = gzip::is_accepted(request.headers());
+    let has_login_form = request.headers().contains_key(access::SESSION_HEADER);
+    let cors_origin = match route {
+        Some(Route::View | Route::Sandbox) => origin::find_master_origin(&app, request.headers()),
+        _ => None,
+    };
     let mut response = match route {
+        // A preflight request has no credentials.
+        _ if cors_origin.is_some() && request.method() == Method::OPTIONS => response::empty(StatusCode::OK),
         Some(route) => match access::admit(&app, route, &request) {
             Ok(caller) => {
                 let result = handle(&app, route, request, &caller).await;
@@ -41,6 +49,13 @@ async fn dispatch(State(app): State<Arc<App>>, request: Request) -> Response {
         },
         None => HttpError::not_found("no such endpoint; see /help").into_response(),
     };
+    if let Some(cors_origin) = cors_origin {
+        origin::allow(&mut response, cors_origin);
+    }
+    if has_login_form && response.status() == StatusCode::UNAUTHORIZED {
+        // A Basic challenge would open the browser's own dialog.
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
     masters::add_header(&app, route, &mut response);
     app.metrics.count_response(response.status());
     if gzip { gzip::compress_response(&app, response).await } else { response }
@@ -65,6 +80,8 @@ async fn handle(
         Route::Teardown => Box::pin(teardown::handle(app, request, caller)).await,
         Route::Resources(endpoint) => Box::pin(resources::handle(app, endpoint, request, caller)).await,
         Route::Endpoints(format) => Box::pin(discovery::handle(app, format, request, caller)).await,
+        Route::View => Box::pin(views::handle(app, request, caller)).await,
+        Route::Actions => Box::pin(actions::handle(app, request, caller)).await,
         Route::Events => events::handle(app, &request, caller),
         Route::Masters => masters::handle(app, &request),
         Route::Health => Ok(response::empty(StatusCode::OK)),
@@ -91,6 +108,6 @@ async fn handle(
         Route::Security(endpoint) => Box::pin(security::api::handle(app, endpoint, request)).await,
         Route::Secrets => Box::pin(secrets::handle(app, request, caller)).await,
         Route::SecretRelease => Box::pin(secrets::release(app, request)).await,
-        Route::Asset(asset) => Ok(dashboard::serve_asset(asset)),
+        Route::Asset(asset) => Ok(dashboard::serve_asset(asset, request.uri().path(), request.headers())),
     }
 }

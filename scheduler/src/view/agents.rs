@@ -158,7 +158,7 @@ pub(crate) fn offered(local: Option<&LocalView>) -> Offered {
 pub(crate) fn pid(record: &AgentRecord) -> Option<String> {
     let info = record.info.as_deref()?;
     let host = ip(record).or(info.hostname.as_deref())?;
-    Some(format!("slave(1)@{host}:{}", info.port.unwrap_or(5051)))
+    Some(format!("slave(1)@{}", tepui_proto::address::join(host, info.port.unwrap_or(5051))))
 }
 
 /// Returns the IP address that the agent reported, if any.

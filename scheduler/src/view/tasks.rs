@@ -106,6 +106,11 @@ pub(crate) fn task(row: &TaskRow) -> Option<Task> {
     Some(task)
 }
 
+/// Returns a row's task without decoding it. A row without one gives an empty task.
+pub(crate) fn to_encoded(row: &TaskRow) -> EncodedTask<'_> {
+    EncodedTask::from_row(row).unwrap_or(EncodedTask { task: &[], last_status: None })
+}
+
 /// A task in its encoded form, borrowed from its row. Rendering from it takes a fraction of the time that decoding
 /// does.
 pub(crate) struct EncodedTask<'a> {
@@ -119,6 +124,26 @@ impl<'a> EncodedTask<'a> {
     pub(crate) fn from_row(row: &'a TaskRow) -> Option<EncodedTask<'a>> {
         let (task, last_status) = row.encoded_parts()?;
         Some(EncodedTask { task, last_status })
+    }
+
+    pub(crate) fn name(&self) -> &'a str {
+        find_text(self.task, TASK_NAME).unwrap_or_default()
+    }
+
+    pub(crate) fn executor_id(&self) -> Option<&'a str> {
+        find_text(select(self.task, TASK_EXECUTOR_ID).next()?, 1)
+    }
+
+    /// Returns the times of the task's statuses in Unix seconds, oldest first.
+    pub(crate) fn timestamps(&self) -> impl Iterator<Item = f64> + use<'a> {
+        let statuses = select(self.task, TASK_STATUSES).chain(self.last_status);
+        statuses.filter_map(|status| find_double(status, STATUS_TIMESTAMP))
+    }
+
+    pub(crate) fn sum_scalar(&self, name: &str) -> f64 {
+        let resources =
+            select(self.task, TASK_RESOURCES).filter(|resource| find_text(resource, 1) == Some(name));
+        resources.filter_map(|resource| find_double(select(resource, RESOURCE_SCALAR).next()?, 1)).sum()
     }
 
     /// Returns the role that the task is allocated to, and its Unix user.
@@ -140,14 +165,18 @@ impl<'a> EncodedTask<'a> {
 }
 
 // Field numbers in `mesos.proto`.
+const TASK_NAME: u32 = 1;
+const TASK_EXECUTOR_ID: u32 = 4;
 const TASK_RESOURCES: u32 = 7;
 const TASK_STATUSES: u32 = 8;
 const TASK_LABELS: u32 = 11;
 const TASK_CONTAINER: u32 = 13;
 const TASK_USER: u32 = 14;
 const TASK_HEALTH_CHECK: u32 = 15;
+const RESOURCE_SCALAR: u32 = 3;
 const RESOURCE_ALLOCATION: u32 = 11;
 const STATUS_MESSAGE: u32 = 4;
+const STATUS_TIMESTAMP: u32 = 6;
 const STATUS_LABELS: u32 = 12;
 
 fn select(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
@@ -156,6 +185,10 @@ fn select(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
 
 fn find_text(message: &[u8], field: u32) -> Option<&str> {
     str::from_utf8(select(message, field).next()?).ok()
+}
+
+fn find_double(message: &[u8], field: u32) -> Option<f64> {
+    fields(message).find(|(number, _)| *number == field).map(|(_, value)| value.double())
 }
 
 fn has_sensitive_status(status: &[u8]) -> bool {

@@ -68,7 +68,7 @@ impl Viewer {
     }
 
     /// Returns whether the client sees all frameworks, tasks and executors, so that they need no scan.
-    fn sees_all_workloads(&self, registry: &Registry) -> bool {
+    pub(crate) fn sees_all_workloads(&self, registry: &Registry) -> bool {
         let by_default = match self.preset(registry) {
             Some(Preset::Revoked) => false,
             Some(Preset::Reader | Preset::Admin) => true,
@@ -77,7 +77,7 @@ impl Viewer {
         by_default && self.driver().is_none() && self.security.acls().is_none()
     }
 
-    fn sees_framework(&self, registry: &Registry, record: &FrameworkRecord) -> bool {
+    pub(crate) fn sees_framework(&self, registry: &Registry, record: &FrameworkRecord) -> bool {
         if let Some(name) = self.driver() {
             return registry.driver(name).is_some_and(|driver| driver.framework_id == record.id().as_str());
         }
@@ -86,7 +86,7 @@ impl Viewer {
     }
 
     /// Decides for a task of a visible framework. A driver needs the complete list of its tasks to reconcile.
-    fn sees_task(&self, registry: &Registry, row: &TaskRow) -> bool {
+    pub(crate) fn sees_task(&self, registry: &Registry, row: &TaskRow) -> bool {
         self.driver().is_some() || self.allows(registry, Action::ViewTasks, &task_object(registry, row))
     }
 
@@ -194,7 +194,10 @@ impl Viewer {
     }
 }
 
-fn find_framework<'a>(registry: &'a Registry, id: &FrameworkId) -> Option<&'a Arc<FrameworkRecord>> {
+pub(crate) fn find_framework<'a>(
+    registry: &'a Registry,
+    id: &FrameworkId,
+) -> Option<&'a Arc<FrameworkRecord>> {
     registry.frameworks.get(id).or_else(|| registry.completed_framework(id))
 }
 

@@ -18,7 +18,7 @@ use tepui_tls::ConnectionInfo;
 use super::caller::Caller;
 use super::credentials::{self, DRIVER_TOKEN_HEADER, Proof, REGISTER_TOKEN_HEADER, Verification};
 use super::guard::{self, Guard};
-use super::session;
+use super::{origin, session};
 use crate::http::App;
 use crate::http::api::artifacts;
 use crate::http::middleware::auth::Realm;
@@ -54,9 +54,21 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
     };
     let Some(realm) = realm else { return Ok(caller) };
     caller.enter(app, mode, realm);
-    authenticate(app, registry, route, realm, request, &mut caller)?;
-    if mode != SecurityMode::Off && caller.principal().is_some() && session::is_cross_origin(request, realm) {
-        return Err(caller.deny(app, path, "a page of another origin may not use these credentials"));
+    let session_key = session::get_key(route, &caller, request.headers());
+    match session_key {
+        Some(key) => authenticate_session(app, registry, realm, key, &mut caller)?,
+        None => authenticate(app, registry, route, realm, request, &mut caller)?,
+    }
+    if origin::is_cross_origin(request) {
+        // A browser adds cookies and cached passwords by itself, but not a session key.
+        let is_safe_read =
+            realm == Realm::ReadOnly && (session_key.is_some() || origin::is_navigation(request));
+        if mode != SecurityMode::Off && caller.principal().is_some() && !is_safe_read {
+            return Err(caller.deny(app, path, "a page of another origin may not use these credentials"));
+        }
+        if origin::is_change(request, route, realm) {
+            return Err(caller.deny(app, path, "a page of another origin may not change the cluster"));
+        }
     }
     let is_for_drivers = caller
         .viewer
@@ -71,6 +83,26 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
 fn may_be_plain(app: &App, route: Route, ip: Option<IpAddr>) -> bool {
     matches!(route, Route::Scheduler | Route::SchedulerBatch | Route::Redirect | Route::Masters)
         && ip.is_some_and(|ip| app.security.allows_plain_client(ip))
+}
+
+/// Verifies a session key. Any master may reject one, because a browser cannot follow a redirect with it.
+fn authenticate_session(
+    app: &App,
+    registry: &Registry,
+    realm: Realm,
+    key: &str,
+    caller: &mut Caller,
+) -> Result<(), HttpError> {
+    if let Some((identity, proof)) = session::verify_key(app, registry, key) {
+        caller.identify(identity, proof);
+        return Ok(());
+    }
+    if !app.security.is_ready(registry) {
+        return Err(HttpError::unavailable("this master cannot verify credentials yet"));
+    }
+    let reason = "the session is revoked or expired; log in again";
+    caller.record(app, Verdict::Deny, "the dashboard", reason);
+    Err(realm.challenge(reason))
 }
 
 fn authenticate(

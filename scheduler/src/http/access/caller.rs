@@ -70,7 +70,10 @@ impl Caller {
     pub(super) fn is_valid(&self, registry: &Registry) -> bool {
         match &self.viewer.identity {
             Identity::Anonymous => self.viewer.security.mode(registry) != SecurityMode::Strict,
-            identity => self.proof.is_valid(identity, registry),
+            identity => {
+                self.proof.is_valid(identity, registry)
+                    && !self.proof.is_unlisted(identity, &self.viewer.security)
+            }
         }
     }
 

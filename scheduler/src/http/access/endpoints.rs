@@ -252,7 +252,7 @@ pub(super) fn mode_name(mode: SecurityMode) -> &'static str {
     }
 }
 
-pub(super) fn to_response(message: &impl serde::Serialize) -> Response {
+pub(crate) fn to_response(message: &impl serde::Serialize) -> Response {
     let mut response = codec::json_response(None, codec::to_json(message));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response

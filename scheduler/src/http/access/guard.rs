@@ -83,7 +83,10 @@ pub(crate) fn for_route(route: Route) -> Guard {
         Route::Files(FileEndpoint::Debug) => Guard::Endpoint("/files/debug"),
         Route::Files(_) => Guard::Action(Action::AccessMesosLogs),
         Route::Legacy(LegacyRead::Flags) => Guard::Action(Action::ViewFlags),
+        // Each action also needs the rights of the call that it becomes.
+        Route::Actions => VIEW,
         Route::Events
+        | Route::View
         | Route::Endpoints(_)
         | Route::Legacy(_)
         | Route::Diagnostics(Diagnostic::System | Diagnostic::Registry | Diagnostic::Constraints) => VIEW,
@@ -161,6 +164,11 @@ pub(super) fn for_change<'a>(
         |action, id| (action, Vec::from_iter(framework_object(registry, id)), format!("framework {id}"));
     Some(match call {
         OperatorCall::Teardown(id) => on_framework(Action::TeardownFrameworks, id),
+        // With an action of its own, existing permissive ACLs would let everyone kill any task.
+        OperatorCall::KillTask(key, _) => {
+            let (action, objects, _) = on_framework(Action::TeardownFrameworks, &key.framework);
+            (action, objects, format!("the kill of task {key}"))
+        }
         OperatorCall::ExplainOffers(id) => on_framework(Action::ViewFrameworks, id),
         OperatorCall::UpdateWeights(weights) => {
             on_roles(Action::UpdateWeights, weights.iter().map(|weight| weight.role()).collect())

@@ -8,6 +8,7 @@
 //! caller       the admitted client; authorization       guard        the action of each route and call
 //! endpoints    whoami, can-i, tickets, reviews          session      the dashboard's login
 //! signed       tickets, cookies, artifact tokens        audit        the audit log
+//! origin       requests from pages of other origins
 //! ```
 
 mod admission;
@@ -16,6 +17,7 @@ mod caller;
 mod credentials;
 pub(crate) mod endpoints;
 pub(crate) mod guard;
+pub(crate) mod origin;
 mod session;
 pub(crate) mod signed;
 
@@ -23,3 +25,4 @@ pub(crate) use self::admission::{admit, finish};
 pub(crate) use self::audit::AuditLog;
 pub(crate) use self::caller::Caller;
 pub(crate) use self::credentials::DRIVER_TOKEN_HEADER;
+pub(crate) use self::session::SESSION_HEADER;

@@ -1,8 +1,9 @@
-//! Dashboard sessions, `/tepui/v1/auth/session`: `POST` exchanges credentials for a cookie, `DELETE` clears it, and
-//! `GET` reports the login state.
+//! Dashboard sessions, `/tepui/v1/auth/session`: `POST` exchanges credentials for a session key and a cookie,
+//! `DELETE` clears the cookie, and `GET` reports the login state.
 //!
 //! Browsers send a cookie to every port of a host, where tasks may listen too. So it admits only to the event stream,
-//! and no forged request can change anything with it.
+//! and no forged request can change anything with it. The page keeps the key in storage that only its origin can read,
+//! and sends it in a header. Every master accepts it.
 
 use std::net::IpAddr;
 
@@ -20,19 +21,22 @@ use super::admission::get_header;
 use super::caller::Caller;
 use super::credentials::{self, Proof, Verification};
 use super::endpoints::{mode_name, to_response};
+use super::origin::is_cross_origin;
 use super::signed::Audience;
 use crate::http::App;
 use crate::http::middleware::auth::Realm;
 use crate::http::response::error;
+use crate::http::route::Route;
 use crate::runtime::timers::wall_ms;
 use crate::view::viewer::Identity;
 
+pub(crate) const SESSION_HEADER: &str = "tepui-session";
 const COOKIE_PREFIX: &str = "__Host-tepui-session=";
 const SESSION_LIFETIME_S: u64 = 12 * 3600;
 const AUDIT_OBJECT: &str = "the dashboard";
 
 pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> Result<Response, HttpError> {
-    if request.method() != Method::GET && is_cross_origin(&request, Realm::ReadWrite) {
+    if request.method() != Method::GET && is_cross_origin(&request) {
         return Err(caller.deny(app, AUDIT_OBJECT, "a page of another origin may not log in or out"));
     }
     let (head, _) = request.into_parts();
@@ -43,18 +47,28 @@ pub(super) async fn handle(app: &App, request: Request, mut caller: Caller) -> R
         ref other => return Err(error::method_not_allowed("GET, POST, DELETE", other)),
     };
     let registry = &app.applied_state.latest().registry;
-    if let (None, Some((identity, proof))) = (&cookie, verify_cookie(app, registry, &head.headers)) {
+    // Only a login has identified the caller so far, so neither a cookie nor a key can be exchanged for a new key.
+    let key = caller.delegate(app, Audience::SessionKey, wall_ms() + SESSION_LIFETIME_S * 1000);
+    let session = match get_header(&head.headers, SESSION_HEADER) {
+        Some(key) => verify_key(app, registry, key),
+        None => verify_cookie(app, registry, &head.headers),
+    };
+    if let (None, Some((identity, proof))) = (&cookie, session) {
         caller.identify(identity, proof);
     }
     let mode = app.security.mode(registry);
     caller.enter(app, mode, Realm::ReadOnly);
     let is_loopback = app.info.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let mut response = to_response(&json!({
+    let mut state = json!({
         "mode": mode_name(mode),
         "principal": caller.principal(),
         "login_required": caller.is_tls() && caller.needs_credentials && caller.principal().is_none(),
         "unprotected": mode != SecurityMode::Strict && !is_loopback,
-    }));
+    });
+    if let Some((key, _)) = key {
+        state["session_key"] = key.into();
+    }
+    let mut response = to_response(&state);
     if let Some((value, seconds)) = cookie {
         let cookie =
             format!("{COOKIE_PREFIX}{value}; Max-Age={seconds}; Path=/; Secure; HttpOnly; SameSite=Strict");
@@ -103,16 +117,15 @@ pub(super) fn verify_cookie(
     }
 }
 
-/// Returns whether a page of another origin caused the request, to which a browser may have added a cookie or a cached
-/// password. Following a link into the read-only realm does not count, since that page cannot see the response.
-pub(super) fn is_cross_origin(request: &Request, realm: Realm) -> bool {
-    let header = |name| get_header(request.headers(), name);
-    match header("sec-fetch-site") {
-        Some("same-origin" | "none") => false,
-        Some(_) => realm != Realm::ReadOnly || header("sec-fetch-dest") != Some("document"),
-        None => header("origin").is_some_and(|origin| {
-            let host = request.uri().authority().map(|authority| authority.as_str()).or(header("host"));
-            origin.split_once("://").is_none_or(|(_, origin)| Some(origin) != host)
-        }),
+/// Returns the session key of a request to a route that accepts one.
+pub(super) fn get_key<'a>(route: Route, caller: &Caller, headers: &'a HeaderMap) -> Option<&'a str> {
+    let is_accepted = caller.is_tls() && matches!(route, Route::View | Route::Actions | Route::Sandbox);
+    get_header(headers, SESSION_HEADER).filter(|key| is_accepted && !key.is_empty())
+}
+
+pub(super) fn verify_key(app: &App, registry: &Registry, key: &str) -> Option<(Identity, Proof)> {
+    match credentials::verify_signed(app, registry, Audience::SessionKey, key) {
+        Verification::Valid(identity, proof) => Some((identity, proof)),
+        Verification::Absent | Verification::Unknown => None,
     }
 }

@@ -1,4 +1,4 @@
-//! Signed credentials: agent tickets, session cookies and artifact tokens.
+//! Signed credentials: agent tickets, session cookies and keys, and artifact tokens.
 //!
 //! Each is a set of claims with a MAC under the sealing key, so every master can verify it and none stores it. The MAC
 //! covers the audience, so a credential is useless anywhere else.
@@ -14,6 +14,7 @@ pub(super) const PREFIX: &str = "tepui1.signed.";
 pub(crate) enum Audience<'a> {
     Agent(&'a str),
     Dashboard,
+    SessionKey,
     Artifact(ArtifactId),
 }
 
@@ -29,6 +30,7 @@ fn compute_mac(key: &SealingKey, audience: Audience<'_>, payload: &str) -> Strin
     let (context, name) = match audience {
         Audience::Agent(id) => ("ticket", id.to_owned()),
         Audience::Dashboard => ("session", String::new()),
+        Audience::SessionKey => ("session-key", String::new()),
         Audience::Artifact(id) => ("artifact", id.to_path()),
     };
     // A payload has no dot.

@@ -1,22 +1,22 @@
-//! Dashboard event stream endpoint, `GET /tepui/v1/events`: server-sent events, served by every master including
+//! State event stream endpoint, `GET /tepui/v1/events`: server-sent events, served by every master including
 //! standbys. `runtime/events` produces the content.
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt;
-use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, ORIGIN, VARY};
-use hyper::{HeaderMap, Method, StatusCode};
+use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, VARY};
+use hyper::{Method, StatusCode};
 use tepui_http::HttpError;
 use tepui_http::response::empty;
 
 use crate::http::App;
-use crate::http::access::Caller;
+use crate::http::access::{Caller, origin};
 use crate::http::response::error;
 
 /// Handles one subscription request.
 pub(crate) fn handle(app: &App, request: &Request, caller: &Caller) -> Result<Response, HttpError> {
-    let origin = allowed_origin(app, request.headers());
+    let origin = origin::find_master_origin(app, request.headers());
     match *request.method() {
         Method::GET => {}
         Method::HEAD => return Ok(with_headers(empty(StatusCode::OK), origin)),
@@ -27,16 +27,6 @@ pub(crate) fn handle(app: &App, request: &Request, caller: &Caller) -> Result<Re
     let chunks = subscription.take_until(app.stop.clone().cancelled_owned());
     let body = Body::from_stream(chunks.map(Ok::<_, std::convert::Infallible>));
     Ok(with_headers(Response::new(body), origin))
-}
-
-/// Returns the CORS origin to allow. Only a page served by another master of this cluster is allowed, so that it can
-/// fail over to this master.
-fn allowed_origin(app: &App, headers: &HeaderMap) -> Option<HeaderValue> {
-    let origin = headers.get(ORIGIN)?;
-    let host =
-        origin.to_str().ok().and_then(|url| url.strip_prefix("http://").or(url.strip_prefix("https://")))?;
-    let members = app.replica.status().members;
-    members.values().any(|(peer, _)| peer.api_addr == host).then(|| origin.clone())
 }
 
 fn with_headers(mut response: Response, origin: Option<HeaderValue>) -> Response {

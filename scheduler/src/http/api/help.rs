@@ -42,6 +42,7 @@ const PAGES: &[Page] = &[
     ("metrics", "snapshot", "returns the metrics under their Mesos names"),
     ("registrar(1)", "registry", "returns the replicated state in the format of the Mesos registry"),
     ("system", "stats.json", "returns the load, CPU count and memory of the host"),
+    ("tepui", "v1/actions", "POST: kills, restarts, scales, rolls back or drains an object"),
     ("tepui", "v1/artifacts", "GET, PUT or POST /SHA256: files that agents fetch into sandboxes"),
     ("tepui", "v1/auth/artifact-token", "POST: gives an agent a token for one artifact"),
     ("tepui", "v1/auth/can-i", "POST: tells whether an action is allowed, and by which rule"),
@@ -53,7 +54,7 @@ const PAGES: &[Page] = &[
     ("tepui", "v1/endpoints", "lists the healthy endpoints of services"),
     ("tepui", "v1/endpoints/prometheus", "returns them for Prometheus' HTTP service discovery"),
     ("tepui", "v1/endpoints/traefik", "returns them for Traefik's HTTP provider"),
-    ("tepui", "v1/events", "streams the events that the dashboard displays"),
+    ("tepui", "v1/events", "streams changes of the state"),
     ("tepui", "v1/masters", "streams changes of the leader and the list of masters"),
     ("tepui", "v1/operator", "POST: Tepui's extensions to the operator API"),
     ("tepui", "v1/sandbox", "reads part of a file in a task's sandbox, through its agent"),
@@ -69,6 +70,7 @@ const PAGES: &[Page] = &[
     ("tepui", "v1/security/status", "returns the hosts, and what prevents mode strict"),
     ("tepui", "v1/security/strict", "POST: switches to mode strict"),
     ("tepui", "v1/security/tokens", "GET or POST: lists and creates tokens"),
+    ("tepui", "v1/view", "GET /NAME: lists and details for the dashboard and the CLI"),
     ("version", "", "returns version information"),
 ];
 

@@ -1,5 +1,6 @@
 //! Endpoint handlers: the Mesos v1 scheduler and operator APIs, the agent link, and Tepui's own endpoints.
 
+pub(crate) mod actions;
 pub(crate) mod agent_link;
 pub(crate) mod artifacts;
 pub(crate) mod backup;
@@ -19,3 +20,4 @@ pub(crate) mod sandbox;
 pub(crate) mod scheduler_api;
 pub(crate) mod secrets;
 pub(crate) mod tepui_api;
+pub(crate) mod views;

@@ -80,11 +80,7 @@ async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Resul
             let to = call.raft_move.clone().unwrap_or_default();
             let id = node(to.node_id, "raft_move")?;
             let address = |text: Option<String>, name: &str| match text {
-                Some(text)
-                    if text.rsplit_once(':').is_some_and(|(host, port)| {
-                        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-                    }) =>
-                {
+                Some(text) if tepui_proto::address::split(&text).is_some_and(|(_, port)| port > 0) => {
                     Ok(text)
                 }
                 _ => Err(HttpError::bad_request(format!("'raft_move.{name}' must be host:port"))),
@@ -104,11 +100,7 @@ async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Resul
             Ok(typed_response(ResponseType::RaftMove))
         }
         Type::RaftTransfer => {
-            let transferred = match call.raft_transfer.as_ref().and_then(|transfer| transfer.node_id) {
-                Some(id) => store.hand_over_to(id, CHANGE_TIMEOUT).await,
-                None => store.hand_over(CHANGE_TIMEOUT).await,
-            };
-            let node_id = transferred.map_err(transfer_error)?;
+            let node_id = transfer(store, call.raft_transfer.as_ref().and_then(|call| call.node_id)).await?;
             let raft_transfer = Some(response::RaftTransfer { node_id: Some(node_id) });
             Ok(Message { raft_transfer, ..typed_response(ResponseType::RaftTransfer) })
         }
@@ -124,6 +116,15 @@ async fn execute(app: &App, store: &RaftStore, kind: Type, call: &Call) -> Resul
             Ok(Message { raft_snapshot, ..typed_response(ResponseType::RaftSnapshot) })
         }
     }
+}
+
+/// Transfers leadership to `target`, or to any fit master, and returns the new leader.
+pub(super) async fn transfer(store: &RaftStore, target: Option<u64>) -> Result<u64, HttpError> {
+    let transferred = match target {
+        Some(id) => store.hand_over_to(id, CHANGE_TIMEOUT).await,
+        None => store.hand_over(CHANGE_TIMEOUT).await,
+    };
+    transferred.map_err(transfer_error)
 }
 
 fn membership_error(error: MembershipError) -> HttpError {

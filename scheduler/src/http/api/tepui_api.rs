@@ -4,7 +4,7 @@
 //! calls are redirected to the leader.
 
 mod register_reads;
-mod relay;
+pub(super) mod relay;
 
 use axum::extract::Request;
 use axum::response::Response;

@@ -10,7 +10,7 @@ mod metrics;
 mod records;
 mod roles;
 pub(crate) mod settings;
-mod state;
+pub(crate) mod state;
 mod summary;
 pub(crate) mod teardown;
 

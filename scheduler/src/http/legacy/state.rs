@@ -120,7 +120,7 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter
         start_time: to_seconds(app.info.started_wall_ms),
         elected_time: leader.map_or(0.0, |leader| to_seconds(leader.elected_wall_ms)),
         id: leader.map_or("", |leader| leader.master_id.as_str()),
-        pid: format!("master@{}:{}", app.info.ip, app.info.port),
+        pid: format!("master@{}", tepui_proto::address::join(&app.info.ip, app.info.port)),
         hostname: &app.info.hostname,
         capabilities: master::capabilities().collect(),
         activated_slaves: activated,
@@ -129,7 +129,9 @@ pub(super) fn state<'a>(app: &'a App, view: &'a ReadView, filter: &'a ReadFilter
         cluster: app.info.cluster.as_deref(),
         domain: leader.and_then(|leader| leader.domain.as_ref()),
         external_log_file: app.info.log_file.as_ref().map(|path| path.display().to_string()),
-        leader: leader.map_or_else(String::new, |leader| format!("master@{}:{}", leader.ip, leader.port)),
+        leader: leader.map_or_else(String::new, |leader| {
+            format!("master@{}", tepui_proto::address::join(&leader.ip, leader.port))
+        }),
         leader_info: leader.map_or(Value::Null, leader_info),
         flags: view.shows(Action::ViewFlags, None).then(|| flags(app)),
         slaves: LazySeq(move || agents(view, filter)),
@@ -250,7 +252,7 @@ fn reserved(resources: &[Resource]) -> BTreeMap<&str, ResourceSummary> {
     by_role.into_iter().map(|(role, list)| (role, ResourceSummary::of(list))).collect()
 }
 
-fn attribute(attribute: &Attribute) -> (&str, Value) {
+pub(crate) fn attribute(attribute: &Attribute) -> (&str, Value) {
     let value = if let Some(scalar) = &attribute.scalar {
         json!(scalar.value)
     } else if let Some(ranges) = &attribute.ranges {

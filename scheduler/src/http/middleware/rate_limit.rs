@@ -3,8 +3,9 @@
 //! Identifies the caller, supplies the clock and returns 429; the limiter itself is in the core. Only the leader counts
 //! calls, and its counts are not carried over to the next leader.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use arc_swap::ArcSwapOption;
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use tepui_http::HttpError;
@@ -19,7 +20,7 @@ use crate::http::middleware::auth::Principal;
 /// Rate limiter in front of the core.
 pub(crate) struct CallLimiter {
     /// `None` if no limits are configured.
-    limiter: Option<Mutex<RateLimiter>>,
+    limiter: ArcSwapOption<Mutex<RateLimiter>>,
     started_at: Instant,
 }
 
@@ -44,8 +45,14 @@ impl Caller {
 
 impl CallLimiter {
     pub(crate) fn new(limits: &RateLimits) -> CallLimiter {
-        let limiter = (!limits.is_empty()).then(|| Mutex::new(RateLimiter::new(limits)));
-        CallLimiter { limiter, started_at: Instant::now() }
+        let limiter = CallLimiter { limiter: ArcSwapOption::empty(), started_at: Instant::now() };
+        limiter.set_limits(limits);
+        limiter
+    }
+
+    /// Replaces the limits. Every principal starts with its full burst capacity.
+    pub(crate) fn set_limits(&self, limits: &RateLimits) {
+        self.limiter.store((!limits.is_empty()).then(|| Arc::new(Mutex::new(RateLimiter::new(limits)))));
     }
 
     /// Admits a call. A call from an unknown framework without a principal is not counted: it is rejected later anyway,
@@ -54,7 +61,7 @@ impl CallLimiter {
     /// # Errors
     /// 429 with `Retry-After`.
     pub(crate) fn admit(&self, caller: &Caller) -> Result<(), HttpError> {
-        let Some(limiter) = &self.limiter else { return Ok(()) };
+        let Some(limiter) = self.limiter.load_full() else { return Ok(()) };
         if !caller.registered && caller.principal.is_none() {
             return Ok(());
         }

@@ -128,10 +128,10 @@ async fn large_responses_are_compressed_on_request() {
     let leader = Fixture::leader();
     leader.publish(Registry::default());
     let gzip = [("accept-encoding", "gzip, deflate")];
-    let plain = leader.get("/").await;
+    let plain = leader.get("/tepui/assets/app.css").await;
     assert!(!plain.headers().contains_key("content-encoding"));
     let plain = text(plain).await;
-    let compressed = leader.send(Method::GET, "/", &gzip, "").await;
+    let compressed = leader.send(Method::GET, "/tepui/assets/app.css", &gzip, "").await;
     assert_eq!(compressed.headers()["content-encoding"], "gzip");
     let bytes = http_body_util::BodyExt::collect(compressed.into_body()).await.unwrap().to_bytes();
     assert!(bytes.len() < plain.len());
@@ -139,9 +139,11 @@ async fn large_responses_are_compressed_on_request() {
     flate2::read::GzDecoder::new(bytes.as_ref()).read_to_string(&mut decompressed).unwrap();
     assert_eq!(decompressed, plain);
 
-    for (path, headers) in
-        [("/version", gzip), ("/", [("accept-encoding", "gzip;q=0")]), ("/tepui/v1/events", gzip)]
-    {
+    for (path, headers) in [
+        ("/version", gzip),
+        ("/tepui/assets/app.css", [("accept-encoding", "gzip;q=0")]),
+        ("/tepui/v1/events", gzip),
+    ] {
         let response = leader.send(Method::GET, path, &headers, "").await;
         assert!(!response.headers().contains_key("content-encoding"), "{path}");
     }

@@ -50,14 +50,14 @@ async fn serve(mut messages: tokio::sync::mpsc::Receiver<Message>, mut harness: 
     let (mut streams, _closed) = StreamTable::new(QueueLimits { records: 1024, bytes: 1 << 24 });
     while let Some(message) = messages.recv().await {
         match message {
-            Message::Call { call, stream_id, principal, reply } => {
+            Message::Call { call, stream_id, principal, reply, .. } => {
                 let request = harness.next_id();
                 harness.input(Input::Call { request, stream_id, call: *call, principal });
                 if let Some(result) = harness.reply(request) {
                     let _ = reply.send(result);
                 }
             }
-            Message::Calls { calls, stream_id, principal } => {
+            Message::Calls { calls, stream_id, principal, .. } => {
                 for (call, reply) in calls {
                     let request = harness.next_id();
                     let (stream_id, principal) = (stream_id.clone(), principal.clone());

@@ -187,6 +187,7 @@ impl Fixture {
         let config = crate::Config::new(1, "/nowhere");
         let disk = ArtifactDisk::open(&config).unwrap();
         let security = Security::off();
+        security.set_credentials(authentication.credentials.clone());
         let app = App {
             audit: AuditLog::open(&config, security.clone()).unwrap(),
             security,

@@ -55,7 +55,8 @@ pub(super) async fn serve(
     }
 }
 
-async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<RelayedMessage>, HttpError> {
+/// Authorizes and relays a request. Returns the driver's response, or nothing after the timeout.
+pub(crate) async fn send(app: &App, caller: &Caller, call: Call) -> Result<Vec<RelayedMessage>, HttpError> {
     let request = require_field(call.send_request.as_ref(), "send_request")?;
     if request.body().len() > MAX_REQUEST_BYTES {
         let reason = format!("'send_request.body' has more than {MAX_REQUEST_BYTES} bytes");

@@ -1,0 +1,291 @@
+//! Operator actions of the dashboard and the CLI, `POST /tepui/v1/actions`.
+//!
+//! A standby forwards an action to the leader. There it becomes an operator call or a request to a driver, and is
+//! authorized like one. Objects are named by their exact IDs.
+
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::response::Response;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tepui_http::{HttpError, budget, decode};
+use tepui_proto::redact::redact_text;
+use tepui_proto::tepui::operator::{Call, DriverState, call};
+use tepui_proto::{job_driver, v1};
+use tepui_scheduler_core::authorization::Action;
+use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
+use tepui_scheduler_core::{FleetCall, OperatorCall, Reply};
+use tokio::time::{Instant, sleep};
+
+use crate::http::access::{Caller, endpoints};
+use crate::http::api::raft_calls;
+use crate::http::api::tepui_api::relay;
+use crate::http::legacy::codec;
+use crate::http::middleware::redirect;
+use crate::http::proxy::unknown_outcome;
+use crate::http::response::{error, respond};
+use crate::http::{App, proxy};
+use crate::security::api::AuditDetail;
+use crate::view::tasks;
+
+const MAX_BODY_BYTES: usize = 16 << 10;
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a request to a driver is repeated.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(25);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(40);
+/// The environment variable that holds a stream's job file.
+const JOB_VARIABLE: &str = "TEPUI_JOB";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ActionRequest {
+    action: String,
+    kind: String,
+    id: String,
+    /// The framework ID of a task, or the driver of a job.
+    parent: Option<String>,
+    count: Option<u32>,
+    path: Option<String>,
+    grace_ms: Option<u64>,
+    /// Idempotency key of a request to a driver.
+    key: Option<String>,
+}
+
+/// Handles one request.
+pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Result<Response, HttpError> {
+    let (head, body) = request.into_parts();
+    let request = Request::from_parts(head.clone(), body);
+    let body = codec::read_body(request, &[(Method::POST, "POST")], MAX_BODY_BYTES).await?;
+    // An HTML form cannot send this type.
+    if !head
+        .headers
+        .get("content-type")
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/json"))
+    {
+        let reason = "expecting 'Content-Type: application/json'";
+        return Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
+    }
+    let request: ActionRequest = decode::json(&body).await?;
+    budget::release_call();
+    let role = app.role.borrow().clone();
+    let mut detail = format!("{} {} {}", request.action, request.kind, request.id);
+    let result = if let Some(leader) = proxy::find_leader(&role) {
+        detail += &format!(" through the leader at {leader}");
+        proxy::send_to_leader(app, caller, leader, &head, body, FORWARD_TIMEOUT).await?
+    } else if let Err(not_serving) = redirect::ensure_leader(&role) {
+        return Ok(not_serving.response(&head.uri));
+    } else {
+        json!({"message": Box::pin(ActionExecutor { app, caller, request }.execute()).await?})
+    };
+    let mut response = endpoints::to_response(&result);
+    let message = result["message"].as_str().unwrap_or_default();
+    response.extensions_mut().insert(AuditDetail(format!("{detail}: {message}")));
+    Ok(response)
+}
+
+/// Executes one action on the leader. Its methods return the message for the user.
+struct ActionExecutor<'a> {
+    app: &'a App,
+    caller: &'a Caller,
+    request: ActionRequest,
+}
+
+impl ActionExecutor<'_> {
+    async fn execute(&self) -> Result<String, HttpError> {
+        let ActionRequest { action, kind, id, count, path, grace_ms, .. } = &self.request;
+        let (name, grace_ms) = (Some(id.clone()), *grace_ms);
+        let (call, verb) = match (kind.as_str(), action.as_str()) {
+            ("driver" | "stream", "kill") => {
+                (OperatorCall::KillDriver(call::KillDriver { name, grace_ms }), "killing")
+            }
+            ("driver" | "stream", "restart") => {
+                (OperatorCall::RestartDriver(call::RestartDriver { name, grace_ms }), "restarting")
+            }
+            ("agent", "drain") => {
+                let drain =
+                    FleetCall::Drain { agent: id.as_str().into(), max_grace_ms: grace_ms, mark_gone: false };
+                (OperatorCall::Fleet(drain), "draining")
+            }
+            ("agent", "reactivate") => {
+                (OperatorCall::Fleet(FleetCall::Reactivate(id.as_str().into())), "reactivated")
+            }
+            ("task", "kill") => return self.kill_task().await,
+            ("master", "transfer") => return self.transfer_leadership().await,
+            ("job", "scale") => {
+                let count = require(count, "count")?;
+                let message = format!("scaling job {id} to {count}");
+                return self.change_job(json!({"scale": {"name": id, "count": count}}), message).await;
+            }
+            ("job", "rollback") => {
+                return self
+                    .change_job(json!({"rollback": {"name": id}}), format!("rolling back job {id}"))
+                    .await;
+            }
+            ("job", "stop") => {
+                let command = json!({"stop": {"name": id, "purge": false}});
+                return self.change_job(command, format!("stopping job {id}")).await;
+            }
+            ("stream", "scale") => return self.scale_stream(*require(count, "count")?).await,
+            ("stream", "savepoint") => {
+                let message =
+                    self.call_driver(id, json!({"savepoint": {"path": require(path, "path")?}})).await?;
+                return Ok(message.as_str().unwrap_or_default().to_owned());
+            }
+            _ => return Err(HttpError::bad_request(format!("kind {kind:?} has no action {action:?}"))),
+        };
+        self.submit(call).await?;
+        Ok(format!("{verb} {kind} {id}"))
+    }
+
+    async fn submit(&self, call: OperatorCall) -> Result<(), HttpError> {
+        let error = match Box::pin(self.caller.submit(self.app, call, None)).await {
+            Ok(Reply::Rejected { kind, reason }) => error::from_core(kind, reason),
+            Ok(_) => return Ok(()),
+            Err(error) => error,
+        };
+        // The next leader may commit what this one proposed.
+        Err(if error.status() == StatusCode::SERVICE_UNAVAILABLE {
+            unknown_outcome(error.reason())
+        } else {
+            error
+        })
+    }
+
+    async fn kill_task(&self) -> Result<String, HttpError> {
+        let (id, framework) = (self.request.id.as_str(), require(&self.request.parent, "parent")?.as_str());
+        let (key, registry) = (TaskKey::new(framework, id), &self.app.applied_state.latest().registry);
+        let row = tasks::find(registry, &key).filter(|row| self.caller.viewer.sees_task(registry, row));
+        let row =
+            row.ok_or_else(|| HttpError::not_found(format!("framework {framework:?} has no task {id:?}")))?;
+        if row.state().is_terminal() {
+            return Ok(format!("task {id} has already ended"));
+        }
+        if framework == DRIVERS_FRAMEWORK {
+            let name = id.rsplit_once(".g").map_or(id, |(name, _)| name);
+            return Err(conflict(format!(
+                "task {id} is a supervised driver; use `tepui kill-driver {name}`"
+            )));
+        }
+        let policy = self.request.grace_ms.map(|ms| {
+            let nanoseconds = Some(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000));
+            v1::KillPolicy { grace_period: Some(v1::DurationInfo { nanoseconds }) }
+        });
+        self.submit(OperatorCall::KillTask(key.clone(), policy)).await?;
+        // Unlike a framework, an operator does not repeat a kill after a failover, so wait for its commit.
+        let is_pending = || {
+            self.app.applied_state.latest().registry.tasks.get(&key).is_some_and(|now| {
+                now.launch_seq == row.launch_seq && !now.kill_requested && !now.state().is_terminal()
+            })
+        };
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        while is_pending() {
+            if Instant::now() > deadline {
+                return Err(unknown_outcome("the kill was not committed in time"));
+            }
+            sleep(COMMIT_POLL_INTERVAL).await;
+        }
+        Ok(match registry.agents.get(&row.agent).is_some_and(|agent| registry.is_agent_connected(agent)) {
+            true => format!("killing task {id}"),
+            false => format!("task {id} will be killed when its agent reconnects"),
+        })
+    }
+
+    async fn transfer_leadership(&self) -> Result<String, HttpError> {
+        self.caller.authorize_all(self.app, Action::ManageMasters, &[], "RAFT_TRANSFER")?;
+        let target = Some(&self.request.id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose();
+        let target =
+            target.map_err(|_| HttpError::bad_request("'id' must be a node ID, or empty for any"))?;
+        let store = self.app.replica.store().ok_or_else(respond::unavailable)?;
+        Ok(format!("transferred leadership to master {}", raft_calls::transfer(&store, target).await?))
+    }
+
+    async fn change_job(&self, command: Value, message: String) -> Result<String, HttpError> {
+        let response = self.call_driver(require(&self.request.parent, "parent")?, command).await?;
+        let is_unchanged = response["applied"]["changed"] == false;
+        Ok(if is_unchanged { format!("job {} is unchanged", self.request.id) } else { message })
+    }
+
+    /// Has the driver edit and validate the job file, which the masters cannot parse, and then updates the driver.
+    async fn scale_stream(&self, count: u32) -> Result<String, HttpError> {
+        let name = &self.request.id;
+        let get_spec = || self.app.applied_state.latest().registry.driver(name)?.spec.clone();
+        let before = get_spec();
+        let mut spec = before.clone();
+        let job = spec.as_mut().and_then(|spec| {
+            let variables = &mut spec.command.as_mut()?.environment.as_mut()?.variables;
+            variables.iter_mut().find(|variable| variable.name() == JOB_VARIABLE)?.value.as_mut()
+        });
+        let job = job.ok_or_else(|| self.unknown_driver(name))?;
+        let scaled = self.call_driver(name, json!({"scale": {"job": job, "count": count}})).await?;
+        match scaled {
+            Value::String(scaled) if get_spec() == before => *job = scaled,
+            _ => return Err(conflict(format!("stream {name} was changed meanwhile; retry"))),
+        }
+        if spec == before {
+            return Ok(format!("stream {name} is unchanged"));
+        }
+        self.submit(OperatorCall::UpdateDriver(call::UpdateDriver { spec, grace_ms: self.request.grace_ms }))
+            .await?;
+        Ok(format!("scaling stream {name} to {count}"))
+    }
+
+    /// Repeats a command under one idempotency key until the driver responds, and returns its result.
+    async fn call_driver(&self, name: &str, command: Value) -> Result<Value, HttpError> {
+        self.ensure_running(name)?;
+        let key = self.request.key.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        let body = Some(json!({"key": key, "command": command}).to_string().into());
+        let request = call::SendRequest { name: Some(name.to_owned()), body, ..Default::default() };
+        let deadline = Instant::now() + DRIVER_TIMEOUT;
+        while Instant::now() < deadline && self.app.role.borrow().is_leader() && !self.app.stop.is_cancelled()
+        {
+            let call = Call { send_request: Some(request.clone()), ..Call::default() };
+            let Some(response) = Box::pin(relay::send(self.app, self.caller, call)).await?.pop() else {
+                continue;
+            };
+            return match serde_json::from_slice::<Result<Value, Value>>(response.body()) {
+                Ok(result) => result.map_err(|rejection| from_rejection(&rejection)),
+                Err(_) => Err(unknown_outcome(&format!("driver {name} sent a malformed response"))),
+            };
+        }
+        Err(unknown_outcome(&format!("driver {name} is still working, or does not take requests")))
+    }
+
+    fn ensure_running(&self, name: &str) -> Result<(), HttpError> {
+        let registry = &self.app.applied_state.latest().registry;
+        let is_of_kind = match self.request.kind.as_str() {
+            "job" => job_driver::is_reserved(name),
+            _ => crate::monitor::is_stream(registry, name),
+        };
+        match registry.driver(name).filter(|_| is_of_kind && self.caller.viewer.sees_driver(registry, name)) {
+            Some(driver) if driver.state() == DriverState::DriverRunning => Ok(()),
+            Some(_) => Err(conflict(format!("driver {name} is not running; see `tepui drivers {name}`"))),
+            None => Err(self.unknown_driver(name)),
+        }
+    }
+
+    fn unknown_driver(&self, name: &str) -> HttpError {
+        HttpError::not_found(format!("there is no {} driver named {name:?}", self.request.kind))
+    }
+}
+
+/// Converts a driver's error, which is a text or an object that maps its kind to one.
+fn from_rejection(rejection: &Value) -> HttpError {
+    let (status, reason) = match rejection.as_object().and_then(|object| object.iter().next()) {
+        Some((kind, reason)) if kind == "not_found" => (StatusCode::NOT_FOUND, reason),
+        Some((kind, reason)) if kind == "invalid" => (StatusCode::BAD_REQUEST, reason),
+        Some((_, reason)) => (StatusCode::CONFLICT, reason),
+        None => (StatusCode::CONFLICT, rejection),
+    };
+    HttpError::new(status, redact_text(reason.as_str().unwrap_or("the driver rejected the request")))
+}
+
+fn require<'a, T>(field: &'a Option<T>, name: &str) -> Result<&'a T, HttpError> {
+    field.as_ref().ok_or_else(|| HttpError::bad_request(format!("expecting '{name}' to be present")))
+}
+
+fn conflict(reason: String) -> HttpError {
+    HttpError::new(StatusCode::CONFLICT, reason)
+}

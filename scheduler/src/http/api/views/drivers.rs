@@ -1,0 +1,174 @@
+//! Views of supervised drivers, and of the jobs and streams that they run.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tepui_http::HttpError;
+use tepui_proto::redact::Redact;
+use tepui_proto::restarts;
+use tepui_proto::tepui::operator::DriverState;
+use tepui_scheduler_core::authorization::{Action, Object};
+use tepui_scheduler_core::ids::TaskKey;
+use tepui_scheduler_core::master::drivers;
+use tepui_scheduler_core::registry::DriverRecord;
+use tokio::sync::Semaphore;
+
+use super::scope::{Amounts, Scope, get_webui_url, require_one, select_best, to_display_text};
+use super::{ViewRequest, ViewResult, get_text, merge};
+use crate::monitor::{Report, is_stream};
+use crate::view::{registers, tasks};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Keeps viewers from filling the mailbox through which a job's owner sends commands.
+static STATUS_PERMITS: Semaphore = Semaphore::const_new(64);
+
+fn list_visible(scope: &Scope) -> impl Iterator<Item = &Arc<DriverRecord>> {
+    scope.registry.drivers.values().filter(|driver| scope.viewer.sees_driver(&scope.registry, driver.name()))
+}
+
+/// Returns the name of the driver that subscribes with this framework ID.
+pub(super) fn find_by_framework<'a>(scope: &'a Scope, framework_id: &str) -> Option<&'a str> {
+    list_visible(scope).find(|driver| driver.framework_id == framework_id).map(|driver| driver.name())
+}
+
+fn find<'a>(scope: &'a Scope, kind: &str) -> Result<&'a Arc<DriverRecord>, HttpError> {
+    let text = scope.query.require_id()?;
+    let drivers =
+        list_visible(scope).filter(|driver| kind != "stream" || is_stream(&scope.registry, driver.name()));
+    let matches = select_best(text, drivers.map(|driver| (driver.name(), "", driver)));
+    require_one(kind, text, matches, |driver| driver.name().to_owned())
+}
+
+fn may_manage(scope: &Scope, driver: &DriverRecord) -> bool {
+    !driver.has_ended() && scope.allows(Action::ManageDrivers, &Object::driver(driver))
+}
+
+pub(super) fn list(scope: &Scope) -> ViewResult {
+    let (ended, active): (Vec<_>, Vec<_>) = list_visible(scope).partition(|driver| driver.has_ended());
+    let report = scope.report();
+    scope.query.list(active.iter().chain(&ended).map(|driver| to_row(scope, &report, driver)).collect())
+}
+
+fn to_row(scope: &Scope, report: &Report<'_>, driver: &DriverRecord) -> Value {
+    let to_optional = |text: &str| (!text.is_empty()).then(|| to_display_text(text));
+    let framework = scope.get_framework(&driver.framework_id.as_str().into());
+    json!({
+        "name": driver.name(),
+        "state": driver.state().as_str_name(),
+        "role": Object::driver(driver).role,
+        "owner": driver.principal(),
+        "generation": driver.generation,
+        "restarts": drivers::restarts(driver),
+        "is_stream": is_stream(&scope.registry, driver.name()),
+        "framework_id": framework.map(|_| &driver.framework_id),
+        "task_id": to_optional(&driver.task_id),
+        "agent_id": to_optional(&driver.agent_id),
+        "hostname": scope.get_hostname(&driver.agent_id),
+        "message": report.waiting_reason("driver", driver.name(), None).or_else(|| to_optional(&driver.message)),
+        "next_launch_in_ms": drivers::next_launch_in_ms(&scope.registry, driver),
+        "webui_url": framework.filter(|_| !driver.has_ended()).and_then(|record| get_webui_url(record)),
+    })
+}
+
+pub(super) fn describe(scope: &Scope) -> ViewResult {
+    let driver = find(scope, "driver")?;
+    let spec = driver.spec.to_redacted().unwrap_or_default();
+    let command =
+        spec.command.as_ref().map(|command| match command.shell() || command.arguments.is_empty() {
+            true => to_display_text(command.value()),
+            false => to_display_text(&command.arguments.join(" ")),
+        });
+    let attempts = driver.attempts.iter().map(|attempt| {
+        let agent_id = attempt.agent_id.as_ref().map(|id| id.value());
+        json!({
+            "generation": attempt.generation,
+            "task_id": attempt.task_id.as_ref().map(|id| id.value()),
+            "agent_id": agent_id,
+            "hostname": agent_id.and_then(|id| scope.get_hostname(id)),
+            "state": attempt.state.map(|_| attempt.state().as_str_name()),
+            "message": attempt.message.as_deref().map(to_display_text),
+            "started_at_ms": attempt.started_at_ms,
+            "ended_at_ms": attempt.ended_at_ms,
+        })
+    });
+    let fields = json!({
+        "command": command,
+        "resources": Amounts::from_messages(&spec.resources).to_json(),
+        "restarts_by_cause": restarts::by_cause(&driver.attempts),
+        "attempts": attempts.collect::<Value>(),
+    });
+    let actions = ["restart", "kill"].map(|action| (action, may_manage(scope, driver)));
+    let row = to_row(scope, &scope.report(), driver);
+    Ok(scope.to_detail(merge(row, fields), ("driver", driver.name(), None), &actions))
+}
+
+pub(super) fn describe_stream(scope: &Scope) -> ViewResult {
+    let driver = find(scope, "stream")?;
+    let stream = scope.report().stream(driver.name());
+    let stream =
+        stream.ok_or_else(|| HttpError::not_found(format!("no stream matches {:?}", driver.name())))?;
+    let may_manage = may_manage(scope, driver);
+    let may_request = may_manage && driver.state() == DriverState::DriverRunning;
+    let actions =
+        [("scale", may_request), ("savepoint", may_request), ("restart", may_manage), ("kill", may_manage)];
+    Ok(merge(stream, json!({"actions": scope.list_actions(&actions)})))
+}
+
+pub(super) fn collect_jobs(scope: &Scope) -> Result<Vec<Value>, HttpError> {
+    match scope.local {
+        Some(_) => Ok(scope.report().jobs()),
+        None => Err(HttpError::unavailable("only the leading master knows the jobs, and none responds")),
+    }
+}
+
+fn find_job(scope: &Scope) -> ViewResult {
+    let (text, parent, rows) = (scope.query.require_id()?, scope.query.get("parent"), collect_jobs(scope)?);
+    let rows = rows.iter().filter(|row| parent.is_none_or(|parent| row["driver"] == parent));
+    let matches = select_best(text, rows.map(|row| (get_text(row, "name"), "", row)));
+    let describe = |row: &&Value| format!("{} (driver {})", get_text(row, "name"), get_text(row, "driver"));
+    require_one("job", text, matches, describe).cloned()
+}
+
+pub(super) async fn describe_job(request: &ViewRequest<'_>) -> ViewResult {
+    let row = request.scan(find_job as fn(&Scope) -> ViewResult).await?;
+    let scope = Scope::new(request.app, &request.caller.viewer, &request.query);
+    let (name, driver) = (get_text(&row, "name"), scope.registry.driver(get_text(&row, "driver")));
+    let driver = driver.ok_or_else(|| HttpError::not_found(format!("no job matches {name:?}")))?;
+    let mut job = merge(row.clone(), json!({"framework_id": driver.framework_id}));
+    if let Some(status) = fetch_status(&scope, driver, name).await {
+        for field in ["version", "state", "counts"] {
+            job[field] = status["summary"][field].clone();
+        }
+        for field in ["failed_version", "runs", "endpoints", "events"] {
+            job[field] = status[field].clone();
+        }
+        let visible = status["tasks"].as_array().into_iter().flatten().filter(|task| {
+            let key = TaskKey::new(driver.framework_id.as_str(), get_text(task, "task_id"));
+            match tasks::find(&scope.registry, &key) {
+                Some(row) => scope.sees_task(row),
+                None => scope.allows(Action::ViewTasks, &Object::driver(driver)),
+            }
+        });
+        job["tasks"] = visible.cloned().collect();
+    } else {
+        job["error"] =
+            format!("job driver {0} did not respond; see `tepui drivers {0}`", driver.name()).into();
+    }
+    let is_over = matches!(get_text(&job, "state"), "stopping" | "stopped" | "succeeded" | "failed");
+    let may_stop = !is_over && may_manage(&scope, driver);
+    let may_scale = may_stop && job["kind"] == "service";
+    let actions = [("scale", may_scale), ("rollback", may_scale && job["version"] != 1), ("stop", may_stop)];
+    Ok(scope.to_detail(job, ("job", name, Some(driver.name())), &actions))
+}
+
+/// Asks a job driver for a job's status. The master writes the request, so the viewer needs no right to send any.
+async fn fetch_status(scope: &Scope, driver: &DriverRecord, name: &str) -> Option<Value> {
+    let _permit =
+        STATUS_PERMITS.try_acquire().ok().filter(|_| driver.state() == DriverState::DriverRunning)?;
+    let body = json!({"key": "", "command": {"status": {"name": name}}}).to_string();
+    let mut mailbox = scope.app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
+    let response = mailbox.send(scope.registry.epoch, body.as_bytes(), true)?;
+    let response = tokio::time::timeout(STATUS_TIMEOUT, response).await.ok()?.ok()?;
+    Some(registers::to_redacted_json(&response)?.pointer_mut("/Ok/status")?.take())
+}

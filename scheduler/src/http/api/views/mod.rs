@@ -1,0 +1,221 @@
+//! JSON views for the dashboard and the CLI, `GET /tepui/v1/view/NAME`.
+//!
+//! Every master serves them from an immutable copy of the state, filtered by the client's rights. A standby forwards
+//! those that need the leader's local state, and serves its own copy if the leader does not respond.
+//!
+//! ```text
+//! query     parameters, search, sorting, paging     scope   what the client sees; lookup by name or prefix
+//! agents    agents, reservations, offers            roles   roles and frameworks
+//! tasks     tasks                                   usage   statistics and files, fetched from agents
+//! drivers   drivers, jobs, streams
+//! ```
+
+mod agents;
+mod drivers;
+mod query;
+mod roles;
+mod scope;
+mod tasks;
+mod usage;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use tepui_http::HttpError;
+use tepui_scheduler_core::authorization::{Action, Object};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use self::query::Query;
+use self::scope::Scope;
+use crate::http::access::{Caller, endpoints, origin};
+use crate::http::response::{error, respond};
+use crate::http::{App, proxy};
+use crate::monitor::{EventQuery, ObjectFilter};
+use crate::runtime::timers::wall_ms;
+
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits the threads that scan the state. Separate from the render permits, so that dashboards do not delay metrics.
+static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
+
+type ViewResult = Result<Value, HttpError>;
+
+/// Each view's name, whether the leader knows more than a standby, and its parameters.
+const VIEWS: [(&str, bool, &str); 21] = [
+    ("cluster", true, "kind id parent"),
+    ("overview", true, ""),
+    ("events", true, "q sort order offset limit kind id parent severity after"),
+    ("agents", true, "q sort order offset limit state"),
+    ("agent", true, "id"),
+    ("frameworks", false, "q sort order offset limit state role"),
+    ("framework", true, "id"),
+    ("roles", true, "q sort order offset limit"),
+    ("role", true, "id"),
+    ("reservations", true, "q sort order offset limit role agent_id"),
+    ("tasks", false, "q sort order offset limit state role agent_id framework_id"),
+    ("task", true, "id parent"),
+    ("usage", false, "id parent"),
+    ("files", false, "q sort order offset limit id parent path"),
+    ("top", false, "q sort order offset limit role agent_id framework_id"),
+    ("drivers", true, "q sort order offset limit state role"),
+    ("driver", true, "id"),
+    ("jobs", true, "q sort order offset limit state role kind"),
+    ("job", true, "id parent"),
+    ("streams", true, "q sort order offset limit state"),
+    ("stream", true, "id"),
+];
+
+/// A request for a view.
+struct ViewRequest<'a> {
+    app: &'a Arc<App>,
+    caller: &'a Caller,
+    head: Parts,
+    query: Query,
+}
+
+/// Handles one request.
+pub(crate) async fn handle(app: &Arc<App>, request: Request, caller: &Caller) -> Result<Response, HttpError> {
+    if request.method() != Method::GET {
+        return Err(error::method_not_allowed("GET", request.method()));
+    }
+    let is_cross_origin = origin::is_cross_origin(&request);
+    let (head, _) = request.into_parts();
+    let requested = head.uri.path().split_once("/view/").map(|(_, name)| name.trim_end_matches('/'));
+    let Some((name, prefers_leader, parameters)) = VIEWS.into_iter().find(|view| Some(view.0) == requested)
+    else {
+        let names = VIEWS.map(|view| view.0).join(", ");
+        return Err(HttpError::not_found(format!("no such view; expecting one of {names}")));
+    };
+    let request = ViewRequest { app, caller, query: Query::parse(head.uri.query(), parameters)?, head };
+    let forwarded = if prefers_leader { request.forward().await } else { None };
+    let from_leader = forwarded.is_some() || app.applied_state.local().is_some();
+    let mut view = match forwarded {
+        Some(result) => result?,
+        None => request.render(name).await?,
+    };
+    if is_cross_origin && let Some(actions) = view.get_mut("actions") {
+        *actions = json!([]);
+    }
+    if view.get("leader").is_none() {
+        view["leader"] = app.replica.status().leader.into();
+    }
+    let envelope = json!({"now_ms": wall_ms(), "node_id": app.info.node_id, "from_leader": from_leader});
+    Ok(endpoints::to_response(&merge(view, envelope)))
+}
+
+impl ViewRequest<'_> {
+    /// Returns the leader's response, or `None` if this master must serve its own copy.
+    async fn forward(&self) -> Option<ViewResult> {
+        let mut role = self.app.role.clone();
+        let leader = proxy::find_leader(&role.borrow())?.to_owned();
+        let exchange =
+            proxy::send_to_leader(self.app, self.caller, &leader, &self.head, Bytes::new(), FORWARD_TIMEOUT);
+        let leader_change =
+            async { role.wait_for(|role| proxy::find_leader(role) != Some(&leader)).await.is_ok() };
+        let result = tokio::select! { result = exchange => result, _ = leader_change => return None };
+        match result {
+            Ok(view) if view["from_leader"] == true => Some(Ok(view)),
+            Err(error) if error.status().is_client_error() => Some(Err(error)),
+            _ => None,
+        }
+    }
+
+    async fn render(&self, name: &str) -> ViewResult {
+        let render: fn(&Scope) -> ViewResult = match name {
+            // This needs no scan, and must not wait for one.
+            "cluster" => {
+                return Ok(describe_cluster(&Scope::new(self.app, &self.caller.viewer, &self.query)));
+            }
+            "usage" => return usage::sample_task(self).await,
+            "files" => return usage::list_files(self).await,
+            "top" => return usage::rank(self).await,
+            "framework" => return roles::explain_framework(self).await,
+            "job" => return drivers::describe_job(self).await,
+            "overview" => |scope| Ok(scope.report().overview()),
+            "events" => list_events,
+            "agents" => agents::list,
+            "agent" => agents::describe,
+            "reservations" => agents::list_reservations,
+            "frameworks" => roles::list_frameworks,
+            "roles" => roles::list,
+            "role" => roles::describe,
+            "tasks" => tasks::list,
+            "task" => tasks::describe,
+            "drivers" => drivers::list,
+            "driver" => drivers::describe,
+            "jobs" => |scope| scope.query.list(drivers::collect_jobs(scope)?),
+            "streams" => |scope| scope.query.list(scope.report().streams()),
+            "stream" => drivers::describe_stream,
+            _ => return Err(HttpError::not_found("no such view")),
+        };
+        self.scan(render).await
+    }
+
+    /// Runs `work` on a blocking thread, with the state as of the end of the wait for one.
+    async fn scan<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Scope) -> Result<T, HttpError> + Send + 'static,
+    ) -> Result<T, HttpError> {
+        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, SCAN_PERMITS.acquire()).await else {
+            return Err(HttpError::unavailable("too many views are being rendered; retry later"));
+        };
+        let scope = Scope::new(self.app, &self.caller.viewer, &self.query);
+        self.caller.ensure_valid(&scope.registry)?;
+        let result = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work(&scope)
+        });
+        result.await.map_err(|_| respond::unavailable())?
+    }
+}
+
+fn to_object_filter(query: &Query) -> ObjectFilter<'_> {
+    ObjectFilter { kind: query.get("kind"), id: query.get("id"), parent: query.get("parent") }
+}
+
+fn describe_cluster(scope: &Scope) -> Value {
+    let voters = scope.app.replica.status().members.values().filter(|(_, is_voter)| *is_voter).count();
+    let may_transfer = voters > 1 && scope.allows(Action::ManageMasters, &Object::ANY);
+    let cluster = scope.report().cluster(to_object_filter(&scope.query));
+    merge(cluster, json!({"actions": scope.list_actions(&[("transfer", may_transfer)])}))
+}
+
+fn list_events(scope: &Scope) -> ViewResult {
+    let query = &scope.query;
+    if query.get("sort").is_some() {
+        return Err(HttpError::bad_request("events are always listed newest first; omit 'sort'"));
+    }
+    let events = scope.report().events(&EventQuery {
+        object: to_object_filter(query),
+        severity: query.get("severity"),
+        q: query.get("q"),
+        after: query.get("after"),
+        offset: query.offset,
+        limit: query.limit,
+    });
+    events.map_err(HttpError::bad_request)
+}
+
+/// Adds the fields of one JSON object to another.
+fn merge(mut object: Value, more: Value) -> Value {
+    if let (Some(fields), Value::Object(more)) = (object.as_object_mut(), more) {
+        fields.extend(more);
+    }
+    object
+}
+
+/// Returns a string field, or an empty string.
+fn get_text<'a>(object: &'a Value, field: &str) -> &'a str {
+    object[field].as_str().unwrap_or_default()
+}
+
+fn conflict(reason: String) -> HttpError {
+    HttpError::new(StatusCode::CONFLICT, reason)
+}

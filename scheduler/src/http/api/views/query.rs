@@ -1,0 +1,155 @@
+//! Query parameters of a view, and the search, filtering, sorting and paging that they select.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use tepui_http::HttpError;
+use tepui_proto::plain;
+
+use super::ViewResult;
+
+const DEFAULT_LIMIT: usize = 50;
+const MAX_LIMIT: usize = 1000;
+const MAX_SEARCH_WORDS: usize = 16;
+
+#[derive(Clone)]
+pub(super) struct Query {
+    parameters: BTreeMap<String, String>,
+    /// The words of `q`, in lowercase.
+    pub(super) words: Vec<String>,
+    pub(super) offset: usize,
+    pub(super) limit: usize,
+}
+
+/// What a row is sorted by.
+#[derive(Clone, Copy)]
+pub(super) enum SortKey<'a> {
+    Number(f64),
+    Text(&'a str),
+    /// Sorts last in both directions.
+    Absent,
+}
+
+impl Query {
+    /// Parses a query that may have the parameters in `known`, which spaces separate. Empty values count as absent.
+    pub(super) fn parse(text: Option<&str>, known: &str) -> Result<Query, HttpError> {
+        let mut parameters = BTreeMap::new();
+        for (name, value) in plain::pairs(text.unwrap_or_default()).filter(|(_, value)| !value.is_empty()) {
+            if !known.split(' ').any(|known| known == name) {
+                return Err(HttpError::bad_request(format!(
+                    "unknown parameter {name:?}; this view takes [{known}]"
+                )));
+            }
+            if parameters.insert(name.to_string(), value.into_owned()).is_some() {
+                return Err(HttpError::bad_request(format!("'{name}' is given more than once")));
+            }
+        }
+        let parse_number = |name: &str, default: usize, max: usize| {
+            let number = parameters.get(name).map_or(Some(default), |text| text.parse().ok());
+            let number = number.filter(|number| *number <= max);
+            number.ok_or_else(|| HttpError::bad_request(format!("'{name}' must be a number from 0 to {max}")))
+        };
+        let offset = parse_number("offset", 0, i32::MAX as usize)?;
+        let limit = parse_number("limit", DEFAULT_LIMIT, MAX_LIMIT)?;
+        if parameters.get("order").is_some_and(|order| order != "asc" && order != "desc") {
+            return Err(HttpError::bad_request("'order' must be asc or desc"));
+        }
+        let search = parameters.get("q").map_or("", String::as_str);
+        let words: Vec<String> = search.split_whitespace().map(str::to_lowercase).collect();
+        if words.len() > MAX_SEARCH_WORDS {
+            return Err(HttpError::bad_request(format!("'q' may have at most {MAX_SEARCH_WORDS} words")));
+        }
+        Ok(Query { parameters, words, offset, limit })
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.parameters.get(name).map(String::as_str)
+    }
+
+    pub(super) fn require_id(&self) -> Result<&str, HttpError> {
+        self.get("id").ok_or_else(|| HttpError::bad_request("expecting 'id' to be present"))
+    }
+
+    /// Returns whether every word of the search occurs in one of `texts`.
+    pub(super) fn matches(&self, texts: &[&str]) -> bool {
+        let text = texts.join(" ").to_lowercase();
+        self.words.iter().all(|word| text.contains(word))
+    }
+
+    /// Returns the indexes of the requested page's rows. Ties keep their order, so that pages do not overlap.
+    pub(super) fn select_page(&self, keys: &[SortKey<'_>]) -> Vec<usize> {
+        let is_descending = self.get("order") == Some("desc");
+        let direct = |order: Ordering| if is_descending { order.reverse() } else { order };
+        let rank = |key| match key {
+            SortKey::Number(_) => 0,
+            SortKey::Text(_) => 1,
+            SortKey::Absent => 2,
+        };
+        let compare = |a: &usize, b: &usize| {
+            let order = match (keys[*a], keys[*b]) {
+                (SortKey::Number(a), SortKey::Number(b)) => direct(a.total_cmp(&b)),
+                (SortKey::Text(a), SortKey::Text(b)) => direct(a.cmp(b)),
+                (a, b) => Ord::cmp(&rank(a), &rank(b)),
+            };
+            order.then(a.cmp(b))
+        };
+        let mut indexes: Vec<usize> = (0..keys.len()).collect();
+        let end = self.offset + self.limit;
+        if end < indexes.len() {
+            indexes.select_nth_unstable_by(end, compare);
+            indexes.truncate(end);
+        }
+        indexes.sort_unstable_by(compare);
+        indexes.split_off(self.offset.min(indexes.len()))
+    }
+
+    /// Filters, searches, sorts and pages rendered rows.
+    pub(super) fn list(&self, mut rows: Vec<Value>) -> ViewResult {
+        rows.retain(|row| self.includes(row));
+        self.sort_and_page(&rows)
+    }
+
+    pub(super) fn sort_and_page(&self, rows: &[Value]) -> ViewResult {
+        let keys = rows.iter().enumerate().map(|(index, row)| {
+            let Some(sort) = self.get("sort") else { return Ok(SortKey::Number(index as f64)) };
+            let objects = [row, &row["allocated"], &row["resources"], &row["counts"]];
+            let field = objects.into_iter().find_map(|object| object.get(sort));
+            field.map(to_sort_key).ok_or_else(|| {
+                HttpError::bad_request(format!("cannot sort by {sort:?}; expecting a field of the rows"))
+            })
+        });
+        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        let items: Value = self.select_page(&keys).into_iter().map(|index| rows[index].clone()).collect();
+        Ok(json!({"items": items, "total": rows.len()}))
+    }
+
+    fn includes(&self, row: &Value) -> bool {
+        let has_role =
+            |role| list_texts(&row["role"]).chain(list_texts(&row["roles"])).any(|own| own == role);
+        let texts = row.as_object().into_iter().flatten().flat_map(|(_, field)| list_texts(field));
+        self.get("state").is_none_or(|state| names_state(state, super::get_text(row, "state")))
+            && self.get("kind").is_none_or(|kind| row["kind"] == kind)
+            && self.get("role").is_none_or(has_role)
+            && (self.words.is_empty() || self.matches(&texts.collect::<Vec<_>>()))
+    }
+}
+
+/// Returns whether `text` names a state, in any case and with or without a prefix such as `TASK_`.
+pub(super) fn names_state(text: &str, state: &str) -> bool {
+    let short = state.trim_start_matches("TASK_").trim_start_matches("DRIVER_");
+    text.eq_ignore_ascii_case(state) || text.eq_ignore_ascii_case(short)
+}
+
+fn list_texts(field: &Value) -> impl Iterator<Item = &str> {
+    field.as_array().into_iter().flatten().chain([field]).filter_map(Value::as_str)
+}
+
+fn to_sort_key(field: &Value) -> SortKey<'_> {
+    match field {
+        Value::String(text) => SortKey::Text(text),
+        Value::Bool(flag) => SortKey::Number(f64::from(*flag)),
+        Value::Array(items) => items.first().map_or(SortKey::Absent, to_sort_key),
+        _ => field.as_f64().map_or(SortKey::Absent, SortKey::Number),
+    }
+}

@@ -1,0 +1,200 @@
+//! Views of tasks. Lists are filtered and sorted on the encoded rows, and only the requested page is decoded.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tepui_http::HttpError;
+use tepui_proto::job_driver;
+use tepui_proto::v1::{Task, TaskState, TaskStatus};
+use tepui_scheduler_core::authorization::Action;
+use tepui_scheduler_core::ids::DRIVERS_FRAMEWORK;
+use tepui_scheduler_core::registry::TaskRow;
+
+use super::query::{SortKey, names_state};
+use super::scope::{Amounts, Scope, get_framework_name, to_display_text};
+use super::{ViewResult, drivers, merge};
+use crate::monitor::{is_stream, task_health};
+use crate::view::tasks::{self, to_encoded};
+use crate::view::viewer::{framework_object, task_object};
+
+const MAX_PORTS: usize = 32;
+/// Later than any status, in Unix seconds.
+const FAR_FUTURE_S: f64 = 1e11;
+
+/// Returns the tasks that pass the query's filters and search, each with its framework's name.
+pub(super) fn select(scope: &Scope) -> Result<Vec<(&Arc<TaskRow>, &str)>, HttpError> {
+    let (query, agent) = (&scope.query, scope.find_filtered_agent()?);
+    let frameworks = match query.get("framework_id") {
+        // A driver's framework may not have subscribed yet.
+        Some(id) if drivers::find_by_framework(scope, id).is_some() => {
+            Vec::from_iter(scope.get_framework(&id.into()))
+        }
+        Some(text) => vec![scope.find_framework(text)?],
+        None => scope.list_frameworks().collect(),
+    };
+    let (state, role, get_hostname) = (query.get("state"), query.get("role"), scope.index_hostnames());
+    if let Some(text) = state.filter(|text| !is_state_filter(text)) {
+        let expected = "a task state, active, ended or unhealthy";
+        return Err(HttpError::bad_request(format!("unknown state {text:?}; expecting {expected}")));
+    }
+    let mut selected = Vec::new();
+    for framework in frameworks {
+        let name = get_framework_name(framework);
+        let is_match = |row: &TaskRow| {
+            let state = row.state().as_str_name().trim_start_matches("TASK_");
+            query.matches(&[
+                row.key.task.as_str(),
+                to_encoded(row).name(),
+                get_hostname(&row.agent),
+                name,
+                state,
+            ])
+        };
+        let rows = scope.list_tasks(&framework.id()).filter(|row| {
+            agent.as_ref().is_none_or(|agent| *agent == row.agent)
+                && state.is_none_or(|state| is_in_state(row, state))
+                && (role.is_none() || role == task_object(&scope.registry, row).role)
+                && (query.words.is_empty() || is_match(row))
+        });
+        selected.extend(rows.map(|row| (row, name)));
+    }
+    Ok(selected)
+}
+
+fn is_state_filter(text: &str) -> bool {
+    let name = format!("TASK_{}", text.to_ascii_uppercase().trim_start_matches("TASK_"));
+    matches!(text, "active" | "ended" | "unhealthy") || TaskState::from_str_name(&name).is_some()
+}
+
+fn is_in_state(row: &TaskRow, state: &str) -> bool {
+    match state {
+        "active" => !row.state().is_terminal(),
+        "ended" => row.state().is_terminal(),
+        "unhealthy" => !row.state().is_terminal() && task_health(row) == Some(false),
+        _ => names_state(state, row.state().as_str_name()),
+    }
+}
+
+pub(super) fn list(scope: &Scope) -> ViewResult {
+    let (rows, sort, get_hostname) = (select(scope)?, scope.query.get("sort"), scope.index_hostnames());
+    let to_number = |number: Option<f64>| number.map_or(SortKey::Absent, SortKey::Number);
+    let mut keys = Vec::with_capacity(rows.len());
+    for (row, framework_name) in &rows {
+        keys.push(match sort {
+            // Active tasks first, then the newest.
+            None => {
+                let age = FAR_FUTURE_S - to_encoded(row).timestamps().last().unwrap_or(FAR_FUTURE_S);
+                SortKey::Number(if row.state().is_terminal() { age + FAR_FUTURE_S } else { age })
+            }
+            Some("task_id") => SortKey::Text(row.key.task.as_str()),
+            Some("name") => SortKey::Text(to_encoded(row).name()),
+            Some("state") => SortKey::Text(row.state().as_str_name()),
+            Some("framework_id") => SortKey::Text(row.key.framework.as_str()),
+            Some("framework_name") => SortKey::Text(framework_name),
+            Some("agent_id") => SortKey::Text(row.agent.as_str()),
+            Some("hostname") => SortKey::Text(get_hostname(&row.agent)),
+            Some("role") => task_object(&scope.registry, row).role.map_or(SortKey::Absent, SortKey::Text),
+            Some("healthy") => to_number(task_health(row).map(f64::from)),
+            Some("started_ms") => to_number(to_encoded(row).timestamps().next()),
+            Some("updated_ms") => to_number(to_encoded(row).timestamps().last()),
+            Some(name @ ("cpus" | "mem" | "disk" | "gpus")) => {
+                SortKey::Number(to_encoded(row).sum_scalar(name))
+            }
+            Some(other) => {
+                let expected = "a field such as name, state, hostname, updated_ms, cpus or mem";
+                return Err(HttpError::bad_request(format!(
+                    "cannot sort by {other:?}; expecting {expected}"
+                )));
+            }
+        });
+    }
+    let items: Value =
+        scope.query.select_page(&keys).into_iter().map(|index| to_row(scope, rows[index].0)).collect();
+    Ok(json!({"items": items, "total": rows.len()}))
+}
+
+pub(super) fn to_row(scope: &Scope, row: &TaskRow) -> Value {
+    let task = tasks::task(row).unwrap_or_default();
+    let framework = scope.get_framework(&row.key.framework);
+    json!({
+        "task_id": row.key.task.as_str(),
+        "name": to_display_text(task.name()),
+        "state": row.state().as_str_name(),
+        "healthy": task_health(row),
+        "live": !row.state().is_terminal(),
+        "framework_id": row.key.framework.as_str(),
+        "framework_name": framework.map(|record| to_display_text(get_framework_name(record))),
+        "agent_id": row.agent.as_str(),
+        "hostname": scope.get_hostname(row.agent.as_str()),
+        "role": task_object(&scope.registry, row).role,
+        "resources": Amounts::from_messages(&task.resources).to_json(),
+        "ports": list_ports(&task),
+        "started_ms": task.statuses.first().and_then(get_time_ms),
+        "updated_ms": task.statuses.last().and_then(get_time_ms),
+        "message": task.statuses.last().and_then(|status| status.message.as_deref()).map(to_display_text),
+    })
+}
+
+fn get_time_ms(status: &TaskStatus) -> Option<u64> {
+    status.timestamp.map(|seconds| (seconds * 1000.0) as u64)
+}
+
+/// Returns the host ports, with the names that the task's discovery information gives them.
+fn list_ports(task: &Task) -> Value {
+    let resources = task.resources.iter().filter(|resource| resource.name() == "ports");
+    let ranges = resources.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
+    let ports = ranges.flat_map(|range| range.begin()..=range.end()).take(MAX_PORTS).map(|number| {
+        let mut named = task.discovery.iter().flat_map(|info| &info.ports).flat_map(|ports| &ports.ports);
+        let name =
+            named.find(|port| u64::from(port.number()) == number).and_then(|port| port.name.as_deref());
+        json!({"port": number, "name": name})
+    });
+    ports.collect()
+}
+
+pub(super) fn describe(scope: &Scope) -> ViewResult {
+    let row = scope.find_task()?;
+    let (task, key) = (tasks::task(row).unwrap_or_default(), &row.key);
+    let statuses = task.statuses.iter().map(|status| {
+        json!({
+            "at_ms": get_time_ms(status),
+            "state": status.state().as_str_name(),
+            "healthy": status.healthy,
+            "reason": status.reason.map(|_| status.reason().as_str_name()),
+            "message": status.message.as_deref().map(to_display_text),
+        })
+    });
+    let image = task.container.as_ref().and_then(|container| match &container.docker {
+        Some(docker) => docker.image.as_deref(),
+        None => container.mesos.as_ref()?.image.as_ref()?.docker.as_ref()?.name.as_deref(),
+    });
+    let labels = task.labels.iter().flat_map(|labels| &labels.labels);
+    let fields = json!({
+        "user": task_object(&scope.registry, row).user.filter(|user| !user.is_empty()),
+        "image": image,
+        "executor_id": task.executor_id.as_ref().map(|id| id.value()),
+        "labels": labels.map(|label| (label.key(), to_display_text(label.value()))).collect::<Value>(),
+        "owner": find_owner(scope, row),
+        "statuses": statuses.collect::<Value>(),
+        "kill_requested": row.kill_requested,
+    });
+    let may_kill = !row.state().is_terminal()
+        && key.framework.as_str() != DRIVERS_FRAMEWORK
+        && framework_object(&scope.registry, &key.framework)
+            .is_some_and(|object| scope.allows(Action::TeardownFrameworks, &object));
+    let object = ("task", key.task.as_str(), Some(key.framework.as_str()));
+    Ok(scope.to_detail(merge(to_row(scope, row), fields), object, &[("kill", may_kill)]))
+}
+
+/// Returns the job, stream or driver that a task belongs to.
+fn find_owner(scope: &Scope, row: &TaskRow) -> Option<Value> {
+    let (kind, id, parent) = match row.key.framework.as_str() {
+        DRIVERS_FRAMEWORK => ("driver", row.key.task.as_str().rsplit_once(".g")?.0, None),
+        framework => match drivers::find_by_framework(scope, framework)? {
+            driver if job_driver::is_reserved(driver) => ("job", to_encoded(row).name(), Some(driver)),
+            driver if is_stream(&scope.registry, driver) => ("stream", driver, None),
+            driver => ("driver", driver, None),
+        },
+    };
+    Some(json!({"kind": kind, "id": id, "name": id, "parent": parent}))
+}

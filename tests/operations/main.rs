@@ -1,0 +1,7 @@
+//! Tests of what operators work with, on real processes: the dashboard, the command line and recovery procedures.
+
+mod api;
+mod command_line;
+mod dashboard;
+mod health;
+mod second_day;
