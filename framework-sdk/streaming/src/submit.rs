@@ -24,6 +24,8 @@ use crate::savepoint::Savepoint;
 /// Resources of a driver. It computes little, but holds the open windows in memory.
 const DRIVER_CPUS: f64 = 0.5;
 const DRIVER_MEM_MIB: u64 = 128;
+/// Fits a million short keys in two windows.
+const KEYED_DRIVER_MEM_MIB: u64 = 384;
 const LEASE_MS: u64 = 10_000;
 const BACKOFF_INITIAL_MS: u64 = 200;
 const BACKOFF_MAX_MS: u64 = 10_000;
@@ -49,7 +51,7 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         name: Some(job.name.clone()),
         role: Some(job.role.clone()),
         command: Some(attach_program(job, command)),
-        resources: scalars(DRIVER_CPUS, DRIVER_MEM_MIB),
+        resources: scalars(DRIVER_CPUS, default_mem_mib(job)),
         supervise: Some(Supervise {
             policy: Some(supervise::Policy::OnFailure as i32),
             max_restarts: Some(MAX_RESTARTS),
@@ -62,6 +64,11 @@ pub fn driver_spec(job: &Job) -> Result<DriverSpec, JobError> {
         labels: vec![final_exit::label(&[EXIT_DATA])],
         ..DriverSpec::default()
     })
+}
+
+fn default_mem_mib(job: &Job) -> u64 {
+    let has_keys = job.deduplicate.is_some() || job.aggregate.as_ref().is_some_and(|a| !a.keys.is_empty());
+    if has_keys { job.driver_max_mem_mib.clamp(DRIVER_MEM_MIB, KEYED_DRIVER_MEM_MIB) } else { DRIVER_MEM_MIB }
 }
 
 /// Configures `spec`, the driver of `job`, to start from the savepoint in `dir`, which every agent must be able to
@@ -110,6 +117,20 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
     }
     environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
     Ok(Some(dir.to_owned()))
+}
+
+/// Lowers the default resources of `spec` to those of release 0.1.0 if the job was submitted with them, so that
+/// submitting it again stays idempotent. Call it before [`inherit_memory`], unless the user has chosen the resources.
+///
+/// # Errors
+/// If no leading master responds.
+pub async fn inherit_default_resources(client: &Client, spec: &mut DriverSpec) -> anyhow::Result<()> {
+    let mut drivers = client.get_drivers(Some(spec.name())).await.context("look up the driver")?;
+    let previous = drivers.pop().and_then(|driver| driver.spec);
+    if previous.is_some_and(|previous| memory::initial_mem_mib(&previous) == DRIVER_MEM_MIB) {
+        spec.resources = scalars(DRIVER_CPUS, DRIVER_MEM_MIB);
+    }
+    Ok(())
 }
 
 /// Carries over the memory that the job's driver has grown to, unless `spec` asks for another amount than the previous

@@ -27,10 +27,14 @@ impl SlotRunner {
         let fail =
             |offset, error: &dyn Display| source_failure(bad_record(source, &range.file, offset, error));
         let (mut found, mut ignored) = (0, 0);
-        for record in decoder.by_ref() {
+        while let Some(record) = decoder.next() {
             found += 1;
             let processed = match record.decoded {
-                Decoded::Row(row) => self.process_row(row, task, progress),
+                Decoded::Row(mut row) => {
+                    let processed = self.process_values(&mut row.values, row.event_ms, task, progress);
+                    decoder.recycle(row.values);
+                    processed
+                }
                 Decoded::Bad(error) => Err(decode_error(error)),
                 Decoded::Fatal(error) => return Err(fail(record.offset, &error)),
                 Decoded::Ignored => {

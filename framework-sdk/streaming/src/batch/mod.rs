@@ -1,4 +1,4 @@
-//! Micro-batches: planning, slot execution and commit. Every decision here is a pure function of the register.
+//! Micro-batches: planning, slot execution and commit. Every decision here is a pure function of its inputs.
 //!
 //! ```text
 //! plan.rs          plans what the next batch reads (pure)
@@ -11,6 +11,7 @@
 //! dead_letters.rs  stores a slot's bad and late records
 //! commit.rs        slot results → next register (pure)
 //! backpressure.rs  back-pressure: the size limit of the next batch (pure)
+//! pacing.rs        larger batches without a pause while there is a backlog (pure)
 //! ```
 
 pub(crate) mod backpressure;
@@ -19,7 +20,9 @@ mod commit;
 mod dead_letters;
 mod file_records;
 pub(crate) mod messages;
+pub(crate) mod pacing;
 mod plan;
+mod samples;
 pub(crate) mod screen;
 pub(crate) mod slot;
 mod task;

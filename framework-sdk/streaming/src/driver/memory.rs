@@ -144,6 +144,11 @@ fn mem_mib(resources: &[v1::Resource]) -> u64 {
     Resources::from_proto(resources).map_or(0, |resources| resources.scalar("mem").0.unsigned_abs() / 1000)
 }
 
+/// Returns the memory that a driver had before any growth.
+pub(crate) fn initial_mem_mib(spec: &DriverSpec) -> u64 {
+    submitted_mem_mib(spec).unwrap_or_else(|| mem_mib(&spec.resources))
+}
+
 fn submitted_mem_mib(spec: &DriverSpec) -> Option<u64> {
     spec.labels.iter().find(|label| label.key() == SUBMITTED_MEM_LABEL)?.value().parse().ok()
 }

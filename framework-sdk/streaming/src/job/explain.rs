@@ -91,9 +91,19 @@ impl Job {
         add("sink", describe_sink(&self.sink));
         add("state", self.checkpoint.path.display().to_string());
         let interval = format_duration(self.batch.interval.as_millis());
+        let grows = !self.has_max_records && crate::batch::pacing::can_grow(self);
+        let backlog = match (self.has_batch_interval, grows) {
+            (true, false) => "",
+            (true, true) => "; larger with a backlog",
+            (false, false) => "; sooner with a backlog",
+            (false, true) => "; sooner and larger with a backlog",
+        };
         add(
             "batches",
-            format!("every {interval}, at most {} records, in {} slots", self.batch.max_records, self.slots),
+            format!(
+                "every {interval}, at most {} records, in {} slots{backlog}",
+                self.batch.max_records, self.slots
+            ),
         );
         let Executors { count, cpus, mem_mib } = self.executors;
         add("executors", format!("{count}, each with {cpus} cpus and {mem_mib} MiB, in role {}", self.role));

@@ -41,7 +41,7 @@ pub use file::read_job_text;
 pub(crate) use functions::{CallError, CallResult, Function, FunctionRegistry};
 pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
-pub(crate) use parse::validate::MAX_COLUMNS;
+pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;

@@ -57,6 +57,10 @@ pub struct Job {
     pub sink: Sink,
     pub checkpoint: Checkpoint,
     pub batch: Batch,
+    /// The job file sets `batch.interval_ms`, which then also holds with a backlog.
+    pub(crate) has_batch_interval: bool,
+    /// The job file sets `batch.max_records`, which then also holds with a backlog.
+    pub(crate) has_max_records: bool,
     pub executors: Executors,
     /// Memory limit up to which a driver that runs out of memory is relaunched with more.
     pub driver_max_mem_mib: u64,
@@ -236,7 +240,7 @@ pub struct Projection {
 
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// Shortest time between the starts of two batches.
+    /// Shortest time between the starts of two batches. A backlog overrides the default of this and `max_records`.
     pub interval: Duration,
     pub max_records: u64,
     /// Uncompressed bytes.

@@ -22,7 +22,7 @@ use crate::infer::check_input;
 use crate::job::{Job, edit, read_job_text};
 use crate::submit::{
     attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable, find_previous,
-    inherit_memory, inherit_savepoint, upload_program,
+    inherit_default_resources, inherit_memory, inherit_savepoint, upload_program,
 };
 
 /// How long to look for a leading master.
@@ -162,6 +162,7 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     for message in attach_files(&client, &mut spec, &files, !args.clear_files).await? {
         print_stderr(&message);
     }
+    inherit_default_resources(&client, &mut spec).await?;
     inherit_memory(&client, &mut spec).await?;
     if args.from.is_none()
         && let Some(dir) = inherit_savepoint(&client, &mut spec).await?

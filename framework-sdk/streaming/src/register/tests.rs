@@ -15,42 +15,40 @@ use crate::source::FilePosition;
 use crate::stall::{StallReason, StallTracker};
 use crate::storage::StorageLocation;
 
-const DASHBOARD_SCRIPT: &str = include_str!("../../../../scheduler/dashboard/app.js");
-
-/// The expressions with which the dashboard reads a job's register, and the JSON pointers of what they read.
-const DASHBOARD_READS: [(&str, &str); 32] = [
-    ("value.job", "/job"),
-    ("value.finished", "/finished"),
-    ("value.guarantee", "/guarantee"),
-    ("value.trouble", "/trouble"),
-    ("value.warning", "/warning"),
-    ("value.notes", "/notes/0"),
-    ("value.source", "/source"),
-    ("register.source_kind", "/source_kind"),
-    ("value.unread_bytes", "/unread_bytes"),
-    ("value.driver?.address", "/driver/address"),
-    ("value.plan.batch", "/plan/batch"),
-    ("value.plan.records", "/plan/records"),
-    ("value.totals?.records", "/totals/records"),
-    ("committed.batch", "/committed/batch"),
-    ("committed.watermark_ms", "/committed/watermark_ms"),
-    ("committed.position", "/committed/position"),
-    ("at?.offset", "/committed/position/t-0/offset"),
-    ("at?.size", "/committed/position/t-0/size"),
-    ("at.done", "/committed/position/t-0/done"),
-    ("state.shards", "/committed/state/shards"),
-    ("shard?.base", "/committed/state/shards/0/base/bytes"),
-    ("state.deltas", "/committed/state/deltas/0/bytes"),
-    ("recent[0]?.batch", "/stats/0/batch"),
-    ("one.records", "/stats/0/records"),
-    ("one.ms", "/stats/0/ms"),
-    ("one.delay_ms", "/stats/0/delay_ms"),
-    ("one.commit_ms", "/stats/0/commit_ms"),
-    ("one.at", "/stats/0/at"),
-    ("\"watermark_lag_ms\"", "/stats/0/watermark_lag_ms"),
-    ("\"ahead\"", "/stats/0/ahead"),
-    ("\"ahead_bytes\"", "/stats/0/ahead_bytes"),
-    ("\"state_bytes\"", "/stats/0/state_bytes"),
+/// The JSON pointers of the fields that released clients read from a job's register.
+const RELEASED_FIELDS: [&str; 32] = [
+    "/job",
+    "/finished",
+    "/guarantee",
+    "/trouble",
+    "/warning",
+    "/notes/0",
+    "/source",
+    "/source_kind",
+    "/unread_bytes",
+    "/driver/address",
+    "/plan/batch",
+    "/plan/records",
+    "/totals/records",
+    "/committed/batch",
+    "/committed/watermark_ms",
+    "/committed/position",
+    "/committed/position/t-0/offset",
+    "/committed/position/t-0/size",
+    "/committed/position/t-0/done",
+    "/committed/state/shards",
+    "/committed/state/shards/0/base/bytes",
+    "/committed/state/deltas/0/bytes",
+    "/stats/0/batch",
+    "/stats/0/records",
+    "/stats/0/ms",
+    "/stats/0/delay_ms",
+    "/stats/0/commit_ms",
+    "/stats/0/at",
+    "/stats/0/watermark_lag_ms",
+    "/stats/0/ahead",
+    "/stats/0/ahead_bytes",
+    "/stats/0/state_bytes",
 ];
 
 /// Returns the stored form of a register in which every field is set.
@@ -155,18 +153,18 @@ fn the_driver_writes_every_field_of_the_stream_status() {
 }
 
 #[test]
-fn the_driver_writes_every_field_that_the_dashboard_reads() {
+fn the_driver_writes_every_field_that_released_clients_read() {
     let stored: Value = serde_json::from_slice(&encode_full_register()).unwrap();
-    for (expression, pointer) in DASHBOARD_READS {
-        assert!(DASHBOARD_SCRIPT.contains(expression), "app.js does not read {expression}");
+    for pointer in RELEASED_FIELDS {
         assert!(
             stored.pointer(pointer).is_some_and(|field| !field.is_null()),
             "the driver does not write {pointer}"
         );
     }
-    for key in [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY] {
-        assert!(DASHBOARD_SCRIPT.contains(&format!("\"{key}\"")), "app.js does not read the register {key}");
-    }
+    assert_eq!(
+        [REGISTER_KEY, HISTORY_KEY, LAGS_KEY, WAITING_KEY],
+        ["stream", "history", "history-lags", "waiting"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,6 +178,6 @@ async fn a_reported_stall_reaches_its_readers() {
     assert_eq!(note.current_reason(DriverState::DriverRunning, 4), Some("its sink: full"));
     let stored: Value = serde_json::from_slice(&bytes).unwrap();
     for key in ["generation", "for"] {
-        assert!(stored.get(key).is_some() && DASHBOARD_SCRIPT.contains(&format!("waiting?.{key}")), "{key}");
+        assert!(stored.get(key).is_some(), "{key}");
     }
 }

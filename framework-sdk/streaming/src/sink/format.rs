@@ -12,6 +12,8 @@ pub(crate) struct EncodedRows {
     /// Used instead of `text` for Parquet.
     pub(crate) columns: ColumnBuffers,
     pub(crate) rows: u64,
+    /// The last time in each of the first two CSV columns, and its text. Window bounds repeat in every row.
+    last_times: [Option<(i64, String)>; 2],
 }
 
 /// Encodes rows one at a time. A CSV or TSV file starts with a header line.
@@ -44,9 +46,9 @@ impl RowEncoder {
             SinkFormat::Csv | SinkFormat::Tsv => {
                 let delimiter = if self.format == SinkFormat::Csv { b',' } else { b'\t' };
                 if file.rows == 1 {
-                    write_csv_line(&self.header, delimiter, self.escapes_formulas, &mut file.text);
+                    write_csv_line(&self.header, delimiter, self.escapes_formulas, file);
                 }
-                write_csv_line(row, delimiter, self.escapes_formulas, &mut file.text);
+                write_csv_line(row, delimiter, self.escapes_formulas, file);
             }
             SinkFormat::Lines => {
                 // Validation allows only one column.
@@ -82,7 +84,8 @@ pub(crate) fn rejection_reason(format: SinkFormat, value: &Value) -> Option<&'st
 }
 
 // Matches the output of the `csv` crate, but does not scan numbers and times for characters that need quoting.
-fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, text: &mut String) {
+fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, file: &mut EncodedRows) {
+    let EncodedRows { text, last_times, .. } = file;
     let start = text.len();
     for (index, value) in row.iter().enumerate() {
         if index > 0 {
@@ -96,6 +99,16 @@ fn write_csv_line(row: &[Value], delimiter: u8, escapes_formulas: bool, text: &m
                 text.push_str(&field.replace('"', "\"\""));
                 text.push('"');
             }
+            Value::Time(ms) if index < last_times.len() => match &mut last_times[index] {
+                Some((last_ms, formatted)) if last_ms == ms => text.push_str(formatted),
+                last => {
+                    let (last_ms, formatted) = last.get_or_insert_default();
+                    *last_ms = *ms;
+                    formatted.clear();
+                    value.write_text(formatted);
+                    text.push_str(formatted);
+                }
+            },
             _ => value.write_text(text),
         }
     }

@@ -7,7 +7,7 @@ mod tests;
 use super::format::FormatError;
 use crate::job::Source;
 use crate::time::{self, TimeParser};
-use crate::value::number::{MAX_NUMBER_BYTES, Separators};
+use crate::value::number::{MAX_NUMBER_BYTES, Separators, parse_plain_digits};
 use crate::value::{Column, Type, Value};
 
 /// One decoded record: the declared columns and its event time.
@@ -96,6 +96,43 @@ impl<'a> FieldParser<'a> {
         Ok(value)
     }
 
+    /// Like `parse_value`, but overwrites `value` and reuses its allocation.
+    #[inline(always)]
+    pub(crate) fn parse_into(
+        &self,
+        index: usize,
+        text: &str,
+        value: &mut Value,
+    ) -> Result<(), Box<DecodeError>> {
+        if !self.is_null(text) {
+            match (self.columns()[index].kind, &mut *value) {
+                (Type::Text, Value::Text(old)) => {
+                    old.clear();
+                    old.push_str(text);
+                    return Ok(());
+                }
+                (Type::Int, Value::Int(old)) => {
+                    if let Some(number) = parse_plain_digits(text) {
+                        *old = number;
+                        return Ok(());
+                    }
+                }
+                _ => {}
+            }
+        }
+        *value = self.parse_value(index, text)?;
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn is_null(&self, text: &str) -> bool {
+        // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
+        self.source
+            .null_values
+            .iter()
+            .any(|null| null.len() == text.len() && (text.is_empty() || null == text))
+    }
+
     /// Like `parse_value`, for formats such as JSON that define their own number syntax.
     pub(crate) fn parse_plain(&self, index: usize, text: &str) -> Result<Value, Box<DecodeError>> {
         self.parse(index, text, Separators::default())
@@ -104,9 +141,7 @@ impl<'a> FieldParser<'a> {
     // Without inlining, each level of calls copies the value through memory.
     #[inline(always)]
     fn parse(&self, index: usize, text: &str, separators: Separators) -> Result<Value, Box<DecodeError>> {
-        // An empty `String` has a dangling pointer, and on some CPUs `memcmp` on it is slow even with length 0.
-        let is_same = |null: &String| null.len() == text.len() && (text.is_empty() || null == text);
-        if self.source.null_values.iter().any(is_same) {
+        if self.is_null(text) {
             return Ok(Value::Null);
         }
         let kind = self.columns()[index].kind;
@@ -156,6 +191,7 @@ impl<'a> FieldParser<'a> {
     }
 
     /// Builds a row from `values` and extracts its event time.
+    #[inline]
     pub(crate) fn build_row(&self, values: Vec<Value>) -> Result<Row, Box<DecodeError>> {
         let event_ms =
             self.event_time.map(|index| self.read_event_time(index, &values[index])).transpose()?;

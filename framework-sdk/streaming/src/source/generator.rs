@@ -58,6 +58,7 @@ impl GeneratorEnumerator {
         Scan {
             chunks: if end == next { Vec::new() } else { vec![chunk] },
             exhausted: done,
+            has_backlog: end - next == count,
             ..Scan::default()
         }
     }

@@ -22,6 +22,8 @@ pub(crate) struct Scan {
     pub(crate) chunks: Vec<Chunk>,
     /// All available input has been read.
     pub(crate) exhausted: bool,
+    /// A limit ended the scan, so the next one need not wait for input.
+    pub(crate) has_backlog: bool,
     /// The position must be committed even if the scan has no records.
     pub(crate) must_commit: bool,
     /// Unique ID of the source, if it has one. Distinguishes it from another with the same name.

@@ -51,6 +51,15 @@ impl ScaledNumber {
     }
 }
 
+/// Parses 1 to 18 digits, which cannot overflow. This is the fast path for the most common integers.
+#[inline]
+pub(crate) fn parse_plain_digits(text: &str) -> Option<i64> {
+    if !(1..=18).contains(&text.len()) {
+        return None;
+    }
+    text.bytes().try_fold(0, |sum, byte| byte.is_ascii_digit().then(|| sum * 10 + i64::from(byte - b'0')))
+}
+
 /// Splits `text` after its leading digits.
 pub(crate) fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())

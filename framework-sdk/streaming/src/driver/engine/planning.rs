@@ -68,7 +68,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         } else {
             batch.max_records
         };
-        ScanLimits { records: records.clamp(1, batch.max_records), bytes: batch.max_bytes }
+        let records = self.pacer.adjust_limit(&self.setup.job, records.clamp(1, batch.max_records));
+        ScanLimits { records, bytes: batch.max_bytes }
     }
 
     /// Plans batch `batch`, and puts the file index that results from it into `extension`.
@@ -78,6 +79,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         scan: &Scan,
         extension: &mut RegisterExtension,
     ) -> Result<Option<Plan>, EngineError> {
+        self.pacer.record_scan(scan.has_backlog);
         let job = &self.setup.job;
         let Some(plan) = plan_next(batch, scan, job.slots, job.source.finite, now_ms()) else {
             return Ok(None);

@@ -27,7 +27,7 @@ const MAX_OPERATORS: usize = 32;
 pub(crate) const MAX_TABLES: usize = 16;
 /// Chosen so that the slots and state references of the largest job fit in the register.
 const MAX_SLOTS: u64 = 32;
-const MAX_BATCH_RECORDS: u64 = 1_000_000;
+pub(crate) const MAX_BATCH_RECORDS: u64 = 1_000_000;
 /// A batch with fewer records is hardly faster: its fixed cost dominates.
 const SMALL_BATCH_RECORDS: u64 = 100;
 const MAX_BATCH_BYTES: u64 = 256 << 20;
@@ -83,11 +83,12 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
     let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
-    let batch = root.section("batch", read_batch);
+    let (has_batch_interval, has_max_records, batch) =
+        root.section("batch", |s| (s.has("interval_ms"), s.has("max_records"), read_batch(s)));
     let executors = root.section("executors", |s| Executors {
         count: to_u32(s.integer("count", 2, 1, 1000)),
         cpus: s.number("cpus", 0.5, 0.01, 1024.0),
-        mem_mib: s.integer("mem", 128, 16, 1 << 22),
+        mem_mib: s.mebibytes("mem", 128, 16, 1 << 22),
     });
     if let Input::Received(receiver) = &source.input
         && u64::from(executors.count) < receiver.copies
@@ -97,7 +98,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
             format!("must be at least {}, the value of `source.copies`", receiver.copies),
         );
     }
-    let driver_max_mem_mib = root.section("driver", |s| s.integer("max_mem", 4096, 16, 1 << 22));
+    let driver_max_mem_mib = root.section("driver", |s| s.mebibytes("max_mem", 4096, 16, 1 << 22));
     let back_pressure = root.section("backpressure", |s| read_back_pressure(s, &batch));
     let supervision = root.section("supervision", restart::read_one_for_one);
     let binary = call::read_binary(&mut root);
@@ -116,6 +117,8 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         sink,
         checkpoint,
         batch,
+        has_batch_interval,
+        has_max_records,
         executors,
         driver_max_mem_mib,
         back_pressure,

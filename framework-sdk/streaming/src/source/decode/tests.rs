@@ -24,6 +24,21 @@ fn event_time(format: &str) -> String {
 }
 
 #[test]
+fn a_reused_value_does_not_affect_the_next() {
+    let long = ["999999999999999999", "9223372036854775807", "9223372036854775808"];
+    for kind in Type::ALL_NAMES {
+        let job = parse_job("null_values = ['', '99']", &format!("type = '{kind}'")).unwrap();
+        let parser = FieldParser::new(&job.source);
+        for text in ["", "99", "0", "007", "-1", " 2", "1.000", "1:", "x"].into_iter().chain(long) {
+            for mut value in [Value::Null, Value::Int(5), Value::Text("old".to_owned())] {
+                let reused = parser.parse_into(0, text, &mut value).ok().map(|()| value);
+                assert_eq!(reused, parser.parse_value(0, text).ok(), "`{text}` as {kind}");
+            }
+        }
+    }
+}
+
+#[test]
 fn separators_apply_only_where_they_are_well_placed() {
     let german = "decimal_comma = true\nthousands_separator = '.'";
     for (keys, text, expected) in [

@@ -185,6 +185,7 @@ impl FileEnumerator {
             }
         }
         scan.exhausted = is_complete && self.queue.is_empty();
+        scan.has_backlog = !self.queue.is_empty();
         scan.must_commit = self.index.needs_commit;
         scan.chunks.extend(self.tombstones(position, &scan));
         Ok(scan)

@@ -120,6 +120,7 @@ impl OpenFile {
         };
         let start = offset.max(layout.start);
         self.seek_to(start)?;
+        let mut is_reserved = false;
         let (mut ends, mut fields, mut end, mut at_end) = (Vec::new(), Vec::new(), 0, false);
         while (ends.len() as u64) < limits.records && (end as u64) < limits.bytes {
             let first = skip_line_breaks(&self.buffer, end);
@@ -149,6 +150,12 @@ impl OpenFile {
                 at_end = true;
                 break;
             } else {
+                // Growing the buffer step by step would copy it, and hold it twice meanwhile.
+                if !is_reserved && end >= READ_BYTES {
+                    let expected = limits.records.saturating_mul((end / ends.len() + 1) as u64 * 5 / 4);
+                    self.reserve(expected.min(limits.bytes) as usize);
+                    is_reserved = true;
+                }
                 self.fill(READ_BYTES)?;
             }
         }
@@ -204,10 +211,20 @@ impl OpenFile {
 
     /// Reads `count` more bytes, or up to the end.
     fn fill(&mut self, count: usize) -> Result<(), SourceError> {
-        self.buffer.reserve(count.min(MAX_HEAD_BYTES));
-        let read = self.content.by_ref().take(count as u64).read_to_end(&mut self.buffer);
+        self.reserve(count);
+        let read = match &mut self.content {
+            // Only a `File` reads into memory that has not been zeroed.
+            ContentReader::Plain(file) => file.take(count as u64).read_to_end(&mut self.buffer),
+            stream => stream.take(count as u64).read_to_end(&mut self.buffer),
+        };
         self.is_exhausted = read.map_err(SourceError::io(&self.name))? < count;
         Ok(())
+    }
+
+    /// Makes room for `count` more bytes, but not beyond the size of the file: a batch can hold many small ones.
+    fn reserve(&mut self, count: usize) {
+        let unread = self.opened.len().saturating_sub(self.offset + self.buffer.len() as u64);
+        self.buffer.reserve(count.min(usize::try_from(unread).unwrap_or(usize::MAX)));
     }
 
     fn consume(&mut self, count: usize) -> Vec<u8> {

@@ -63,6 +63,8 @@ pub(crate) struct RecordDecoder<'a> {
     groups: Option<CaptureLocations>,
     fields: Vec<FieldSpan>,
     unescaped: String,
+    /// The values of an earlier row, whose allocations the next one reuses.
+    spare: Vec<Value>,
 }
 
 impl<'a> RecordDecoder<'a> {
@@ -92,6 +94,7 @@ impl<'a> RecordDecoder<'a> {
             groups: layout.pattern.as_ref().map(|pattern| pattern.0.capture_locations()),
             fields: Vec::new(),
             unescaped: String::new(),
+            spare: Vec::new(),
         }
     }
 
@@ -106,6 +109,12 @@ impl<'a> RecordDecoder<'a> {
     /// Sets whether a total row is a bad record in a job that does not set `total_rows`.
     pub(crate) fn with_total_check(self, is_checked: bool) -> Self {
         if is_checked { self } else { Self { total_offset: OnceCell::from(None), ..self } }
+    }
+
+    /// Takes back the values of a row, in any state, so that the next CSV record needs no allocation.
+    #[inline]
+    pub(crate) fn recycle(&mut self, values: Vec<Value>) {
+        self.spare = values;
     }
 
     /// Intersects `absent` with the columns that no JSON record had.
@@ -220,12 +229,15 @@ impl<'a> RecordDecoder<'a> {
         if self.fields.len() != layout.width && !layout.dialect.ragged_rows && !self.has_legacy_trailer() {
             return Err(self.explain_field_count().into());
         }
-        let mut values = Vec::with_capacity(layout.origins.len());
-        for (index, origin) in layout.origins.iter().enumerate() {
+        let mut values = std::mem::take(&mut self.spare);
+        if values.len() != layout.origins.len() {
+            values.resize(layout.origins.len(), Value::Null);
+        }
+        for (index, (origin, value)) in layout.origins.iter().zip(&mut values).enumerate() {
             let field = match origin {
                 ColumnOrigin::Field(number) if *number < self.fields.len() => self.fields[*number],
                 _ => {
-                    values.push(self.read_partition(index)?);
+                    *value = self.read_partition(index)?;
                     continue;
                 }
             };
@@ -244,7 +256,7 @@ impl<'a> RecordDecoder<'a> {
                     &self.unescaped
                 }
             };
-            values.push(self.parser.parse_value(index, text)?);
+            self.parser.parse_into(index, text, value)?;
         }
         Ok(values)
     }

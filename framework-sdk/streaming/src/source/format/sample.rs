@@ -265,9 +265,13 @@ pub fn read_file_in_batches(
 ) -> Result<Vec<Result<Vec<Value>, String>>, SourceError> {
     let (mut file, mut rows) = (OpenFile::open(source, name, source.finite)?, Vec::new());
     while let Some(range) = file.read_next(ScanLimits { records: batch_records, bytes: MAX_SAMPLE_BYTES })? {
-        for record in RecordDecoder::new(source, name, &range) {
+        let mut decoder = RecordDecoder::new(source, name, &range);
+        while let Some(record) = decoder.next() {
             match record.decoded {
-                Decoded::Row(row) => rows.push(Ok(row.values)),
+                Decoded::Row(row) => {
+                    rows.push(Ok(row.values.clone()));
+                    decoder.recycle(row.values);
+                }
                 Decoded::Ignored => {}
                 Decoded::Bad(error) => rows.push(Err(error.to_string())),
                 Decoded::Fatal(error) => return Err(bad_record(source, name, record.offset, error)),

@@ -107,8 +107,17 @@ impl CsvSyntax {
         at
     }
 
-    // Most fields are too short for `memchr` to pay off.
+    // Most fields are too short for a call of `memchr` to pay off, so this compares the eight bytes of a word at once.
+    #[inline(always)]
     fn find_field_end(self, data: &[u8], mut at: usize) -> usize {
+        while let Some(bytes) = data[at..].first_chunk() {
+            let word = u64::from_le_bytes(*bytes);
+            let found = mark_byte(word, self.delimiter) | mark_byte(word, b'\r') | mark_byte(word, b'\n');
+            if found != 0 {
+                return at + found.trailing_zeros() as usize / 8;
+            }
+            at += 8;
+        }
         while at < data.len() && data[at] != self.delimiter && !matches!(data[at], b'\r' | b'\n') {
             at += 1;
         }
@@ -147,6 +156,14 @@ impl CsvSyntax {
         self.unescape(&text, &mut output);
         output
     }
+}
+
+/// Sets the high bit of the lowest byte of `word` that equals `byte`. Higher bytes may be marked wrongly.
+#[inline(always)]
+fn mark_byte(word: u64, byte: u8) -> u64 {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let difference = word ^ (ONES * u64::from(byte));
+    difference.wrapping_sub(ONES) & !difference & (ONES << 7)
 }
 
 pub(super) fn strip_bom(data: &[u8]) -> &[u8] {

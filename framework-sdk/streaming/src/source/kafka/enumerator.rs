@@ -180,7 +180,7 @@ fn plan(
         });
     }
     let must_commit = is_first_scan && topic.from == Begin::Latest && !chunks.is_empty();
-    Ok(Scan { chunks, exhausted, must_commit, ..Scan::default() })
+    Ok(Scan { chunks, exhausted, has_backlog: left == 0, must_commit, ..Scan::default() })
 }
 
 #[cfg(test)]

@@ -135,7 +135,15 @@ impl WalEnumerator {
         let unread = logs.iter().zip(&before).map(|((log, _), before)| log.end.saturating_sub(*before)).sum();
         chunks.extend(updates);
         chunks.extend(senders.into_updates());
-        Ok(Scan { chunks, must_commit, unread_bytes: Some(unread), stall_reason, ..Scan::default() })
+        let has_backlog = left.records == 0 || left.bytes == 0;
+        Ok(Scan {
+            chunks,
+            has_backlog,
+            must_commit,
+            unread_bytes: Some(unread),
+            stall_reason,
+            ..Scan::default()
+        })
     }
 
     /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
