@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::redact::redact_text;
 use crate::tepui::operator::DriverState;
+use crate::text::{escape_control, truncate};
 
 /// Key of the job's register, within the scope of the job's name. It can be read as a [`StreamStatus`].
 pub const REGISTER_KEY: &str = "stream";
@@ -19,6 +21,13 @@ pub const HISTORY_KEY: &str = "history";
 pub const LAGS_KEY: &str = "history-lags";
 /// Key of the register that holds the [`StallNote`].
 pub const WAITING_KEY: &str = "waiting";
+/// Key of the register that holds the [`StreamDetails`]. It contains input data, so it is not a status register.
+pub const DETAILS_KEY: &str = "details";
+
+/// Limits that keep [`StreamDetails`] within one register.
+const MAX_STEPS: usize = 48;
+const MAX_SAMPLES_PER_KIND: usize = 10;
+const MAX_TEXT_BYTES: usize = 300;
 
 /// Progress and health of a streaming job, as of the last write of its register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,12 +193,96 @@ impl StallNote {
     }
 }
 
+/// What the dashboard shows of a job besides its status.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StreamDetails {
+    /// The steps from source to sink, each as its kind and description.
+    pub pipeline: Vec<(String, String)>,
+    /// Number of executors that the job asks for.
+    pub executors: Option<u64>,
+    /// Resources of one executor, such as `cpus:1;mem:256`.
+    pub executor_resources: String,
+    /// The latest samples, oldest first.
+    pub samples: Vec<RecordSample>,
+}
+
+impl StreamDetails {
+    /// Appends a step. An overlong pipeline keeps its first steps and its last.
+    pub fn add_step(&mut self, kind: &str, description: &str) {
+        if self.pipeline.len() >= MAX_STEPS {
+            self.pipeline.truncate(MAX_STEPS - 2);
+            self.pipeline.push(("...".to_owned(), "further steps; see `tepui stream plan`".to_owned()));
+        }
+        self.pipeline.push((kind.to_owned(), abridge(description)));
+    }
+
+    /// Appends a sample, and drops the oldest of its kind beyond the limit.
+    pub fn add_sample(&mut self, sample: RecordSample) {
+        let mut same_kind =
+            (0..self.samples.len()).rev().filter(|index| self.samples[*index].kind == sample.kind);
+        if let Some(oldest) = same_kind.nth(MAX_SAMPLES_PER_KIND - 1) {
+            self.samples.remove(oldest);
+        }
+        self.samples.push(sample);
+    }
+}
+
+/// Why a record is not in a job's result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SampleKind {
+    /// Its window had closed.
+    Late,
+    /// It is invalid.
+    Bad,
+}
+
+/// An example of a late or bad record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordSample {
+    /// Late or bad.
+    pub kind: SampleKind,
+    /// The batch that read the record.
+    pub batch: u64,
+    /// What is wrong with it.
+    pub reason: String,
+    /// The start of the record.
+    pub record: String,
+}
+
+impl RecordSample {
+    /// Creates a sample with redacted and truncated texts, and without a batch.
+    #[must_use]
+    pub fn new(kind: SampleKind, reason: &str, record: &str) -> Self {
+        Self { kind, batch: 0, reason: abridge(reason), record: abridge(record) }
+    }
+}
+
+fn abridge(text: &str) -> String {
+    truncate(&escape_control(&redact_text(text)), MAX_TEXT_BYTES).into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn parse(text: &str) -> StreamStatus {
         serde_json::from_str(text).unwrap()
+    }
+
+    #[test]
+    fn the_largest_details_fit_in_a_register_and_keep_both_kinds_of_samples() {
+        let (mut details, text) = (StreamDetails::default(), "\"".repeat(1000));
+        for kind in [SampleKind::Late, SampleKind::Bad].into_iter().flat_map(|kind| [kind; 50]) {
+            details.add_step("filter", &text);
+            details.add_sample(RecordSample::new(kind, &text, &text));
+        }
+        assert_eq!((details.samples.len(), details.samples[9].kind), (20, SampleKind::Late));
+        assert!(serde_json::to_vec(&details).unwrap().len() < 64 << 10);
     }
 
     #[test]

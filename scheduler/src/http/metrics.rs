@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::http::{App, legacy};
+use crate::monitor::Report;
 use crate::runtime::read_view::ReadView;
 use crate::runtime::timers::wall_ms;
 use crate::stats::StateLabel;
@@ -26,6 +27,9 @@ pub(crate) fn render(app: &App, view: &ReadView) -> Bytes {
     sample(app, view);
     let mut text = String::new();
     let written = encode_registry(&mut text, &app.metrics.registry).and_then(|()| {
+        if let Some(viewer) = &view.viewer {
+            Report::new(app, viewer).write_metric(&mut text);
+        }
         text.push_str(&streams::render(&view.visible_registry(), to_gauge(wall_ms())));
         text.push_str(&exposition::render(&legacy::metrics_snapshot(app, view)));
         encode_eof(&mut text)

@@ -27,7 +27,7 @@ pub(crate) struct ReadView {
     /// Time since this replica was last known to have every committed entry; `None` if it never was.
     age: Option<Duration>,
     /// The client that the view is rendered for; `None` for the master's own use.
-    viewer: Option<Viewer>,
+    pub(crate) viewer: Option<Viewer>,
 }
 
 impl ReadView {

@@ -53,6 +53,7 @@ impl TransitionCounter {
                 count(&self.stats, &self.previous, &latest, key);
             }
         } else {
+            self.applied_state.pause_on_standby(&self.feed);
             self.stats.frameworks.clear();
             self.stats.principals.clear();
         }

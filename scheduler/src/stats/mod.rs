@@ -32,6 +32,8 @@ pub(crate) use principals::PrincipalStats;
 pub(crate) use prometheus::{Metrics, StateLabel};
 use registry_size::RegistrySize;
 
+use crate::monitor::Monitor;
+
 /// A task's new state, with the source and reason of the transition.
 type Transition = (TaskState, task_status::Source, Option<task_status::Reason>);
 
@@ -41,6 +43,7 @@ pub(crate) struct Stats {
     /// Task transitions by state, source and reason; bounded by the protocol's enums.
     transitions: Mutex<BTreeMap<Transition, u64>>,
     pub(crate) frameworks: FrameworkStats,
+    pub(crate) monitor: Monitor,
     pub(crate) principals: PrincipalStats,
     /// Time from an election until the master is serving, in milliseconds.
     fetch: SampleWindow,
@@ -58,6 +61,7 @@ impl Stats {
             transitions: Mutex::default(),
             frameworks: FrameworkStats::new(per_framework),
             principals: PrincipalStats::default(),
+            monitor: Monitor::default(),
             fetch: SampleWindow::default(),
             store: SampleWindow::default(),
             allocation: SampleWindow::default(),

@@ -38,4 +38,6 @@ pub use command::{Applied, Command, Rejection, Response};
 pub use io::{Config, Effect, Input, Write};
 pub use records::{RECORD_PREFIX, RecordError};
 pub use scheduler::JobScheduler;
-pub use status::{Counts, Endpoint, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary};
+pub use status::{
+    Counts, Endpoint, JobDemand, JobEvent, JobState, JobStatus, JobSummary, Plan, RunStatus, TaskSummary,
+};

@@ -14,6 +14,7 @@ use crate::job::Job;
 use crate::offers::{AgentOffer, OfferPool, count_fitting, select_resources};
 use crate::records::{PinRecord, TaskRecord, hash};
 use crate::spec::{JobKind, JobSpec, attribute_value};
+use crate::status::JobDemand;
 use crate::task_info::{self, TaskLaunch};
 use crate::tasks::{RETRY_INTERVAL_MS, format_task_id};
 use crate::volumes::take_volumes;
@@ -256,6 +257,19 @@ impl Job {
             demand.rejections.clear();
         }
         (demand.tasks, demand.key) = (tasks, key);
+    }
+
+    pub(crate) fn describe_demand(&self) -> Option<JobDemand> {
+        self.demand.key.as_ref().filter(|_| !self.record.purge)?;
+        let spec = &self.specs[&self.version_to_place()];
+        let pin = self.service.wanted.iter().find_map(|index| self.pins.get(index));
+        Some(JobDemand {
+            resources: spec.task.resources.clone(),
+            constraints: spec.task.constraints.iter().map(ToString::to_string).collect(),
+            gang_size: if spec.gang { self.demand.tasks } else { 1 },
+            per_agent: spec.per_agent,
+            agent_id: pin.filter(|pin| pin.volume_id.is_some()).map(|pin| pin.agent.clone()),
+        })
     }
 
     /// Returns why no offer has met the demand.

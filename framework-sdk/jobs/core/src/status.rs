@@ -1,5 +1,7 @@
 //! Views of jobs for users. Times are Unix milliseconds.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// State of a job or of one run.
@@ -52,6 +54,21 @@ pub struct JobSummary {
     /// Why tasks wait.
     pub waiting_reason: Option<String>,
     pub next_run_at_ms: Option<u64>,
+    /// Present while the job wants offers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub demand: Option<JobDemand>,
+}
+
+/// What a job needs for its next task. The leader compares it with quotas and with agents that make no offers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct JobDemand {
+    pub resources: BTreeMap<String, f64>,
+    pub constraints: Vec<String>,
+    /// Number of tasks that must start at once.
+    pub gang_size: u32,
+    pub per_agent: bool,
+    /// The agent that has the task's volumes.
+    pub agent_id: Option<String>,
 }
 
 /// Details of a job.

@@ -42,6 +42,7 @@ impl Job {
             counts,
             waiting_reason: waiting_reason.or_else(|| self.blocked_reason.clone()),
             next_run_at_ms: self.next_run_at_ms,
+            demand: self.describe_demand(),
         }
     }
 

@@ -222,7 +222,9 @@ fn read_ms(section: &mut Section<'_>, key: &str) -> Option<u64> {
 /// Reads a number of MiB, or a size such as `2GiB`.
 fn read_mb(section: &mut Section<'_>, key: &str) -> f64 {
     match section.peek(key).and_then(Value::as_str) {
-        Some(text) if text.ends_with("iB") => section.bytes(key, 0, 0, 1 << 50) as f64 / f64::from(1 << 20),
+        Some(text) if text.trim_end().ends_with(char::is_alphabetic) => {
+            section.bytes(key, 0, 0, 1 << 50) as f64 / f64::from(1 << 20)
+        }
         Some(_) => {
             section.reject(key, "expected a number of MiB such as 512, or a size such as \"2GiB\"");
             0.0

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use tepui_proto::tepui::agent_link::DiskFault;
 use tepui_proto::v1;
 
 use super::fleet::FleetCounters;
@@ -20,6 +21,8 @@ pub struct LocalView {
     pub inverse_offers: OrdMap<OfferId, Arc<v1::InverseOffer>>,
     /// The frameworks' responses to inverse offers.
     pub inverse_statuses: OrdMap<(AgentId, FrameworkId), Arc<v1::allocator::InverseOfferStatus>>,
+    /// Connected agents that get no new tasks because of their disk.
+    pub disk_faults: OrdMap<AgentId, Arc<DiskFault>>,
     pub counters: FleetCounters,
     pub metrics: LeaderMetrics,
     /// The static role list. Empty if all roles are allowed.
@@ -36,6 +39,7 @@ impl LocalView {
             && self.connected_frameworks.ptr_eq(&other.connected_frameworks)
             && self.inverse_offers.ptr_eq(&other.inverse_offers)
             && self.inverse_statuses.ptr_eq(&other.inverse_statuses)
+            && self.disk_faults.ptr_eq(&other.disk_faults)
     }
 }
 

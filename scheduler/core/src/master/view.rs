@@ -12,7 +12,7 @@ use tepui_proto::v1::master::{Response, response, response::Type};
 use tepui_proto::v1::master_info::{Capability, capability};
 
 use super::local_view::LocalView;
-use crate::ids::{AgentId, FrameworkId};
+use crate::ids::{AgentId, FrameworkId, TaskKey};
 use crate::registry::{AgentRecord, FrameworkRecord, LeaderRecord, Registry, TaskRow};
 use crate::status::time_info;
 
@@ -29,7 +29,7 @@ pub fn master_info(leader: &LeaderRecord) -> v1::MasterInfo {
         id: Some(leader.master_id.clone()),
         ip: Some(ip),
         port: Some(leader.port),
-        pid: Some(format!("master@{}:{}", leader.ip, leader.port)),
+        pid: Some(format!("master@{}", tepui_proto::address::join(&leader.ip, leader.port))),
         hostname: Some(leader.hostname.clone()),
         version: Some(leader.version.clone()),
         address: Some(v1::Address {
@@ -181,7 +181,7 @@ pub fn agent(
         agent_info: record.info.as_deref().cloned(),
         active: Some(registry.is_agent_connected(record) && !record.deactivated),
         version: Some(record.version.clone()),
-        pid: Some(format!("slave(1)@{}:{}", address.ip(), address.port())),
+        pid: Some(format!("slave(1)@{}", tepui_proto::address::join(address.ip(), address.port()))),
         registered_time: time(record.registered_wall_ms),
         reregistered_time: time(record.reregistered_wall_ms),
         total_resources: record.total().to_vec(),
@@ -261,6 +261,16 @@ fn tasks(registry: &Registry) -> response::GetTasks {
         result.completed_tasks.extend(history.iter().filter_map(|record| task_of(record)));
     }
     result
+}
+
+/// Returns the live tasks that differ between two registries, at a cost proportional to their number.
+pub fn changed_tasks<'a>(before: &'a Registry, after: &'a Registry) -> impl Iterator<Item = &'a TaskKey> {
+    crate::registry::changed_keys(&before.tasks, &after.tasks)
+}
+
+/// Returns the agents that differ between two registries.
+pub fn changed_agents<'a>(before: &'a Registry, after: &'a Registry) -> impl Iterator<Item = &'a AgentId> {
+    crate::registry::changed_keys(&before.agents, &after.agents)
 }
 
 fn task_of(row: &TaskRow) -> Option<v1::Task> {

@@ -42,6 +42,7 @@ impl Master {
             Some((Some(drain), _)) if drain.drained => NoOfferReason::AgentDrained,
             Some((Some(_), _)) => NoOfferReason::AgentDraining,
             Some((None, true)) => NoOfferReason::AgentDeactivated,
+            Some((None, false)) if self.view.disk_faults.contains_key(id) => NoOfferReason::AgentDiskFault,
             Some((None, false)) | None => NoOfferReason::AgentNotConnected,
         }
     }

@@ -1,0 +1,215 @@
+//! The monitor's background work: analyzes the latest state about once a second and publishes the results.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tepui_raft_store::Status;
+use tokio::task::{JoinError, spawn_blocking};
+
+use super::detect::tasks::TaskWatcher;
+use super::detect::{self, Inputs};
+use super::history::{self, Event, History};
+use super::jobs::{self, JobLists};
+use super::object::format_duration;
+use super::problem::{KINDS, Problem, Severity};
+use super::{events, lock, masters};
+use crate::http::App;
+use crate::runtime::read_view::ReadView;
+use crate::runtime::timers::wall_ms;
+
+const FILE_NAME: &str = "timeline.json";
+/// The pause after an analysis is a multiple of its duration, within these bounds.
+const PAUSE_FACTOR: u32 = 20;
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A replica that may be further behind than this does not sample the capacity.
+const MAX_STALENESS_MS: u64 = 10_000;
+
+/// Runs the monitor until the master stops.
+pub(crate) async fn run(app: Arc<App>, work_dir: PathBuf) {
+    tokio::select! {
+        result = analyze_periodically(&app, work_dir.join(FILE_NAME)) => {
+            if let Err(error) = result {
+                tracing::error!(%error, "the monitor has failed; its problems are stale until this master restarts");
+            }
+        }
+        () = masters::watch_leader(&app) => {}
+        () = jobs::poll_drivers(&app) => {}
+    }
+}
+
+async fn analyze_periodically(app: &Arc<App>, path: PathBuf) -> Result<(), JoinError> {
+    let mut analyzer = Box::new(Analyzer::new(app.clone(), path));
+    while !analyzer.is_stopping {
+        analyzer.is_stopping =
+            app.stop.run_until_cancelled(tokio::time::sleep(analyzer.pause)).await.is_none();
+        let status = app.replica.status();
+        let disk_problems = masters::check_disks(app, &status).await;
+        let analysis = spawn_blocking(move || {
+            if !analyzer.is_stopping {
+                analyzer.analyze(status, disk_problems);
+            }
+            analyzer.save();
+            analyzer
+        });
+        analyzer = analysis.await?;
+    }
+    Ok(())
+}
+
+struct Analyzer {
+    app: Arc<App>,
+    path: PathBuf,
+    /// The inputs of the previous analysis.
+    view: ReadView,
+    status: Status,
+    jobs: JobLists,
+    tasks: TaskWatcher,
+    tracker: ProblemTracker,
+    pause: Duration,
+    next_save: Instant,
+    has_save_failed: bool,
+    is_stopping: bool,
+}
+
+impl Analyzer {
+    fn new(app: Arc<App>, path: PathBuf) -> Self {
+        *lock(&app.stats.monitor.history) = History::load(&path);
+        Self {
+            view: app.read_view(),
+            status: app.replica.status(),
+            jobs: JobLists::new(),
+            tasks: TaskWatcher::default(),
+            tracker: ProblemTracker::default(),
+            pause: Duration::ZERO,
+            next_save: Instant::now(),
+            has_save_failed: false,
+            is_stopping: false,
+            app,
+            path,
+        }
+    }
+
+    fn analyze(&mut self, status: Status, mut found: Vec<Problem>) {
+        let (app, started, now_ms) = (&*self.app, Instant::now(), wall_ms());
+        let (monitor, view) = (&app.stats.monitor, app.read_view());
+        let (registry, jobs) = (&view.registry, lock(&monitor.jobs).clone());
+
+        let mut events = self.tasks.update(registry, now_ms);
+        events::compare_registries(&self.view.registry, registry, &mut events);
+        events::compare_members(&self.status, &status, &mut events);
+        events::compare_jobs(registry, &self.jobs, &jobs, &mut events);
+
+        let inputs = Inputs { registry, local: view.local.as_deref(), jobs: &jobs, now_ms };
+        found.extend(masters::check_leader(app, &status));
+        found.extend(masters::check_members(
+            &masters::list(&status, masters::find_leader(app, &status)),
+            now_ms,
+        ));
+        found.extend(detect::find_problems(inputs));
+        found.extend(self.tasks.find_problems(inputs));
+        let has_stepped_down = self.view.local.is_some() && view.local.is_none();
+        let problem_events = self.tracker.update(found, now_ms, has_stepped_down);
+        monitor.problems.store(Arc::new(self.tracker.list_open()));
+
+        let mut history = lock(&monitor.history);
+        if !registry.cluster_id.is_empty() && *history.cluster_id != *registry.cluster_id {
+            (history.cluster_id, history.applied_index, history.epoch) =
+                (registry.cluster_id.to_string(), 0, 0);
+        }
+        if self.view.applied_index < history.applied_index {
+            events.clear();
+        }
+        history.applied_index = history.applied_index.max(view.applied_index);
+        for election in take(&mut lock(&monitor.contact).elections) {
+            if election.epoch > history.epoch {
+                history.epoch = election.epoch;
+                events.push(events::describe_election(&election));
+            }
+        }
+        events.extend(problem_events);
+        history.record(events, now_ms);
+        if view.age_ms().is_some_and(|age_ms| age_ms < MAX_STALENESS_MS) {
+            history.sample_capacity(registry, now_ms);
+        }
+        drop(history);
+        (self.view, self.status, self.jobs) = (view, status, jobs);
+        self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+    }
+
+    fn save(&mut self) {
+        let mut history = lock(&self.app.stats.monitor.history);
+        if (!self.is_stopping && Instant::now() < self.next_save)
+            || !(take(&mut history.is_dirty) || self.has_save_failed)
+        {
+            return;
+        }
+        let bytes = serde_json::to_vec(&*history).unwrap_or_default();
+        drop(history);
+        let error = history::replace_file(&self.path, &bytes).err();
+        if let Some(error) = error.as_ref().filter(|_| !self.has_save_failed) {
+            tracing::warn!(path = %self.path.display(), %error, "failed to save the timeline; will retry");
+        }
+        (self.has_save_failed, self.next_save) = (error.is_some(), Instant::now() + SAVE_INTERVAL);
+    }
+}
+
+/// Follows problems over time: opens each after its delay, and resolves it when it is no longer found.
+#[derive(Default)]
+pub(super) struct ProblemTracker {
+    /// By position in `KINDS`, and key.
+    tracked: BTreeMap<(Option<usize>, String), TrackedProblem>,
+}
+
+struct TrackedProblem {
+    problem: Problem,
+    first_seen_ms: u64,
+    is_open: bool,
+}
+
+impl ProblemTracker {
+    /// A master that `has_stepped_down` loses sight of problems, which does not resolve them.
+    pub(super) fn update(&mut self, found: Vec<Problem>, now_ms: u64, has_stepped_down: bool) -> Vec<Event> {
+        let (mut before, mut events) = (take(&mut self.tracked), Vec::new());
+        for mut problem in found {
+            let kind = problem.kind;
+            let key = (KINDS.iter().position(|other| other.name == kind.name), problem.key.clone());
+            if self.tracked.contains_key(&key) {
+                continue;
+            }
+            let known = before.remove(&key);
+            let first_seen_ms = known.as_ref().map_or(now_ms, |known| known.first_seen_ms.min(now_ms));
+            let was_open = known.as_ref().is_some_and(|known| known.is_open);
+            problem.since_ms =
+                known.and_then(|known| known.problem.since_ms).or(problem.since_ms).or(Some(now_ms));
+            let is_open = was_open || now_ms - first_seen_ms >= kind.delay_ms;
+            if is_open && !was_open {
+                let message = format!("{}. {}", problem.what, problem.cause.without_quota().why);
+                events.push(Event::new(kind.name, kind.severity, problem.subject.clone(), &message));
+            }
+            self.tracked.insert(key, TrackedProblem { problem, first_seen_ms, is_open });
+        }
+        let ended = before.into_values().filter(|known| known.is_open && !has_stepped_down);
+        for TrackedProblem { problem, .. } in ended {
+            // It may have turned into another one, as when a disconnected agent becomes unreachable.
+            let mut successors =
+                (0..KINDS.len()).filter_map(|kind| self.tracked.get(&(Some(kind), problem.key.clone())));
+            if !successors.any(|other| other.first_seen_ms == now_ms) {
+                let duration_ms = now_ms.saturating_sub(problem.since_ms.unwrap_or(now_ms));
+                let message = format!("Resolved after {}: {}", format_duration(duration_ms), problem.what);
+                let mut event = Event::new("problem_resolved", Severity::Info, problem.subject, &message);
+                event.duration_ms = Some(duration_ms);
+                events.push(event);
+            }
+        }
+        events
+    }
+
+    pub(super) fn list_open(&self) -> Vec<Problem> {
+        self.tracked.values().filter(|known| known.is_open).map(|known| known.problem.clone()).collect()
+    }
+}

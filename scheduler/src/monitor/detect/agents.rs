@@ -1,0 +1,100 @@
+//! Problems of agents: lost connections, disk faults and drains that do not finish.
+
+use tepui_proto::drain::parse_notice_ms;
+use tepui_proto::tepui::agent_link::disk_fault;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::AgentRecord;
+
+use super::Inputs;
+use crate::monitor::object::{ObjectRef, Subject, count, quote};
+use crate::monitor::problem::{self, Cause, Problem};
+
+/// More lost agents than this probably have a common cause, and make one problem.
+const MAX_SEPARATE_AGENTS: usize = 5;
+/// Number of a draining agent's tasks that are decoded.
+const MAX_INSPECTED_TASKS: usize = 8;
+
+pub(super) fn find_problems(Inputs { registry, local, .. }: Inputs<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let is_drained = |agent: &AgentRecord| agent.drain.as_ref().is_some_and(|drain| drain.drained);
+    let lost = registry.agents.values().map(AsRef::as_ref);
+    let lost = lost.filter(|agent| !registry.is_agent_connected(agent) && !is_drained(agent));
+    let (unreachable, disconnected): (Vec<_>, Vec<_>) =
+        lost.partition(|agent| agent.unreachable_ms.is_some());
+    for agents in [unreachable, disconnected] {
+        let group_size = if agents.len() > MAX_SEPARATE_AGENTS { agents.len() } else { 1 };
+        problems.extend(agents.chunks(group_size).map(|group| describe_lost(registry, group)));
+    }
+    for (id, fault) in local.into_iter().flat_map(|local| &local.disk_faults) {
+        let Some(agent) = registry.agents.get(id) else { continue };
+        let free_space = "Free space on that host. The agent recovers by itself.";
+        let (predicate, remedy, program) = match fault.kind() {
+            disk_fault::Kind::Full => ("has a full disk", free_space, "df -h"),
+            disk_fault::Kind::NoInodes => ("has a full disk", free_space, "df -i"),
+            _ => (
+                "has a failing disk",
+                "Read the kernel's log on that host, and repair the disk.",
+                "findmnt -T",
+            ),
+        };
+        let why = format!("{} ({}). The agent gets no new tasks", fault.cause(), fault.path());
+        let cause = Cause::new(&why, remedy, &format!("{program} {}", quote(fault.path())));
+        problems.push(
+            Problem::new(problem::AGENT_DISK, Subject::agent(agent), predicate, cause)
+                .since(fault.since_wall_ms()),
+        );
+    }
+    let draining = registry.agent_index.draining.iter().filter_map(|id| registry.agents.get(id));
+    problems.extend(draining.map(|agent| describe_drain(registry, agent)));
+    problems
+}
+
+fn describe_lost(registry: &Registry, group: &[&AgentRecord]) -> Problem {
+    let first = group[0];
+    let tasks =
+        group.iter().filter_map(|agent| registry.tasks_by_agent.get(&agent.id())).map(|rows| rows.len());
+    let (kind, state, why) = match first.unreachable_ms {
+        Some(_) => {
+            (problem::AGENT_UNREACHABLE, "unreachable", "the connection was lost and not restored in time")
+        }
+        None if registry.is_agent_awaited(first) => (
+            problem::AGENT_DISCONNECTED,
+            "disconnected",
+            "there has been no contact since the leader changed",
+        ),
+        None => (problem::AGENT_DISCONNECTED, "disconnected", "the connection to the leader has closed"),
+    };
+    let why = format!("{why}. This affects {}", count(tasks.sum(), "task"));
+    let remedy = "Check the host, the agent's service and the network. If it will not return, use `tepui agents gone`.";
+    let cause = Cause::new(&why, remedy, "tepui agents");
+    if group.len() == 1 {
+        let since_ms = first.unreachable_ms.map_or(0, |_| first.unreachable_wall_ms);
+        return Problem::new(kind, Subject::agent(first), &format!("is {state}"), cause).since(since_ms);
+    }
+    let mut problem = Problem::new(kind, Subject::cluster(), "", cause);
+    problem.subject.related.extend(group.iter().map(|agent| ObjectRef::agent(agent)));
+    Problem { what: format!("{} agents are {state}", group.len()), ..problem }
+}
+
+/// Names no task, because every viewer sees the problems of agents.
+fn describe_drain(registry: &Registry, agent: &AgentRecord) -> Problem {
+    let id = agent.id();
+    let live = || registry.rows_on(&id).filter(|row| !row.state().is_terminal());
+    let mut tasks = live().take(MAX_INSPECTED_TASKS).filter_map(|row| row.decode().task);
+    let (why, remedy) = if !registry.is_agent_connected(agent) {
+        ("it is not connected, so it cannot stop them", "Start the agent, or mark it gone.")
+    } else if live().next().is_none() {
+        ("a framework has not acknowledged its last updates", "Start that framework, or tear it down.")
+    } else if tasks.any(|task| parse_notice_ms(task.labels.as_ref()) > Some(0)) {
+        (
+            "a service waits up to 5 min for a healthy replacement",
+            "Make room on other agents, or kill the tasks.",
+        )
+    } else {
+        ("their kill grace period has not ended", "Wait, or kill the tasks with a shorter grace period.")
+    };
+    let why = format!("it still has {}: {why}", count(registry.rows_on(&id).count(), "task"));
+    let cause = Cause::new(&why, remedy, &format!("tepui tasks --agent {}", quote(id.as_str())));
+    Problem::new(problem::DRAIN_BLOCKED, Subject::agent(agent), "has not finished draining", cause)
+        .since(agent.drain.as_ref().map_or(0, |drain| drain.start_wall_ms))
+}

@@ -1,0 +1,45 @@
+//! Problem detection: pure functions from one state of the cluster to what is wrong in it.
+
+mod agents;
+mod placement;
+pub(super) mod tasks;
+mod workloads;
+
+use tepui_proto::tepui::operator::Attempt;
+use tepui_proto::v1::TaskState;
+use tepui_scheduler_core::{LocalView, Registry};
+
+use super::jobs::JobLists;
+use super::problem::Problem;
+
+/// Consecutive failures that make a crash loop.
+const CRASH_LOOP_FAILURES: usize = 3;
+/// A crash loop is over after twice its last interval without a failure, within these bounds.
+const MIN_QUIET_MS: u64 = 60_000;
+const MAX_QUIET_MS: u64 = 600_000;
+
+#[derive(Clone, Copy)]
+pub(super) struct Inputs<'a> {
+    pub(super) registry: &'a Registry,
+    pub(super) local: Option<&'a LocalView>,
+    pub(super) jobs: &'a JobLists,
+    pub(super) now_ms: u64,
+}
+
+/// Finds the problems of agents, frameworks, drivers, streams and jobs.
+pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
+    let mut problems = agents::find_problems(inputs);
+    problems.extend(workloads::find_problems(inputs));
+    problems
+}
+
+pub(super) fn is_failure(attempt: &Attempt) -> bool {
+    attempt.ended_at_ms.is_some()
+        && !matches!(attempt.state(), TaskState::TaskFinished | TaskState::TaskKilled)
+}
+
+/// Returns whether another failure is still to be expected after two at these times.
+fn is_recurring(previous_ms: u64, last_ms: u64, now_ms: u64) -> bool {
+    let quiet_ms = last_ms.saturating_sub(previous_ms).saturating_mul(2).clamp(MIN_QUIET_MS, MAX_QUIET_MS);
+    now_ms.saturating_sub(last_ms) < quiet_ms
+}

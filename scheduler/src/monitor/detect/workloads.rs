@@ -1,0 +1,243 @@
+//! Problems of drivers, streams, jobs and frameworks.
+
+use tepui_jobs_core::JobSummary;
+use tepui_proto::resources::{Millis, Resources};
+use tepui_proto::tepui::operator::DriverState;
+use tepui_scheduler_core::ids::{AgentId, FrameworkId};
+use tepui_scheduler_core::registry::{DriverRecord, FrameworkRecord};
+
+use super::placement::{Need, PlacementExplainer};
+use super::{CRASH_LOOP_FAILURES, Inputs, MAX_QUIET_MS, is_failure, is_recurring};
+use crate::monitor::jobs::{role_of, status_command, with_drivers};
+use crate::monitor::object::{ObjectRef, Subject, count, find_driver, format_duration, quote};
+use crate::monitor::problem::{self, Cause, Problem};
+use crate::monitor::streams;
+use crate::view::tasks;
+
+/// How long a failure counts as a problem. Nothing else ends it if the driver is not submitted again.
+const FAILED_DRIVER_TTL_MS: u64 = 3_600_000;
+const FAILED_STREAM_TTL_MS: u64 = 24 * FAILED_DRIVER_TTL_MS;
+/// Maximum number of waiting jobs of one driver that are explained.
+const MAX_WAITING_JOBS: usize = 200;
+const MAX_RESOURCE_KINDS: usize = 16;
+
+struct Detector<'a> {
+    inputs: Inputs<'a>,
+    explainer: PlacementExplainer<'a>,
+}
+
+pub(super) fn find_problems(inputs: Inputs<'_>) -> Vec<Problem> {
+    let (registry, detector) =
+        (inputs.registry, Detector { inputs, explainer: PlacementExplainer::new(inputs) });
+    let mut problems = Vec::new();
+    for driver in registry.drivers.values() {
+        problems.extend(detector.check_failures(driver).or_else(|| detector.check_stream(driver)));
+        problems.extend(detector.check_queued(driver));
+    }
+    for (driver, list) in with_drivers(registry, inputs.jobs) {
+        match list.error {
+            None => problems.extend(
+                list.jobs.iter().filter_map(|job| detector.check_job(driver, job)).take(MAX_WAITING_JOBS),
+            ),
+            Some(error) if driver.state() == DriverState::DriverRunning => {
+                let cause = Cause::new(error, "Read its log, and restart it.", &logs_command(driver));
+                let subject = Subject::driver(registry, driver);
+                problems.push(Problem::new(
+                    problem::DRIVER_UNRESPONSIVE,
+                    subject,
+                    "does not list its jobs",
+                    cause,
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+    problems
+        .extend(registry.frameworks.iter().filter_map(|(id, record)| detector.check_framework(id, record)));
+    for problem in &mut problems {
+        problem
+            .subject
+            .related
+            .extend(problem.cause.quota_role.iter().map(|role| ObjectRef::new("role", role)));
+    }
+    problems
+}
+
+fn logs_command(driver: &DriverRecord) -> String {
+    format!("tepui logs {} --stderr", quote(driver.name()))
+}
+
+impl Detector<'_> {
+    fn check_failures(&self, driver: &DriverRecord) -> Option<Problem> {
+        let Inputs { registry, now_ms, .. } = self.inputs;
+        let ended = driver.attempts.iter().rev().skip_while(|attempt| attempt.ended_at_ms.is_none());
+        let last_ms = ended.clone().next().map_or(driver.submitted_wall_ms, |attempt| attempt.ended_at_ms());
+        let (kind, predicate, mut why, since_ms) = if driver.state() == DriverState::DriverFailed {
+            let (kind, ttl_ms) = match streams::is_stream(registry, driver.name()) {
+                true => (problem::STREAM_FAILED, FAILED_STREAM_TTL_MS),
+                false => (problem::DRIVER_FAILED, FAILED_DRIVER_TTL_MS),
+            };
+            (now_ms.saturating_sub(last_ms) < ttl_ms)
+                .then(|| (kind, "has failed", driver.message.clone(), last_ms))?
+        } else {
+            // An update or a new submission clears `failed_at_ms`.
+            let failures: Vec<_> = ended
+                .take(driver.failed_at_ms.len())
+                .take_while(|attempt| is_failure(attempt))
+                .take_while(|attempt| {
+                    attempt.ended_at_ms().saturating_sub(attempt.started_at_ms()) < MAX_QUIET_MS
+                })
+                .collect();
+            failures.get(CRASH_LOOP_FAILURES - 1).filter(|_| !driver.has_ended())?;
+            if driver.state() != DriverState::DriverBackoff
+                && !is_recurring(failures[1].ended_at_ms(), last_ms, now_ms)
+            {
+                return None;
+            }
+            let why = format!("its last {} runs failed: {}", failures.len(), failures[0].message());
+            (problem::DRIVER_CRASH_LOOP, "keeps failing", why, failures.last()?.ended_at_ms())
+        };
+        let mut subject = Subject::driver(registry, driver);
+        if let Some(error) = streams::read_alarms(registry, driver.name()).trouble {
+            (why, subject) = (format!("{error} ({why})"), Subject::status(registry, driver));
+        }
+        let cause =
+            Cause::new(&why, "Read its log, fix the cause, and submit it again.", &logs_command(driver));
+        Some(Problem::new(kind, subject, predicate, cause).since(since_ms))
+    }
+
+    fn check_stream(&self, driver: &DriverRecord) -> Option<Problem> {
+        let (registry, name) = (self.inputs.registry, driver.name());
+        if driver.state() != DriverState::DriverRunning || !streams::is_stream(registry, name) {
+            return None;
+        }
+        let (subject, command) =
+            (Subject::status(registry, driver), format!("tepui stream status {}", quote(name)));
+        let Some((reason, since_ms)) = streams::find_stall(registry, driver) else {
+            let warning = streams::read_alarms(registry, name).warning?;
+            let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
+            return Some(Problem::new(problem::STREAM_WARNING, subject, "is impaired", cause));
+        };
+        let remedy = "Restore what it waits for. It retries, and continues from its last commit.";
+        let cause = reason.starts_with("its executors").then(|| self.explain_executors(driver)).flatten();
+        let cause =
+            cause.unwrap_or_else(|| Cause::new(&format!("it is waiting for {reason}"), remedy, &command));
+        Some(Problem::new(problem::STREAM_STALLED, subject, "is stalled", cause).since(since_ms))
+    }
+
+    fn explain_executors(&self, driver: &DriverRecord) -> Option<Cause> {
+        let (registry, id) = (self.inputs.registry, FrameworkId::from(driver.framework_id.as_str()));
+        let framework =
+            registry.frameworks.get(&id).filter(|_| tasks::of_framework(registry, &id).next().is_none())?;
+        let resources =
+            Resources::parse(&streams::read_details(registry, driver.name()).executor_resources).ok()?;
+        let cause = self.explainer.explain(&Need::new(framework.roles().first()?, &resources))?;
+        Some(Cause { why: format!("It is waiting for an executor. {}", cause.why), ..cause })
+    }
+
+    fn check_queued(&self, driver: &DriverRecord) -> Option<Problem> {
+        let registry = self.inputs.registry;
+        if !matches!(driver.state(), DriverState::DriverQueued | DriverState::DriverUnreachable) {
+            return None;
+        }
+        let command = format!("tepui drivers {}", quote(driver.name()));
+        let resources = Resources::from_proto(&driver.spec.as_ref()?.resources).ok()?;
+        let need = Need { needs_offer: false, ..Need::new(role_of(driver), &resources) };
+        let cause = self.explainer.explain(&need).unwrap_or_else(|| {
+            let (why, remedy) = if driver.holds_exclusive_lease(registry.cluster_ms) {
+                ("its last run may still be active", "Wait for that run's lease to expire.")
+            } else if driver.state() == DriverState::DriverUnreachable {
+                ("its last run is unreachable", "Bring its agent back, or restart the driver.")
+            } else {
+                let remedy = "If this lasts, check the agent whitelist, and the ports or reservations that it requests.";
+                ("no agent has been assigned to it yet", remedy)
+            };
+            Cause::new(why, remedy, &command)
+        });
+        let since_ms =
+            driver.attempts.last().map_or(0, |attempt| attempt.ended_at_ms()).max(driver.submitted_wall_ms);
+        Some(
+            Problem::new(problem::DRIVER_WAITING, Subject::driver(registry, driver), "cannot start", cause)
+                .since(since_ms),
+        )
+    }
+
+    fn check_job(&self, driver: &DriverRecord, job: &JobSummary) -> Option<Problem> {
+        let (registry, demand) = (self.inputs.registry, job.demand.as_ref()?);
+        let (framework, prefix) = (FrameworkId::from(driver.framework_id.as_str()), format!("{}.", job.name));
+        let is_candidate = |id: &AgentId| match &demand.agent_id {
+            _ if demand.per_agent => {
+                !registry.tasks_between(&framework, id).any(|row| row.key.task.as_str().starts_with(&prefix))
+            }
+            Some(pinned) => pinned == id.as_str(),
+            None => true,
+        };
+        let amounts = demand.resources.iter().take(MAX_RESOURCE_KINDS);
+        let amounts = amounts.filter_map(|(name, amount)| Some((name.as_str(), Millis::from_f64(*amount)?)));
+        let cause = self.explainer.explain(&Need {
+            constraints: &demand.constraints,
+            tasks: demand.gang_size.max(1),
+            is_candidate: &is_candidate,
+            per_agent: demand.per_agent,
+            ..Need::new(role_of(driver), &Resources::from_scalars(amounts))
+        });
+        let cause = cause.or_else(|| {
+            // A service on each agent wants offers even while it only backs off, which is another problem.
+            let reason = job.waiting_reason.as_ref().filter(|reason| !reason.starts_with("backing off"))?;
+            Some(if reason.contains("no offers") {
+                let command = format!("tepui explain {}", quote(framework.as_str()));
+                Cause::new("it gets no offers", "Check whether another framework holds them.", &command)
+            } else {
+                Cause::new(
+                    reason,
+                    "Change the job, or add agents that suit it.",
+                    &status_command(driver, &job.name),
+                )
+            })
+        })?;
+        // A batch run that fills the cluster is working through its tasks as intended.
+        if job.kind == "batch" && job.counts.active > 0 && cause.quota_role.is_none() {
+            return None;
+        }
+        let predicate = match demand.per_agent {
+            true => "does not run on every agent".to_owned(),
+            false => format!("cannot start {}", count(job.counts.waiting as usize, "task")),
+        };
+        Some(Problem::new(problem::JOB_WAITING, Subject::job(registry, driver, &job.name), &predicate, cause))
+    }
+
+    fn check_framework(&self, id: &FrameworkId, record: &FrameworkRecord) -> Option<Problem> {
+        let registry = self.inputs.registry;
+        let driver = find_driver(registry, id);
+        if !registry.is_framework_connected(record) {
+            tasks::of_framework(registry, id).next().filter(|_| !record.internal && driver.is_none())?;
+            let timeout = record
+                .deadline_ms
+                .zip(record.disconnected_ms)
+                .map(|(end_ms, start_ms)| end_ms.saturating_sub(start_ms));
+            let timeout = timeout.map(|ms| format!(" of {}", format_duration(ms))).unwrap_or_default();
+            let why = format!(
+                "its scheduler is not subscribed. Its tasks are killed after its failover timeout{timeout}"
+            );
+            let cause = Cause::new(&why, "Start its scheduler, or tear it down.", "tepui frameworks");
+            return Some(Problem::new(
+                problem::FRAMEWORK_DISCONNECTED,
+                Subject::framework(registry, record),
+                "is disconnected",
+                cause,
+            ));
+        }
+        // Jobs and streams say what they need. Of other frameworks, it is known only that they want offers.
+        let states_demand =
+            |name: &str| tepui_proto::job_driver::is_reserved(name) || streams::is_stream(registry, name);
+        if registry.quotas.is_empty() || driver.is_some_and(|driver| states_demand(driver.name())) {
+            return None;
+        }
+        let smallest_task = Resources::from_scalars([("cpus", Millis(10)), ("mem", Millis(32_000))]);
+        let mut roles = record.roles().into_iter().filter(|role| !record.suppressed_roles.contains(role));
+        let cause = roles.find_map(|role| self.explainer.check_quota(&Need::new(&role, &smallest_task)))?;
+        let (subject, cause) =
+            (Subject::framework(registry, record), Cause { command: "tepui quota".to_owned(), ..cause });
+        Some(Problem::new(problem::FRAMEWORK_AT_QUOTA, subject, "cannot start more tasks", cause))
+    }
+}

@@ -1,0 +1,127 @@
+//! The leader's copy of the job lists, which it polls from the job drivers through the request relay.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use serde::Deserialize;
+use serde_json::json;
+use tepui_jobs_core::JobSummary;
+use tepui_proto::job_driver;
+use tepui_proto::tepui::operator::DriverState;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::DriverRecord;
+use tokio::time::{sleep, timeout};
+
+use super::lock;
+use super::object::quote;
+use crate::http::App;
+
+/// The pause between two rounds, plus a share for each driver and job so that the load is bounded.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DELAY_PER_DRIVER: Duration = Duration::from_millis(10);
+const DELAY_PER_JOB: Duration = Duration::from_micros(500);
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_CONCURRENT_POLLS: usize = 32;
+/// Maximum size of the JSON of one driver's list, and of all lists.
+const MAX_LIST_BYTES: usize = 4 << 20;
+const MAX_TOTAL_BYTES: usize = 32 << 20;
+
+/// Lists by driver name.
+pub(super) type JobLists = BTreeMap<String, JobList>;
+
+#[derive(Clone, Default)]
+pub(super) struct JobList {
+    /// Ordered by name.
+    pub(super) jobs: Arc<[JobSummary]>,
+    /// Why the list is out of date.
+    pub(super) error: Option<&'static str>,
+    bytes: usize,
+}
+
+impl JobList {
+    pub(super) fn find(&self, name: &str) -> Option<&JobSummary> {
+        self.jobs.get(self.jobs.binary_search_by(|job| job.name.as_str().cmp(name)).ok()?)
+    }
+}
+
+#[derive(Deserialize)]
+enum ListResponse {
+    Ok { jobs: Vec<JobSummary> },
+}
+
+pub(super) fn with_drivers<'a>(
+    registry: &'a Registry,
+    lists: &'a JobLists,
+) -> impl Iterator<Item = (&'a DriverRecord, &'a JobList)> {
+    lists.iter().filter_map(|(name, list)| Some((&**registry.driver(name)?, list)))
+}
+
+pub(super) fn role_of(driver: &DriverRecord) -> &str {
+    driver.spec.as_ref().map_or("*", |spec| spec.role())
+}
+
+pub(super) fn status_command(driver: &DriverRecord, job: &str) -> String {
+    let owner = driver.principal().map(|owner| format!(" --owner {}", quote(owner))).unwrap_or_default();
+    format!("tepui job status {} --role {}{owner}", quote(job), quote(role_of(driver)))
+}
+
+pub(super) async fn poll_drivers(app: &App) {
+    let lists = &app.stats.monitor.jobs;
+    loop {
+        let mut drivers: Vec<Arc<DriverRecord>> = Vec::new();
+        if app.role.borrow().is_leader() {
+            let registry = &app.applied_state.latest().registry;
+            drivers.extend(
+                registry.drivers.values().filter(|driver| job_driver::is_reserved(driver.name())).cloned(),
+            );
+        }
+        lock(lists).retain(|name, _| drivers.binary_search_by(|driver| driver.name().cmp(name)).is_ok());
+        futures::stream::iter(drivers)
+            .for_each_concurrent(MAX_CONCURRENT_POLLS, |driver| refresh(app, driver))
+            .await;
+        let delay: Duration =
+            lock(lists).values().map(|list| DELAY_PER_DRIVER + DELAY_PER_JOB * list.jobs.len() as u32).sum();
+        sleep(POLL_INTERVAL + delay).await;
+    }
+}
+
+async fn refresh(app: &App, driver: Arc<DriverRecord>) {
+    let fetched = timeout(LIST_TIMEOUT, fetch(app, &driver)).await.unwrap_or(Err("it does not respond"));
+    let mut lists = lock(&app.stats.monitor.jobs);
+    let total: usize = lists.values().map(|list| list.bytes).sum();
+    let list = lists.entry(driver.name().to_owned()).or_default();
+    match fetched {
+        Ok(new) if total - list.bytes + new.bytes <= MAX_TOTAL_BYTES => *list = new,
+        Ok(_) => list.error = Some("the cluster has more jobs than the leader lists"),
+        Err(error) => list.error = Some(error),
+    }
+}
+
+async fn fetch(app: &App, driver: &DriverRecord) -> Result<JobList, &'static str> {
+    if driver.state() != DriverState::DriverRunning {
+        return Err("it is not running");
+    }
+    let epoch = app.applied_state.latest().registry.epoch;
+    let (mut all, mut bytes) = (Vec::<JobSummary>::new(), 0);
+    loop {
+        let request =
+            json!({ "key": "", "command": { "list": { "after": all.last().map(|job| &job.name) } } });
+        let mut mailbox = app.relay.open((driver.name().to_owned(), driver.principal().map(str::to_owned)));
+        let response = mailbox
+            .send(epoch, request.to_string().as_bytes(), true)
+            .ok_or("too many requests wait for it")?;
+        let body = response.await.unwrap_or_default();
+        bytes += body.len();
+        if bytes > MAX_LIST_BYTES {
+            return Err("its job list is too large");
+        }
+        let ListResponse::Ok { jobs } =
+            serde_json::from_slice(&body).or(Err("its response is not a job list"))?;
+        if jobs.is_empty() {
+            return Ok(JobList { jobs: all.into(), error: None, bytes });
+        }
+        all.extend(jobs);
+    }
+}

@@ -1,0 +1,242 @@
+//! Health of the masters: who responds, who lags, whose disk is at fault, and how long a failover took.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use tepui_raft_store::{DiskLevel, Status};
+
+use super::lock;
+use super::object::{Subject, format_duration};
+use super::problem::{self, Cause, Problem};
+use crate::http::App;
+use crate::runtime::role::Role;
+use crate::runtime::timers::wall_ms;
+
+/// The peer query for a master's [`DiskReport`]. Older masters send an empty response.
+pub(crate) const DISK_QUERY: &[u8] = b"disk";
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// A member lags if it lacks this many committed entries.
+const MAX_LAG_ENTRIES: u64 = 500;
+/// A failover's duration is overstated by up to this interval plus one heartbeat.
+const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
+/// A master that learns of an election later than this cannot tell how long the others had no leader.
+const MAX_ELECTION_AGE_MS: u64 = 5_000;
+
+#[derive(Serialize)]
+pub(super) struct MasterRow {
+    node_id: u64,
+    api: String,
+    voter: bool,
+    state: &'static str,
+    matched_index: Option<u64>,
+    lag: Option<u64>,
+    heard_ms_ago: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct DiskReport {
+    is_low: bool,
+    is_full: bool,
+    is_slow: bool,
+    free_mib: u64,
+    sync_p99_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct LeaderContact {
+    epoch: u64,
+    /// When the leader of `epoch` was last known to have a quorum.
+    last_ms: Option<u64>,
+    /// Elections that the timeline does not have yet.
+    pub(super) elections: Vec<Election>,
+}
+
+pub(super) struct Election {
+    pub(super) epoch: u64,
+    pub(super) node_id: u64,
+    pub(super) at_ms: u64,
+    /// Time since the last contact with the previous leader.
+    pub(super) duration_ms: Option<u64>,
+}
+
+/// Returns the leader, unless this master has lost contact with it.
+pub(super) fn find_leader(app: &App, status: &Status) -> Option<u64> {
+    status.leader.filter(|_| *app.role.borrow() != Role::Following { leader: None })
+}
+
+/// Lists the members. Only the leader knows how the others are doing.
+pub(super) fn list(status: &Status, leader: Option<u64>) -> Vec<MasterRow> {
+    let rows = status.members.iter().map(|(&node_id, (peer, voter))| {
+        let matched_index = status.replication.get(&node_id).copied().flatten();
+        let lag = status.replication.get(&node_id).and(status.committed_index);
+        let lag = lag.map(|committed| committed.saturating_sub(matched_index.unwrap_or(0)));
+        let state = if leader == Some(node_id) {
+            "leader"
+        } else if status.silent.contains(&node_id) {
+            "down"
+        } else if node_id != status.node_id && leader != Some(status.node_id) {
+            "unknown"
+        } else if lag > Some(MAX_LAG_ENTRIES) {
+            "lagging"
+        } else if *voter {
+            "standby"
+        } else {
+            "learner"
+        };
+        let heard_ms_ago = status.heard.get(&node_id).map(|age| age.as_millis() as u64);
+        MasterRow {
+            node_id,
+            api: peer.api_addr.clone(),
+            voter: *voter,
+            state,
+            matched_index,
+            lag,
+            heard_ms_ago,
+        }
+    });
+    rows.collect()
+}
+
+pub(super) fn check_leader(app: &App, status: &Status) -> Option<Problem> {
+    if find_leader(app, status).is_some() {
+        return None;
+    }
+    let voters = status.members.values().filter(|(_, voter)| *voter).count();
+    let why = match voters {
+        0 => "this master is in no cluster yet; the first master needs --bootstrap".to_owned(),
+        _ => format!(
+            "an election needs {} of the {voters} masters. Tasks keep running, but none can start, and what master {} \
+             shows may be out of date",
+            voters / 2 + 1,
+            status.node_id
+        ),
+    };
+    let remedy = "Start the stopped masters, and check the network between their peer ports.";
+    let cause = Cause::new(&why, remedy, "tepui raft status");
+    let problem = Problem::new(problem::NO_LEADER, Subject::cluster(), "", cause);
+    let since_ms = lock(&app.stats.monitor.contact).last_ms.unwrap_or(app.info.started_wall_ms);
+    Some(Problem { what: "The cluster has no leader".to_owned(), ..problem }.since(since_ms))
+}
+
+pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
+    let voters = rows.iter().filter(|row| row.voter).count();
+    let up = rows.iter().filter(|row| row.voter && row.state != "down").count();
+    let problems = rows.iter().filter_map(|row| {
+        let (kind, why, remedy) = match row.state {
+            "down" => {
+                let silence = row.heard_ms_ago.map(|ms| format!("for {}", format_duration(ms)));
+                let silence = silence.as_deref().unwrap_or("since the last election");
+                let risk = if up <= voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
+                let why = format!(
+                    "it has not responded to the leader {silence}. {up} of {voters} masters are up{risk}"
+                );
+                (
+                    problem::MASTER_DOWN,
+                    why,
+                    "Read its log and start it again. If its disk is lost, replace it.",
+                )
+            }
+            "lagging" => {
+                let why = format!("it responds, but lacks {} committed log entries", row.lag?);
+                (
+                    problem::MASTER_LAGGING,
+                    why,
+                    "Unless it is catching up after a start, check its disk and network.",
+                )
+            }
+            _ => return None,
+        };
+        let (predicate, cause) =
+            (format!("({}) is {}", row.api, row.state), Cause::new(&why, remedy, "tepui raft status"));
+        let since_ms = row.heard_ms_ago.filter(|_| row.state == "down").map(|ms| now_ms.saturating_sub(ms));
+        Some(Problem { since_ms, ..Problem::new(kind, Subject::master(row.node_id), &predicate, cause) })
+    });
+    problems.collect()
+}
+
+/// Checks this master's disk, and asks the members that Raft considers unfit about theirs.
+pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
+    let storage = app.replica.storage();
+    let own = DiskReport {
+        is_low: storage.level >= DiskLevel::Low,
+        is_full: storage.level >= DiskLevel::Full,
+        is_slow: storage.slow,
+        free_mib: storage.free_bytes.unwrap_or(0) >> 20,
+        sync_p99_ms: storage.sync_p99.unwrap_or_default().as_millis() as u64,
+    };
+    app.applied_state.disk_report.store(Arc::new(serde_json::to_vec(&own).unwrap_or_default()));
+    let is_unfit =
+        |id: &u64| *id != status.node_id && storage.unfit_members.contains(id) && !status.silent.contains(id);
+    let queries = status.members.iter().filter(|(id, _)| is_unfit(id)).map(|(id, (peer, _))| {
+        let response =
+            app.replica.query_peer(*id, peer.clone(), Bytes::from_static(DISK_QUERY), QUERY_TIMEOUT);
+        async move { describe_disk(*id, serde_json::from_slice(&response.await.unwrap_or_default()).ok()) }
+    });
+    let mut problems = join_all(queries.collect::<Vec<_>>()).await;
+    problems.push(describe_disk(status.node_id, Some(own)));
+    problems.into_iter().flatten().collect()
+}
+
+fn describe_disk(node_id: u64, report: Option<DiskReport>) -> Option<Problem> {
+    let free_space = "Free space on the disk of its --work-dir. Never delete files in raft/.";
+    let (kind, state, why, remedy) = match report {
+        Some(DiskReport { is_full: true, free_mib, .. }) => {
+            let why = format!(
+                "{free_mib} MiB are free, too little for --disk-full. As the leader, it rejects writes"
+            );
+            (problem::MASTER_DISK_FULL, "full", why, free_space)
+        }
+        Some(DiskReport { is_low: true, free_mib, .. }) => {
+            let why = format!(
+                "{free_mib} MiB are free, too little for --disk-low. It leads only if no other master can"
+            );
+            (problem::MASTER_DISK, "nearly full", why, free_space)
+        }
+        Some(DiskReport { is_slow: true, sync_p99_ms, .. }) => {
+            let why = format!(
+                "its fsync latency exceeded --slow-sync; the 99th percentile is now {sync_p99_ms} ms"
+            );
+            (problem::MASTER_DISK, "slow", why, "Move other work off the disk, or use a faster one.")
+        }
+        Some(_) => return None,
+        None => {
+            (problem::MASTER_DISK, "slow or full", "it has asked not to lead".to_owned(), "Read its log.")
+        }
+    };
+    let cause = Cause::new(&why, remedy, "tepui raft status");
+    Some(Problem::new(kind, Subject::master(node_id), &format!("has a {state} disk"), cause))
+}
+
+/// Times elections. Raft forgets its last contact with a leader once there is another, so the contact is sampled.
+pub(super) async fn watch_leader(app: &App) {
+    let mut role = app.role.clone();
+    loop {
+        sample_contact(app);
+        if let Ok(Err(_)) = tokio::time::timeout(CONTACT_INTERVAL, role.changed()).await {
+            tokio::time::sleep(CONTACT_INTERVAL).await;
+        }
+    }
+}
+
+fn sample_contact(app: &App) {
+    // The term is read after the age, so that the age cannot belong to a later leader.
+    let (now_ms, age, term) = (wall_ms(), app.replica.age(), app.replica.status().term);
+    let registry = &app.applied_state.latest().registry;
+    let Some(leader) = &registry.leader else { return };
+    let mut contact = lock(&app.stats.monitor.contact);
+    if contact.epoch != registry.epoch {
+        let (epoch, at_ms) = (registry.epoch, leader.elected_wall_ms);
+        let is_witness = contact.epoch + 1 == epoch && now_ms.abs_diff(at_ms) < MAX_ELECTION_AGE_MS;
+        let duration_ms =
+            contact.last_ms.take().filter(|_| is_witness).map(|last_ms| now_ms.saturating_sub(last_ms));
+        contact.elections.push(Election { epoch, node_id: leader.node_id, at_ms, duration_ms });
+        contact.epoch = epoch;
+    }
+    let has_leader = matches!(*app.role.borrow(), Role::Serving { .. } | Role::Following { leader: Some(_) });
+    if let Some(age) = age.filter(|_| has_leader && term == leader.term) {
+        contact.last_ms = Some(now_ms.saturating_sub(age.as_millis() as u64));
+    }
+}

@@ -1,0 +1,54 @@
+//! Cluster monitor: finds problems, and records the timeline of events and the history of capacity.
+//!
+//! ```text
+//!   registry, leader-local state, Raft ──┐               ┌─▶ problems ─┐
+//!                                        ├─▶ analyzer ───┤             ├─▶ report, filtered for each viewer
+//!   job drivers, other masters' disks ───┘               └─▶ history ──┘
+//! ```
+//! Every master runs one, off the event loop and on immutable copies of the state. Nothing here is replicated, and no
+//! decision depends on it.
+
+mod analyzer;
+mod detect;
+mod events;
+mod history;
+mod jobs;
+mod masters;
+mod object;
+mod problem;
+mod report;
+mod streams;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use arc_swap::ArcSwap;
+
+pub(crate) use analyzer::run;
+pub(crate) use detect::tasks::task_health;
+pub(crate) use history::EventQuery;
+pub(crate) use masters::DISK_QUERY;
+pub(crate) use object::ObjectFilter;
+pub(crate) use report::Report;
+pub(crate) use streams::is_stream;
+
+/// What the monitor's background tasks share with each other and with request handlers.
+#[derive(Default)]
+pub(crate) struct Monitor {
+    /// The most severe first.
+    problems: ArcSwap<Vec<problem::Problem>>,
+    history: Mutex<history::History>,
+    jobs: Mutex<jobs::JobLists>,
+    contact: Mutex<masters::LeaderContact>,
+}
+
+impl Monitor {
+    fn problems(&self) -> Arc<Vec<problem::Problem>> {
+        self.problems.load_full()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,240 @@
+//! What problems and events are about, who may see them, and how users' text enters them.
+
+use serde::{Deserialize, Serialize};
+use tepui_proto::redact::redact_text;
+use tepui_proto::text::truncate;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::authorization::{Action, Object};
+use tepui_scheduler_core::ids::{DRIVER_FRAMEWORK_PREFIX, FrameworkId};
+use tepui_scheduler_core::registry::{AgentRecord, DriverRecord, FrameworkRecord, TaskRow};
+
+use super::is_stream;
+use crate::view::viewer::{Viewer, framework_object, task_object};
+
+const MAX_NAME_BYTES: usize = 128;
+const MAX_TEXT_BYTES: usize = 1200;
+/// A framework may have thousands of roles. Leaving some out can only hide it from a viewer.
+const MAX_STORED_ROLES: usize = 16;
+
+/// A link to an object of the cluster.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct ObjectRef {
+    pub(super) kind: String,
+    pub(super) id: String,
+    pub(super) name: String,
+    /// The framework of a task, or the driver of a job.
+    pub(super) parent: Option<String>,
+}
+
+impl ObjectRef {
+    pub(super) fn new(kind: &str, id: &str) -> Self {
+        Self { kind: kind.to_owned(), id: id.to_owned(), name: shorten(id), parent: None }
+    }
+
+    pub(super) fn agent(record: &AgentRecord) -> Self {
+        let name = shorten(record.info.as_ref().map_or("", |info| info.hostname()));
+        Self { name, ..Self::new("agent", record.id().as_str()) }
+    }
+}
+
+/// Selects the problems or events of one object, or of one kind of object.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ObjectFilter<'a> {
+    pub(crate) kind: Option<&'a str>,
+    /// An ID or a name.
+    pub(crate) id: Option<&'a str>,
+    pub(crate) parent: Option<&'a str>,
+}
+
+impl ObjectFilter<'_> {
+    pub(super) fn matches_object(&self, object: &ObjectRef) -> bool {
+        // A stream is a driver, and is known as a stream only once it has run.
+        let is_driver = |kind: &str| self.id.is_some() && matches!(kind, "driver" | "stream");
+        self.kind.is_none_or(|kind| kind == object.kind || (is_driver(kind) && is_driver(&object.kind)))
+            && self.id.is_none_or(|id| id == object.id || id == object.name)
+            && (self.parent.is_none() || self.parent == object.parent.as_deref())
+    }
+
+    pub(super) fn matches(&self, subject: &Subject) -> bool {
+        self.matches_object(&subject.object)
+            || (self.id.is_some() && subject.related.iter().any(|object| self.matches_object(object)))
+    }
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Right {
+    Frameworks,
+    Tasks,
+    Drivers,
+    Registers,
+    Quotas,
+    Roles,
+    /// Every right on every object, for a count of events that had different audiences.
+    All,
+}
+
+/// A right on an object. It has its own copy of the attributes, because an event outlives its object.
+#[derive(Clone, Serialize, Deserialize)]
+struct Permission {
+    right: Right,
+    role: Option<String>,
+    roles: Vec<String>,
+    user: Option<String>,
+    owner: Option<String>,
+}
+
+/// The objects that a problem or an event is about, and the permissions that a viewer needs for it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Subject {
+    pub(super) object: ObjectRef,
+    pub(super) related: Vec<ObjectRef>,
+    permissions: Vec<Permission>,
+}
+
+impl Subject {
+    pub(super) fn public(object: ObjectRef) -> Self {
+        Self { object, ..Self::default() }
+    }
+
+    pub(super) fn cluster() -> Self {
+        Self::public(ObjectRef::new("cluster", "cluster"))
+    }
+
+    pub(super) fn master(id: u64) -> Self {
+        Self::public(ObjectRef::new("master", &id.to_string()))
+    }
+
+    pub(super) fn agent(record: &AgentRecord) -> Self {
+        Self::public(ObjectRef::agent(record))
+    }
+
+    pub(super) fn role(role: &str, right: Right) -> Self {
+        Self::public(ObjectRef::new("role", role)).requiring(right, Object::role(role))
+    }
+
+    pub(super) fn framework(registry: &Registry, record: &FrameworkRecord) -> Self {
+        let info = record.info.as_ref();
+        let name = shorten(info.map_or("", |info| info.name()));
+        Self::public(ObjectRef { name, ..ObjectRef::new("framework", record.id().as_str()) })
+            .requiring(Right::Frameworks, info.map_or(Object::ANY, |info| Object::framework(registry, info)))
+    }
+
+    pub(super) fn driver(registry: &Registry, driver: &DriverRecord) -> Self {
+        let kind = if is_stream(registry, driver.name()) { "stream" } else { "driver" };
+        Self::public(ObjectRef::new(kind, driver.name())).requiring(Right::Drivers, Object::driver(driver))
+    }
+
+    /// Returns the subject of what a driver reports about its work.
+    pub(super) fn status(registry: &Registry, driver: &DriverRecord) -> Self {
+        Self::driver(registry, driver).requiring(Right::Registers, Object::driver(driver))
+    }
+
+    pub(super) fn job(registry: &Registry, driver: &DriverRecord, name: &str) -> Self {
+        Self { object: job_ref(driver, name), ..Self::status(registry, driver) }
+    }
+
+    /// Returns a task, related to its job or stream, its framework and its agent.
+    pub(super) fn task(registry: &Registry, row: &TaskRow) -> Self {
+        let (framework, id) = (&row.key.framework, row.key.task.as_str());
+        let mut subject = Self::public(task_ref(row))
+            .requiring(Right::Frameworks, framework_object(registry, framework).unwrap_or_default())
+            .requiring(Right::Tasks, task_object(registry, row));
+        subject.related.extend(find_driver(registry, framework).map(|driver| match id.split_once('.') {
+            Some((job, _)) if tepui_proto::job_driver::is_reserved(driver.name()) => job_ref(driver, job),
+            _ => Self::driver(registry, driver).object,
+        }));
+        subject.related.extend(registry.agents.get(&row.agent).map(|agent| ObjectRef::agent(agent)));
+        subject.related.extend(
+            registry.frameworks.get(framework).map(|record| Self::framework(registry, record).object),
+        );
+        subject
+    }
+
+    pub(super) fn requiring(mut self, right: Right, object: Object<'_>) -> Self {
+        let [role, user, owner] =
+            [object.role, object.user, object.owner].map(|text| text.map(abridge_attribute));
+        let roles = object.roles.iter().take(MAX_STORED_ROLES).cloned().collect();
+        self.permissions.push(Permission { right, role, roles, user, owner });
+        self
+    }
+
+    pub(super) fn is_public(&self) -> bool {
+        self.permissions.is_empty()
+    }
+
+    pub(super) fn is_visible(&self, registry: &Registry, viewer: &Viewer) -> bool {
+        self.permissions.iter().all(|Permission { right, role, roles, user, owner }| {
+            let action = match right {
+                Right::Frameworks => Action::ViewFrameworks,
+                Right::Tasks => Action::ViewTasks,
+                Right::Drivers => Action::ViewDrivers,
+                Right::Registers => Action::ReadRegisters,
+                Right::Quotas => Action::GetQuotas,
+                Right::Roles => Action::ViewRoles,
+                Right::All => return viewer.is_unrestricted(registry),
+            };
+            let (role, user, owner) = (role.as_deref(), user.as_deref(), owner.as_deref());
+            viewer.driver().is_none()
+                && viewer.allows(registry, action, &Object { role, roles, user, owner, path: None })
+        })
+    }
+
+    /// Returns the start of a sentence, such as `Job web`.
+    pub(super) fn title(&self) -> String {
+        capitalize(&format!("{} {}", self.object.kind, self.object.name))
+    }
+}
+
+pub(super) fn task_ref(row: &TaskRow) -> ObjectRef {
+    ObjectRef { parent: Some(row.key.framework.to_string()), ..ObjectRef::new("task", row.key.task.as_str()) }
+}
+
+fn job_ref(driver: &DriverRecord, name: &str) -> ObjectRef {
+    ObjectRef { parent: Some(driver.name().to_owned()), ..ObjectRef::new("job", &shorten(name)) }
+}
+
+/// Returns the driver that subscribes as this framework.
+pub(super) fn find_driver<'a>(registry: &'a Registry, id: &FrameworkId) -> Option<&'a DriverRecord> {
+    let name = id.as_str().strip_prefix(DRIVER_FRAMEWORK_PREFIX)?;
+    Some(registry.driver(name).or_else(|| registry.driver(name.rsplit_once(".r")?.0))?)
+}
+
+pub(super) fn shorten(name: &str) -> String {
+    truncate(&redact_text(name), MAX_NAME_BYTES).into_owned()
+}
+
+fn abridge_attribute(text: &str) -> String {
+    truncate(text, MAX_TEXT_BYTES).into_owned()
+}
+
+/// Redacts and truncates a message.
+pub(super) fn abridge(text: &str) -> String {
+    truncate(&redact_text(text), MAX_TEXT_BYTES).into_owned()
+}
+
+pub(super) fn capitalize(text: &str) -> String {
+    let mut text = text.to_owned();
+    text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
+    text
+}
+
+/// Quotes a word of a suggested command, which an operator may paste into a shell.
+pub(super) fn quote(word: &str) -> String {
+    let is_plain =
+        !word.is_empty() && word.chars().all(|ch| ch.is_ascii_alphanumeric() || "-_./:@".contains(ch));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// Returns `1 task` or `2 tasks`.
+pub(super) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+pub(super) fn format_duration(ms: u64) -> String {
+    match ms {
+        0..2_000 => format!("{ms} ms"),
+        2_000..120_000 => format!("{} s", ms / 1000),
+        120_000..7_200_000 => format!("{} min", ms / 60_000),
+        _ => format!("{} h", ms / 3_600_000),
+    }
+}

@@ -1,0 +1,105 @@
+//! Problems: conditions that need an operator's attention, each with its cause and its remedy.
+
+use serde::{Deserialize, Serialize};
+
+use super::object::{Subject, abridge, capitalize};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Severity {
+    Critical,
+    Warning,
+    Info,
+}
+
+pub(super) struct ProblemKind {
+    pub(super) name: &'static str,
+    pub(super) severity: Severity,
+    /// How long the condition must last. Shorter spells are part of normal operation.
+    pub(super) delay_ms: u64,
+    /// Section of `docs/operations/troubleshooting.md`.
+    pub(super) anchor: &'static str,
+}
+
+macro_rules! kinds {
+    ($($constant:ident: $name:literal, $severity:ident, $delay_ms:literal, $anchor:literal;)*) => {
+        $(pub(super) const $constant: &ProblemKind =
+            &ProblemKind { name: $name, severity: Severity::$severity, delay_ms: $delay_ms, anchor: $anchor };)*
+        /// All kinds in the order of display: by severity, and causes before their effects.
+        pub(super) const KINDS: &[&ProblemKind] = &[$($constant),*];
+    };
+}
+
+kinds! {
+    NO_LEADER: "no_leader", Critical, 2_000, "there-is-no-leader";
+    MASTER_DOWN: "master_down", Critical, 1_000, "a-master-is-down-or-lagging";
+    MASTER_DISK_FULL: "master_disk_full", Critical, 0, "a-masters-disk-is-full-or-slow";
+    AGENT_DISK: "agent_disk", Critical, 0, "an-agents-disk-is-full-or-failing";
+    AGENT_UNREACHABLE: "agent_unreachable", Critical, 0, "an-agent-is-lost";
+    STREAM_FAILED: "stream_failed", Critical, 0, "a-stream-is-stalled-or-has-failed";
+    STREAM_STALLED: "stream_stalled", Critical, 0, "a-stream-is-stalled-or-has-failed";
+    DRIVER_CRASH_LOOP: "driver_crash_loop", Critical, 0, "a-task-or-driver-fails";
+    MASTER_LAGGING: "master_lagging", Warning, 5_000, "a-master-is-down-or-lagging";
+    MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
+    AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
+    TASK_CRASH_LOOP: "task_crash_loop", Warning, 0, "a-task-or-driver-fails";
+    TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";
+    DRIVER_FAILED: "driver_failed", Warning, 0, "a-task-or-driver-fails";
+    DRIVER_UNRESPONSIVE: "driver_unresponsive", Warning, 15_000, "a-task-or-driver-fails";
+    STREAM_WARNING: "stream_warning", Warning, 0, "a-stream-is-stalled-or-has-failed";
+    DRAIN_BLOCKED: "drain_blocked", Warning, 30_000, "a-drain-does-not-finish";
+    FRAMEWORK_DISCONNECTED: "framework_disconnected", Warning, 30_000, "a-framework-gets-no-offers";
+    DRIVER_WAITING: "driver_waiting", Warning, 2_000, "a-job-or-driver-waits";
+    JOB_WAITING: "job_waiting", Warning, 2_000, "a-job-or-driver-waits";
+    FRAMEWORK_AT_QUOTA: "framework_at_quota", Warning, 5_000, "a-job-or-driver-waits";
+}
+
+#[derive(Clone)]
+pub(super) struct Problem {
+    pub(super) kind: &'static ProblemKind,
+    pub(super) subject: Subject,
+    /// Identifies the problem over time, among those of its kind.
+    pub(super) key: String,
+    /// When it began, if a record says so. The analyzer fills in when it first saw the others.
+    pub(super) since_ms: Option<u64>,
+    pub(super) what: String,
+    pub(super) cause: Cause,
+}
+
+/// Why a problem exists, and what to do about it.
+#[derive(Clone)]
+pub(super) struct Cause {
+    pub(super) why: String,
+    pub(super) remedy: &'static str,
+    pub(super) command: String,
+    /// The role whose quota `why` and `command` disclose.
+    pub(super) quota_role: Option<String>,
+}
+
+impl Cause {
+    pub(super) fn new(why: &str, remedy: &'static str, command: &str) -> Self {
+        let why = capitalize(abridge(why).trim_end());
+        let why = if why.ends_with('.') { why } else { why + "." };
+        Self { why, remedy, command: command.to_owned(), quota_role: None }
+    }
+
+    /// Returns the cause for a viewer who may not see quotas.
+    pub(super) fn without_quota(&self) -> Self {
+        match self.quota_role {
+            Some(_) => Self::new("the role's quota does not allow it", self.remedy, "tepui quota"),
+            None => self.clone(),
+        }
+    }
+}
+
+impl Problem {
+    /// `predicate` continues a sentence that starts with the subject.
+    pub(super) fn new(kind: &'static ProblemKind, subject: Subject, predicate: &str, cause: Cause) -> Self {
+        let key = format!("{}/{}", subject.object.parent.as_deref().unwrap_or_default(), subject.object.id);
+        Self { kind, key, since_ms: None, what: format!("{} {predicate}", subject.title()), subject, cause }
+    }
+
+    pub(super) fn since(self, wall_ms: u64) -> Self {
+        Self { since_ms: Some(wall_ms).filter(|wall_ms| *wall_ms > 0), ..self }
+    }
+}

@@ -1,0 +1,171 @@
+//! Views of streaming jobs, from their registers. Parsing is lenient, because a register's content is up to its writer.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tepui_proto::stream_status::{
+    DETAILS_KEY, HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, StreamDetails, StreamStatus, WAITING_KEY,
+};
+use tepui_proto::tepui::operator::DriverState;
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::DriverRecord;
+
+use super::events::LEADER_ELECTED;
+use super::history::History;
+use super::object::{abridge, shorten};
+
+/// The columns of the two history registers.
+const HISTORY_COLUMNS: [&str; 7] = ["batch", "records", "ms", "commit_ms", "at", "generation", "delay_ms"];
+const LAG_COLUMNS: [&str; 5] = ["batch", "watermark_lag_ms", "ahead", "ahead_bytes", "state_bytes"];
+/// The rate is the mean over this many batches.
+const RATE_BATCHES: usize = 10;
+const MAX_LISTED_POSITIONS: usize = 4;
+
+/// The part of a [`StreamStatus`] that is checked in every analysis.
+#[derive(Default, Deserialize)]
+pub(super) struct StreamAlarms {
+    pub(super) trouble: Option<String>,
+    pub(super) warning: Option<String>,
+}
+
+/// Returns whether a driver has written the registers of a streaming job.
+pub(crate) fn is_stream(registry: &Registry, name: &str) -> bool {
+    [REGISTER_KEY, WAITING_KEY].iter().any(|key| registry.register(name, key).is_some())
+}
+
+fn read<T: DeserializeOwned + Default>(registry: &Registry, name: &str, key: &str) -> T {
+    registry
+        .register(name, key)
+        .and_then(|record| serde_json::from_slice(&record.value).ok())
+        .unwrap_or_default()
+}
+
+pub(super) fn read_alarms(registry: &Registry, name: &str) -> StreamAlarms {
+    read(registry, name, REGISTER_KEY)
+}
+
+pub(super) fn read_details(registry: &Registry, name: &str) -> StreamDetails {
+    read(registry, name, DETAILS_KEY)
+}
+
+/// Returns what a stream waits for, and when it said so.
+pub(super) fn find_stall(registry: &Registry, driver: &DriverRecord) -> Option<(String, u64)> {
+    let note: StallNote = read(registry, driver.name(), WAITING_KEY);
+    let reason = abridge(note.current_reason(driver.state(), driver.generation)?);
+    Some((reason, registry.register(driver.name(), WAITING_KEY)?.written_wall_ms))
+}
+
+pub(super) fn render_row(registry: &Registry, driver: &DriverRecord, now_ms: u64) -> Value {
+    let status: StreamStatus = read(registry, driver.name(), REGISTER_KEY);
+    let stall = find_stall(registry, driver).map(|(reason, _)| reason);
+    let state =
+        if stall.is_some() { "stalled" } else { driver.state().as_str_name().trim_start_matches("DRIVER_") };
+    let is_running = driver.state() == DriverState::DriverRunning;
+    json!({
+        "name": driver.name(), "state": state.to_lowercase(), "waiting_for": stall,
+        "last_error": status.last_error.as_deref().map(abridge),
+        "last_commit_ms": status.batches.last().map(|batch| batch.committed_at_ms),
+        "records": status.totals.records, "records_per_second": measure_rate(&status, now_ms).filter(|_| is_running),
+        "late_records": status.totals.dropped_late, "bad_records": status.totals.bad_records,
+        "output_rows": status.totals.output_rows,
+        "backlog_records": status.backlog_records(), "backlog_bytes": status.backlog_bytes,
+    })
+}
+
+/// Returns the recent records per second. The rate decays once the next batch is overdue.
+fn measure_rate(status: &StreamStatus, now_ms: u64) -> Option<f64> {
+    let (first, rest) =
+        status.batches[status.batches.len().saturating_sub(RATE_BATCHES + 1)..].split_first()?;
+    let span_ms = rest.last()?.committed_at_ms as f64 - first.committed_at_ms as f64;
+    let span_ms =
+        span_ms.max(now_ms as f64 - first.committed_at_ms as f64 - 2.0 * span_ms / rest.len() as f64);
+    (span_ms > 0.0).then(|| rest.iter().map(|batch| batch.records as f64).sum::<f64>() * 1000.0 / span_ms)
+}
+
+/// Samples are input data, and their reasons quote it, so they are included only if the viewer `sees_records`.
+pub(super) fn render_detail(
+    registry: &Registry,
+    driver: &DriverRecord,
+    sees_records: bool,
+    now_ms: u64,
+) -> Value {
+    let (name, mut detail) = (driver.name(), render_row(registry, driver, now_ms));
+    let (status, details): (StreamStatus, _) =
+        (read(registry, name, REGISTER_KEY), read_details(registry, name));
+    let mut notes: Vec<_> = status.notes.iter().map(|note| abridge(note)).collect();
+    if !sees_records && !details.samples.is_empty() {
+        notes.push(
+            "samples of late and bad records are shown only to users who may manage the stream".to_owned(),
+        );
+    }
+    let steps =
+        details.pipeline.iter().map(|(kind, text)| json!({ "kind": kind, "description": abridge(text) }));
+    let fields = [
+        ("generation", driver.generation.into()),
+        ("framework_id", driver.framework_id.as_str().into()),
+        ("executors", details.executors.into()),
+        ("guarantee", status.guarantee.as_deref().into()),
+        ("watermark_ms", status.committed.watermark_ms.into()),
+        ("state_bytes", status.state_bytes().into()),
+        ("position", describe_position(&read(registry, name, REGISTER_KEY)).into()),
+        ("warning", status.warning.as_deref().map(abridge).into()),
+        ("notes", notes.into()),
+        ("pipeline", steps.collect()),
+        ("batches", list_batches(registry, name, &status)),
+        ("samples", details.samples.iter().filter(|_| sees_records).map(|sample| json!(sample)).collect()),
+    ];
+    fields.into_iter().for_each(|(key, value)| detail[key] = value);
+    detail
+}
+
+fn describe_position(register: &Value) -> Option<String> {
+    // Beside their logs, receivers keep senders and logs that have ended.
+    let is_listed = |name: &str| register["source_kind"] != "receivers" || !name.contains('/');
+    let entries = register["committed"]["position"].as_object()?.iter().filter(|(name, _)| is_listed(name));
+    let mut parts: Vec<_> = entries
+        .filter_map(|(name, at)| Some(format!("{} at {}", shorten(name), at["offset"].as_u64()?)))
+        .collect();
+    if let more @ 1.. = parts.len().saturating_sub(MAX_LISTED_POSITIONS) {
+        parts.truncate(MAX_LISTED_POSITIONS);
+        parts.push(format!("{more} more"));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+fn list_batches(registry: &Registry, name: &str, status: &StreamStatus) -> Value {
+    let first_recent = status.batches.first().map_or(0, |batch| batch.batch);
+    let mut older: BTreeMap<u64, Value> = BTreeMap::new();
+    for (key, columns) in [(HISTORY_KEY, &HISTORY_COLUMNS[..]), (LAGS_KEY, &LAG_COLUMNS)] {
+        for row in read::<Value>(registry, name, key)["batches"].as_array().into_iter().flatten() {
+            let Some(number) = row[0].as_u64().filter(|number| *number < first_recent) else { continue };
+            if key == HISTORY_KEY || older.contains_key(&number) {
+                let batch = older.entry(number).or_default();
+                for (index, column) in columns.iter().enumerate() {
+                    batch[column] = row[index].as_u64().or((key == HISTORY_KEY).then_some(0)).into();
+                }
+            }
+        }
+    }
+    older.into_values().chain(status.batches.iter().map(|batch| json!(batch))).collect()
+}
+
+/// Returns the restarts of the driver and the elections since its first run, oldest first.
+pub(super) fn list_markers(driver: &DriverRecord, history: &History) -> Value {
+    let start_ms = driver.attempts.first().map_or(u64::MAX, |attempt| attempt.started_at_ms());
+    let restarts = driver.attempts.windows(2).map(|pair| {
+        let message =
+            format!("Driver generation {} started after: {}", pair[1].generation(), pair[0].message());
+        (pair[1].started_at_ms(), "driver", abridge(&message))
+    });
+    let elections =
+        history.events.iter().filter(|event| event.kind == LEADER_ELECTED && event.at_ms > start_ms);
+    let mut markers: Vec<_> =
+        restarts.chain(elections.map(|event| (event.at_ms, "leader", event.message.clone()))).collect();
+    markers.sort();
+    markers
+        .into_iter()
+        .map(|(at_ms, kind, message)| json!({ "at_ms": at_ms, "kind": kind, "message": message }))
+        .collect()
+}

@@ -1,0 +1,226 @@
+//! Tests of the monitor's rules and limits. `tests/operations/health` plants faults in a real cluster.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tepui_proto::resources::Resources;
+use tepui_proto::tepui::operator::{DriverSpec, DriverState};
+use tepui_proto::v1;
+use tepui_raft_store::{Peer, Status};
+use tepui_scheduler_core::Registry;
+use tepui_scheduler_core::registry::{AgentCharges, AgentRecord, DriverRecord, QuotaRecord, TaskRecord};
+
+use super::analyzer::ProblemTracker;
+use super::detect::tasks::TaskWatcher;
+use super::detect::{self, Inputs};
+use super::history::{self, Event, EventQuery, History, MAX_BURST_EVENTS, MAX_EVENTS_PER_KIND};
+use super::jobs::JobLists;
+use super::masters;
+use super::object::{Subject, quote};
+use super::problem::{KINDS, Severity};
+
+fn inputs(registry: &Registry, now_ms: u64) -> Inputs<'_> {
+    static NO_JOBS: JobLists = JobLists::new();
+    Inputs { registry, local: None, jobs: &NO_JOBS, now_ms }
+}
+
+/// Returns a registry with the connected agents `a0`, `a1` and so on.
+fn with_agents(sizes: &[&str]) -> Registry {
+    let mut registry = Registry { epoch: 1, ..Registry::default() };
+    for (index, size) in sizes.iter().enumerate() {
+        let (id, resources) = (format!("a{index}"), Resources::parse(size).unwrap().to_proto());
+        let info = v1::AgentInfo {
+            id: Some(v1::AgentId { value: Some(id.clone()) }),
+            hostname: Some(id.clone()),
+            resources,
+            ..Default::default()
+        };
+        let record = AgentRecord { info: Some(info.into()), connected_epoch: 1, ..Default::default() };
+        registry.agents.insert(id.as_str().into(), Arc::new(record));
+    }
+    registry
+}
+
+#[track_caller]
+fn assert_waits(registry: &Registry, needs: &str, expected: &str) {
+    let (mut registry, resources) = (registry.clone(), Resources::parse(needs).unwrap().to_proto());
+    let spec = Some(DriverSpec { role: Some("team/a".into()), resources, ..Default::default() });
+    let driver = DriverRecord { spec, state: DriverState::DriverQueued as i32, ..Default::default() };
+    registry.drivers.insert("d".into(), Arc::new(driver));
+    let why = detect::find_problems(inputs(&registry, 0)).remove(0).cause.why;
+    assert!(why.contains(expected), "{why}");
+}
+
+#[test]
+fn waiting_work_gets_the_reason_that_applies() {
+    assert_waits(&with_agents(&[]), "cpus:1", "The cluster has no agents.");
+    assert_waits(
+        &with_agents(&["cpus:1;cpus(other):8"]),
+        "cpus:2",
+        "is 1, without other roles' reservations",
+    );
+    let mut registry = with_agents(&["cpus:4;mem:100", "cpus:1;mem:900"]);
+    assert_waits(&registry, "cpus:4;mem:100", "No agent has been assigned to it yet.");
+    assert_waits(
+        &registry,
+        "mem:901",
+        "large enough: it needs 901 MiB of mem, and the most on one agent is 900.",
+    );
+    assert_waits(
+        &registry,
+        "cpus:2;mem:200",
+        "large enough: it needs 2 cpus and 200 MiB of mem on one agent.",
+    );
+    Arc::make_mut(&mut registry.agents["a0"]).deactivated = true;
+    assert_waits(&registry, "cpus:2", "Agent a0 has room, but it is deactivated.");
+    let mut charges = AgentCharges::default();
+    charges.total = Resources::parse("mem:800").unwrap();
+    registry.charges.insert("a1".into(), Arc::new(charges));
+    assert_waits(
+        &registry,
+        "mem:200",
+        "free resources: it needs 200 MiB of mem, and the most on one agent is 100.",
+    );
+    let quota = Arc::new(QuotaRecord { limits: [("cpus".to_owned(), 500)].into(), ..Default::default() });
+    registry.quotas.insert("team".into(), quota.clone());
+    assert_waits(
+        &registry,
+        "cpus:0.501",
+        "role team is too small: it uses 0 of its limit of 0.5 cpus, and 0.501",
+    );
+    assert_waits(&registry, "cpus:0.5", "assigned");
+    let reserved = Registry { quotas: registry.quotas, ..with_agents(&["cpus(team):0.5"]) };
+    assert_waits(&reserved, "cpus:0.5", "assigned");
+}
+
+#[test]
+fn many_lost_agents_make_one_problem_that_opens_after_its_delay() {
+    let (registry, mut tracker) =
+        (Registry { epoch: 2, ..with_agents(&["cpus:1"; 6]) }, ProblemTracker::default());
+    for (now_ms, events, open) in [(1_000, 0, 0), (3_999, 0, 0), (4_000, 1, 1), (5_000, 0, 1)] {
+        let found = detect::find_problems(inputs(&registry, now_ms));
+        assert_eq!((tracker.update(found, now_ms, false).len(), tracker.list_open().len()), (events, open));
+    }
+    assert_eq!(
+        tracker.update(Vec::new(), 9_000, false)[0].message,
+        "Resolved after 8 s: 6 agents are disconnected"
+    );
+    assert!(tracker.list_open().is_empty());
+}
+
+#[test]
+fn only_recent_successive_failures_are_a_crash_loop() {
+    let count_problems = |runs: &[(u32, u32, &str)], now_ms| {
+        let (mut registry, mut watcher) = (Registry::default(), TaskWatcher::default());
+        registry.frameworks.insert("f".into(), Arc::default());
+        for (start, end, state) in runs {
+            let status =
+                |seconds: &u32| v1::TaskStatus { timestamp: Some((*seconds).into()), ..Default::default() };
+            let task = Some(v1::Task {
+                name: Some("web".into()),
+                framework_id: Some(v1::FrameworkId { value: Some("f".into()) }),
+                state: v1::TaskState::from_str_name(&format!("TASK_{state}")).map(|state| state as i32),
+                statuses: vec![status(start), status(end)],
+                ..Default::default()
+            });
+            registry
+                .history
+                .entry("f".into())
+                .or_default()
+                .push_back(Arc::new(TaskRecord { task, ..Default::default() }.into()));
+            watcher.update(&registry, now_ms);
+        }
+        watcher.find_problems(inputs(&registry, now_ms)).len()
+    };
+    let runs = [(1, 2, "FAILED"), (3, 4, "FAILED"), (5, 6, "FAILED"), (7, 8, "FINISHED")];
+    assert_eq!([2, 3, 4].map(|length| count_problems(&runs[..length], 65_000)), [0, 1, 0]);
+    assert_eq!(count_problems(&runs[..3], 66_000), 0);
+    assert_eq!(count_problems(&[(1, 2, "FAILED"), (1, 4, "FAILED"), (1, 6, "FAILED")], 9_000), 0);
+    assert_eq!(count_problems(&runs.map(|(start, end, _)| (start, end, "KILLED")), 9_000), 0);
+}
+
+#[test]
+fn the_leader_tells_lagging_masters_from_dead_ones() {
+    let peer = Peer { peer_addr: String::new(), api_addr: "h:1".into() };
+    let status = Status {
+        node_id: 1,
+        members: (1..=4).map(|id| (id, (peer.clone(), true))).collect(),
+        committed_index: Some(600),
+        replication: [(2, Some(100)), (3, Some(99)), (4, None)].into(),
+        silent: vec![4],
+        ..Status::default()
+    };
+    let problems = masters::check_members(&masters::list(&status, Some(1)), 0);
+    let titles: Vec<_> = problems.into_iter().map(|problem| problem.what).collect();
+    assert_eq!(titles, ["Master 3 (h:1) is lagging", "Master 4 (h:1) is down"]);
+}
+
+fn record(history: &mut History, numbers: std::ops::Range<usize>, now_ms: u64) {
+    let events =
+        numbers.map(|number| Event::new("test", Severity::Info, Subject::master(1), &number.to_string()));
+    history.record(events.collect(), now_ms);
+}
+
+fn follow(history: &History, cursor: &Value) -> Value {
+    history
+        .query(&EventQuery { after: cursor.as_str(), limit: 2, ..EventQuery::default() }, &|_| true)
+        .unwrap()
+}
+
+#[test]
+fn a_cursor_yields_each_event_once_even_if_the_clock_goes_back() {
+    let mut history = History::default();
+    let (mut page, mut seen) = (follow(&history, &Value::Null), Vec::new());
+    record(&mut history, 0..3, 9_000);
+    record(&mut history, 3..5, 1_000);
+    for _ in 0..5 {
+        page = follow(&history, &page["cursor"]);
+        seen.extend(page["items"].as_array().unwrap().iter().rev().map(|event| event["message"].clone()));
+    }
+    assert_eq!(seen, ["0", "1", "2", "3", "4"]);
+    assert_eq!(page["missed"], false);
+}
+
+#[test]
+fn the_history_is_bounded_and_is_restored_unless_it_is_corrupt() {
+    let (mut history, registry) = (History::default(), with_agents(&["cpus:2"]));
+    record(&mut history, 0..MAX_BURST_EVENTS + 7, 1);
+    for step in 1..1_500 {
+        record(&mut history, 0..usize::from(step < 300), step);
+        history.sample_capacity(&registry, step * 15_000);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (path, bytes) = (dir.path().join("timeline.json"), serde_json::to_vec(&history).unwrap());
+    history::replace_file(&path, &bytes).unwrap();
+    let history = History::load(&path);
+    assert_eq!(history.events.len(), MAX_EVENTS_PER_KIND + 1);
+    assert_eq!(history.events[0].message, "At least 7 more events of type test are not listed");
+    assert_eq!(follow(&history, &json!("0"))["missed"], true);
+    assert_eq!(history.render_capacity().as_array().unwrap().len(), 720);
+    history::replace_file(&path, &bytes[..100]).unwrap();
+    assert!(History::load(&path).events.is_empty());
+}
+
+#[test]
+fn users_text_is_quoted_in_commands_and_redacted_in_messages() {
+    assert_eq!(["web.1", "*", "a'; $(b)"].map(quote), ["web.1", "'*'", r"'a'\''; $(b)'"]);
+    let event = Event::new("test", Severity::Info, Subject::cluster(), "postgres://u:hunter2@h/db is down");
+    assert!(!event.message.contains("hunter2"));
+}
+
+#[test]
+fn every_problem_and_alert_links_to_a_troubleshooting_entry() {
+    let read = |name| {
+        std::fs::read_to_string(format!("{}/../docs/operations/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    };
+    let [page, rules, reference] = ["troubleshooting.md", "alerts.yml", "monitoring.md"].map(read);
+    let headings = page.to_lowercase().replace('\'', "").replace(' ', "-");
+    let runbooks = rules
+        .split("- alert: ")
+        .skip(1)
+        .map(|rule| rule.split_once("troubleshooting.md#").expect(rule).1.trim());
+    for anchor in runbooks.chain(KINDS.iter().map(|kind| kind.anchor)) {
+        assert!(headings.contains(&format!("\n##-{anchor}\n")), "{anchor}");
+    }
+    KINDS.iter().for_each(|kind| assert!(reference.contains(&format!("`{}`", kind.name)), "{}", kind.name));
+}
