@@ -19,6 +19,25 @@ fn references(page: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// Checks that every module of the source tree is embedded, and can be revalidated.
+async fn assert_modules_are_served(client: &reqwest::Client, master: &str) -> anyhow::Result<()> {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../scheduler/dashboard");
+    for entry in root.join("modules").read_dir()?.chain(root.join("modules/pages").read_dir()?) {
+        let path = entry?.path();
+        let url = format!("http://{master}/tepui/assets/{}", path.strip_prefix(&root)?.display());
+        let response = client.get(&url).send().await?;
+        if path.extension().is_none_or(|extension| extension != "js") {
+            assert_eq!(response.status(), 404, "{url}");
+            continue;
+        }
+        assert_eq!(response.status(), 200, "{url}");
+        let cached = client.get(&url).header("if-none-match", &response.headers()["etag"]).send().await?;
+        assert_eq!(cached.status(), 304, "{url}");
+        assert!(!response.text().await?.contains("https://"), "{url} has an external reference");
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Result<()> {
     let test = harness::start(harness::stable_options(TEPUI, 3, 2)).await?;
@@ -38,6 +57,7 @@ async fn every_master_serves_the_page_its_assets_and_the_events() -> anyhow::Res
             assert!(!asset.is_empty(), "{url} is empty");
             assert!(!String::from_utf8_lossy(&asset).contains("https://"), "{url} has an external reference");
         }
+        assert_modules_are_served(&client, &master).await?;
         let mut live = LiveView::follow(vec![master]);
         let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
         while live.all("agent").len() < 2 || live.all("master").len() < 3 {

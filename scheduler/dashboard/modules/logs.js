@@ -1,0 +1,91 @@
+// Viewer of a file in a task's sandbox: follows its end, and keeps a bounded part of it.
+
+import { showResult } from "./actions.js";
+import { get, poll } from "./api.js";
+import { card, whenLoaded } from "./components.js";
+import { h } from "./dom.js";
+import * as format from "./format.js";
+
+/** @import { TaskDetail } from "./types.js" */
+/** @typedef {{chunks: {offset: number, text: string}[], end: number, size: number, decoder: TextDecoder}} Tail */
+
+const READ_BYTES = 128 * 1024;
+const MAX_KEPT_BYTES = 512 * 1024;
+const MAX_CHUNKS = 2000;
+const MAX_DOWNLOAD_BYTES = 256 * 2 ** 20;
+// eslint-disable-next-line no-control-regex -- terminal colors start with an escape character
+const ANSI_SEQUENCES = /\x1b\[[\d;?]*[a-z]/gi;
+
+/** @param {TaskDetail} task @param {string} path @param {number} offset @param {number} length */
+async function read({ agent_id, framework_id, task_id, executor_id }, path, offset, length) {
+  const response = await get("sandbox", { agent_id, framework_id, task_id, executor_id, path, offset, length });
+  const bytes = await response.arrayBuffer();
+  const start = Number(response.headers.get("Tepui-File-Offset"));
+  return { bytes, start, end: start + bytes.byteLength, size: Number(response.headers.get("Tepui-File-Size")) };
+}
+
+/** Returns whether the user has scrolled up or selected text, which then must not move. */
+function isPaused() {
+  const log = document.querySelector(".log");
+  const selection = getSelection();
+  if (!log) return false;
+  return log.scrollHeight - log.scrollTop - log.clientHeight > 30
+    || (selection?.type === "Range" && log.contains(selection.anchorNode));
+}
+
+/** @param {TaskDetail} task @param {string} path @param {Tail | undefined} tail @returns {Promise<Tail>} */
+async function readTail(task, path, tail) {
+  if (tail && isPaused()) return tail;
+  let part = await read(task, path, tail?.end ?? 0, READ_BYTES);
+  // The file grew by more than one read, or was truncated.
+  if (part.size - part.start > READ_BYTES || part.size < (tail?.end ?? 0)) {
+    part = await read(task, path, Math.max(0, part.size - READ_BYTES), READ_BYTES);
+  }
+  if (tail && isPaused()) return tail;
+  const { chunks, decoder } = tail?.end === part.start ? tail : { chunks: [], decoder: new TextDecoder() };
+  const text = decoder.decode(part.bytes, { stream: true }).replace(ANSI_SEQUENCES, "");
+  const kept = chunks.filter((chunk) => part.end - chunk.offset <= MAX_KEPT_BYTES).slice(-MAX_CHUNKS);
+  if (text) kept.push({ offset: part.start, text });
+  requestAnimationFrame(() => document.querySelector(".log")?.scrollTo(0, 2 ** 24));
+  return { chunks: kept, end: part.end, size: part.size, decoder };
+}
+
+/**
+ * Saves a file. It passes through memory, because a plain link would lack the session's header.
+ * @param {TaskDetail} task
+ * @param {string} path
+ */
+async function download(task, path) {
+  let part = await read(task, path, 0, 2 ** 20);
+  const [size, parts] = [part.size, [part.bytes]];
+  if (size - part.start > MAX_DOWNLOAD_BYTES) {
+    throw new Error(`the file exceeds ${format.bytes(MAX_DOWNLOAD_BYTES)}; read it with "tepui logs"`);
+  }
+  while (part.end < size) {
+    const offset = part.end;
+    part = await read(task, path, offset, 2 ** 20);
+    if (part.start !== offset || part.end === offset) throw new Error("the file was truncated; try again");
+    parts.push(part.bytes);
+  }
+  const href = URL.createObjectURL(new Blob(parts, { type: "application/octet-stream" }));
+  Object.assign(document.createElement("a"), { href, download: path.split("/").at(-1) }).click();
+  URL.revokeObjectURL(href);
+}
+
+/** @param {TaskDetail} task @param {string} path */
+export function fileViewer(task, path) {
+  /** @type {import("./api.js").Polled<Tail>} */
+  const polled = poll(`file ${task.framework_id} ${task.task_id} ${path}`, (tail) => readTail(task, path, tail));
+  const { size = 0, chunks = [] } = polled.data ?? {};
+  const skipped = chunks[0]?.offset ?? 0;
+  const onclick = () =>
+    download(task, path).catch((error) => showResult({ message: `Download failed: ${error.message}`, tone: "bad" }));
+  const body = whenLoaded(polled, () => chunks.length === 0 ? h("p.empty", {}, "The file is empty.")
+    : h("pre.log", { tabindex: 0, role: "region", "aria-label": path },
+      chunks.map((chunk) => h("span", { key: chunk.offset }, chunk.text))));
+  return card(path, body, polled.data && [
+    h("span.muted", {}, skipped > 0 && `last ${format.bytes(size - skipped)} of `, format.bytes(size)),
+    task.live && h("span.badge", {}, isPaused() ? "paused" : "following"),
+    h("button.small", { onclick }, "Download"),
+  ]);
+}

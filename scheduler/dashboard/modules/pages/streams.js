@@ -1,0 +1,155 @@
+// Streaming jobs: the list, and the page of one stream with its pipeline, charts, batches and rejected records.
+
+import { actionButtons, countInput } from "../actions.js";
+import { pollView } from "../api.js";
+import { chart } from "../chart.js";
+import { ago, badge, card, code, facts, heading, link, paragraph, tabs, tile, whenLoaded } from "../components.js";
+import { h } from "../dom.js";
+import * as format from "../format.js";
+import { problemList } from "../problems.js";
+import { toHref } from "../router.js";
+import { list, table } from "../table.js";
+import { DRIVER_ACTIONS } from "./drivers.js";
+import { taskList } from "./tasks.js";
+
+/** @import { Batch, Stream, StreamDetail } from "../types.js" */
+
+const STATES = ["running", "stalled", "queued", "backoff", "finished", "failed", "killed"];
+
+/** Title, unit and series. @type {[string, (value: number) => string, Record<string, keyof Batch>][]} */
+const CHARTS = [
+  ["Records per batch", format.compact, { Records: "records" }],
+  ["Batch duration", format.duration, { Processing: "ms", Commit: "commit_ms" }],
+  ["Scheduling delay", format.duration, { Delay: "delay_ms" }],
+  ["Backlog", format.compact, { Records: "ahead" }],
+  ["Backlog size", format.bytes, { Unread: "ahead_bytes" }],
+  ["Watermark lag", format.duration, { Lag: "watermark_lag_ms" }],
+  ["State size", format.bytes, { State: "state_bytes" }],
+];
+
+/** @param {Stream} stream */
+function formatBacklog({ backlog_records: records, backlog_bytes: bytes }) {
+  return records == null ? format.bytes(bytes) : format.count(records, "record");
+}
+
+/** @param {StreamDetail} stream */
+function streamCharts({ batches: points, markers }) {
+  const measured = CHARTS.filter(([, , fields]) => points.some((batch) => batch[Object.values(fields)[0]] != null));
+  return points.length > 0 && [
+    h("div.charts", {}, measured.map(([title, unit, fields]) => chart({
+      title, unit, points,
+      time: (batch) => batch.at,
+      describe: (batch) => `batch ${batch.batch}`,
+      series: Object.entries(fields).map(([name, field]) =>
+        ({ name, value: (/** @type {Batch} */ batch) => batch[field] })),
+      markers: markers.map((marker) => ({ time: marker.at_ms, label: format.capitalize(marker.message) })),
+    }))),
+    markers.length > 0 && card("Driver and leader changes",
+      table("changes", markers.toReversed(), (marker) => marker.at_ms, [
+        ["Time", (marker) => format.date(marker.at_ms), { kind: "narrow" }],
+        ["Change", (marker) => format.capitalize(marker.message), { kind: "text" }],
+      ]), h("span.muted", {}, "Dashed lines in the charts")),
+  ];
+}
+
+/** @param {StreamDetail} stream */
+function streamOverview(stream) {
+  const href = toHref(["streams", stream.name], { tab: "rejected records" });
+  const blocked = stream.waiting_for?.match(/^its (source|sink)/)?.[1];
+  return [
+    h("div.tiles", {},
+      tile("Records per second", format.number(stream.records_per_second), `${format.compact(stream.records)} so far`),
+      tile("Backlog", formatBacklog(stream), "at the last commit"),
+      tile("Last commit", ago(stream.last_commit_ms) ?? "none", format.count(stream.output_rows, "output row")),
+      tile("Late records", format.number(stream.late_records), "behind the watermark", { href }),
+      tile("Bad records", format.number(stream.bad_records), "could not be processed", { href })),
+    stream.pipeline.length > 0 && card("Pipeline",
+      h("ol.pipeline", { tabindex: 0, "aria-label": "Steps" }, stream.pipeline.map(({ kind, description }) =>
+        h("li", { class: kind === blocked && "bad" },
+          h("strong", {}, format.capitalize(kind), kind === blocked && " (blocked)"), paragraph(description))))),
+    streamCharts(stream),
+    facts({
+      Driver: link(`${stream.name}, generation ${stream.generation}`, "drivers", stream.name),
+      Executors: stream.executors,
+      Watermark: format.eventTime(stream.watermark_ms),
+      "State size": format.bytes(stream.state_bytes),
+      Position: stream.position,
+      Guarantee: stream.guarantee,
+      "Waiting for": paragraph(stream.waiting_for),
+      "Last error": paragraph(stream.last_error),
+      Warning: paragraph(stream.warning),
+      Notes: stream.notes.map(paragraph),
+    }),
+  ];
+}
+
+/** @param {StreamDetail} stream */
+function batchTable(stream) {
+  const kind = "number";
+  return h("div.card", {}, table("batches", stream.batches.toReversed(), (batch) => batch.batch, [
+    ["Batch", (batch) => batch.batch],
+    ["Committed", (batch) => format.date(batch.at)],
+    ["Records", (batch) => format.number(batch.records), { kind }],
+    ["Scheduling delay", (batch) => format.duration(batch.delay_ms), { kind }],
+    ["Processing", (batch) => format.duration(batch.ms), { kind }],
+    ["Commit", (batch) => format.duration(batch.commit_ms), { kind }],
+    ["Generation", (batch) => batch.generation, { kind }],
+  ]));
+}
+
+/** @param {StreamDetail} stream */
+function sampleTable({ samples, late_records, bad_records }) {
+  return card("Samples", table("samples", samples, (sample) => `${sample.kind} ${sample.batch}`, [
+    ["Kind", (sample) => badge(sample.kind), { kind: "narrow" }],
+    ["Batch", (sample) => sample.batch, { kind: "narrow" }],
+    ["Reason", (sample) => sample.reason, { kind: "text" }],
+    ["Record", (sample) => code(sample.record), { kind: "text" }],
+  ]), h("span.muted", {}, `${format.number(late_records)} late and ${format.number(bad_records)} bad in total`));
+}
+
+/** @param {StreamDetail} stream */
+function streamDetail(stream) {
+  const { name: id, framework_id } = stream;
+  const actions = actionButtons({ kind: "stream", id }, stream.actions, {
+    scale: {
+      label: "Scale",
+      effect: "The stream continues from its last commit with this many executors.",
+      input: countInput("Executors", stream.executors, 1),
+    },
+    savepoint: {
+      label: "Take savepoint",
+      title: `Take a savepoint of stream ${id}?`,
+      effect: "The last committed state is copied to a new directory, from which another job can start.",
+      input: { label: "Absolute path, as the driver sees it", props: { name: "path" } },
+    },
+    ...DRIVER_ACTIONS,
+  });
+  return [
+    heading(id, badge(stream.state), actions),
+    problemList(stream.problems),
+    tabs({
+      overview: () => streamOverview(stream),
+      batches: () => batchTable(stream),
+      "rejected records": () => sampleTable(stream),
+      ...(framework_id && { executors: () => taskList({ framework_id }) }),
+    }),
+  ];
+}
+
+/** @param {string} [id] */
+export function streamsPage(id) {
+  if (id) return whenLoaded(pollView("stream", { id }), streamDetail);
+  const kind = "number";
+  return [heading("Streams"), list("streams", { filters: { state: STATES } }, (stream) => stream.name, [
+    ["Name", (stream) => link(stream.name, "streams", stream.name), { sort: "name" }],
+    ["State", (stream) => badge(stream.state), { sort: "state" }],
+    ["Status", ({ waiting_for, last_error }) => (waiting_for ? `waiting for ${waiting_for}` : last_error),
+      { kind: "text" }],
+    ["Records/s", (stream) => format.number(stream.records_per_second), { sort: "records_per_second", kind }],
+    ["Records", (stream) => format.number(stream.records), { sort: "records", kind }],
+    ["Backlog", formatBacklog, { kind }],
+    ["Late", (stream) => format.number(stream.late_records), { sort: "late_records", kind }],
+    ["Bad", (stream) => format.number(stream.bad_records), { sort: "bad_records", kind }],
+    ["Last commit", (stream) => ago(stream.last_commit_ms), { sort: "last_commit_ms", kind }],
+  ])];
+}

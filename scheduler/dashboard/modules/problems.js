@@ -1,0 +1,39 @@
+// Problems, as the master reports them: what is wrong, why, and what to do.
+
+import { now } from "./api.js";
+import { badge, card, objectLink } from "./components.js";
+import { h } from "./dom.js";
+import * as format from "./format.js";
+
+/** @import { Problem } from "./types.js" */
+
+const EXPANDED_PROBLEMS = 10;
+
+/** @param {Problem} problem */
+function problemItem({ kind, severity, object, related, since_ms, what, why, remedy, command, anchor }) {
+  return h("li.problem", { key: `${kind} ${object.parent} ${object.id}` },
+    badge(severity),
+    h("h3", {}, objectLink(object, format.capitalize(what))),
+    since_ms != null && h("time.muted", { title: format.date(since_ms) }, `for ${format.age(now() - since_ms)}`),
+    h("div", {},
+      h("p.row", {}, format.capitalize(why), related.map((other) => objectLink(other))),
+      h("p.row.muted", {}, format.capitalize(remedy), command && h("code.command", {}, command),
+        anchor && h("small.end", {}, `troubleshooting.md#${anchor}`))));
+}
+
+/** @param {Problem[]} problems */
+export function problemList(problems, omitted = 0) {
+  // Many problems of one kind must not push another kind out of sight.
+  const isExpanded = (/** @type {Problem} */ problem) =>
+    problems.length <= EXPANDED_PROBLEMS || problems.filter(({ kind }) => kind === problem.kind).indexOf(problem) < 2;
+  const collapsed = problems.filter((problem) => !isExpanded(problem));
+  const body = [
+    h("ul", {}, problems.filter(isExpanded).map(problemItem)),
+    collapsed.length > 0 && h("details", {},
+      h("summary.padded", {}, format.count(collapsed.length, "similar problem")),
+      h("ul", {}, collapsed.map(problemItem))),
+  ];
+  return problems.length > 0 && card("Needs attention", body,
+    h("span.muted", {}, format.count(problems.length, "problem"),
+      omitted > 0 && `, and ${format.number(omitted)} more of the same kinds`));
+}
