@@ -75,7 +75,11 @@ fn literals_and_comment(line: &str) -> (Vec<&str>, Option<&str>) {
 
 fn sources() -> Vec<(PathBuf, String)> {
     let is_this_file = |path: &Path| path == Path::new(file!());
-    ["rs", "proto", "java"].into_iter().flat_map(files).filter(|(path, _)| !is_this_file(path)).collect()
+    ["rs", "proto", "java", "js"]
+        .into_iter()
+        .flat_map(files)
+        .filter(|(path, _)| !is_this_file(path))
+        .collect()
 }
 
 /// Returns `path:line: finding` for each line that `check` objects to.

@@ -20,8 +20,8 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {}: {error}", path.display()))
 }
 
-/// Returns the relative path and the text of every file with this extension, except build output and hidden
-/// directories.
+/// Returns the relative path and the text of every file with this extension, except build output, npm packages and
+/// hidden directories.
 fn files(extension: &str) -> Vec<(PathBuf, String)> {
     let (mut pending, mut found) = (vec![PathBuf::new()], Vec::new());
     while let Some(directory) = pending.pop() {
@@ -29,7 +29,7 @@ fn files(extension: &str) -> Vec<(PathBuf, String)> {
             let name = entry.expect("read a directory entry").file_name();
             let path = directory.join(&name);
             if root().join(&path).is_dir() {
-                if name != "target" && !name.to_string_lossy().starts_with('.') {
+                if name != "target" && name != "node_modules" && !name.to_string_lossy().starts_with('.') {
                     pending.push(path);
                 }
             } else if path.extension().is_some_and(|actual| actual == extension) {
@@ -45,7 +45,7 @@ fn files(extension: &str) -> Vec<(PathBuf, String)> {
 
 #[test]
 fn no_file_is_too_long() {
-    let long: Vec<String> = [files("rs"), files("java")]
+    let long: Vec<String> = [files("rs"), files("java"), files("js")]
         .iter()
         .flatten()
         .filter(|(_, text)| text.lines().count() > MAX_LINES)

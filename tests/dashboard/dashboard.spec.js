@@ -1,0 +1,279 @@
+// The dashboard in a browser, against real clusters. The tests share one cluster, and the last ones break it.
+
+import { once } from "node:events";
+import fs from "node:fs";
+import http from "node:http";
+import path from "node:path";
+import { expect } from "@playwright/test";
+import { Cluster, eventually } from "./cluster.js";
+import { HOSTILE, WEB_SERVICE, expectAccessible, listPages, open, test } from "./fixtures.js";
+
+const button = (scope, name) => scope.getByRole("button", { name, exact: true });
+const link = (scope, name) => scope.getByRole("link", { name, exact: true });
+const status = (page) => page.locator("h1 + .badge");
+const fact = (page, label) => page.locator(`dt:text-is("${label}") + dd`);
+const overflow = (page) => page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+const setWeights = (cluster, weights) => cluster.call("UPDATE_WEIGHTS",
+  { weight_infos: Object.entries(weights).map(([role, weight]) => ({ role, weight })) });
+
+async function act(page, label, value, scope = page) {
+  await button(scope, label).click();
+  const dialog = page.getByRole("dialog");
+  if (value) await dialog.locator("input").fill(value);
+  await button(dialog, label).click();
+  await page.locator(".toast .good, dialog .banner").waitFor();
+  expect(await page.locator("dialog .banner").allTextContents()).toEqual([]);
+}
+
+test("every page loads and fits into 400 pixels", async ({ page, cluster, visit }) => {
+  await page.setViewportSize({ width: 400, height: 800 });
+  for (const [name, address] of Object.entries(await listPages(cluster))) {
+    await visit(address);
+    await expect(page.locator(".banner.warn, .banner.bad"), name).toHaveCount(0);
+    await expect(page.locator("main"), name).not.toContainText(/undefined|NaN|\[object/);
+    expect(await overflow(page), name).toBe(0);
+  }
+  await visit("agents/unknown");
+  await expect(page.locator(".banner.warn")).toContainText("unknown");
+});
+
+for (const [colorScheme, width] of [["light", 1280], ["dark", 400]]) {
+  test(`every page passes axe-core in the ${colorScheme} theme @full`, async ({ page, cluster, visit }) => {
+    await page.emulateMedia({ colorScheme });
+    await page.setViewportSize({ width, height: 800 });
+    for (const address of Object.values(await listPages(cluster))) {
+      await visit(address);
+      await expectAccessible(page);
+    }
+  });
+}
+
+test("the master accepts every sort key and filter @full", async ({ page, cluster, visit }) => {
+  const rejected = [];
+  page.on("response", (response) => response.status() === 400 && rejected.push(response.url()));
+  const reload = (change) => Promise.all([page.waitForResponse(/limit=50/), change()]);
+  for (const address of Object.values(await listPages(cluster))) {
+    await visit(address);
+    for (const header of await page.locator("th button").all()) await reload(() => header.click());
+    for (const filter of await page.locator(".toolbar select").all()) {
+      const count = await filter.locator("option").count();
+      for (let index = 1; index < count; index += 1) await reload(() => filter.selectOption({ index }));
+    }
+  }
+  expect(rejected).toEqual([]);
+});
+
+test("a list searches, sorts and pages, and a refresh disturbs nothing", async ({ page, cluster, visit }) => {
+  await setWeights(cluster, Object.fromEntries(Array.from({ length: 60 }, (_, n) => [`team-${n + 10}`, n + 10])));
+  await visit("roles");
+  const [search, names] = [page.getByRole("searchbox"), page.locator("tbody a")];
+  await page.keyboard.type("/team");
+  await button(page, "Weight").click();
+  await expect(names.first()).toHaveText("team-69");
+  await button(page, "Next").click();
+  await page.reload();
+  await expect(page.locator(".pager")).toContainText("51–60 of 60");
+  await expect(names.first()).toHaveText("team-19");
+  await expect(search).toHaveValue("team");
+
+  await link(page, "team-10").selectText();
+  await link(page, "team-10").focus();
+  await setWeights(cluster, { "team-10": 19.5 });
+  await expect(names.first()).toHaveText("team-10");
+  await expect(names.first()).toBeFocused();
+  expect(await page.evaluate(() => getSelection().toString())).toBe("team-10");
+  await expectAccessible(page);
+});
+
+test("a task shows its usage, live output and files", async ({ page, visit }) => {
+  await visit("jobs");
+  await link(page, "web").click();
+  await expect(page.locator("h1")).toHaveText("web");
+  await page.locator("tbody a").first().click();
+  await expect(fact(page, "Ports")).toHaveText(/^31\d{3}/);
+  await expect(page.locator("figure", { hasText: "Memory use" })).toContainText(/Used [\d.,]+ [KM]iB/);
+  await link(page, "Stdout").click();
+  const log = page.locator(".log");
+  await expect(log.locator("span").nth(1)).toContainText("tick");
+  const ticks = (await log.textContent()).match(/tick \d+/g);
+  expect(ticks).toEqual(ticks.map((_, index) => `tick ${index + 1}`));
+  await log.press("Home");
+  await expect(page.getByText("paused")).toBeVisible();
+  for (const name of ["Files", "data/", "note"]) await link(page, name).click();
+  await expect(log).toHaveText("saved");
+  const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Download").click()]);
+  expect(fs.readFileSync(await download.path(), "utf8")).toBe("saved\n");
+});
+
+test("hostile names and output stay text, and a task can be killed", async ({ page, cluster, visit }) => {
+  const name = `${HOSTILE}${"W".repeat(150)}`;
+  cluster.spawn("hostile", "run", "--name", name, "--env", `TEXT=${HOSTILE}`, 'echo "$TEXT"; sleep 3600');
+  await setWeights(cluster, { "<b>a/#?%41&": 2 });
+  await page.setViewportSize({ width: 400, height: 800 });
+  await visit("roles?q=<b>");
+  await link(page, "<b>a/#?%41&").click();
+  await expect(fact(page, "Weight")).toHaveText("2");
+  await visit("tasks?state=TASK_RUNNING");
+  await page.getByRole("searchbox").fill(HOSTILE);
+  await link(page, name).first().click();
+  await expect(page.locator("h1")).toHaveText(name);
+  expect(await overflow(page)).toBe(0);
+  await link(page, "Stdout").click();
+  await expect(page.locator(".log")).toContainText(HOSTILE);
+  await act(page, "Kill");
+  await expect(status(page)).toHaveText("killed");
+  await expect(page.locator("img")).toHaveCount(0);
+});
+
+test("only HTTP addresses of frameworks become links", async ({ page, cluster, visit }) => {
+  const subscriptions = [];
+  for (const [name, webui_url] of [["engine-a", "http://127.0.0.1:4040/"], ["engine-b", "javascript:alert(1)"]]) {
+    const framework_info = { user: "test", name, webui_url, roles: [], capabilities: [{ type: "MULTI_ROLE" }] };
+    subscriptions.push(await fetch(`${cluster.masters[0].url}/api/v1/scheduler`, {
+      method: "POST",
+      headers: { "Content-Type": "application/json" },
+      body: JSON.stringify({ type: "SUBSCRIBE", subscribe: { framework_info } }),
+    }));
+  }
+  await visit("frameworks?q=engine-");
+  await expect(page.locator("tbody tr")).toHaveCount(2);
+  await expect(page.locator("tbody a:not([href^='#'])")).toHaveAttribute("href", "http://127.0.0.1:4040/");
+  await Promise.all(subscriptions.map((response) => response.body.cancel()));
+});
+
+test("a page of another origin can neither act nor read", async ({ page, cluster }) => {
+  const server = http.createServer((_, response) => response.end("another origin")).listen(0, "127.0.0.1").unref();
+  await once(server, "listening");
+  await page.goto(`http://127.0.0.1:${server.address().port}/`);
+  const outcomes = await page.evaluate(async (api) => {
+    const kill = { method: "POST", body: JSON.stringify({ action: "kill", kind: "driver", id: "clock" }) };
+    await fetch(`${api}/actions`, { ...kill, mode: "no-cors" }).catch(() => {});
+    const json = fetch(`${api}/actions`, { ...kill, headers: { "Content-Type": "application/json" } });
+    return (await Promise.allSettled([json, fetch(`${api}/view/tasks`)])).map((outcome) => outcome.status);
+  }, `${cluster.masters[0].url}/tepui/v1`);
+  server.close();
+  expect(outcomes).toEqual(["rejected", "rejected"]);
+  expect((await cluster.view("driver?id=clock")).state).toBe("DRIVER_RUNNING");
+});
+
+test("a driver is restarted with the keyboard alone, and killed", async ({ page, visit }) => {
+  const tabTo = async (target) => {
+    await target.waitFor();
+    while (!(await target.evaluate((element) => element === document.activeElement))) await page.keyboard.press("Tab");
+    await page.keyboard.press("Enter");
+  };
+  await visit("drivers");
+  await tabTo(button(page, "Skip to content"));
+  await tabTo(link(page, "clock"));
+  await tabTo(button(page, "Kill"));
+  await expect(button(page, "Cancel")).toBeFocused();
+  await expectAccessible(page);
+  await page.keyboard.press("Escape");
+  await expect(button(page, "Kill")).toBeFocused();
+  await page.keyboard.press("Shift+Tab");
+  await page.keyboard.press("Enter");
+  await tabTo(button(page.getByRole("dialog"), "Restart"));
+  await expect(fact(page, "Generation")).toHaveText("2");
+  await act(page, "Kill");
+  await expect(status(page)).toHaveText("killed");
+});
+
+test("a stream shows its batches and rejected records, and is saved and scaled", async ({ page, cluster, visit }) => {
+  cluster.feedStream("clicks", "door,1000001\ndoor,1000002\ndoor,<b>noon\n");
+  await visit("streams/clicks");
+  await expect(page.locator(".pipeline li").first()).toContainText("Source");
+  const plot = page.getByRole("slider", { name: "Records per batch" });
+  await plot.hover({ position: { x: 1, y: 50 } });
+  await expect(plot.locator(".readout")).toContainText("Records 1");
+  await plot.press("End");
+  await expect(plot.locator(".readout")).not.toContainText("Records 1");
+  await expectAccessible(page);
+  await page.getByRole("link", { name: "Bad records 1" }).click();
+  await expect(page.locator("tbody")).toContainText("<b>noon");
+  const savepoint = path.join(cluster.dir, "savepoint");
+  await act(page, "Take savepoint", savepoint);
+  expect(fs.readdirSync(savepoint)).not.toEqual([]);
+  await act(page, "Scale", "3");
+  await visit("streams/clicks");
+  await expect(fact(page, "Executors")).toHaveText("3");
+  await act(page, "Kill");
+  await expect(status(page)).toHaveText("killed");
+});
+
+test("a service is rolled back, scaled and stopped", async ({ page, cluster, visit }) => {
+  await cluster.runService("web", WEB_SERVICE.replace("mem = 256", "mem = 300"), "--wait");
+  await visit((await listPages(cluster)).job);
+  await act(page, "Roll back");
+  await button(page, "Scale").click();
+  await page.getByLabel("Instances").fill("3");
+  await page.waitForResponse(/view\/job\?/);
+  await page.keyboard.press("Enter");
+  await eventually(async () => {
+    const { items } = await cluster.view("tasks?q=web&state=active");
+    expect(items.map((task) => task.resources.mem)).toEqual([256, 256, 256]);
+  });
+  await act(page, "Stop");
+  await expect(status(page)).toHaveText("stopped");
+});
+
+test("an agent is drained and reactivated", async ({ page, visit }) => {
+  await visit("agents?sort=tasks");
+  await page.locator("tbody a").first().click();
+  await act(page, "Drain");
+  await expect(status(page)).toHaveText("drained");
+  await act(page, "Reactivate");
+  await expect(status(page)).toHaveText("active");
+});
+
+test("leadership is transferred", async ({ page, cluster, visit }) => {
+  const target = (await cluster.view("cluster")).leader === 3 ? 1 : 3;
+  await visit("masters");
+  const row = page.getByRole("region", { name: "Masters" }).getByRole("row", { name: `Master ${target}` });
+  await act(page, "Make leader", null, row);
+  await expect(row.locator(".badge")).toHaveText("leader");
+});
+
+test("the overview names faults, outlives its master, and marks stale data", async ({ page, cluster, visit }) => {
+  await visit("");
+  cluster.addAgent("--min-free-disk", "1000TB");
+  cluster.masters[1].child.kill("SIGKILL");
+  await expect(page.getByRole("alert")).toContainText(/this data comes from master [13]/);
+  await expect(page.getByRole("heading", { name: /master 2/i })).toBeVisible();
+  for (const theme of ["light", "dark"]) {
+    await page.getByLabel("Theme").selectOption(theme);
+    await expect(page.locator("html")).toHaveCSS("color-scheme", theme);
+    await expectAccessible(page);
+  }
+  await link(page.locator(".problem"), "Agent 127.0.0.13 has a full disk").click();
+  await expect(status(page)).toHaveText("disk fault");
+  for (const master of cluster.masters) master.child.kill("SIGKILL");
+  await expect(page.getByRole("alert")).toContainText("Stale data from");
+  await expect(status(page)).toHaveText("disk fault");
+});
+
+test("a secure cluster needs a login, and offers actions according to the user's rights", async ({ page }) => {
+  const logIn = async (token) => {
+    await page.getByLabel("Token").fill(token);
+    await button(page, "Log in").click();
+  };
+  const cluster = new Cluster();
+  try {
+    await cluster.addMaster("--secure");
+    await cluster.run("submit", "--name", "clock", "--", "sleep 3600");
+    const findToken = (text) => text.match(/tepui1\.[^\s"]+/)[0];
+    const reader = findToken(await cluster.run("token", "create", "--user", "rita", "--preset", "reader"));
+    await open(page, cluster.masters[0], "drivers/clock");
+    await logIn("wrong");
+    await expect(page.getByRole("alert")).toContainText("Login failed");
+    await expectAccessible(page);
+    await logIn(reader);
+    await expect(status(page)).toHaveText("queued");
+    await expect(button(page, "Kill")).toHaveCount(0);
+    await button(page, "Log out").click();
+    await logIn(findToken(cluster.read("master-1/admin.toml")));
+    await act(page, "Kill");
+    await expect(status(page)).toHaveText("killed");
+  } finally {
+    await cluster.stop();
+  }
+});
