@@ -20,8 +20,18 @@ pub(crate) fn plan_next(
     let after: Position = scan.chunks.iter().map(|chunk| (chunk.file.clone(), chunk.after.clone())).collect();
     let slots = u64::from(slots).min(records);
     let bounds = |slot: u64| (slot * records / slots, (slot + 1) * records / slots);
-    let slots = (0..slots).map(|slot| slot_ranges(&scan.chunks, bounds(slot))).collect();
+    let slots = (0..slots).map(|slot| slot_ranges(&scan.chunks, bounds(slot)));
+    let slots = slots.filter(|ranges| !ranges.is_empty()).collect();
     Some(Plan { batch, batch_time_ms, records, end_of_input, slots, after })
+}
+
+/// Rounds a number of records up to the end of the block that holds the last of them, if one does.
+fn align(chunk: &Chunk, records: u64) -> u64 {
+    let Some(end) = chunk.ends[..records as usize].last() else { return 0 };
+    match chunk.blocks.iter().find(|block| block.bytes.start < *end && *end < block.bytes.end) {
+        Some(block) => chunk.ends.partition_point(|end| *end <= block.bytes.end) as u64,
+        None => records,
+    }
 }
 
 /// Returns the ranges that cover records `first..last`, numbered across all chunks.
@@ -30,8 +40,8 @@ fn slot_ranges(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
     let mut before = 0;
     for chunk in chunks {
         let count = chunk.ends.len() as u64;
-        let from = first.saturating_sub(before).min(count);
-        let to = last.saturating_sub(before).min(count);
+        let from = align(chunk, first.saturating_sub(before).min(count));
+        let to = align(chunk, last.saturating_sub(before).min(count));
         before += count;
         if from == to {
             continue;
@@ -45,14 +55,17 @@ fn slot_ranges(chunks: &[Chunk], (first, last): (u64, u64)) -> SlotRanges {
                 .unwrap_or(chunk.data.len()),
         };
         let (start, end) = (offset_of(from), offset_of(to));
-        let mut crc = flate2::Crc::new();
-        crc.update(chunk.data.get(start..end).unwrap_or_default());
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(chunk.data.get(start..end.min(chunk.data.len())).unwrap_or_default());
+        for block in chunk.blocks.iter().filter(|block| (start..end).contains(&block.bytes.start)) {
+            crc.combine(&crc32fast::Hasher::new_with_initial_len(block.crc, block.bytes.len() as u64));
+        }
         ranges.push(Range {
             file: chunk.file.clone(),
             start: chunk.start + start as u64,
             end: chunk.start + end as u64,
             records: to - from,
-            crc: crc.sum(),
+            crc: crc.finalize(),
         });
     }
     ranges
@@ -76,7 +89,7 @@ mod tests {
         let after =
             FilePosition { offset: start + offset as u64, records, size: 1000, done: true, event_ms: None };
         let data = (0..offset).map(|i| u8::try_from(i % 251).unwrap()).collect();
-        Chunk { file: format!("f{file}"), start, data, ends, after }
+        Chunk { file: format!("f{file}"), start, data, blocks: Vec::new(), ends, after }
     }
 
     #[test]
@@ -91,6 +104,23 @@ mod tests {
         let started = Scan { must_commit: true, ..unfinished };
         let plan = plan_next(1, &started, 4, false, 0).unwrap();
         assert!(!plan.end_of_input && plan.slots.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_batch_is_divided_between_blocks_where_the_scan_kept_no_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let padding = "p".repeat(20_000);
+        for (name, numbers) in [("a.csv", 0..400), ("b.csv", 400..403), ("c.csv", 403..450)] {
+            let rows: String = numbers.map(|n| format!("{n},\"\n{padding}\"\r\n")).collect();
+            std::fs::write(dir.path().join(name), format!("n,padding\r\n{rows}")).unwrap();
+        }
+        let text = "name = 'a'\nslots = 32\ncheckpoint.path = 'state'\nsink = { kind = 'files', path = 'out' }\n\
+                    source = { kind = 'files', path = '.', finite = true, columns = [{ name = 'n' }] }";
+        let job = crate::Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
+        assert_eq!(Box::pin(crate::local::run(&job)).await.unwrap().stats[0].records, 450);
+        let files = crate::local::published_files(&job.sink.path).unwrap();
+        let output: String = files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
+        assert!(output.lines().filter_map(|line| line.parse::<u32>().ok()).eq(0..450));
     }
 
     proptest! {

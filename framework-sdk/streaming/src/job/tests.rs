@@ -104,7 +104,7 @@ fn every_problem_names_its_key() {
         ("checkpoint.path", Value::Integer(1), "checkpoint.path: expected a string"),
         ("batch.interval_ms", Value::Integer(1), "batch.interval_ms: must be between 10 and 3600000"),
         ("batch.max_bytes", text("8 XB"), "batch.max_bytes: expected a size"),
-        ("batch.max_bytes", text("8TiB"), "batch.max_bytes: expected a size"),
+        ("batch.max_bytes", text("8TiB"), "batch.max_bytes: must be between"),
         ("executors.cpus", Value::Float(0.0), "executors.cpus: must be between"),
         ("executors.count", Value::Boolean(true), "executors.count: expected an integer"),
         (

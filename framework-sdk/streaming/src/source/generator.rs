@@ -52,6 +52,7 @@ impl GeneratorEnumerator {
             file: POSITION_KEY.to_owned(),
             start: next,
             data: Vec::new(),
+            blocks: Vec::new(),
             ends: (1..=usize::try_from(end - next).unwrap_or(usize::MAX)).collect(),
             after: FilePosition { offset: end, records: end, size: 0, done, event_ms: None },
         };

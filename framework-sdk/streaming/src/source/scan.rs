@@ -10,10 +10,20 @@ pub(crate) struct Chunk {
     pub(crate) start: u64,
     /// Empty if the records are regenerated from their position on every read.
     pub(crate) data: Vec<u8>,
+    /// The records after `data`, whose bytes were dropped to save memory.
+    pub(crate) blocks: Vec<Block>,
     /// End offset of each record, relative to `start`.
     pub(crate) ends: Vec<usize>,
     /// Position of the file once this chunk has been consumed.
     pub(crate) after: FilePosition,
+}
+
+/// Records of which only the checksum is kept. No slot can begin within them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Block {
+    /// Relative to the start of the chunk.
+    pub(crate) bytes: std::ops::Range<usize>,
+    pub(crate) crc: u32,
 }
 
 /// The input found after a position, up to the scan limits.

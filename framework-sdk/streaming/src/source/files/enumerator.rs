@@ -19,7 +19,7 @@ use crate::files::{Disk, FileFault};
 use crate::job::{Directory, Job, Source};
 use crate::source::error::SourceError;
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
-use crate::source::scan::{Chunk, Scan, ScanLimits};
+use crate::source::scan::{Block, Chunk, Scan, ScanLimits};
 use crate::storage::StorageLocation;
 
 /// Maximum number of files per batch.
@@ -30,6 +30,10 @@ const MAX_NAME_BYTES_PER_SCAN: usize = 128 << 10;
 pub(super) const MAX_POSITION_FILES: usize = 10_000;
 /// A directory with up to this many files is listed for every scan.
 const ALWAYS_LISTED_FILES: usize = 2_000;
+/// A scan keeps this much of its input, so that a small batch can be divided at any record.
+const RETAINED_BYTES: u64 = 6 << 20;
+/// Of the rest it keeps one checksum for each block of about this size.
+const BLOCK_BYTES: u64 = 256 << 10;
 
 /// Split enumerator for one directory.
 pub(crate) struct FileEnumerator {
@@ -166,14 +170,15 @@ impl FileEnumerator {
             && name_bytes < MAX_NAME_BYTES_PER_SCAN
             && let Some((name, _)) = self.queue.pop_front()
         {
-            let Some((chunk, entry)) = self.try_read(&name, left, now)? else {
+            let retained_bytes = RETAINED_BYTES.saturating_sub(limits.bytes - left.bytes);
+            let Some((chunk, entry)) = self.try_read(&name, left, retained_bytes, now)? else {
                 is_complete = false;
                 continue;
             };
             self.index.set(&name, entry);
             self.unterminated.remove(&name);
             left.records -= chunk.ends.len() as u64;
-            left.bytes = left.bytes.saturating_sub(chunk.data.len() as u64);
+            left.bytes = left.bytes.saturating_sub(chunk.ends.last().map_or(0, |end| *end as u64));
             if !chunk.ends.is_empty() || position.get(&name) != Some(&chunk.after) {
                 name_bytes += name.len();
                 scan.chunks.push(chunk);
@@ -253,10 +258,11 @@ impl FileEnumerator {
         &mut self,
         name: &str,
         limits: ScanLimits,
+        retained_bytes: u64,
         now: SystemTime,
     ) -> Result<Option<(Chunk, TrackedFile)>, SourceError> {
         let Some(entry) = self.index.get(name) else { return Ok(None) };
-        let read = self.read(name, entry, limits, now);
+        let read = self.read(name, entry, limits, retained_bytes, now);
         // Verify after reading, so that a rewrite at any earlier moment is noticed. It also explains a failed read.
         let stamp =
             std::fs::metadata(self.dir.path.join(name)).map(|metadata| FileStamp::new(&metadata, now));
@@ -281,6 +287,7 @@ impl FileEnumerator {
         name: &str,
         mut entry: TrackedFile,
         limits: ScanLimits,
+        retained_bytes: u64,
         now: SystemTime,
     ) -> Result<(Chunk, TrackedFile), SourceError> {
         let is_reusable = |file: &OpenFile| {
@@ -292,8 +299,23 @@ impl FileEnumerator {
             Some(file) => file,
             None => OpenFile::open(&self.source, name, self.source.finite)?,
         };
-        let records = file.read_records(entry.offset, limits)?;
-        if let Some(first_end) = records.ends.first() {
+        let (mut data, mut blocks, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut chunk_start, mut length) = (entry.offset, 0);
+        entry.done = false;
+        while !entry.done && (ends.len() as u64) < limits.records && (length as u64) < limits.bytes {
+            let is_retained = length == 0 && retained_bytes > 0;
+            let bytes =
+                (limits.bytes - length as u64).min(if is_retained { retained_bytes } else { BLOCK_BYTES });
+            let left = ScanLimits { records: limits.records - ends.len() as u64, bytes };
+            let records = match file.read_records(entry.offset, left) {
+                // The records before a malformed one are committed first.
+                Err(error) if length > 0 && !matches!(error, SourceError::Io { .. }) => break,
+                records => records?,
+            };
+            chunk_start = records.start - length as u64;
+            // A growing file that ends in a partial record is also done, until its size changes.
+            entry.done = records.at_end;
+            let Some(first_end) = records.ends.first() else { break };
             let content = match entry.content {
                 Some(content) if content.all.length() == records.start => content,
                 _ => {
@@ -304,17 +326,23 @@ impl FileEnumerator {
             entry.content = Some(content.extend(&records.data));
             entry.offset = records.start + records.data.len() as u64;
             entry.records += records.ends.len() as u64;
+            ends.extend(records.ends.iter().map(|end| length + end));
+            let bytes = length..length + records.data.len();
+            length = bytes.end;
+            if is_retained {
+                data = records.data;
+            } else {
+                blocks.push(Block { bytes, crc: crc32fast::hash(&records.data) });
+            }
         }
-        // A growing file that ends in a partial record is also done, until its size changes.
-        entry.done = records.at_end;
         self.waits.remove(name);
-        if records.at_end {
+        if entry.done {
             self.waits.extend(file.explain_wait().map(|reason| (name.to_owned(), reason)));
         } else {
             self.current = Mutex::new(Some(file));
         }
         let (file, after) = (name.to_owned(), entry.position());
-        Ok((Chunk { file, start: records.start, data: records.data, ends: records.ends, after }, entry))
+        Ok((Chunk { file, start: chunk_start, data, blocks, ends, after }, entry))
     }
 
     /// Returns the removals from the position: the old names of partly read files, and the first names above the limit.
@@ -328,6 +356,7 @@ impl FileEnumerator {
             file: name.clone(),
             start: 0,
             data: Vec::new(),
+            blocks: Vec::new(),
             ends: Vec::new(),
             after: FilePosition { offset: TOMBSTONE, records: 0, size: 0, done: true, event_ms: None },
         };

@@ -169,6 +169,7 @@ fn plan(
             file: name,
             start,
             data: Vec::new(),
+            blocks: Vec::new(),
             ends: (1..=usize::try_from(taken).unwrap_or(usize::MAX)).collect(),
             after: FilePosition {
                 offset: end,

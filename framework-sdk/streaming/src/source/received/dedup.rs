@@ -88,7 +88,7 @@ impl SenderSequences {
 /// Returns a position update without records.
 fn position_update(name: String, offset: u64, event_ms: Option<i64>) -> Chunk {
     let after = FilePosition { offset, records: 0, size: offset, done: true, event_ms };
-    Chunk { file: name, start: 0, data: Vec::new(), ends: Vec::new(), after }
+    Chunk { file: name, start: 0, data: Vec::new(), blocks: Vec::new(), ends: Vec::new(), after }
 }
 
 /// Returns the position update that marks a WAL as having unread data.
@@ -206,6 +206,7 @@ impl WalCursor {
             file: self.name.clone(),
             start: base.saturating_add(from as u64),
             data: bytes.get(from..to).unwrap_or_default().to_vec(),
+            blocks: Vec::new(),
             ends: std::mem::take(ends),
             after: FilePosition {
                 offset,
