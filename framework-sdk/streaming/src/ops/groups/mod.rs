@@ -24,6 +24,7 @@ pub(crate) use self::layout::{GroupLayout, StoredGroup};
 pub(crate) use self::order::merge_sorted;
 pub(crate) use self::records::{Group, GroupId};
 use self::records::{Records, Status};
+use self::sessions::SessionEntry;
 use super::{Accumulator, Overflow};
 use crate::value::Value;
 
@@ -41,7 +42,7 @@ pub(crate) struct GroupTable {
     /// The index of a table without sessions.
     windows: HashTable<GroupId>,
     /// The index of sessions, by the hash of their key and their start.
-    sessions: BTreeSet<(u64, i64, GroupId)>,
+    sessions: BTreeSet<SessionEntry>,
     removed: usize,
     updated: Vec<GroupId>,
     /// A lower bound on every [`Group::last_ms`], which saves the scan when nothing closes.
@@ -92,7 +93,7 @@ impl GroupTable {
                 self.groups().flat_map(|group| group.external).map(Accumulator::heap_bytes).sum::<usize>();
         }
         // B-tree nodes are at least half full.
-        bytes + self.sessions.len() * 2 * size_of::<(u64, i64, GroupId)>()
+        bytes + self.sessions.len() * 2 * size_of::<SessionEntry>()
     }
 
     /// Adds a row to the groups of the key in its columns `keys`: one for each of `starts`, which are the starts of
@@ -211,7 +212,7 @@ impl GroupTable {
     fn remove_one(&mut self, id: GroupId) {
         let (start_ms, key) = self.records.identity(id);
         let hash = self.hash(start_ms, key);
-        self.sessions.remove(&(hash, start_ms, id));
+        self.sessions.remove(&SessionEntry::new(hash, start_ms, id));
         if let Ok(entry) = self.windows.find_entry(hash, |found| *found == id) {
             entry.remove();
         }
@@ -253,7 +254,7 @@ impl GroupTable {
         self.earliest_ms = self.earliest_ms.min(last_ms);
         let id = self.records.push(start_ms, last_ms, key, &self.layout.external);
         if self.layout.has_sessions {
-            self.sessions.insert((hash, start_ms, id));
+            self.sessions.insert(SessionEntry::new(hash, start_ms, id));
         } else if self.windows.len() < self.windows.capacity() {
             self.windows.insert_unique(hash, id, never_rehash);
         } else {
@@ -273,7 +274,7 @@ impl GroupTable {
             let (start_ms, key) = self.records.identity(id);
             let hash = self.hash(start_ms, key);
             if self.layout.has_sessions {
-                self.sessions.insert((hash, start_ms, id));
+                self.sessions.insert(SessionEntry::new(hash, start_ms, id));
             } else {
                 self.windows.insert_unique(hash, id, never_rehash);
             }

@@ -12,19 +12,20 @@ use crate::ops::Accumulator;
 use crate::value::Value;
 
 /// A larger record has a page to itself.
-const PAGE_BYTES: usize = 64 << 10;
+const PAGE_BYTES: usize = 1 << u16::BITS;
 const STATUS_AT: usize = 4;
 const START_AT: usize = 5;
 
 /// The address of a record, valid until the next compaction.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(Rust, packed(2))]
 pub(crate) struct GroupId {
     page: u32,
-    offset: u32,
+    offset: u16,
 }
 
 impl GroupId {
-    pub(super) const MAX: Self = Self { page: u32::MAX, offset: u32::MAX };
+    pub(super) const MAX: Self = Self { page: u32::MAX, offset: u16::MAX };
 }
 
 #[derive(Clone, Copy)]
@@ -161,7 +162,7 @@ impl Records {
                 let id = next;
                 let rest = &self.pages.get(id.page as usize)?.bytes[id.offset as usize..];
                 next = match self.length_of(rest) {
-                    length if length < rest.len() => GroupId { offset: id.offset + length as u32, ..id },
+                    length if length < rest.len() => GroupId { offset: id.offset + length as u16, ..id },
                     _ => GroupId { page: id.page + 1, offset: 0 },
                 };
                 if rest[STATUS_AT] != Status::Removed as u8 {
@@ -201,7 +202,7 @@ impl Records {
             self.add_page();
         }
         let page = self.pages.len() - 1;
-        GroupId { page: page as u32, offset: self.pages[page].bytes.len() as u32 }
+        GroupId { page: page as u32, offset: self.pages[page].bytes.len() as u16 }
     }
 
     #[cold]

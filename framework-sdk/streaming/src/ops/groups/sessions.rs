@@ -9,6 +9,22 @@
 use super::{GroupId, GroupTable};
 use crate::ops::Overflow;
 
+/// An entry of the session index. Keys whose hashes collide are interleaved.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(Rust, packed(2))]
+pub(super) struct SessionEntry {
+    hash: u32,
+    start_ms: i64,
+    id: GroupId,
+}
+
+impl SessionEntry {
+    pub(super) fn new(hash: u64, start_ms: i64, id: GroupId) -> Self {
+        // Tests make collisions common.
+        Self { hash: if cfg!(test) { hash as u32 % 8 } else { hash as u32 }, start_ms, id }
+    }
+}
+
 impl GroupTable {
     /// Returns the session for records from `start_ms` to `last_ms`, into which it merges all that they overlap. Calls
     /// may come in any order of time.
@@ -37,8 +53,8 @@ impl GroupTable {
                 self.remove_one(id);
                 (id, indexed_ms) = (earlier, self.records.get(earlier).start_ms);
             } else {
-                self.sessions.remove(&(hash, indexed_ms, id));
-                self.sessions.insert((hash, start_ms, id));
+                self.sessions.remove(&SessionEntry::new(hash, indexed_ms, id));
+                self.sessions.insert(SessionEntry::new(hash, start_ms, id));
                 indexed_ms = start_ms;
             }
         }
@@ -54,10 +70,11 @@ impl GroupTable {
 
     /// Returns the latest session of `key` that starts by `max_start_ms`.
     fn find_session(&self, hash: u64, key: &[u8], max_start_ms: i64) -> Option<GroupId> {
-        let earlier = self.sessions.range(..=(hash, max_start_ms, GroupId::MAX)).rev();
+        let bound = SessionEntry::new(hash, max_start_ms, GroupId::MAX);
+        let earlier = self.sessions.range(..=bound).rev();
         earlier
-            .take_while(|entry| entry.0 == hash)
-            .map(|entry| entry.2)
+            .take_while(|entry| entry.hash == bound.hash)
+            .map(|entry| entry.id)
             .find(|id| self.records.identity(*id).1 == key)
     }
 }
