@@ -263,7 +263,7 @@ impl GroupTable {
         id
     }
 
-    /// Indexes the `open` records anew. Unlike a rehash, this frees the old index first and reads records sequentially.
+    /// Reindexes the `open` records. Unlike a rehash, this frees the old index first and reads records sequentially.
     #[cold]
     fn rebuild_index(&mut self, open: usize) {
         (self.windows, self.sessions) = Default::default();
