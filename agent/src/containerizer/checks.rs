@@ -117,7 +117,7 @@ impl Checker {
 }
 
 fn failed(error: impl std::error::Error) -> CheckResult {
-    CheckResult::Failed { message: error.to_string() }
+    CheckResult::Failed { message: crate::error::format_error_chain(&error) }
 }
 
 fn loopback_host(ipv6: bool) -> &'static str {

@@ -22,6 +22,7 @@ pub(crate) mod state;
 mod tokens;
 mod transitions;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -119,6 +120,8 @@ pub(crate) struct Security {
     tls: Tls,
     active: ArcSwap<ActiveState>,
     credentials: ArcSwap<Credentials>,
+    /// The principals that have authenticated with a password since the start.
+    password_users: ArcSwap<BTreeSet<String>>,
     acls: Option<reload::AclVersions>,
     /// Serializes the writers of `active` and of the cache.
     refresh_lock: Mutex<()>,
@@ -135,6 +138,7 @@ impl Security {
             config: config.clone(),
             tls: Tls::new(),
             active: ArcSwap::default(),
+            password_users: ArcSwap::default(),
             credentials: ArcSwap::from_pointee(config.authentication.credentials.clone()),
             acls: config.security.acls.clone().map(reload::AclVersions::new),
             refresh_lock: Mutex::default(),

@@ -89,6 +89,17 @@ impl Security {
         self.credentials.load_full()
     }
 
+    pub(crate) fn note_password_user(&self, principal: &str) {
+        if !self.password_users.load().contains(principal) {
+            self.password_users.rcu(|users| &**users | &[principal.to_owned()].into());
+        }
+    }
+
+    /// Returns whether a principal has used a password on this master, and is no longer listed.
+    pub(crate) fn is_removed(&self, principal: &str) -> bool {
+        self.password_users.load().contains(principal) && !self.credentials().contains(principal)
+    }
+
     /// Replaces the passwords, and ends the streams of principals that are no longer listed.
     pub(crate) fn set_credentials(&self, credentials: Credentials) {
         self.credentials.store(Arc::new(credentials));

@@ -98,6 +98,10 @@ impl Outbox {
         }
         self.retry_delay_ms = None;
         self.last_removed = self.queue.pop_front().map(|head| head.status);
+        if self.queue.is_empty() {
+            // Most tasks send nothing more for a long time, and each slot holds a whole status.
+            self.queue.shrink_to_fit();
+        }
         self.last_removed.clone()
     }
 

@@ -48,12 +48,10 @@ impl Proof {
         }
     }
 
-    /// Returns whether it rests on the password of a principal that has since been removed from `--credentials`.
+    /// Returns whether it rests on the password of a principal that a reload has removed from `--credentials`.
     pub(super) fn is_unlisted(&self, identity: &Identity, security: &Security) -> bool {
         match (self, identity) {
-            (Proof::User { token_id: None, .. }, Identity::User(name)) => {
-                !security.credentials().contains(name)
-            }
+            (Proof::User { token_id: None, .. }, Identity::User(name)) => security.is_removed(name),
             _ => false,
         }
     }
@@ -98,6 +96,7 @@ pub(super) fn verify_user(
     agent_id: Option<&str>,
 ) -> Verification {
     if let Some(principal) = app.security.credentials().principal(header) {
+        app.security.note_password_user(principal);
         return confirm(app, registry, principal, Proof::User { token_id: None, expires_ms: None });
     }
     let Some(secret) = header.and_then(parse_secret).filter(|secret| secret.starts_with(TOKEN_PREFIX)) else {
@@ -132,6 +131,13 @@ pub(super) fn verify_signed(
     text: &str,
 ) -> Verification {
     match app.security.sealing_key().and_then(|key| signed::verify(&key, audience, text, wall_ms())) {
+        // A session outlives the master's process. A ticket without a token may be a driver's, and expires soon.
+        Some(Claims { principal, token_id: None, .. })
+            if matches!(audience, Audience::Dashboard)
+                && !app.security.credentials().contains(&principal) =>
+        {
+            Verification::Unknown
+        }
         Some(Claims { principal, token_id, expires_ms }) => {
             confirm(app, registry, &principal, Proof::User { token_id, expires_ms: Some(expires_ms) })
         }
