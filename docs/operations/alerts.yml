@@ -1,0 +1,150 @@
+# Prometheus alert rules for Tepui. They need the /metrics of every master; see monitoring.md.
+# `tepui status` names the objects behind an alert.
+groups:
+  - name: tepui
+    rules:
+      - alert: TepuiMastersAbsent
+        expr: absent(tepui_master_leader)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No master can be scraped"
+          runbook: docs/operations/troubleshooting.md#there-is-no-leader
+      - alert: TepuiNoLeader
+        expr: max without (instance) (tepui_master_leader) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster has no leader"
+          runbook: docs/operations/troubleshooting.md#there-is-no-leader
+      - alert: TepuiLeaderUnstable
+        expr: max without (instance) (changes(tepui_master_epoch[10m])) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "The leader changed more than 3 times in 10 minutes"
+          runbook: docs/operations/troubleshooting.md#a-master-exits-or-logs-warnings
+      - alert: TepuiCommitsStalled
+        expr: tepui_master_commit_stall_seconds > 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Writes are not being committed"
+          runbook: docs/operations/troubleshooting.md#a-master-is-down-or-lagging
+      - alert: TepuiMasterDown
+        expr: max without (instance) (tepui_master_problems{kind="master_down"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "A master does not respond to the leader"
+          runbook: docs/operations/troubleshooting.md#a-master-is-down-or-lagging
+      - alert: TepuiMasterLagging
+        expr: max without (instance) (tepui_master_problems{kind="master_lagging"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A master is behind the log"
+          runbook: docs/operations/troubleshooting.md#a-master-is-down-or-lagging
+      - alert: TepuiMasterDiskLow
+        expr: tepui_master_disk_level == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A master's disk is nearly full"
+          runbook: docs/operations/troubleshooting.md#a-masters-disk-is-full-or-slow
+      - alert: TepuiMasterDiskFull
+        expr: tepui_master_disk_level > 1
+        labels: { severity: critical }
+        annotations:
+          summary: "A master's disk is full"
+          runbook: docs/operations/troubleshooting.md#a-masters-disk-is-full-or-slow
+      - alert: TepuiMasterDiskSlow
+        expr: tepui_master_disk_slow > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A master's disk is slow"
+          runbook: docs/operations/troubleshooting.md#a-masters-disk-is-full-or-slow
+      - alert: TepuiStateDiverged
+        expr: tepui_master_state_differs > 0 or delta(tepui_master_states_undecided[15m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The masters' states differ"
+          runbook: docs/operations/troubleshooting.md#a-masters-state-differs-from-the-majority
+      - alert: TepuiAgentLost
+        expr: max without (instance) (tepui_master_problems{kind=~"agent_unreachable|agent_disconnected"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Agents have lost their connection"
+          runbook: docs/operations/troubleshooting.md#an-agent-is-lost
+      - alert: TepuiAgentDiskFault
+        expr: max without (instance) (tepui_master_problems{kind="agent_disk"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "An agent's disk is full or failing"
+          runbook: docs/operations/troubleshooting.md#an-agents-disk-is-full-or-failing
+      - alert: TepuiDrainBlocked
+        expr: max without (instance) (tepui_master_problems{kind="drain_blocked"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A drain does not finish"
+          runbook: docs/operations/troubleshooting.md#a-drain-does-not-finish
+      - alert: TepuiTaskUnhealthy
+        expr: max without (instance) (tepui_master_problems{kind="task_unhealthy"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks fail their health checks"
+          runbook: docs/operations/troubleshooting.md#a-task-is-unhealthy
+      - alert: TepuiCrashLoop
+        expr: max without (instance) (tepui_master_problems{kind=~"task_crash_loop|driver_crash_loop"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks or drivers keep failing"
+          runbook: docs/operations/troubleshooting.md#a-task-or-driver-fails
+      - alert: TepuiDriverFailed
+        expr: max without (instance) (tepui_master_problems{kind=~"driver_failed|driver_unresponsive"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A driver has failed or does not respond"
+          runbook: docs/operations/troubleshooting.md#a-task-or-driver-fails
+      - alert: TepuiFrameworkDisconnected
+        expr: max without (instance) (tepui_master_problems{kind="framework_disconnected"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A framework with tasks is disconnected"
+          runbook: docs/operations/troubleshooting.md#a-framework-gets-no-offers
+      - alert: TepuiWorkWaiting
+        expr: max without (instance) (tepui_master_problems{kind=~"job_waiting|driver_waiting"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Jobs or drivers cannot start"
+          runbook: docs/operations/troubleshooting.md#a-job-or-driver-waits
+      - alert: TepuiStreamStalled
+        expr: max without (instance) (tepui_stream_waiting) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Stream {{ $labels.stream }} is stalled"
+          runbook: docs/operations/troubleshooting.md#a-stream-is-stalled-or-has-failed
+      - alert: TepuiStreamFailed
+        expr: max without (instance) (tepui_master_problems{kind="stream_failed"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A stream has failed"
+          runbook: docs/operations/troubleshooting.md#a-stream-is-stalled-or-has-failed
+      - alert: TepuiStreamDropsRecords
+        expr: >-
+          max without (instance) (rate(tepui_stream_late_records_total[5m]) + rate(tepui_stream_bad_records_total[5m]))
+          > 0.01 * max without (instance) (rate(tepui_stream_records_total[5m]))
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Over 1% of the records of stream {{ $labels.stream }} are late or bad"
+          runbook: docs/operations/troubleshooting.md#a-streams-result-is-incomplete

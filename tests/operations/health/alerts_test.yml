@@ -1,0 +1,65 @@
+# Unit tests of the alert rules, for `promtool test rules`.
+rule_files: [../../../docs/operations/alerts.yml]
+tests:
+  # Everything is healthy for 30 minutes, faulty for 30, and healthy again. Then the masters vanish.
+  - interval: 1m
+    input_series:
+      - { series: 'tepui_master_leader{instance="a"}', values: 1x29 0x29 1x29 }
+      - { series: 'tepui_master_epoch{instance="a"}', values: 1x24 2x4 3+1x29 32x29 }
+      - { series: 'tepui_master_commit_stall_seconds{instance="a"}', values: 0.5x29 5x29 0x29 }
+      - { series: 'tepui_master_problems{kind="master_down",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="master_lagging",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_disk_level{instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_disk_level{instance="b"}', values: 0x29 2x29 0x29 }
+      - { series: 'tepui_master_disk_slow{instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_states_undecided{instance="a"}', values: 0x49 1x39 }
+      - { series: 'tepui_master_problems{kind="agent_unreachable",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="agent_disk",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="drain_blocked",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="task_unhealthy",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="task_crash_loop",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="driver_failed",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="framework_disconnected",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="job_waiting",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_stream_waiting{stream="s",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_master_problems{kind="stream_failed",instance="a"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_stream_bad_records_total{stream="s",instance="a"}', values: 0+1x29 100+100x29 3000x29 }
+      - { series: 'tepui_master_leader{instance="b"}', values: 0x89 }
+      - { series: 'tepui_stream_waiting{stream="s",instance="b"}', values: 0x29 1x29 0x29 }
+      - { series: 'tepui_stream_late_records_total{stream="s",instance="a"}', values: 0x89 }
+      - { series: 'tepui_stream_records_total{stream="s",instance="a"}', values: 0+1000x89 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 29m, exp_samples: [] }
+      - { expr: ALERTS, eval_time: 89m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="TepuiMasterDiskFull"}', value: 1 }
+          - { labels: '{alertname="TepuiStreamFailed"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 59m
+        exp_samples:
+          - { labels: '{alertname="TepuiNoLeader"}', value: 1 }
+          - { labels: '{alertname="TepuiLeaderUnstable"}', value: 1 }
+          - { labels: '{alertname="TepuiCommitsStalled"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterDown"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterLagging"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterDiskLow"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterDiskFull"}', value: 1 }
+          - { labels: '{alertname="TepuiMasterDiskSlow"}', value: 1 }
+          - { labels: '{alertname="TepuiStateDiverged"}', value: 1 }
+          - { labels: '{alertname="TepuiAgentLost"}', value: 1 }
+          - { labels: '{alertname="TepuiAgentDiskFault"}', value: 1 }
+          - { labels: '{alertname="TepuiDrainBlocked"}', value: 1 }
+          - { labels: '{alertname="TepuiTaskUnhealthy"}', value: 1 }
+          - { labels: '{alertname="TepuiCrashLoop"}', value: 1 }
+          - { labels: '{alertname="TepuiDriverFailed"}', value: 1 }
+          - { labels: '{alertname="TepuiFrameworkDisconnected"}', value: 1 }
+          - { labels: '{alertname="TepuiWorkWaiting"}', value: 1 }
+          - { labels: '{alertname="TepuiStreamStalled"}', value: 1 }
+          - { labels: '{alertname="TepuiStreamFailed"}', value: 1 }
+          - { labels: '{alertname="TepuiStreamDropsRecords"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 100m
+        exp_samples:
+          - { labels: '{alertname="TepuiMastersAbsent"}', value: 1 }
