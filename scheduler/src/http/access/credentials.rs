@@ -133,7 +133,7 @@ pub(super) fn verify_signed(
     match app.security.sealing_key().and_then(|key| signed::verify(&key, audience, text, wall_ms())) {
         // A session outlives the master's process. A ticket without a token may be a driver's, and expires soon.
         Some(Claims { principal, token_id: None, .. })
-            if matches!(audience, Audience::Dashboard)
+            if matches!(audience, Audience::Dashboard | Audience::SessionKey)
                 && !app.security.credentials().contains(&principal) =>
         {
             Verification::Unknown
