@@ -161,7 +161,8 @@ fn write_compacted(path: &Path, state: &State) -> std::io::Result<(File, u64)> {
     file.write_all(&encode_frame(&state.records()))?;
     file.sync_all()?;
     fs::rename(&temp, path)?;
-    sync_parent_dir(path)?;
+    // Never report a full disk from here on: the caller would keep using the journal that has just been replaced.
+    sync_parent_dir(path).map_err(std::io::Error::other)?;
     let size = file.seek(SeekFrom::End(0))?;
     Ok((file, size))
 }
