@@ -235,7 +235,7 @@ impl LeadershipGate {
         self.changed.notified().await;
     }
 
-    fn last_leader_contact(&self) -> Option<Instant> {
+    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         self.load_instant(&self.leader_contact_ms)
     }
 

@@ -22,6 +22,11 @@ use crate::types::{Raft, Vote};
 /// Turns that each follower gets before the election timers take over.
 const TURNS_PER_FOLLOWER: usize = 2;
 
+/// Returns the silence of the leader after which a heartbeat is overdue.
+pub(crate) fn overdue_after(timing: Timing) -> Duration {
+    Duration::from_millis(timing.heartbeat_ms) * 3 / 2
+}
+
 pub(crate) struct CrashDetector {
     pub(crate) me: NodeId,
     pub(crate) raft: Raft,
@@ -42,7 +47,8 @@ impl CrashDetector {
     /// Runs until dropped.
     pub(crate) async fn run(self) {
         let heartbeat = Duration::from_millis(self.timing.heartbeat_ms);
-        let (overdue, lease) = (heartbeat * 3 / 2, Duration::from_millis(self.timing.election_max_ms));
+        let overdue = overdue_after(self.timing);
+        let lease = Duration::from_millis(self.timing.election_max_ms);
         loop {
             let silence = self.gate.leader_contact_age();
             if silence < overdue {

@@ -30,7 +30,7 @@ use super::wire::{Message, RequestMessage, SnapshotProgress, SnapshotProgressReq
 use super::{MAX_BODY_BYTES, MAX_JOIN_BYTES, header, path};
 use crate::config::{Config, NodeId};
 use crate::disk::space::{DiskLevel, is_full};
-use crate::leadership::LeadershipGate;
+use crate::leadership::{LeadershipGate, crash_detector};
 use crate::membership::cluster_identity::{ClusterIdentity, PeerHeaders, PeerRejection};
 use crate::membership::join::JoinHandler;
 use crate::membership::view::{Expelled, MembershipView};
@@ -55,6 +55,8 @@ struct Shared {
     read_timeout: Duration,
     /// Leader lease: no vote is granted for this long after a leader's message.
     lease: Duration,
+    /// Silence of the leader after which a heartbeat is overdue.
+    overdue: Duration,
     query_handler: QueryHandler,
     /// Senders and reasons of rejected requests, so that each pair is logged once.
     rejected: Mutex<BTreeSet<String>>,
@@ -87,6 +89,7 @@ impl PeerServer {
             staleness,
             read_timeout: config.contact_timeout(),
             lease: Duration::from_millis(config.timing.election_max_ms),
+            overdue: crash_detector::overdue_after(config.timing),
             query_handler,
             rejected,
             receiver: SnapshotReceiver::new(snapshots),
@@ -293,7 +296,11 @@ async fn vote(State(server): State<PeerServer>, request: Request) -> HandlerResu
 async fn pre_vote(State(server): State<PeerServer>, request: Request) -> HandlerResult {
     let message: VoteRequest<TypeConfig> = server.receive(request).await?;
     let candidate_last = message.last_log_id;
-    let response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
+    let mut response = server.shared.raft.pre_vote(message).await.map_err(unavailable)?;
+    // Openraft does not renew a lease that the crash detector gave up, even if the leader turns out to be alive.
+    if server.shared.gate.last_leader_contact().is_some_and(|at| at.elapsed() < server.shared.overdue) {
+        response.vote_granted = false;
+    }
     server.record_denied_vote(candidate_last, &response);
     Ok(response.encode().into())
 }
