@@ -16,8 +16,9 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MIN_REQUEST_BYTES: usize = 32 << 10;
 /// Maximum wait. It is below ten seconds, after which some clients give up.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait of a request that arrives behind others of its own stream.
-const CONCURRENT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A request that arrives behind others of its own stream waits for as long as the queue moves in this interval. Its
+/// client causes the delay itself, and may never retry.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The launches of one request.
 pub(crate) struct LaunchRequest<'a> {
@@ -42,6 +43,8 @@ struct GateState {
     admitted_bytes: usize,
     waiting_bytes: usize,
     next_id: u64,
+    /// Number of requests that were admitted at their turn.
+    turns: u64,
     /// The requests that were not admitted at once, until the core has handled them.
     delayed: BTreeMap<u64, DelayedRequest>,
     /// The waiting requests of each stream, in round-robin order.
@@ -60,7 +63,8 @@ struct DelayedRequest {
 pub(crate) struct LaunchTicket {
     gate: Arc<LaunchGate>,
     launch_bytes: usize,
-    delay: Option<(u64, watch::Receiver<bool>, Duration)>,
+    /// The ID of a delayed request, its admission, and whether it arrived behind others of its stream.
+    delay: Option<(u64, watch::Receiver<bool>, bool)>,
 }
 
 impl LaunchGate {
@@ -89,7 +93,7 @@ impl LaunchGate {
         let is_full = state.waiting_bytes >= MAX_WAITING_BYTES;
         let id = state.next_id;
         let GateState { queues, delayed, .. } = &mut *state;
-        let timeout = match queues.iter_mut().find(|(stream, _)| stream == stream_id) {
+        let is_concurrent = match queues.iter_mut().find(|(stream, _)| stream == stream_id) {
             Some((_, queue)) => {
                 let own: usize =
                     queue.iter().filter_map(|id| delayed.get(id)).map(|own| own.body_bytes).sum();
@@ -97,19 +101,19 @@ impl LaunchGate {
                     return None;
                 }
                 queue.push_back(id);
-                CONCURRENT_WAIT_TIMEOUT
+                true
             }
             None if is_full && body_bytes > MIN_REQUEST_BYTES => return None,
             None => {
                 queues.push_back((stream_id.to_owned(), VecDeque::from([id])));
-                WAIT_TIMEOUT
+                false
             }
         };
         let (admitted, receiver) = watch::channel(false);
         delayed.insert(id, DelayedRequest { tasks, launch_bytes, body_bytes, admitted });
         state.next_id += 1;
         state.waiting_bytes += body_bytes;
-        Some(LaunchTicket { gate: self.clone(), launch_bytes, delay: Some((id, receiver, timeout)) })
+        Some(LaunchTicket { gate: self.clone(), launch_bytes, delay: Some((id, receiver, is_concurrent)) })
     }
 
     /// Admits the delayed launches of these tasks, and waits until the core has handled them. A call that names a task
@@ -148,6 +152,7 @@ impl GateState {
         while self.has_room()
             && let Some(&id) = self.queues.front().and_then(|(_, queue)| queue.front())
         {
+            self.turns += 1;
             self.admit(id);
         }
     }
@@ -175,8 +180,17 @@ impl LaunchTicket {
 
     /// Waits for admission. Returns `false` after a timeout.
     pub(crate) async fn wait(&mut self) -> bool {
-        let Some((_, admitted, timeout)) = &mut self.delay else { return true };
-        tokio::time::timeout(*timeout, admitted.wait_for(|admitted| *admitted)).await.is_ok()
+        let Some((_, admitted, is_concurrent)) = &mut self.delay else { return true };
+        let timeout = if *is_concurrent { STALL_TIMEOUT } else { WAIT_TIMEOUT };
+        loop {
+            let turns = self.gate.lock().turns;
+            if tokio::time::timeout(timeout, admitted.wait_for(|admitted| *admitted)).await.is_ok() {
+                return true;
+            }
+            if !*is_concurrent || self.gate.lock().turns == turns {
+                return false;
+            }
+        }
     }
 }
 
@@ -219,6 +233,18 @@ mod tests {
             assert!(order.iter_mut().all(|later| later.wait().now_or_never().is_none()));
         }
         assert!(!enter(&gate, "a", 1).unwrap().is_delayed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_concurrent_request_waits_until_the_queue_stalls() {
+        let gate = full_gate();
+        let [ahead @ .., _stuck, mut last] = [(); 8].map(|()| enter(&gate, "a", 1).unwrap());
+        gate.set_capacity(Some(1));
+        let mut waiting = std::pin::pin!(last.wait());
+        for _ticket in ahead {
+            assert!(tokio::time::timeout(STALL_TIMEOUT * 2 / 3, &mut waiting).await.is_err());
+        }
+        assert!(!waiting.await);
     }
 
     #[test]
