@@ -134,6 +134,7 @@ impl Session {
     pub(crate) fn flush(&mut self, fleet: &Fleet) -> anyhow::Result<()> {
         let (None, RecordStream::Open { id, .. }) = (&self.in_flight, &self.events) else { return Ok(()) };
         let Some(mut call) = self.queued.pop_front() else { return Ok(()) };
+        call.more.reserve(self.queued.len().min(MAX_BATCH_CALLS - 1));
         // Batch the pending calls, as a real agent does.
         while call.more.len() + 1 < MAX_BATCH_CALLS
             && call.r#type() != Type::Tell

@@ -17,7 +17,7 @@ use crate::v1::scheduler::call::Type;
 /// Maximum concurrent acknowledgement requests. All but the first are sent only when their batch is full.
 const MAX_ACK_REQUESTS: usize = 32;
 /// Maximum protobuf size of a batch. A larger call is sent alone. The leader handles a batch without interruption.
-const MAX_BATCH_BYTES: usize = 128 << 10;
+const MAX_BATCH_BYTES: usize = 48 << 10;
 /// Maximum number of queued calls before the framework has to wait.
 pub(super) const MAX_QUEUED_CALLS: usize = 1024;
 

@@ -70,7 +70,10 @@ impl Master {
         } else if killed {
             self.report_killed_before_launch(&key, agent.clone());
         } else if record.unreachable_wall_ms.is_none() && !record.state().is_terminal() {
-            self.send_launch(agent, &key, info, launch_seq);
+            match record.group_seq {
+                0 => self.send_task(agent, &key, info, launch_seq),
+                _ => self.send_launch(agent, &key, info, launch_seq),
+            }
         }
     }
 
@@ -84,6 +87,10 @@ impl Master {
             }
             return;
         }
+        self.send_task(agent, key, info, launch_seq);
+    }
+
+    fn send_task(&mut self, agent: &AgentId, key: &TaskKey, info: TaskInfo, launch_seq: u64) {
         let framework = self.registry.frameworks.get(&key.framework).and_then(|record| record.info.clone());
         let (task, launch_seq) = (Some(info), Some(launch_seq));
         let run = event::RunTask { framework, task, launch_seq, task_group: None };
