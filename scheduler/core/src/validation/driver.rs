@@ -92,6 +92,11 @@ fn check_resources(spec: &DriverSpec) -> Result<(), Rejection> {
     if resources.is_empty() {
         return Err(Rejection::new("'spec.resources' is empty"));
     }
+    if resources.scalars().contains_key("ports") {
+        return Err(Rejection::new(
+            "'spec.resources' has 'ports' as a number; use a range such as [31000-31000]",
+        ));
+    }
     if spec.resources.iter().any(|resource| resource.allocation_info.is_some()) {
         return Err(Rejection::new("'spec.resources' must not have 'allocation_info'"));
     }
