@@ -4,6 +4,7 @@
 mod allocator;
 mod commands;
 mod cpu_time;
+mod dashboard;
 mod elections;
 mod failover;
 mod fleet_launches;
@@ -97,7 +98,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 32] = [
+pub const BENCHMARKS: [(&str, &str); 33] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -111,6 +112,7 @@ pub const BENCHMARKS: [(&str, &str); 32] = [
     ("commands", "P10"),
     ("images", "images"),
     ("state", "P11"),
+    ("dashboard", "dashboard"),
     ("memory", "P12"),
     ("raft", "P13"),
     ("streams", "P14"),
@@ -160,6 +162,7 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "P10" => commands::commands(settings).await?,
         "images" => Box::pin(images::start_times(settings)).await?,
         "P11" => reads::state(settings).await?,
+        "dashboard" => Box::pin(dashboard::views(settings)).await?,
         "P12" => memory::idle(settings).await?,
         "P13" => raft::throughput(settings).await?,
         "P14" => streams::throughput(settings).await?,

@@ -56,6 +56,8 @@ pub(crate) struct AppliedState {
     feeds: Vec<Arc<ChangeFeed>>,
     pub(crate) register_waiters: RegisterWaiters,
     pub(crate) launch_gate: Arc<LaunchGate>,
+    /// This master's response to `monitor::DISK_QUERY`.
+    pub(crate) disk_report: ArcSwap<Vec<u8>>,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
 }
@@ -94,6 +96,7 @@ impl AppliedState {
             feeds,
             register_waiters: RegisterWaiters::default(),
             launch_gate: Arc::default(),
+            disk_report: ArcSwap::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),
         })

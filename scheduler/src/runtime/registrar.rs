@@ -142,6 +142,9 @@ impl StateMachine for Registrar {
     }
 
     fn answer(&self, request: &[u8]) -> Bytes {
+        if request == crate::monitor::DISK_QUERY {
+            return Bytes::copy_from_slice(&self.applied_state.disk_report.load());
+        }
         self.checker.results.respond(self.node_id, request)
     }
 

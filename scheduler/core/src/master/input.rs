@@ -113,6 +113,8 @@ pub enum Input {
 #[derive(Clone, Debug)]
 pub enum OperatorCall {
     Teardown(FrameworkId),
+    /// Kills a task as its framework would. The reply does not wait for the kill marker's commit.
+    KillTask(crate::ids::TaskKey, Option<v1::KillPolicy>),
     /// Changes the reservations or volumes of one agent.
     Operate {
         agent: AgentId,

@@ -33,6 +33,10 @@ impl Master {
         let mut result = Ok(());
         match call {
             OperatorCall::Teardown(id) => self.on_operator_teardown(request, &id),
+            OperatorCall::KillTask(key, policy) => {
+                self.kill_task(&key, policy);
+                self.reply(request, crate::Reply::Accepted);
+            }
             OperatorCall::Operate { agent, operation } => {
                 self.on_operate(request, &agent, &operation, principal);
             }
