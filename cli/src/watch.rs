@@ -78,7 +78,7 @@ fn fit_to_screen(text: &str) -> String {
     let (rows, columns) = size.map_or((u16::MAX, u16::MAX), |size| (size.ws_row - 2, size.ws_col));
     let (mut screen, mut used_rows) = (CLEAR_SCREEN.to_owned(), 0);
     for (index, line) in text.lines().enumerate() {
-        used_rows += line.chars().count().div_ceil(columns.into()).max(1);
+        used_rows += output::sanitize::visible_width(line).div_ceil(columns.into()).max(1);
         if used_rows > rows.into() {
             return format!("{screen}({} more lines)", text.lines().count() - index);
         }

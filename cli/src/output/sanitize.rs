@@ -34,6 +34,14 @@ pub(super) fn escape_styled(text: &str) -> String {
     escaped
 }
 
+/// Returns the number of characters in a line, without the colors of tables.
+pub(crate) fn visible_width(line: &str) -> usize {
+    let parts = line
+        .split('\x1b')
+        .map(|part| TABLE_STYLES.iter().find_map(|style| part.strip_prefix(style)).unwrap_or(part));
+    parts.map(|part| part.chars().count()).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -78,15 +78,16 @@ impl Table {
     /// Returns whether a column holds only numbers. Such columns are right-aligned.
     fn is_numeric(&self, column: usize) -> bool {
         let mut cells = self.rows.iter().filter_map(|row| row.get(column)).filter(|cell| !cell.is_empty());
-        cells.clone().next().is_some()
+        cells.clone().any(|cell| cell != "-")
             && cells.all(|cell| {
-                cell == "-" || cell.starts_with(|first: char| first.is_ascii_digit()) && !is_address(cell)
+                cell == "-"
+                    || cell.starts_with(|first: char| first.is_ascii_digit()) && !is_address_or_id(cell)
             })
     }
 }
 
-fn is_address(cell: &str) -> bool {
-    cell.contains(':') || cell.matches(['.', '-']).count() > 1
+fn is_address_or_id(cell: &str) -> bool {
+    cell.contains(':') || cell.contains("-S") || cell.matches(['.', '-']).count() > 1
 }
 
 fn colorize(cell: &str, is_heading: bool) -> String {

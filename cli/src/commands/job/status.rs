@@ -1,5 +1,6 @@
 //! `tepui job status` and `tepui job endpoints`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -9,8 +10,9 @@ use tepui_jobs_core::schedule::format_utc;
 use tepui_jobs_core::{Command, JobState, JobStatus, JobSummary, Response};
 
 use super::target::{DriverArgs, JobHandle, UNEXPECTED_RESPONSE, describe_missing, ensure_one_role};
+use crate::api::{self, items, to_text};
 use crate::commands::status::describe_problems;
-use crate::output::{self, Table};
+use crate::output::{self, Format, Table};
 
 /// How long `endpoints` waits for a driver to confirm that a job without endpoints exists.
 const EXISTENCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,6 +23,7 @@ pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
     let drivers = args.list_drivers().await?;
     let hint = if drivers.is_empty() { args.describe_owners().await? } else { String::new() };
     for driver in drivers {
+        let mut reasons = fetch_waiting_reasons(args, &driver).await?;
         let mut after = None;
         while let Some(response) = Box::pin(driver.send(&Command::List { after: after.take() })).await? {
             let Response::Jobs(page) = response else { bail!(UNEXPECTED_RESPONSE) };
@@ -33,6 +36,7 @@ pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
                 let tasks = format_tasks(&job);
                 let details = job
                     .waiting_reason
+                    .map(|own| reasons.remove(&job.name).unwrap_or(own))
                     .or(job.next_run_at_ms.map(|ms| format!("next run {}", format_utc(ms))));
                 table.row([
                     job.name,
@@ -51,10 +55,29 @@ pub(super) async fn list(args: &DriverArgs) -> anyhow::Result<String> {
 
 pub(super) async fn show(name: &str, index: Option<u32>, args: &DriverArgs) -> anyhow::Result<String> {
     let job = args.find_job(name).await?;
-    let status = job.get_status(index).await?;
+    let mut status = job.get_status(index).await?;
     let object = [("kind", "job"), ("id", name), ("parent", job.driver.driver_name())];
     let problems = describe_problems(&args.client.client()?, args.client.output, &object).await;
+    if status.summary.waiting_reason.is_some()
+        && let Some(reason) = fetch_waiting_reasons(args, &job.driver).await?.remove(name)
+    {
+        status.summary.waiting_reason = Some(reason);
+    }
     output::render(args.client.output, &status, || format_status(&status, job.driver.role()) + &problems)
+}
+
+/// Returns, for tables, why the leader thinks that jobs wait. Unlike their driver, it knows quotas and all agents.
+async fn fetch_waiting_reasons(
+    args: &DriverArgs,
+    driver: &JobClient,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    if args.client.output == Format::Json {
+        return Ok(BTreeMap::new());
+    }
+    let path = api::with_query(api::CLUSTER_PATH, &[("kind", "job"), ("parent", driver.driver_name())]);
+    let cluster = api::read(&args.client.client()?, &path).await.unwrap_or_default();
+    let waiting = items(&cluster["problems"]).iter().filter(|problem| problem["kind"] == "job_waiting");
+    Ok(waiting.map(|problem| (to_text(&problem["object"]["id"]), to_text(&problem["why"]))).collect())
 }
 
 /// The masters serve endpoints, so this works without the driver and without the right to send it commands.
