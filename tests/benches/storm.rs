@@ -286,6 +286,9 @@ fn spawn_agents(
         .args([(process * count).to_string(), count.to_string()])
         .arg(cluster.secret_file())
         .arg(cluster.masters().join(","))
+        // Request huge pages on hosts that grant them only on request: without them, page lookups take a quarter of the
+        // agents' time. The masters run with default settings.
+        .env("MIMALLOC_ALLOW_THP", "1")
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
