@@ -110,6 +110,8 @@ async fn measure(
         .args(["simulated-agents", "0", &agents.to_string()])
         .arg(cluster.secret_file())
         .arg(cluster.masters().join(","))
+        // As in `reregistration`, only the simulated agents get huge pages.
+        .env("MIMALLOC_ALLOW_THP", "1")
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
