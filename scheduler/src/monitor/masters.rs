@@ -129,7 +129,7 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
             "down" => {
                 let silence = row.heard_ms_ago.map(|ms| format!("for {}", format_duration(ms)));
                 let silence = silence.as_deref().unwrap_or("since the last election");
-                let risk = if up <= voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
+                let risk = if up == voters / 2 + 1 { "; one more failure stops the cluster" } else { "" };
                 let why = format!(
                     "it has not responded to the leader {silence}. {up} of {voters} masters are up{risk}"
                 );

@@ -71,6 +71,7 @@ fn waiting_work_gets_the_reason_that_applies() {
         "cpus:2;mem:200",
         "large enough: it needs 2 cpus and 200 MiB of mem on one agent.",
     );
+    assert_waits(&registry, "cpus:1;ports:[80-80]", "it needs 1 cpus and ports:[80-80] on one agent.");
     Arc::make_mut(&mut registry.agents["a0"]).deactivated = true;
     assert_waits(&registry, "cpus:2", "Agent a0 has room, but it is deactivated.");
     let mut charges = AgentCharges::default();

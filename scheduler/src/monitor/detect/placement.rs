@@ -6,7 +6,7 @@ use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
 use tepui_jobs_core::spec::{Constraint, offer_attributes};
-use tepui_proto::resources::{Millis, Resources};
+use tepui_proto::resources::{Millis, Resources, ValueKind};
 use tepui_proto::v1;
 use tepui_scheduler_core::ids::AgentId;
 use tepui_scheduler_core::registry::{AgentRecord, unallocated};
@@ -27,6 +27,8 @@ const MAX_CONSTRAINT_BYTES: usize = 4096;
 pub(super) struct Need<'a> {
     pub(super) role: &'a str,
     pub(super) amounts: Vec<(String, Millis)>,
+    /// Particular ports, or members of other ranges and sets.
+    pub(super) items: Resources,
     pub(super) constraints: &'a [String],
     /// Number of such tasks that must start at once.
     pub(super) tasks: u32,
@@ -42,9 +44,11 @@ impl<'a> Need<'a> {
     pub(super) fn new(role: &'a str, resources: &Resources) -> Self {
         let amounts = resources.iter().map(|(identity, amount)| (shorten(identity.name()), amount.total()));
         let amounts = amounts.filter(|(_, amount)| amount.0 > 0).collect();
+        let items = resources.filter(|identity| identity.kind() != ValueKind::Scalar);
         Self {
             role,
             amounts,
+            items,
             constraints: &[],
             tasks: 1,
             is_candidate: &|_| true,
@@ -57,7 +61,7 @@ impl<'a> Need<'a> {
     fn count_fitting(&self, resources: &Resources) -> i64 {
         let counts =
             self.amounts.iter().map(|(name, needed)| usable(resources, self.role, name).0 / needed.0);
-        counts.fold(self.tasks.into(), i64::min)
+        if resources.contains(&self.items) { counts.fold(self.tasks.into(), i64::min) } else { 0 }
     }
 
     /// Describes the shortage on agents that have these resources.
@@ -72,7 +76,9 @@ impl<'a> Need<'a> {
                 );
             }
         }
-        let all: Vec<_> = self.amounts.iter().map(|(name, needed)| format_amount(name, *needed)).collect();
+        let mut all: Vec<_> =
+            self.amounts.iter().map(|(name, needed)| format_amount(name, *needed)).collect();
+        all.extend((!self.items.is_empty()).then(|| shorten(&self.items.to_string())));
         match self.tasks {
             1 => format!("it needs {} on one agent", all.join(" and ")),
             tasks => format!("it needs {} for each of {tasks} tasks at once", all.join(" and ")),

@@ -62,7 +62,11 @@ impl TaskWatcher {
         let is_first = self.previous.is_none();
         let before = self.previous.replace(registry.clone()).unwrap_or_default();
         for key in changed_tasks(&before, registry) {
-            let row = registry.tasks.get(key).filter(|row| row.state() == TaskState::TaskRunning);
+            // A task that its check kills counts until it is in the history, so that the problem has no gap.
+            let row = registry
+                .tasks
+                .get(key)
+                .filter(|row| !row.kill_requested && row.unreachable_wall_ms.is_none());
             if row.is_none_or(|row| task_health(row) != Some(false)) {
                 self.unhealthy.remove(key);
             } else if self.unhealthy.len() < MAX_UNHEALTHY_TASKS {
@@ -187,10 +191,15 @@ fn check_streak(inputs: Inputs<'_>, streak: &FailureStreak) -> Option<Problem> {
     let is_loop = streak.failures >= CRASH_LOOP_FAILURES
         && is_recurring(streak.previous_ms, streak.last_ms, inputs.now_ms);
     let driver = subject.object.parent.as_ref().filter(|_| subject.object.kind == "job");
-    let is_current = match driver.and_then(|driver| inputs.jobs.get(driver)) {
-        Some(list) => is_job_affected(list.find(&subject.object.id)?, streak, is_loop),
-        None => is_loop,
-    };
+    let is_current =
+        match driver.and_then(|driver| inputs.jobs.get(driver)).filter(|list| list.error.is_none()) {
+            Some(list) => is_job_affected(list.find(&subject.object.id)?, streak, is_loop),
+            // Without the job's state, nothing shows that the successor is healthy.
+            None if driver.is_some() && task_health(&streak.last) == Some(false) => {
+                is_recurring(streak.previous_ms, streak.last_ms, inputs.now_ms)
+            }
+            None => is_loop,
+        };
     let why = format!("it has failed {}: {}", count(streak.failures, "time"), streak.message);
     let cause =
         Cause::new(&why, "Read the task's log, then fix it or roll it back.", &logs_command(&streak.last));

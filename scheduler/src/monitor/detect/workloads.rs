@@ -149,7 +149,8 @@ impl Detector<'_> {
             } else if driver.state() == DriverState::DriverUnreachable {
                 ("its last run is unreachable", "Bring its agent back, or restart the driver.")
             } else {
-                let remedy = "If this lasts, check the agent whitelist, and the ports or reservations that it requests.";
+                let remedy =
+                    "If this lasts, check the agent whitelist, and the reservations that it requests.";
                 ("no agent has been assigned to it yet", remedy)
             };
             Cause::new(why, remedy, &command)
