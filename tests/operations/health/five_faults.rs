@@ -39,7 +39,7 @@ async fn five_faults_are_explained_until_they_are_fixed() -> Result<()> {
     site.write("clicks.toml", &STREAM.replace("PORT", &sink_port.to_string()))?;
     site.run("submit clicks.toml").await?;
     site.run("quota set team --limit cpus:0.5").await?;
-    site.run_service("big", "sleep 600", 0.6, "role = 'team'").await?;
+    site.run_service("big", "sleep 600", 0.6, "role = 'team'\ncount = 2").await?;
     let check =
         format!("command = 'test -e {}/healthy', grace_period = '0s', failures = 1000", dir.display());
     site.run_service("web", "sleep 600", 0.1, &format!("health = {{ {check} }}")).await?;
@@ -56,12 +56,13 @@ async fn five_faults_are_explained_until_they_are_fixed() -> Result<()> {
         "Job web fails its health check. Health check exited with status 1.",
     )
     .await?;
-    let figures = "Job big cannot start 1 task. The quota of role team is too small: it uses 0.1 of its limit of \
+    let figures = "Job big cannot start 2 tasks. The quota of role team is too small: it uses 0.1 of its limit of \
                    0.5 cpus, and 0.6 more would exceed it.";
     let quota = site.wait_for_problem("job_waiting", figures).await?;
-    assert_eq!(quota["command"], "tepui quota set team --limit cpus:0.7");
+    assert_eq!(quota["command"], "tepui quota set team --limit cpus:1.3");
     let stream = site.wait_for_problem("stream_stalled", "Connection refused").await?;
     assert!(stream["why"].to_string().contains("It is waiting for its sink: "), "{stream}");
+    site.wait_for_problem("stream_stalled", &format!("127.0.0.1:{sink_port}")).await?;
     wait_for(&reader, "cluster", &|cluster| list(&cluster["problems"]).len() == 5).await?;
     wait_for(&stranger, "cluster", &|cluster| list(&cluster["problems"]).len() == 2).await?;
     for view in ["cluster", "events", "streams", "jobs"] {
@@ -82,7 +83,7 @@ async fn five_faults_are_explained_until_they_are_fixed() -> Result<()> {
     sink.spawn(axum::serve(listener, axum::Router::new().fallback(|_: String| async {})).into_future());
     site.write("in/2.csv", "time,page\n2020-01-01T00:00:01Z,tardy\nnoon,private\n")?;
     site.write("healthy", "")?;
-    site.run("quota set team --limit cpus:0.7").await?;
+    site.run("quota set team --limit cpus:1.3").await?;
     site.test.cluster.start_master(dead)?;
     site.test.cluster.kill_agent(1);
     site.test.cluster.agent_arguments(1).pop();

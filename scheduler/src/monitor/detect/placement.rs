@@ -32,6 +32,8 @@ pub(super) struct Need<'a> {
     pub(super) constraints: &'a [String],
     /// Number of such tasks that must start at once.
     pub(super) tasks: u32,
+    /// Number of such tasks that a suggested quota should make room for.
+    pub(super) wanted: u32,
     /// Selects the agents that are of use.
     pub(super) is_candidate: &'a dyn Fn(&AgentId) -> bool,
     /// The task is to run on each available candidate that meets the constraints.
@@ -51,6 +53,7 @@ impl<'a> Need<'a> {
             items,
             constraints: &[],
             tasks: 1,
+            wanted: 1,
             is_candidate: &|_| true,
             per_agent: false,
             needs_offer: true,
@@ -221,6 +224,7 @@ impl<'a> PlacementExplainer<'a> {
             let Some(limit) = quota.limits.get(name).map(|limit| Millis(limit.cast_signed())) else {
                 continue;
             };
+            let wanted = Millis(needed.0.saturating_mul(need.wanted.max(need.tasks).into()));
             let (used, needed) =
                 (self.consumed(role, name), Millis(needed.0.saturating_mul(need.tasks.into())));
             // Unused reservations count as consumed, and a task on them consumes nothing more.
@@ -231,7 +235,7 @@ impl<'a> PlacementExplainer<'a> {
                     "{used} of its limit of {}, and {needed} more would exceed it",
                     format_amount(name, limit)
                 ));
-                limits.push(format!("{name}:{}", used + needed));
+                limits.push(format!("{name}:{}", used + wanted));
             }
         }
         clauses.first()?;

@@ -113,11 +113,17 @@ impl Detector<'_> {
         }
         let (subject, command) =
             (Subject::status(registry, driver), format!("tepui stream status {}", quote(name)));
-        let Some((reason, since_ms)) = streams::find_stall(registry, driver) else {
+        let Some((mut reason, since_ms)) = streams::find_stall(registry, driver) else {
             let warning = streams::read_alarms(registry, name).warning?;
             let cause = Cause::new(&warning, "Fix the cause. The stream keeps running meanwhile.", &command);
             return Some(Problem::new(problem::STREAM_WARNING, subject, "is impaired", cause));
         };
+        if reason.starts_with("its sink")
+            && let Some((_, sink)) =
+                streams::read_details(registry, name).pipeline.iter().find(|(kind, _)| kind == "sink")
+        {
+            reason = format!("{reason}. Sink: {sink}");
+        }
         let remedy = "Restore what it waits for. It retries, and continues from its last commit.";
         let cause = reason.starts_with("its executors").then(|| self.explain_executors(driver)).flatten();
         let cause =
@@ -178,6 +184,7 @@ impl Detector<'_> {
         let cause = self.explainer.explain(&Need {
             constraints: &demand.constraints,
             tasks: demand.gang_size.max(1),
+            wanted: if job.kind == "service" { job.counts.waiting } else { 1 },
             is_candidate: &is_candidate,
             per_agent: demand.per_agent,
             ..Need::new(role_of(driver), &Resources::from_scalars(amounts))
