@@ -82,12 +82,14 @@ function connectionBanners({ data: cluster, error, loadedAt }, isStale) {
     const others = cluster.masters.filter((master) => master.api !== location.host);
     return h("p.banner.bad", {}, h("strong", {}, `Stale data from ${format.clock(loadedAt)}`),
       `: ${error?.message ?? "waiting for the master"}. Retrying.`,
-      others.length > 0 && [" Other masters:", others.map((master) => [" ", masterLink(master.api)])]);
+      others.length > 0 && [" Other masters:", others.map((master, at) => [at ? ", " : " ", masterLink(master.api)])]);
   }
   const fallback = getFallback();
   return [
     cluster.leader == null && h("p.banner.bad", {}, h("strong", {}, "There is no leading master."),
       " Running tasks continue, but nothing new is scheduled, and this data may be stale."),
+    cluster.leader != null && !cluster.from_leader && h("p.banner.warn", {},
+      `The leader, master ${cluster.leader}, does not respond. This data may be stale or incomplete.`),
     fallback && h("p.banner.warn", {}, `${location.host} does not respond, so this data comes from master `,
       `${cluster.node_id}. For actions, open `, masterLink(fallback), "."),
   ];
@@ -100,7 +102,7 @@ function application() {
   const cluster = pollCluster();
   const isStale = Boolean(cluster.data && (cluster.error || Date.now() - cluster.loadedAt > STALE_AFTER_MS));
   return [
-    sidebar(cluster.data, isStale, session?.principal),
+    sidebar(cluster.data, isStale || !cluster.data?.from_leader, session?.principal),
     h("main", { tabindex: -1, class: isStale && "stale" },
       h("div.banners", { role: "alert" }, connectionBanners(cluster, isStale)),
       session?.unprotected && h("p.banner.warn", {},

@@ -118,7 +118,7 @@ export class Cluster {
 
   /** Submits a stream that counts the CSV records in the directory `NAME/in`. */
   submitStream(name) {
-    this.feedStream(name, "door,1000000\n");
+    this.feedStream(name, `door,${Date.now()}\n`);
     return this.run("submit", this.write(`${name}/job.toml`, `
       name = "${name}"
       operators = [{ filter = "kind != 'test'" }]

@@ -68,6 +68,7 @@ test("a list searches, sorts and pages, and a refresh disturbs nothing", async (
   await visit("roles");
   const [search, names] = [page.getByRole("searchbox"), page.locator("tbody a")];
   await page.keyboard.type("/team");
+  await expect(search).toHaveValue("team");
   await button(page, "Weight").click();
   await expect(names.first()).toHaveText("team-69");
   await button(page, "Next").click();
@@ -97,7 +98,8 @@ test("a task shows its usage, live output and files", async ({ page, visit }) =>
   await expect(log.locator("span").nth(1)).toContainText("tick");
   const ticks = (await log.textContent()).match(/tick \d+/g);
   expect(ticks).toEqual(ticks.map((_, index) => `tick ${index + 1}`));
-  await log.press("Home");
+  await expect.poll(() => log.evaluate((element) => element.scrollTop)).toBeGreaterThan(0);
+  await log.evaluate((element) => element.scrollTo(0, 0));
   await expect(page.getByText("paused")).toBeVisible();
   for (const name of ["Files", "data/", "note"]) await link(page, name).click();
   await expect(log).toHaveText("saved");
@@ -179,7 +181,7 @@ test("a driver is restarted with the keyboard alone, and killed", async ({ page,
 });
 
 test("a stream shows its batches and rejected records, and is saved and scaled", async ({ page, cluster, visit }) => {
-  cluster.feedStream("clicks", "door,1000001\ndoor,1000002\ndoor,<b>noon\n");
+  cluster.feedStream("clicks", `${`door,${Date.now()}\n`.repeat(2)}door,<b>noon\n`);
   await visit("streams/clicks");
   await expect(page.locator(".pipeline li").first()).toContainText("Source");
   const plot = page.getByRole("slider", { name: "Records per batch" });

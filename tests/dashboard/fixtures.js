@@ -9,7 +9,8 @@ export const HOSTILE = `<img src=x onerror=alert(1)>"'&amp;#?%`;
 export const WEB_SERVICE = `count = 2
   ports = ["http"]
   resources = { cpus = 0.25, mem = 256 }
-  update = { min_healthy_time = "100ms" }
+  update = { min_healthy_time = "100ms", max_parallel = 2 }
+  shutdown_delay = "100ms"
   command = "mkdir data; echo saved > data/note; seq 200; while echo tick $((i += 1)); do sleep 1; done"`;
 
 /** With $TEPUI_DASHBOARD_FROM_TREE, serves the static files from the working tree, so that no build is needed. */
@@ -30,6 +31,7 @@ export async function startBusyCluster(cluster) {
     cluster.run("submit", "--name", "clock", "--", "sleep 3600"),
   ]);
   await eventually(async () => expect((await cluster.view("stream?id=clicks")).records).toBe(1));
+  await eventually(() => listPages(cluster));
 }
 
 /** Returns an address of each kind of page. */
@@ -43,6 +45,7 @@ export async function listPages(cluster) {
     ...Object.fromEntries(lists.map((name) => [name, name])),
     job: `jobs/${job.driver}/web`,
     stream: "streams/clicks",
+    "stream-log": "streams/clicks?tab=log",
     batches: "streams/clicks?tab=batches",
     samples: "streams/clicks?tab=rejected+records",
     driver: "drivers/clock",

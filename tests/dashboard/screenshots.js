@@ -41,15 +41,17 @@ async function addLoad() {
 
 async function plantFaults() {
   cluster.masters[2].child.kill("SIGKILL");
-  cluster.addAgent("--min-free-disk", "1000TB");
-  fs.rmSync(path.join(cluster.dir, "clicks/out"), { recursive: true });
-  cluster.write("clicks/out", "not a directory");
   await cluster.call("UPDATE_QUOTA", { quota_configs: [{ role: "etl", limits: { cpus: { value: 1 } } }] });
   await cluster.runService("import", 'role = "etl"\ncount = 4\nresources = { cpus = 0.4 }\ncommand = "sleep 3600"');
   await cluster.runService("checkout", `command = "sleep 3600"
     health = { command = "false", grace_period = "1s", failures = 1000 }`);
+  await sleep(17_000);
+  await capture("manual", { overview: "" }, "light", 1360);
+  cluster.addAgent("--min-free-disk", "1000TB");
+  fs.rmSync(path.join(cluster.dir, "clicks/out"), { recursive: true });
+  cluster.write("clicks/out", "not a directory");
   await cluster.run("submit", "--name", "report", "--", "echo no such table >&2; exit 3");
-  await sleep(25_000);
+  await sleep(15_000);
 }
 
 try {
@@ -59,11 +61,11 @@ try {
   await addLoad();
   const pages = await listPages(cluster);
   await capture("busy", pages, "light", 1360);
-  await capture("busy", { overview: "" }, "light", 1360);
   await plantFaults();
   Object.assign(pages, {
     job: `jobs/${(await cluster.view("jobs?q=import")).items[0].driver}/import`,
     task: pages.task.replace(/[^/]+$/, (await cluster.view("tasks?q=checkout")).items[0].task_id),
+    service: pages.job.replace(/web$/, "checkout"),
     agent: "agents/127.0.0.13",
     driver: "drivers/report",
     role: "roles/etl",

@@ -31,7 +31,8 @@ function roundUp(highest, isBinary) {
 /** @template T @param {Chart<T>} options */
 export function chart({ title, points, time, series, unit, describe, markers = [], maxGapMs = Infinity }) {
   const caption = h("figcaption", {}, h("strong", {}, title), series.map((line, index) =>
-    h("span.legend", { class: line.isLimit ? "limit" : `series-${index}` }, describeValue(line, points.at(-1)))));
+    h("span.legend", { class: line.isLimit ? "limit" : `series-${index}` },
+      describeValue(line, points.findLast((point) => line.value(point) != null)))));
   if (points.length < 2) return h("figure.chart", { key: title }, caption, h("p.no-plot", {}, "Waiting for samples"));
 
   const times = points.map(time);

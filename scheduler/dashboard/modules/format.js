@@ -40,7 +40,8 @@ export const amount = (name, value) => (name === "mem" || name === "disk" ? mebi
 
 /** @param {Record<string, number> | null | undefined} amounts */
 export function resources(amounts) {
-  return Object.entries(amounts ?? {}).map(([name, value]) => `${name} ${amount(name, value)}`).join(", ") || UNKNOWN;
+  const present = Object.entries(amounts ?? {}).filter(([, value]) => value > 0);
+  return present.map(([name, value]) => `${name} ${amount(name, value)}`).join(", ") || UNKNOWN;
 }
 
 /** @param {Value} ms */

@@ -6,7 +6,10 @@ import { card, whenLoaded } from "./components.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
 
-/** @import { TaskDetail } from "./types.js" */
+/**
+ * @typedef {Pick<import("./types.js").TaskDetail, "agent_id" | "framework_id" | "task_id" | "executor_id" | "live">}
+ *   TaskRef
+ */
 /** @typedef {{chunks: {offset: number, text: string}[], end: number, size: number, decoder: TextDecoder}} Tail */
 
 const READ_BYTES = 128 * 1024;
@@ -16,7 +19,7 @@ const MAX_DOWNLOAD_BYTES = 256 * 2 ** 20;
 // eslint-disable-next-line no-control-regex -- terminal colors start with an escape character
 const ANSI_SEQUENCES = /\x1b\[[\d;?]*[a-z]/gi;
 
-/** @param {TaskDetail} task @param {string} path @param {number} offset @param {number} length */
+/** @param {TaskRef} task @param {string} path @param {number} offset @param {number} length */
 async function read({ agent_id, framework_id, task_id, executor_id }, path, offset, length) {
   const response = await get("sandbox", { agent_id, framework_id, task_id, executor_id, path, offset, length });
   const bytes = await response.arrayBuffer();
@@ -33,7 +36,7 @@ function isPaused() {
     || (selection?.type === "Range" && log.contains(selection.anchorNode));
 }
 
-/** @param {TaskDetail} task @param {string} path @param {Tail | undefined} tail @returns {Promise<Tail>} */
+/** @param {TaskRef} task @param {string} path @param {Tail | undefined} tail @returns {Promise<Tail>} */
 async function readTail(task, path, tail) {
   if (tail && isPaused()) return tail;
   let part = await read(task, path, tail?.end ?? 0, READ_BYTES);
@@ -46,13 +49,19 @@ async function readTail(task, path, tail) {
   const text = decoder.decode(part.bytes, { stream: true }).replace(ANSI_SEQUENCES, "");
   const kept = chunks.filter((chunk) => part.end - chunk.offset <= MAX_KEPT_BYTES).slice(-MAX_CHUNKS);
   if (text) kept.push({ offset: part.start, text });
-  requestAnimationFrame(() => document.querySelector(".log")?.scrollTo(0, 2 ** 24));
+  const top = document.querySelector(".log")?.scrollTop ?? 0;
+  const hasShrunk = kept[0] !== tail?.chunks[0];
+  requestAnimationFrame(() => {
+    // The new text is rendered by now, and the user may just have scrolled up.
+    const log = document.querySelector(".log");
+    if (log && (hasShrunk || log.scrollTop >= top)) log.scrollTo(0, log.scrollHeight);
+  });
   return { chunks: kept, end: part.end, size: part.size, decoder };
 }
 
 /**
  * Saves a file. It passes through memory, because a plain link would lack the session's header.
- * @param {TaskDetail} task
+ * @param {TaskRef} task
  * @param {string} path
  */
 async function download(task, path) {
@@ -72,7 +81,7 @@ async function download(task, path) {
   URL.revokeObjectURL(href);
 }
 
-/** @param {TaskDetail} task @param {string} path */
+/** @param {TaskRef} task @param {string} path */
 export function fileViewer(task, path) {
   /** @type {import("./api.js").Polled<Tail>} */
   const polled = poll(`file ${task.framework_id} ${task.task_id} ${path}`, (tail) => readTail(task, path, tail));

@@ -1,6 +1,6 @@
 // Problems, as the master reports them: what is wrong, why, and what to do.
 
-import { now } from "./api.js";
+import { now, pollCluster } from "./api.js";
 import { badge, card, objectLink } from "./components.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
@@ -36,4 +36,10 @@ export function problemList(problems, omitted = 0) {
   return problems.length > 0 && card("Needs attention", body,
     h("span.muted", {}, format.count(problems.length, "problem"),
       omitted > 0 && `, and ${format.number(omitted)} more of the same kinds`));
+}
+
+/** Returns the cause of an object's worst problem, for its row in a list. @param {Problem["object"]} object */
+export function findCause({ kind, id, parent }) {
+  return pollCluster().data?.problems
+    .find(({ object }) => object.kind === kind && object.id === id && (!parent || object.parent === parent))?.why;
 }

@@ -37,7 +37,7 @@ export interface Cluster {
   now_ms: number; name?: string; cluster_id?: string; version: string;
   /** The master that received the request. */
   node_id: number;
-  leader?: number; epoch?: number; elected_ms?: number;
+  from_leader: boolean; leader?: number; epoch?: number; elected_ms?: number;
   masters: Master[];
   problems: Problem[]; problems_omitted: number;
   actions: string[];
@@ -177,7 +177,7 @@ export interface Stream {
 }
 
 export interface Batch {
-  batch: number; at: number; records: number; ms: number; commit_ms: number; delay_ms: number; generation: number;
+  batch: number; at: number; records: number; ms: number; commit_ms?: number; delay_ms: number; generation: number;
   watermark_lag_ms?: number; ahead?: number; ahead_bytes?: number; state_bytes?: number;
 }
 

@@ -28,7 +28,7 @@ function agentDetail(agent) {
     heading(name, badge(agent.state), actionButtons({ kind: "agent", id, name }, agent.actions, ACTIONS)),
     problemList(agent.problems),
     facts({
-      ...Object.fromEntries(Object.entries(agent.total).map(([resource, total]) =>
+      ...Object.fromEntries(Object.entries(agent.total).filter(([, total]) => total > 0).map(([resource, total]) =>
         [`Allocated ${resource}`, meter(resource, agent.allocated[resource], total)])),
       Registered: ago(agent.registered_ms),
       Version: agent.version,

@@ -7,6 +7,7 @@ import {
 } from "../components.js";
 import { h } from "../dom.js";
 import * as format from "../format.js";
+import { fileViewer } from "../logs.js";
 import { problemList } from "../problems.js";
 import { list, table } from "../table.js";
 import { eventList } from "./events.js";
@@ -41,6 +42,13 @@ function attemptTable(driver) {
   ]));
 }
 
+/** Shows the standard error of the latest attempt. @param {DriverDetail} driver */
+export function driverLog(driver) {
+  const { agent_id, task_id, ended_at_ms } = driver.attempts.at(-1) ?? {};
+  if (!agent_id || !task_id) return h("p.card.empty", {}, "The driver has not been launched yet.");
+  return fileViewer({ agent_id, task_id, framework_id: SUPERVISOR, live: !ended_at_ms }, "stderr");
+}
+
 /** @param {DriverDetail} driver */
 function driverDetail(driver) {
   const { name: id, framework_id } = driver;
@@ -53,7 +61,8 @@ function driverDetail(driver) {
       "Web UI": webLink(driver.webui_url),
       Agent: agentLink(driver),
       Generation: driver.generation,
-      Restarts: format.pairs(driver.restarts_by_cause) || driver.restarts,
+      Restarts: Object.entries(driver.restarts_by_cause ?? {}).map(([cause, count]) => `${count} × ${cause}`)
+        .join(", ") || driver.restarts,
       Resources: format.resources(driver.resources),
       Role: link(driver.role, "roles", driver.role),
       Owner: driver.owner,
@@ -61,8 +70,9 @@ function driverDetail(driver) {
     }),
     tabs({
       attempts: () => attemptTable(driver),
+      log: () => driverLog(driver),
       ...(framework_id && { tasks: () => taskList({ framework_id }) }),
-      events: () => eventList({ kind: "driver", id }),
+      events: () => eventList({ kind: driver.is_stream ? "stream" : "driver", id }),
     }),
   ];
 }

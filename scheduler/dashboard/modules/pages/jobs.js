@@ -1,11 +1,11 @@
 // Services and batch jobs: the list, and the page of one job.
 
 import { actionButtons, countInput } from "../actions.js";
-import { now, pollView } from "../api.js";
+import { now, pollList, pollView } from "../api.js";
 import { ago, badge, code, facts, heading, link, meter, paragraph, tabs, whenLoaded } from "../components.js";
 import { h } from "../dom.js";
 import * as format from "../format.js";
-import { problemList } from "../problems.js";
+import { findCause, problemList } from "../problems.js";
 import { list, table } from "../table.js";
 import { logLinks } from "./tasks.js";
 
@@ -22,9 +22,12 @@ const progress = ({ kind, counts }) =>
 
 /** @param {JobDetail} job */
 function jobTabs(job) {
+  // The job's driver reports a task that fails its health check as running.
+  const query = { framework_id: job.framework_id, q: job.name, state: "unhealthy", limit: 200 };
+  const unhealthy = new Set(pollList("tasks", query).data?.items.map((task) => task.task_id));
   const tasks = () => h("div.card", {}, table("tasks", job.tasks?.toReversed() ?? [], (task) => task.task_id, [
     ["Task", (task) => link(task.task_id, "tasks", job.framework_id, task.task_id)],
-    ["State", (task) => badge(task.state)],
+    ["State", (task) => badge(unhealthy.has(task.task_id) ? "unhealthy" : task.state)],
     ["Agent", (task) => link(task.host, "agents", task.agent_id)],
     ["Index", (task) => task.index, { kind: "number" }],
     ["Attempt", (task) => task.attempt, { kind: "number" }],
@@ -90,8 +93,8 @@ export function jobsPage(parent, id) {
     ["Kind", (job) => job.kind, { sort: "kind" }],
     ["Healthy or done", progress],
     ["Role", (job) => [link(job.role, "roles", job.role), h("small", {}, job.owner)], { sort: "role" }],
-    ["Status", (job) => job.waiting_reason ?? (job.next_run_at_ms && `next run at ${format.date(job.next_run_at_ms)}`),
-      { kind: "text" }],
+    ["Status", (job) => findCause({ kind: "job", id: job.name, parent: job.driver }) ?? job.waiting_reason
+      ?? (job.next_run_at_ms && `Next run at ${format.date(job.next_run_at_ms)}`), { kind: "text" }],
     ["Version", (job) => job.version, { kind: "number" }],
   ])];
 }

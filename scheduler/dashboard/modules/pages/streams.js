@@ -6,10 +6,10 @@ import { chart } from "../chart.js";
 import { ago, badge, card, code, facts, heading, link, paragraph, tabs, tile, whenLoaded } from "../components.js";
 import { h } from "../dom.js";
 import * as format from "../format.js";
-import { problemList } from "../problems.js";
+import { findCause, problemList } from "../problems.js";
 import { toHref } from "../router.js";
 import { list, table } from "../table.js";
-import { DRIVER_ACTIONS } from "./drivers.js";
+import { DRIVER_ACTIONS, driverLog } from "./drivers.js";
 import { taskList } from "./tasks.js";
 
 /** @import { Batch, Stream, StreamDetail } from "../types.js" */
@@ -33,7 +33,10 @@ function formatBacklog({ backlog_records: records, backlog_bytes: bytes }) {
 }
 
 /** @param {StreamDetail} stream */
-function streamCharts({ batches: points, markers }) {
+function streamCharts({ batches, markers }) {
+  // The duration of a commit is recorded only with the next write.
+  const points = batches.map((batch) =>
+    (batch === batches.at(-1) ? { ...batch, commit_ms: batch.commit_ms || undefined } : batch));
   const measured = CHARTS.filter(([, , fields]) => points.some((batch) => batch[Object.values(fields)[0]] != null));
   return points.length > 0 && [
     h("div.charts", {}, measured.map(([title, unit, fields]) => chart({
@@ -73,8 +76,8 @@ function streamOverview(stream) {
       Executors: stream.executors,
       Watermark: format.eventTime(stream.watermark_ms),
       "State size": format.bytes(stream.state_bytes),
-      Position: stream.position,
       Guarantee: stream.guarantee,
+      Position: paragraph(stream.position),
       "Waiting for": paragraph(stream.waiting_for),
       "Last error": paragraph(stream.last_error),
       Warning: paragraph(stream.warning),
@@ -92,7 +95,7 @@ function batchTable(stream) {
     ["Records", (batch) => format.number(batch.records), { kind }],
     ["Scheduling delay", (batch) => format.duration(batch.delay_ms), { kind }],
     ["Processing", (batch) => format.duration(batch.ms), { kind }],
-    ["Commit", (batch) => format.duration(batch.commit_ms), { kind }],
+    ["Commit", (batch) => format.duration(batch.commit_ms || null), { kind }],
     ["Generation", (batch) => batch.generation, { kind }],
   ]));
 }
@@ -129,6 +132,7 @@ function streamDetail(stream) {
     problemList(stream.problems),
     tabs({
       overview: () => streamOverview(stream),
+      log: () => whenLoaded(pollView("driver", { id }), driverLog),
       batches: () => batchTable(stream),
       "rejected records": () => sampleTable(stream),
       ...(framework_id && { executors: () => taskList({ framework_id }) }),
@@ -143,8 +147,7 @@ export function streamsPage(id) {
   return [heading("Streams"), list("streams", { filters: { state: STATES } }, (stream) => stream.name, [
     ["Name", (stream) => link(stream.name, "streams", stream.name), { sort: "name" }],
     ["State", (stream) => badge(stream.state), { sort: "state" }],
-    ["Status", ({ waiting_for, last_error }) => (waiting_for ? `waiting for ${waiting_for}` : last_error),
-      { kind: "text" }],
+    ["Status", (stream) => findCause({ kind: "stream", id: stream.name }) ?? stream.last_error, { kind: "text" }],
     ["Records/s", (stream) => format.number(stream.records_per_second), { sort: "records_per_second", kind }],
     ["Records", (stream) => format.number(stream.records), { sort: "records", kind }],
     ["Backlog", formatBacklog, { kind }],
