@@ -8,8 +8,12 @@
 use std::time::Duration;
 
 use super::SlotResult;
-use crate::job::{Input, Job, MAX_BATCH_RECORDS, OnBadRecord, OnLate, Operator, SinkTarget, Window};
+use crate::job::{
+    AggregateFunction, AggregateValue, Input, Job, MAX_BATCH_RECORDS, OnBadRecord, OnLate, Operator,
+    SinkTarget, Window,
+};
 use crate::register::Plan;
+use crate::value::Type;
 
 /// Estimated memory of a group in a slot, without its text and aggregates.
 const GROUP_BYTES: u64 = 64;
@@ -33,7 +37,7 @@ impl Pacer {
     /// Returns whether `plan` runs without waiting for the batch interval.
     pub(crate) fn is_due(&self, job: &Job, plan: &Plan) -> bool {
         let is_behind = plan.end_of_input || self.backlogs.contains(&true);
-        plan.batch == 1 || (is_behind && !job.has_batch_interval)
+        plan.batch == 1 || (is_behind && !job.has_batch_interval())
     }
 
     /// Returns the record limit of the next scan, given that of back-pressure.
@@ -45,7 +49,7 @@ impl Pacer {
     /// Sizes later batches by one that took `elapsed`.
     pub(crate) fn record_batch(&mut self, job: &Job, plan: &Plan, results: &[SlotResult], elapsed: Duration) {
         // The fixed costs of a small batch say nothing about a large one.
-        if job.has_max_records || plan.records < job.back_pressure.min_records {
+        if job.has_max_records() || plan.records < job.back_pressure.min_records {
             return;
         }
         let default = job.batch.max_records;
@@ -58,10 +62,8 @@ impl Pacer {
         let is_released = results.iter().any(|result| result.memory_bytes == 0 && result.delta.is_some());
         let mut limit = default;
         if can_grow(job) && !is_released {
-            // The ranges of a topic count messages, whose sizes only the slots know.
             let planned: u64 = plan.slots.iter().flatten().map(|range| range.end - range.start).sum();
-            let input_bytes =
-                planned.max(results.iter().map(|result| result.bytes).sum()).div_ceil(plan.records).max(1);
+            let input_bytes = planned.div_ceil(plan.records).max(1);
             let worst_bytes = input_bytes + estimate_record_bytes(job, input_bytes).max(used_bytes);
             limit = MAX_BATCH_RECORDS.min(budget_bytes / worst_bytes).min(job.batch.max_bytes / input_bytes);
             if job.back_pressure.enabled {
@@ -83,7 +85,8 @@ pub(crate) fn can_grow(job: &Job) -> bool {
         |operator: &Operator| matches!(operator, Operator::Split(_) | Operator::Call(_) | Operator::Join(_));
     // Other sinks take a batch in one request or transaction.
     matches!(job.sink.target, SinkTarget::Files)
-        && matches!(source.input, Input::Files(_) | Input::Kafka(_))
+        // Messages are planned without their sizes, or held in memory one by one.
+        && matches!(source.input, Input::Files(_))
         && !job.operators.iter().any(is_unbounded)
         // Its rows all pass through the driver.
         && job.deduplicate.is_none()
@@ -106,7 +109,13 @@ fn estimate_record_bytes(job: &Job, input_bytes: u64) -> u64 {
         }
         Window::Tumbling { .. } | Window::Session { .. } | Window::Running { .. } => 1,
     };
-    windows * (2 * input_bytes + GROUP_BYTES + VALUE_BYTES * aggregate.values.len() as u64)
+    let value_bytes = |value: &AggregateValue| match value.function {
+        AggregateFunction::CountDistinct => 14 * VALUE_BYTES,
+        AggregateFunction::Sum | AggregateFunction::Avg if value.output == Type::Float => 7 * VALUE_BYTES,
+        AggregateFunction::First | AggregateFunction::Last => 3 * VALUE_BYTES,
+        _ => VALUE_BYTES,
+    };
+    windows * (2 * input_bytes + GROUP_BYTES + aggregate.values.iter().map(value_bytes).sum::<u64>())
 }
 
 #[cfg(test)]
@@ -167,6 +176,8 @@ mod tests {
         let mut job = Job::from_toml_str(text).unwrap().with_base(dir.path()).unwrap();
         // Stand-ins for the defaults: a single pause would exceed the timeout.
         (job.batch.interval, job.batch.max_records) = (Duration::from_secs(3600), 1000);
+        assert!(job.has_batch_interval() && job.has_max_records(), "assigned values are explicit");
+        (job.default_interval, job.default_max_records) = (Some(job.batch.interval), Some(1000));
         let run = tokio::time::timeout(Duration::from_secs(60), Box::pin(crate::local::run(&job)));
         let register = run.await.unwrap().unwrap();
         let sizes: Vec<_> = register.stats.iter().map(|batch| batch.records).collect();

@@ -91,8 +91,8 @@ impl Job {
         add("sink", describe_sink(&self.sink));
         add("state", self.checkpoint.path.display().to_string());
         let interval = format_duration(self.batch.interval.as_millis());
-        let grows = !self.has_max_records && crate::batch::pacing::can_grow(self);
-        let backlog = match (self.has_batch_interval, grows) {
+        let grows = !self.has_max_records() && crate::batch::pacing::can_grow(self);
+        let backlog = match (self.has_batch_interval(), grows) {
             (true, false) => "",
             (true, true) => "; larger with a backlog",
             (false, false) => "; sooner with a backlog",

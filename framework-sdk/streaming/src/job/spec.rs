@@ -57,10 +57,10 @@ pub struct Job {
     pub sink: Sink,
     pub checkpoint: Checkpoint,
     pub batch: Batch,
-    /// The job file sets `batch.interval_ms`, which then also holds with a backlog.
-    pub(crate) has_batch_interval: bool,
-    /// The job file sets `batch.max_records`, which then also holds with a backlog.
-    pub(crate) has_max_records: bool,
+    /// `None` if the job file sets `batch.interval_ms`.
+    pub(crate) default_interval: Option<Duration>,
+    /// `None` if the job file sets `batch.max_records`.
+    pub(crate) default_max_records: Option<u64>,
     pub executors: Executors,
     /// Memory limit up to which a driver that runs out of memory is relaunched with more.
     pub driver_max_mem_mib: u64,
@@ -134,6 +134,16 @@ impl Job {
     /// Returns the columns of the output, in order.
     pub fn output_columns(&self) -> Vec<Column> {
         output_columns(self.pipeline_columns(), self.aggregate.as_ref())
+    }
+
+    /// Returns whether the job file or a program has set the interval, which then also holds with a backlog.
+    pub(crate) fn has_batch_interval(&self) -> bool {
+        self.default_interval != Some(self.batch.interval)
+    }
+
+    /// Like [`Self::has_batch_interval`], for `batch.max_records`.
+    pub(crate) fn has_max_records(&self) -> bool {
+        self.default_max_records != Some(self.batch.max_records)
     }
 
     /// Returns whether the job has windows, or keyed state that expires.
