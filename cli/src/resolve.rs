@@ -103,10 +103,35 @@ pub(crate) async fn find_task(
         latest.with_context(|| format!("task or driver {wanted} not found; see `tepui tasks --all`"))?;
     let is_one_framework = found.iter().all(|task| framework_id(task) == framework_id(latest));
     if !(is_one_framework && found.iter().all(|task| task.state().is_terminal() && task.name() == wanted)) {
-        let id = select_one("task", wanted, &candidates)?;
+        let id = select_one("task", wanted, &candidates).map_err(|error| {
+            if found.iter().any(|task| is_task_of_job(task_id(task), wanted)) {
+                anyhow::anyhow!(
+                    "{error}\nfor the whole job, use `tepui job status {wanted}` or `tepui job logs {wanted}`"
+                )
+            } else {
+                error
+            }
+        })?;
         anyhow::ensure!(is_one_framework, "several frameworks have a task {id}: choose one with --framework");
     }
     Ok(latest.clone())
+}
+
+/// A job's tasks have the IDs `NAME.RUN.INDEX.LAUNCH`.
+fn is_task_of_job(id: &str, job: &str) -> bool {
+    id.rsplitn(4, '.').nth(3) == Some(job)
+}
+
+/// Returns a warning if the masters list no such agent or framework, to explain an empty result.
+pub(crate) async fn explain_if_unknown(client: &Client, kind: &str, wanted: &str) -> Option<String> {
+    let candidates = match kind {
+        "agent" => list_agents(client).await.ok()?.0,
+        _ => list_frameworks(client).await.ok()?,
+    };
+    let is_unknown = find_matches(wanted, &candidates).is_empty();
+    is_unknown.then(|| {
+        format!("warning: no {kind} {wanted:?} is known, or you may not view it; see `tepui {kind}s`")
+    })
 }
 
 pub(crate) async fn find_framework(client: &Client, wanted: &str) -> anyhow::Result<String> {

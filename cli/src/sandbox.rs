@@ -23,6 +23,9 @@ pub(crate) struct SandboxFile {
     /// Request path and query, without offset and length.
     address: String,
     offset: u64,
+    name: String,
+    /// Whether any read found the file. `None` until a read gets a response.
+    was_found: Option<bool>,
 }
 
 /// IDs that identify a task's sandbox.
@@ -59,7 +62,28 @@ impl SandboxFile {
         // The host is a placeholder: only the path and query are used.
         let url = reqwest::Url::parse_with_params("http://master/tepui/v1/sandbox", parameters);
         let address = url.map(|url| format!("{}?{}", url.path(), url.query().unwrap_or_default()));
-        SandboxFile { masters: masters.clone(), address: address.unwrap_or_default(), offset: 0 }
+        SandboxFile {
+            masters: masters.clone(),
+            address: address.unwrap_or_default(),
+            offset: 0,
+            name: name.to_owned(),
+            was_found: None,
+        }
+    }
+
+    /// Says on standard error if no read found the file, which would otherwise look like an empty one.
+    pub(crate) fn report_if_missing(&self, task_id: &str) {
+        if self.was_found != Some(false) {
+            return;
+        }
+        let cause = match self.name.as_str() {
+            "stdout" | "stderr" => "the task has not started",
+            _ => "the name is wrong, the task has not written it",
+        };
+        crate::output::print_status(&format!(
+            "file {:?} of {task_id} does not exist: {cause}, or the sandbox was garbage-collected or its agent removed",
+            self.name
+        ));
     }
 
     /// Returns up to 256 KiB of the data appended since the last read. Returns no data if the file does not exist yet.
@@ -67,7 +91,9 @@ impl SandboxFile {
     /// # Errors
     /// Fails if the masters or the agent do not respond, or reject the request.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Bytes> {
-        let Some(response) = self.fetch(self.offset, CHUNK_BYTES).await? else { return Ok(Bytes::new()) };
+        let response = self.fetch(self.offset, CHUNK_BYTES).await?;
+        self.was_found = Some(response.is_some() || self.was_found == Some(true));
+        let Some(response) = response else { return Ok(Bytes::new()) };
         // The agent may have discarded the start of a long file, so the data can begin at a later offset.
         let offset = numeric_header(&response, "tepui-file-offset").unwrap_or(self.offset);
         let data = response.bytes().await.context("read the sandbox")?;

@@ -86,6 +86,7 @@ async fn manage_roles(shell: &Shell) -> Result<()> {
     let _watch = shell.command("weights --watch").stdout(std::fs::File::create(&watched)?).spawn()?;
     wait_for_text(&watched, "\n").await?;
     for (line, code, text) in [
+        ("quota set a --guarantee cpus:99", 1, "use --force to"),
         ("weights set a 2.5", 0, ""),
         ("quota set a --guarantee cpus:1 --limit cpus:2;mem:1GB;gpus:0", 0, ""),
         ("quota set a --limit cpus:none", 0, ""),
@@ -115,6 +116,23 @@ async fn manage_tasks(shell: &Shell) -> Result<()> {
     shell.expect(&format!("describe {prefix}"), 0, "cpus:0.1;mem:256MiB").await?;
     let port = shell.expect(&format!("exec {prefix} -- printenv PORT_HTTP"), 0, "").await?;
     shell.expect("tasks --agent S0", 0, &format!(" {} ", port.trim().parse::<u16>()?)).await?;
+    for line in ["describe web", "logs web"] {
+        shell.expect(line, 1, "`tepui job status web` or `tepui job logs web`").await?;
+    }
+    let tasks = shell.read_json("tasks").await?;
+    let task = tasks["tasks"].as_array().into_iter().flatten().find(|task| task["task_id"]["value"] == id);
+    let framework = task.and_then(|task| task["framework_id"]["value"].as_str()).unwrap_or_default();
+    for (line, stdout, warning) in [
+        (format!("logs {id} --file nope").as_str(), "", "does not exist"),
+        (format!("logs --framework {framework} --file nope").as_str(), "", "does not exist"),
+        ("tasks --agent S9", "no tasks", "no agent \"S9\" is known"),
+        ("tasks --framework wbe", "no tasks", "no framework \"wbe\" is known"),
+        ("events job wbe", "no events", "no job \"wbe\" is known"),
+    ] {
+        assert_eq!(shell.expect(line, 0, warning).await?.trim(), stdout);
+    }
+    assert_eq!(String::from_utf8(shell.command(&format!("logs {id}")).output().await?.stderr)?, "");
+    shell.expect("top --help", 0, "executor's share").await?;
     shell.wait_for("top", id).await?;
     assert_eq!(shell.read_json(&format!("kill {prefix}")).await?["task_id"], id);
     shell.wait_for(&format!("describe {id}"), "TASK_KILLED").await.map(drop)

@@ -70,7 +70,21 @@ async fn print_events(args: &EventsArgs) -> anyhow::Result<()> {
         let limit = if cursor.is_some() { MAX_EVENTS } else { args.limit }.to_string();
         let path =
             api::with_query(&path, &[("limit", &limit), ("after", cursor.as_deref().unwrap_or_default())]);
-        match api::read_from_any(&args.client, &client, &path).await {
+        let page = api::read_from_any(&args.client, &client, &path).await;
+        let is_empty = page.as_ref().is_ok_and(|page| items(&page["items"]).is_empty());
+        // A task has been found by now, and another filter may be what hides the events.
+        if is_empty
+            && cursor.is_none()
+            && !name.is_empty()
+            && kind != "task"
+            && severity.is_empty()
+            && search.is_empty()
+        {
+            print_status(&format!(
+                "warning: no {kind} {name:?} is known to the timeline, which keeps only recent events; check the name"
+            ));
+        }
+        match page {
             Ok(page) if !args.watch => {
                 let events: Vec<_> = items(&page["items"]).iter().rev().cloned().collect();
                 return output::print(args.client.output, &events, || match events.as_slice() {

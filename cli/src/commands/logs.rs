@@ -91,6 +91,9 @@ pub async fn run(args: LogsArgs) -> anyhow::Result<ExitCode> {
             }
             Err(error) => return Err(error.context("read the sandbox")),
         }
+        if !args.follow || termination.is_some() {
+            file.report_if_missing(&sandbox.task_id);
+        }
         if !args.follow {
             return Ok(ExitCode::SUCCESS);
         }

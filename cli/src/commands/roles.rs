@@ -206,6 +206,13 @@ pub(crate) async fn run_quota(args: QuotaArgs) -> anyhow::Result<ExitCode> {
     let call = json!({"type": "UPDATE_QUOTA", "update_quota": {"force": force, "quota_configs": [config]}});
     api::post::<Value>(client, "/api/v1", &call)
         .await
+        .map_err(|error| match error.to_string() {
+            // The masters name the field of the call.
+            text if text.contains("use 'force'") => {
+                anyhow::anyhow!(text.replace("use 'force'", "use --force"))
+            }
+            _ => error,
+        })
         .with_context(|| format!("update the quota of {role}"))?;
     let [guarantee, limit] = ["guarantee", "limit"].map(|key| format_amounts(&result[key], true));
     output::confirm(client.output, &result, &format!("role {role}: guarantee {guarantee}, limit {limit}"))?;

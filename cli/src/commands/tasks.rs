@@ -1,6 +1,7 @@
 //! `tepui tasks`: lists tasks, optionally filtered by framework or agent.
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 use tepui_sdk::operator::Client;
@@ -59,6 +60,16 @@ impl TaskFilter {
         }
         Ok(all)
     }
+
+    async fn report_unknown(&self, client: &Client) {
+        for (kind, wanted) in [("framework", &self.framework), ("agent", &self.agent)] {
+            if let Some(wanted) = wanted
+                && let Some(warning) = resolve::explain_if_unknown(client, kind, wanted).await
+            {
+                output::print_status(&warning);
+            }
+        }
+    }
 }
 
 /// Prints the tasks.
@@ -67,11 +78,23 @@ impl TaskFilter {
 /// Fails if no leading master responds.
 pub async fn run(args: TasksArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
-    args.watch.print(args.client.output, &|| Box::pin(render(&args, &client))).await
+    let is_first = AtomicBool::new(true);
+    args.watch
+        .print(args.client.output, &|| {
+            Box::pin(render(&args, &client, is_first.swap(false, Ordering::Relaxed)))
+        })
+        .await
 }
 
-async fn render(args: &TasksArgs, client: &Client) -> anyhow::Result<String> {
+async fn render(args: &TasksArgs, client: &Client, is_first: bool) -> anyhow::Result<String> {
     let mut tasks = args.filter.fetch(client).await?;
+    if is_first
+        && tasks.tasks.is_empty()
+        && tasks.unreachable_tasks.is_empty()
+        && tasks.completed_tasks.is_empty()
+    {
+        args.filter.report_unknown(client).await;
+    }
     if !args.all {
         tasks.completed_tasks.clear();
     }

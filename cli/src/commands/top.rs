@@ -17,7 +17,10 @@ const MIB: f64 = 1024.0 * 1024.0;
 #[command(after_help = "Examples:
   tepui top --watch
   tepui top --agent node-3 --sort mem
-  tepui top agents")]
+  tepui top agents
+
+LIMIT is the container's. It includes the executor's share, which for a command task is 0.1 CPUs and 32 MiB:
+a request of 0.5 CPUs and 64 MiB shows as 0.6 and 96 MiB.")]
 pub(crate) struct TopArgs {
     /// Show each task, or the sum of the tasks on each agent.
     #[arg(default_value = "tasks", value_parser = ["tasks", "agents"])]

@@ -99,16 +99,19 @@ impl TaskLog {
 
     /// Reports the task's final state once, after its remaining output.
     fn report_termination(&mut self, task_id: &str, termination: Option<String>) -> anyhow::Result<()> {
-        let was_reported = std::mem::replace(&mut self.terminated, termination.is_some());
-        if let Some(termination) = termination.filter(|_| !was_reported) {
+        if let Some(termination) = termination.as_ref().filter(|_| !self.terminated) {
             self.print_lines(task_id, true)?;
-            print_status(&termination);
+            print_status(termination);
         }
+        self.terminated = termination.is_some();
         Ok(())
     }
 
-    /// Prints the buffered complete lines, or the whole buffer if `all` is set.
+    /// Prints the buffered complete lines, or the whole buffer if `all` is set, which also reports a missing file.
     pub(crate) fn print_lines(&mut self, task_id: &str, all: bool) -> anyhow::Result<()> {
+        if all && !self.terminated {
+            self.file.report_if_missing(task_id);
+        }
         let length = match self.line.iter().rposition(|byte| *byte == b'\n') {
             _ if all || self.line.len() > MAX_LINE_BYTES => self.line.len(),
             Some(end) => end + 1,
