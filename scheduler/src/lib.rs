@@ -16,6 +16,7 @@ mod acls;
 mod artifacts;
 mod config;
 mod http;
+mod monitor;
 pub mod offline;
 mod priority;
 mod rate_limits;

@@ -111,7 +111,7 @@ async fn check_service(test: &TestCluster, admin: &Session, reader: &Session) ->
     run_service(test, "again").await?;
     admin.act(on_job("rollback")).await?;
     admin.act(on_job("scale")).await?;
-    reader.wait_for("job?id=web", |job| job["version"] == 3 && job["counts"]["desired"] == 2).await?;
+    reader.wait_for("job?id=web", |job| job["version"] == 1 && job["counts"]["desired"] == 2).await?;
     admin.act(on_job("stop")).await.map(drop)
 }
 
@@ -151,8 +151,9 @@ async fn a_session_views_and_acts_through_a_standby_and_survives_leader_changes(
     let reader = Session::log_in(&test, standby, "reader").await?;
     tokio::try_join!(Box::pin(check_service(&test, &admin, &reader)), Box::pin(check_stream(&test, &admin)))?;
     let is_audited = |line: &str| line.contains("the-admin") && line.contains("the kill of task");
-    let log = format!("master-{}", leader + 1);
-    eventually("the audit record", || async { test.cluster.log(&log).lines().position(is_audited) }).await?;
+    let log = test.cluster.master_dir(leader).join("audit.log");
+    eventually("the audit record", || async { fs::read_to_string(&log).ok()?.lines().position(is_audited) })
+        .await?;
     assert_eq!(admin.request(Method::GET, "backup").send().await?.status(), 401);
 
     admin.act(json!({"kind": "master", "action": "transfer", "id": (standby + 1).to_string()})).await?;

@@ -17,7 +17,7 @@ use tepui_proto::{job_driver, v1};
 use tepui_scheduler_core::authorization::Action;
 use tepui_scheduler_core::ids::{DRIVERS_FRAMEWORK, TaskKey};
 use tepui_scheduler_core::{FleetCall, OperatorCall, Reply};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::http::access::{Caller, endpoints};
 use crate::http::api::raft_calls;
@@ -27,10 +27,12 @@ use crate::http::middleware::redirect;
 use crate::http::proxy::unknown_outcome;
 use crate::http::response::{error, respond};
 use crate::http::{App, proxy};
+use crate::runtime::role::Role;
 use crate::security::api::AuditDetail;
 use crate::view::tasks;
 
 const MAX_BODY_BYTES: usize = 16 << 10;
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a request to a driver is repeated.
@@ -70,7 +72,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     }
     let request: ActionRequest = decode::json(&body).await?;
     budget::release_call();
-    let role = app.role.borrow().clone();
+    let role = wait_for_settled_role(app).await;
     let mut detail = format!("{} {} {}", request.action, request.kind, request.id);
     let result = if let Some(leader) = proxy::find_leader(&role) {
         detail += &format!(" through the leader at {leader}");
@@ -84,6 +86,17 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     let message = result["message"].as_str().unwrap_or_default();
     response.extensions_mut().insert(AuditDetail(format!("{detail}: {message}")));
     Ok(response)
+}
+
+/// Waits while this master takes over or transfers leadership, because a browser does not retry.
+async fn wait_for_settled_role(app: &App) -> Role {
+    let mut role = app.role.clone();
+    let _ = timeout(
+        LEADER_CHANGE_TIMEOUT,
+        role.wait_for(|role| !matches!(role, Role::Recovering | Role::Draining)),
+    )
+    .await;
+    app.role.borrow().clone()
 }
 
 /// Executes one action on the leader. Its methods return the message for the user.

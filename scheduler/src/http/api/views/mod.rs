@@ -44,6 +44,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the threads that scan the state. Separate from the render permits, so that dashboards do not delay metrics.
 static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
+/// The list of problems needs no scan, and must not wait for one.
+static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(1);
 
 type ViewResult = Result<Value, HttpError>;
 
@@ -129,9 +131,8 @@ impl ViewRequest<'_> {
 
     async fn render(&self, name: &str) -> ViewResult {
         let render: fn(&Scope) -> ViewResult = match name {
-            // This needs no scan, and must not wait for one.
             "cluster" => {
-                return Ok(describe_cluster(&Scope::new(self.app, &self.caller.viewer, &self.query)));
+                return self.run_blocking(&CLUSTER_PERMITS, |scope| Ok(describe_cluster(scope))).await;
             }
             "usage" => return usage::sample_task(self).await,
             "files" => return usage::list_files(self).await,
@@ -158,12 +159,20 @@ impl ViewRequest<'_> {
         self.scan(render).await
     }
 
-    /// Runs `work` on a blocking thread, with the state as of the end of the wait for one.
     async fn scan<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Scope) -> Result<T, HttpError> + Send + 'static,
     ) -> Result<T, HttpError> {
-        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, SCAN_PERMITS.acquire()).await else {
+        self.run_blocking(&SCAN_PERMITS, work).await
+    }
+
+    /// Runs `work` on a blocking thread, with the state as of the end of the wait for one.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        permits: &'static Semaphore,
+        work: impl FnOnce(&Scope) -> Result<T, HttpError> + Send + 'static,
+    ) -> Result<T, HttpError> {
+        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else {
             return Err(HttpError::unavailable("too many views are being rendered; retry later"));
         };
         let scope = Scope::new(self.app, &self.caller.viewer, &self.query);

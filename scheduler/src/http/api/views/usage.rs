@@ -194,7 +194,7 @@ pub(super) async fn list_files(request: &ViewRequest<'_>) -> ViewResult {
         let path = format!("/frameworks/{framework}/executors/{executor}/runs/latest/{subdir}{path}");
         path.bytes().fold("/files/browse?path=".to_owned(), |url, byte| url + &format!("%{byte:02x}"))
     };
-    // Only the default executor gives each task a subdirectory, and a completed task's record lacks the executor's type.
+    // Only the default executor gives each task a subdirectory, and a completed task lacks the executor's type.
     let mut listing = Err(HttpError::not_found(""));
     if to_encoded(&row).executor_id().is_some() {
         listing = fetch_list(request, &row.agent, &to_url(&format!("tasks/{}/", row.key.task))).await;
