@@ -45,7 +45,7 @@ fn the_same_seed_produces_the_same_run() {
 #[test]
 fn an_injected_bug_is_detected() {
     let settings = Settings { mutant: Some(Mutant::TellBeforeSync), ..Settings::default() };
-    let seed = (18..=18).chain(1..=60).find(|seed| run(*seed, &settings).is_err());
+    let seed = (33..=33).chain(1..=60).find(|seed| run(*seed, &settings).is_err());
     eprintln!("detected by seed {}", seed.expect("no seed detects the bug"));
     assert!(Mutant::ALL.iter().any(|(mutant, _)| *mutant == Mutant::TellBeforeSync));
 }
