@@ -1,4 +1,4 @@
-//! Broadcast hub of the dashboard's event stream: renders each change once and sends it to those who may see it.
+//! Broadcast hub of the server-sent event stream: renders each change once and sends it to those who may see it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

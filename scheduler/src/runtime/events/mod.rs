@@ -1,4 +1,4 @@
-//! The dashboard's event stream, served by every master including standbys: a snapshot of all objects, followed by live
+//! The server-sent event stream, served by every master including standbys: a snapshot of all objects, followed by live
 //! changes.
 //!
 //! Updates are coalesced (by default at most five per second for each object). Subscribers, their backlog and the tasks

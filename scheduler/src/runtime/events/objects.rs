@@ -1,4 +1,4 @@
-//! JSON schema of the objects on the dashboard's event stream. The dashboard and the CLI depend on the field names.
+//! JSON schema of the objects on the server-sent event stream. Released clients depend on the field names.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Rendering of changed registry keys as server-sent events for the dashboard. All functions are pure.
+//! Rendering of changed registry keys as server-sent events. All functions are pure.
 
 use std::fmt::Display;
 
