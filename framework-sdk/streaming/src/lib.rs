@@ -12,12 +12,9 @@
 //! sink/       outputs                               local/      the same engine in one process
 //! savepoint/  copies of a job's last commit         program/    user-defined functions in the user's executable
 //! sql/        SQL → operators                       infer/      sample files → job file
-//! parquet/    Parquet, for source and sink
+//! parquet/    Parquet, for source and sink          storage/    files in the cluster, a directory or a bucket
 //!
 //! submit.rs, environment.rs   job → driver specification; the environment of drivers and executors
-//! storage.rs, bucket.rs       storage location (directory or bucket) of state and staged output; S3 client
-//! files.rs, names.rs          durable, immutable files and their names
-//! shared_dirs.rs              checks that executors share the driver's directories
 //! stall.rs                    reports why a stream is stalled
 //! value.rs, time.rs           column types and values; timestamps
 //! kafka.rs                    connections, for source and sink
@@ -26,17 +23,14 @@
 //! ```
 
 mod batch;
-mod bucket;
 pub mod driver;
 mod environment;
 pub mod executor;
 mod fail_point;
-mod files;
 pub mod infer;
 pub mod job;
 mod kafka;
 pub mod local;
-mod names;
 mod ops;
 mod parquet;
 mod probe;
@@ -44,7 +38,6 @@ mod program;
 pub mod receiver;
 pub mod register;
 pub mod savepoint;
-mod shared_dirs;
 pub mod sink;
 pub mod source;
 pub mod sql;
@@ -62,11 +55,11 @@ mod wire;
 pub use batch::{Inconsistent, SlotFailure};
 pub use driver::driver_main;
 pub use executor::executor_main;
-pub use files::{Disk, FileFault, FileRef};
 pub use job::Job;
 pub use ops::Overflow;
 pub use program::{IntoRecords, Program};
 pub use state::StateError;
+pub use storage::{Disk, FileFault, FileRef};
 
 // Names from release 0.1.0.
 #[deprecated(note = "renamed to `IntoRecords`")]

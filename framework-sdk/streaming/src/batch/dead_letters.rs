@@ -10,9 +10,8 @@ use serde::Serialize;
 
 use super::bad_record::{FatalRecordError, RecordError};
 use super::task::SlotTask;
-use crate::files::{Disk, FileFault, remove_if_present};
 use crate::job::Job;
-use crate::names;
+use crate::storage::{Disk, FileFault, names, remove_if_present};
 
 /// Maximum number of bad records per slot. With more, the input is probably not what the job expects.
 const MAX_DEAD_LETTERS: u64 = 10_000;
@@ -87,10 +86,12 @@ impl DeadLetters {
             return Ok(());
         }
         let (dir, staging) = (job.checkpoint.dead_letter_dir(), job.checkpoint.state_dir());
-        let target = dir.path.join(format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot));
-        if let Some(bucket) = &dir.bucket {
-            return bucket.put_if_absent(&target, &self.lines).map_err(FileFault::io("publish", &target));
+        let name = format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot);
+        if !dir.is_directory() {
+            return disk.write_if_absent(&dir, &name, &self.lines);
         }
+
+        let target = dir.path.join(name);
         disk.create_dir(&dir.path)?;
         // Stage in the state directory, where orphans are swept.
         let name = names::unique(task.batch, task.generation, "letters");

@@ -6,13 +6,11 @@
 use super::bad_record::RecordError;
 use super::dead_letters::DeadLetters;
 use super::task::SlotTask;
-use crate::files::{Disk, read_verified};
 use crate::job::{Job, OnBadRecord};
-use crate::names;
 use crate::register::{OutputFile, Register};
 use crate::sink::PublishError;
 use crate::sink::kafka::MessageLimits;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, StorageLocation, names, read_verified};
 
 /// The slot number in the name of these dead letters. No batch has that many slots.
 const SINK_SLOT: u32 = 99_999;

@@ -10,9 +10,7 @@ use super::bad_record::{FatalRecordError, RecordError};
 use super::dead_letters::DeadLetters;
 use super::samples::{sample_bad, sample_late};
 use super::task::{SlotFailure, SlotResult, SlotTask};
-use crate::files::Disk;
 use crate::job::{Job, OnBadRecord, OnLate, Operator, SinkFormat};
-use crate::names;
 use crate::ops::{GroupTable, Observed, Pipeline, StatefulOperators};
 use crate::sink::files::FileSink;
 use crate::sink::postgres::find_key_inputs;
@@ -20,7 +18,7 @@ use crate::sink::{EncodedRows, rejection_reason};
 use crate::source::decode::{DecodeError, Row};
 use crate::source::{RangeReader, RawRecords, SourceError};
 use crate::state::{self, RowBuffer, StateError};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, StorageLocation, names};
 use crate::value::Value;
 
 /// Runs the slots of one job, one at a time.

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tepui_proto::stream_status::RecordSample;
 
-use crate::files::FileRef;
 use crate::register::{OutputFile, SlotRanges};
 use crate::source::Range;
+use crate::storage::FileRef;
 
 /// One attempt at one slot of a planned batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

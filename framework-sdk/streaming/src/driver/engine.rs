@@ -31,16 +31,15 @@ use super::publisher::Publisher;
 use crate::batch::pacing::Pacer;
 use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::environment::DriverOptions;
-use crate::files::Disk;
 use crate::job::Job;
 use crate::ops::{StatefulOperators, watermark_event_ms, watermark_ms};
 use crate::probe::{Point, Probe};
 use crate::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
-use crate::shared_dirs;
 use crate::sink::files::FileSink;
 use crate::source::{Scan, SourceError, SplitEnumerator};
 use crate::stall::{StallReason, StallTracker};
 use crate::state::{ShardedState, StateError};
+use crate::storage::{Disk, shared_dirs};
 
 /// Maximum length in characters of an error or warning stored in the register.
 const MAX_ERROR_CHARS: usize = 1000;

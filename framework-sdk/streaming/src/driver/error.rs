@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use crate::batch::{Inconsistent, SlotFailure};
-use crate::files::FileFault;
 use crate::job::Uncomputable;
 use crate::probe::Stopped;
 use crate::register::{CodecError, StoreError};
@@ -11,6 +10,7 @@ use crate::savepoint::SavepointError;
 use crate::sink::Refused;
 use crate::source::SourceError;
 use crate::state::StateError;
+use crate::storage::FileFault;
 
 /// An error that stops the engine. Committed data is safe in every case.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tepui_sdk::v1::TaskState;
 
-use crate::shared_dirs::SharedDir;
+use crate::storage::shared_dirs::SharedDir;
 
 /// Timeout for a launched task that is neither running nor connected.
 const STARTUP_TIMEOUT_MS: u64 = 60_000;

@@ -21,8 +21,8 @@ use crate::fail_point;
 use crate::job::{Input, Job};
 use crate::program::attach_program;
 use crate::receiver;
-use crate::shared_dirs::{self, SharedDir};
 use crate::stall::{StallReason, StallTracker};
+use crate::storage::shared_dirs::{self, SharedDir};
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);

@@ -22,10 +22,10 @@ use super::memory::{self, MemoryDecision};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::environment::{self, DriverOptions};
 use crate::fail_point::FailPoint;
-use crate::files::Disk;
 use crate::job::Job;
 use crate::program::Program;
 use crate::stall::StallTracker;
+use crate::storage::Disk;
 use crate::wire::auth::JobKey;
 
 /// The job has finished: the masters do not launch the driver again.
@@ -111,9 +111,7 @@ pub(super) async fn run(
     let lease = Lease::from_environment(environment)?;
     let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
     let checkpoint = job.checkpoint.location();
-    if let Some(bucket) = &checkpoint.bucket {
-        bucket.retry_forever(stalls.clone());
-    }
+    checkpoint.retry_forever(stalls.clone());
     let key = tokio::select! {
         key = checkpoint.run_blocking(JobKey::load_or_create) => key,
         code = &mut lease => return Ok(code),

@@ -3,12 +3,12 @@
 
 use super::error::EngineError;
 use crate::batch::{BatchOutcome, SlotResult};
-use crate::files::{Disk, FileFault};
 use crate::ops::Aggregator;
 use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::files::FileSink;
 use crate::state::{PendingDelta, ShardedState};
+use crate::storage::{Disk, FileFault};
 use crate::value::Value;
 
 /// A part is at least this fraction of the parts before it, so that their number grows only logarithmically and the

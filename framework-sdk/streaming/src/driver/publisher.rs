@@ -5,7 +5,6 @@ use tokio::task::JoinSet;
 
 use super::engine::blocking;
 use super::error::EngineError;
-use crate::files::Disk;
 use crate::job::{Job, SinkTarget};
 use crate::probe::{Point, Probe};
 use crate::register::{OutputFile, Register, RegisterStore};
@@ -17,6 +16,7 @@ use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
 use crate::stall::StallTracker;
+use crate::storage::Disk;
 
 /// Number of files published concurrently. Each waits for an fsync.
 const MAX_CONCURRENT_FILES: usize = 8;

@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use super::{EXIT_DATA, EXIT_FINISHED, EXIT_REPLACED};
 use crate::environment::DriverOptions;
 use crate::executor::{ExecutorExit, MastersLocator, TestGeneration, serve_driver};
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::published_files;
+use crate::storage::Disk;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 

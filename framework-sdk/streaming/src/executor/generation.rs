@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::FileFault;
+use crate::storage::FileFault;
 
 pub(crate) const GENERATION_FILE: &str = "stream-generation.json";
 const FORMAT: u32 = 1;

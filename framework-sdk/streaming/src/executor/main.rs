@@ -16,11 +16,11 @@ use super::locate::MastersLocator;
 use super::session::{SessionEnd, Worker};
 use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::environment;
-use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::program::Program;
 use crate::receiver::run_receiver;
-use crate::shared_dirs::{self, SharedDir};
+use crate::storage::Disk;
+use crate::storage::shared_dirs::{self, SharedDir};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -16,8 +16,8 @@ use super::HighestGeneration;
 use crate::batch::slot::SlotRunner;
 use crate::batch::{SlotFailure, SlotTask};
 use crate::environment;
-use crate::files::Disk;
 use crate::job::Job;
+use crate::storage::Disk;
 use crate::wire::auth::{self, JobKey};
 use crate::wire::{
     FromExecutor, HANDSHAKE_TIMEOUT, HandshakeError, IDLE_TIMEOUT, ToExecutor, read_frame,

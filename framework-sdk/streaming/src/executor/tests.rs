@@ -20,11 +20,11 @@ use super::main::{ExecutorExit, serve_driver};
 use crate::driver::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
 use crate::driver::{Engine, EngineError, EngineSetup, Point, Probe, Stopped};
 use crate::environment::DriverOptions;
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, published_files};
 use crate::register::{DriverAddress, Register, RegisterStore};
-use crate::shared_dirs::{self, SharedDir};
+use crate::storage::Disk;
+use crate::storage::shared_dirs::{self, SharedDir};
 use crate::wire::auth::JobKey;
 use crate::wire::{FromExecutor, ToExecutor, read_frame, write_frame};
 

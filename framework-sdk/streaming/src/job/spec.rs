@@ -34,7 +34,7 @@ use super::{
     Call, Checkpoint, FunctionRegistry, Guarantee, JobError, Join, RestartPolicy, Sink, Source, Split, edit,
     topology,
 };
-use crate::files::hex_sha256;
+use crate::storage::hex_sha256;
 use crate::value::{Column, Type};
 
 /// A validated streaming job.

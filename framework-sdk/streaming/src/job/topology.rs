@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::spec::*;
 use super::{Generator, Input, Missing, OnBadRecord, SinkFormat, SinkTarget, Taken, TimeFormat};
-use crate::files::hex_sha256;
+use crate::storage::hex_sha256;
 use crate::time::Zone;
 use crate::value::Column;
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use crate::driver::EngineError;
-use crate::files::FileFault;
 use crate::job::JobError;
+use crate::storage::FileFault;
 
 /// Why a local run cannot start or continue.
 #[derive(Debug, thiserror::Error)]

@@ -7,8 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tepui_proto::stream_status::StreamStatus;
 
 use super::run_dir::{REGISTER_FILE, RunDir, TABLE_FILE, read_if_present, replace_file};
-use crate::files::FileFault;
 use crate::register::{CasOutcome, RegisterStore, StoreError, TABLE_KEY, Versioned, WAITING_KEY};
+use crate::storage::FileFault;
 
 pub(super) struct FileRegister {
     dir: RunDir,

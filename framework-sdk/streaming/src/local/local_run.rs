@@ -15,10 +15,10 @@ use super::preview::{TextRow, read_output_rows, upsert_rows};
 use super::run_dir::{REGISTER_FILE, RunDir};
 use crate::driver::{Engine, EngineError, EngineSetup, NoProbe, Point, Probe, Stopped};
 use crate::environment::DriverOptions;
-use crate::files::{Disk, FileFault};
 use crate::job::{Input, Job, SinkTarget, Window};
 use crate::register;
 use crate::sink::files::FileSink;
+use crate::storage::{Disk, FileFault};
 
 /// The batch interval of a job whose whole input is available at its start.
 const FINITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -187,7 +187,7 @@ fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
     if matches!(job.source.input, Input::Received(_)) {
         return Err(LocalRunError::NeedsCluster("an http or tcp source"));
     }
-    if job.checkpoint.bucket.is_some() {
+    if !job.checkpoint.location().is_directory() {
         return Err(LocalRunError::NeedsCluster("a `checkpoint.path` in S3"));
     }
     RunDir::lock(job)

@@ -20,9 +20,9 @@ use std::path::PathBuf;
 use crate::batch::SlotFailure;
 use crate::driver::{Engine, EngineError, EngineSetup, NoProbe, Probe, SlotExecutor};
 use crate::environment::DriverOptions;
-use crate::files::Disk;
 use crate::job::Job;
 use crate::register::Register;
+use crate::storage::Disk;
 
 use determinism::DeterminismCheck;
 pub use error::LocalRunError;

@@ -18,11 +18,9 @@ use tepui_proto::stream_status::CommitStatus;
 
 use super::error::LocalRunError;
 use crate::driver::EngineError;
-use crate::files::{Disk, FileFault, remove_if_present};
 use crate::job::Job;
 use crate::sink::files::FileSink;
-use crate::storage::StorageLocation;
-use crate::{names, shared_dirs};
+use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present, shared_dirs};
 
 const DIR_NAME: &str = "local";
 pub(super) const REGISTER_FILE: &str = "stream.json";

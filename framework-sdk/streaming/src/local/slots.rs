@@ -3,9 +3,9 @@
 use crate::batch::slot::SlotRunner;
 use crate::batch::{SlotFailure, SlotResult};
 use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
-use crate::files::Disk;
 use crate::job::Job;
 use crate::stall::StallTracker;
+use crate::storage::Disk;
 
 /// Runs slots on a thread of this process.
 pub(crate) struct LocalSlots<P> {

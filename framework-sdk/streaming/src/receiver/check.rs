@@ -10,8 +10,8 @@ use tokio::sync::Mutex;
 use super::block::split_records;
 use crate::batch::messages::CheckError;
 use crate::batch::slot::SlotRunner;
-use crate::files::Disk;
 use crate::job::{Job, OnBadRecord};
+use crate::storage::Disk;
 
 /// Checks one request at a time, which bounds the memory for its results.
 #[derive(Clone)]

@@ -26,8 +26,8 @@ use super::wal_server::json_response;
 use super::wal_writer::WalHandle;
 use crate::batch::messages::CheckError;
 use crate::fail_point;
-use crate::files::hex_sha256;
 use crate::job::{MessageFormat, Receiver};
+use crate::storage::hex_sha256;
 
 pub(super) const LIMITS: ServerLimits = ServerLimits {
     connections: 512,

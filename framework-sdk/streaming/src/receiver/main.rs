@@ -17,8 +17,8 @@ use super::wal_server::{self, CurrentWal};
 use super::wal_store::WalStore;
 use super::wal_writer::WalWriter;
 use super::{http, tcp};
-use crate::files::{Disk, FileFault};
 use crate::job::{Job, Protocol, Receiver};
+use crate::storage::{Disk, FileFault};
 
 /// Retry interval while another process holds the WAL directory or the port.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -20,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 use super::{WalClient, run_receiver};
 use crate::driver::{Engine, EngineSetup, NoProbe};
 use crate::environment::DriverOptions;
-use crate::files::Disk;
 use crate::job::{Input, Job};
 use crate::local::{LocalSlots, MemoryRegister, published_files};
 use crate::register::{Register, RegisterStore};
+use crate::storage::Disk;
 use crate::wire::auth::JobKey;
 
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -11,9 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tepui_tls::{Alpn, Expect, Tls};
 
-use crate::files::{FileFault, hex_sha256, remove_if_present};
 use crate::job::Job;
-use crate::storage::StorageLocation;
+use crate::storage::{FileFault, StorageLocation, hex_sha256, remove_if_present};
 use crate::wire::auth::JobKey;
 
 /// Subdirectory of the checkpoint directory that holds the endpoint files.

@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::wal_client::{WalClient, WalInfo};
 use super::wal_store::{WalStore, WalStoreError};
 use super::{MAX_APPEND_BYTES, MAX_READ_BYTES};
-use crate::files::hex_sha256;
+use crate::storage::hex_sha256;
 
 pub(super) const LIMITS: ServerLimits = ServerLimits {
     connections: 256,

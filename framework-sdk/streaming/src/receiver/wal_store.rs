@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::block;
-use crate::files::{Disk, FileFault, is_plain_name, remove_if_present};
+use crate::storage::{Disk, FileFault, is_plain_name, remove_if_present};
 
 /// A failed WAL operation.
 #[derive(Debug, thiserror::Error)]

@@ -8,8 +8,7 @@ use serde_json::Value;
 
 use super::document::Register;
 use super::extension::RegisterExtension;
-use crate::files::{Disk, FileFault, FileRef, read_verified};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state, and version 3 the
 /// fingerprints of files.

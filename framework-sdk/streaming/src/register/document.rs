@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::codec::FORMAT;
-use crate::files::{FileRef, hex_sha256};
 use crate::job::{Job, SinkTarget};
 use crate::source::{FilePosition, Position, Range, TOMBSTONE};
 use crate::state::StateRefs;
+use crate::storage::{FileRef, hex_sha256};
 
 /// Number of recent batches whose statistics the register keeps.
 pub(crate) const MAX_STATS: usize = 60;

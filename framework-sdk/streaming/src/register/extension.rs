@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::Register;
-use crate::files::FileRef;
 use crate::job::{Input, Job};
 use crate::source::files::IndexSnapshot;
+use crate::storage::FileRef;
 
 /// The part of a job's register that is not in [`Register`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -9,11 +9,10 @@ use tepui_proto::stream_status::{StallNote, StreamStatus};
 use tepui_proto::tepui::operator::DriverState;
 
 use super::*;
-use crate::files::{Disk, FileRef};
 use crate::local::MemoryRegister;
 use crate::source::FilePosition;
 use crate::stall::{StallReason, StallTracker};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileRef, StorageLocation};
 
 /// The JSON pointers of the fields that released clients read from a job's register.
 const RELEASED_FIELDS: [&str; 32] = [

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::files::FileFault;
 use crate::register::{CodecError, StoreError};
+use crate::storage::FileFault;
 
 /// An error taking or restoring a savepoint.
 #[derive(Debug, thiserror::Error)]

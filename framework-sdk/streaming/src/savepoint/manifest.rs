@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::SavepointError;
-use crate::files::{Disk, FileFault, FileRef, hex_sha256};
 use crate::register::{Register, RegisterExtension};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, hex_sha256};
 
 /// Format version of the file. It increases with that of the register, which the file contains.
 const FORMAT: u32 = 3;

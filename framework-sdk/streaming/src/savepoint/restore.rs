@@ -4,12 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::manifest::Manifest;
 use super::{STATE_DIR, SavepointError};
-use crate::files::{Disk, FileRef, read_verified};
 use crate::job::{Input, Job};
-use crate::names;
 use crate::register::{Committed, Register, RegisterExtension};
-use crate::shared_dirs;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileRef, StorageLocation, names, read_verified, shared_dirs};
 
 /// A savepoint whose files have all been verified.
 #[derive(Clone, Debug)]

@@ -13,10 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use super::manifest::Manifest;
 use super::{STATE_DIR, SavepointError};
-use crate::files::{self, Disk, FileFault};
 use crate::job::Job;
 use crate::register::{self, Committed, Register, StoreError};
-use crate::storage::StorageLocation;
+use crate::storage::{self, Disk, FileFault, StorageLocation};
 
 const DISK: Disk = Disk::DURABLE;
 /// Maximum number of attempts to open the state files before the job deletes them.
@@ -94,7 +93,7 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     let state = StorageLocation::local(pending).join(STATE_DIR);
     DISK.prepare(&state)?;
     for (reference, file) in opened {
-        DISK.write_new(&state, &reference.name, &files::read_and_verify(file, &dir, reference)?)?;
+        DISK.write_new(&state, &reference.name, &storage::read_and_verify(file, &dir, reference)?)?;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(Manifest {

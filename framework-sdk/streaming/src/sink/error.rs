@@ -6,8 +6,8 @@ use tepui_sdk::backoff::Backoff;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::files::FileFault;
 use crate::stall::{StallReason, StallTracker};
+use crate::storage::FileFault;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);

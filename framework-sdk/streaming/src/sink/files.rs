@@ -17,13 +17,11 @@ use std::fs;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-use crate::files::{Disk, FileFault, FileRef, is_plain_name, read_verified};
 use crate::job::{Job, SinkCompression, SinkFormat, SinkTarget};
-use crate::names;
 use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::format::RowEncoder;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, is_plain_name, names, read_verified};
 use crate::value::{Column, Value};
 
 const STAGING_DIR: &str = ".staging";
@@ -46,8 +44,11 @@ pub struct FileSink {
 
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {
-        let bucket = job.checkpoint.bucket.clone().filter(|_| !matches!(job.sink.target, SinkTarget::Files));
-        let root = StorageLocation { path: job.sink.path.clone(), bucket };
+        let root = if matches!(job.sink.target, SinkTarget::Files) {
+            StorageLocation::local(&job.sink.path)
+        } else {
+            job.checkpoint.location().join("output")
+        };
         let staging = root.join(STAGING_DIR);
         let columns = job.output_columns();
         let encoder =
@@ -132,9 +133,9 @@ impl FileSink {
         self.disk.write_new(&self.staging, &staged, b"")?;
         let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
         let linked = self.disk.link_new(&staged, &published);
-        crate::files::remove_if_present(&staged)?;
+        crate::storage::remove_if_present(&staged)?;
         linked.map_err(FileFault::io("publish files in", &self.root.path))?;
-        crate::files::remove_if_present(&published)
+        crate::storage::remove_if_present(&published)
     }
 
     /// Publishes one file of a committed batch. Idempotent.
@@ -167,7 +168,7 @@ impl FileSink {
             Err(error) => return Err(FileFault::io("publish", &target)(error)),
         }
         self.disk.sync_dir(dir)?;
-        crate::files::remove_if_present(&staged)
+        crate::storage::remove_if_present(&staged)
     }
 
     fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {

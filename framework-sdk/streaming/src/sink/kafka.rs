@@ -22,12 +22,11 @@ use tokio::time::timeout;
 
 use super::{PublishError, PublishRetry, Refused};
 use crate::batch::screen::screen_output;
-use crate::files::{Disk, fetch_verified};
 use crate::job::{Job, KafkaTarget};
 use crate::kafka::{KafkaFault, connect, list_offsets};
 use crate::register::{OutputFile, Register};
 use crate::stall::StallTracker;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, StorageLocation, fetch_verified};
 
 pub(crate) use limits::MessageLimits;
 use limits::message_key;

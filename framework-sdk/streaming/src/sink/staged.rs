@@ -6,9 +6,8 @@ use std::io::Read;
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
-use crate::files::FileFault;
 use crate::register::OutputFile;
-use crate::storage::{StorageLocation, StoredFile};
+use crate::storage::{FileFault, StorageLocation, StoredFile};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 

@@ -5,9 +5,8 @@
 use std::io::Write;
 
 use super::PublishError;
-use crate::files::fetch_verified;
 use crate::register::Register;
-use crate::storage::StorageLocation;
+use crate::storage::{StorageLocation, fetch_verified};
 
 /// Publishes committed batches to the driver's standard output.
 pub(crate) struct StdoutPublisher {

@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::PublishError;
-use crate::files::fetch_verified;
 use crate::register::{MAX_REGISTER_BYTES, OutputFile, Register, RegisterStore, TABLE_KEY};
-use crate::storage::StorageLocation;
+use crate::storage::{StorageLocation, fetch_verified};
 
 /// The register's value. External clients depend on these field names.
 #[derive(Default, Serialize, Deserialize)]

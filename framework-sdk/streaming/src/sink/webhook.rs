@@ -11,10 +11,9 @@ use reqwest::StatusCode;
 use tepui_sdk::transport::install_crypto;
 
 use super::PublishError;
-use crate::files::fetch_verified;
 use crate::job::{Webhook, load_password, sink_password_key};
 use crate::register::Register;
-use crate::storage::StorageLocation;
+use crate::storage::{StorageLocation, fetch_verified};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.

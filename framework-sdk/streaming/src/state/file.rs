@@ -5,9 +5,8 @@
 //!
 //! Format 2 appends the keys that deduplication has seen. A file without such keys is written in format 1.
 
-use crate::files::{Disk, FileFault, FileRef};
 use crate::ops::{GroupLayout, GroupTable, Overflow, SeenKey, SeenKeys, StoredGroup};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation};
 
 const MAGIC: &[u8; 4] = b"TPSD";
 const FORMAT: u32 = 1;
@@ -96,8 +95,8 @@ fn unreadable(name: &str, detail: impl ToString) -> StateError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::read_verified;
     use crate::ops::Accumulator;
+    use crate::storage::read_verified;
     use crate::value::Value;
 
     /// Builds a table from groups that serde has encoded.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::FileRef;
+use crate::storage::FileRef;
 
 /// Maximum number of deltas that a base may lag behind. Each one is a reference in the register.
 const MAX_DELTAS: u64 = 64;

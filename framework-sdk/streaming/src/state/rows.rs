@@ -3,8 +3,7 @@
 //! Layout: `TPR1`, then each row's time and values, encoded with postcard. No commit references these files.
 
 use super::file::StateError;
-use crate::files::{Disk, FileRef, read_verified};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileRef, StorageLocation, read_verified};
 use crate::value::Value;
 
 const MAGIC: &[u8; 4] = b"TPR1";

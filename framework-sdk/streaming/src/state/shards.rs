@@ -4,12 +4,10 @@ use super::file::{self, StateError, StateReader};
 use super::parallel;
 use super::refs::{Shard, StateRefs};
 use super::rows::read_rows;
-use crate::files::{Disk, FileRef, read_verified};
 use crate::job::Checkpoint;
-use crate::names;
 use crate::ops::{GroupId, GroupTable, SeenKeys, StatefulOperators, merge_sorted};
 use crate::register::Committed;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileRef, StorageLocation, names, read_verified};
 use crate::value::Value;
 
 /// Number of a file's groups that are divided among the shards and merged in one step.

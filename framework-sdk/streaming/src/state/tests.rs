@@ -8,11 +8,11 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::{ShardedState, StateError, write};
-use crate::files::{Disk, FileRef, read_verified};
 use crate::job::Job;
 use crate::ops::tests::close;
 use crate::ops::{Accumulator, Aggregator, StatefulOperators};
 use crate::register::Committed;
+use crate::storage::{Disk, FileRef, read_verified};
 use crate::testing::seeds;
 use crate::value::Value;
 

@@ -8,8 +8,7 @@ use std::io;
 use sha2::{Digest, Sha256};
 use tepui_tls::Tls;
 
-use crate::files::{Disk, FileFault};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, StorageLocation};
 
 const KEY_FILE: &str = "stream.key";
 const KEY_BYTES: usize = 32;

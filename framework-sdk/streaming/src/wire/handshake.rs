@@ -1,7 +1,7 @@
 //! Handshake errors of drivers and executors.
 
 use super::FrameError;
-use crate::files::FileFault;
+use crate::storage::FileFault;
 
 /// Why a handshake failed. The connection is closed afterward.
 #[derive(Debug, thiserror::Error)]

@@ -11,11 +11,11 @@ use super::{Engine, SlotExecutor, blocking, now_ms};
 use crate::batch::{SlotFailure, SlotResult, plan_next};
 use crate::driver::EngineError;
 use crate::job::Input;
-use crate::names;
 use crate::ops::watermark_ms;
 use crate::probe::Probe;
 use crate::register::{Plan, Register, RegisterExtension, RegisterStore};
 use crate::source::{Scan, ScanLimits, SourceError, files};
+use crate::storage::names;
 
 /// Maximum number of times that one batch follows renamed files.
 const MAX_RELOCATIONS: u32 = 10;

@@ -13,7 +13,7 @@ use crate::register::{
     self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, StoreError,
 };
 use crate::savepoint::{Savepoint, SavepointError};
-use crate::{names, shared_dirs};
+use crate::storage::{names, shared_dirs};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIM_ATTEMPTS: u32 = 100;

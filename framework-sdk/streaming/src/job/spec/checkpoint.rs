@@ -7,10 +7,9 @@ use std::sync::Arc;
 use reqwest::Url;
 
 use super::source::Input;
-use crate::bucket::{Bucket, BucketConfig};
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::{parse_local_path, read_path};
-use crate::storage::StorageLocation;
+use crate::storage::{Bucket, BucketConfig, Storage, StorageLocation};
 
 /// Where state is stored: an S3 bucket, or a directory that every agent of the job mounts at the same path.
 #[derive(Clone, Debug)]
@@ -19,7 +18,7 @@ pub struct Checkpoint {
     pub path: PathBuf,
     /// Number of keyed state shards, 1 to 32, each with its own base file. May change between driver generations.
     pub shards: usize,
-    pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) storage: Storage,
 }
 
 impl Checkpoint {
@@ -28,7 +27,7 @@ impl Checkpoint {
         let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
         let Some(rest) = text.strip_prefix("s3://") else {
             let path = parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
-            return Self { path, shards, bucket: None };
+            return Self { path, shards, storage: Storage::Directory };
         };
         if matches!(input, Input::Received(_)) {
             section.report(
@@ -37,20 +36,20 @@ impl Checkpoint {
                  receivers discover each other through it",
             );
         }
-        let bucket = Some(Arc::new(Bucket::new(read_bucket_access(section, rest))));
-        Self { path: text.into(), shards, bucket }
+        let storage = Storage::Bucket(Arc::new(Bucket::new(read_bucket_access(section, rest))));
+        Self { path: text.into(), shards, storage }
     }
 
     /// Returns the local paths in this section, each with its job file key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
-        let Some(bucket) = &self.bucket else { return vec![("checkpoint.path", &self.path)] };
+        let Storage::Bucket(bucket) = &self.storage else { return vec![("checkpoint.path", &self.path)] };
         let BucketConfig { credentials_file, ca_file, .. } = &bucket.config;
         let files = [("checkpoint.credentials_file", credentials_file), ("checkpoint.ca_file", ca_file)];
         files.into_iter().filter_map(|(key, file)| Some((key, file.as_deref()?))).collect()
     }
 
     pub(crate) fn location(&self) -> StorageLocation {
-        StorageLocation { path: self.path.clone(), bucket: self.bucket.clone() }
+        StorageLocation { path: self.path.clone(), storage: self.storage.clone() }
     }
 
     pub(crate) fn state_dir(&self) -> StorageLocation {

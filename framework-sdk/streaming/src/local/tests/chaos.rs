@@ -21,11 +21,11 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::{Job, Window};
 use crate::local::{MemoryRegister, published_files, run_generation};
 use crate::ops::tests::reference;
 use crate::register::{RegisterStore, TABLE_KEY};
+use crate::storage::Disk;
 use crate::testing::{Apache, Broker, EACH_ONCE, Minio, Postgres as Server, recount_lines, seeds};
 
 const MAX_GENERATIONS: u32 = 12;

@@ -5,10 +5,10 @@ use krafka::admin::{CreateTopicsOptions, NewTopic};
 use serde_json::{Value, json};
 
 use crate::driver::NoProbe;
-use crate::files::Disk;
 use crate::job::{Job, SinkTarget, SslMode};
 use crate::local::{MemoryRegister, run_generation};
 use crate::register::Totals;
+use crate::storage::Disk;
 use crate::testing::{Apache, Broker};
 
 /// A finite job that writes to the topic `name`.

@@ -9,10 +9,10 @@ use tempfile::TempDir;
 use toml::Value;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::{Job, edit};
 use crate::local::{JOB, MemoryRegister, published_files, run_generation};
 use crate::register::{Register, RegisterStore};
+use crate::storage::Disk;
 use crate::testing::{EACH_ONCE, recount_lines};
 
 /// Probe that calls a function at every point. Returning `true` stops the engine.

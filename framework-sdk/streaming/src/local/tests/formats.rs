@@ -13,11 +13,11 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value as Json, json};
 
 use crate::driver::{EngineError, NoProbe, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, published_files, run_generation};
 use crate::register::Register;
 use crate::source::format::tests::{gzip, utf16, zstandard};
+use crate::storage::Disk;
 use crate::testing::seeds;
 
 const COLUMNS: &str = "columns = [{ name = 'id', type = 'int' }, { name = 'user.note' }, { name = 'part' }]";

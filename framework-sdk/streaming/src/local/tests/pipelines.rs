@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use crate::driver::{EngineError, NoProbe};
-use crate::files::Disk;
 use crate::job::{Job, edit};
 use crate::local::{MemoryRegister, published_files, run_generation};
+use crate::storage::Disk;
 
 async fn run(text: &str, base: &Path) -> Result<(), EngineError> {
     let text = edit(text, &[("batch.interval_ms", 10.into())]).unwrap();

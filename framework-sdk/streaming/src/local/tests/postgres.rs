@@ -6,12 +6,12 @@ use std::time::Duration;
 use toml::Value;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::{Job, SinkTarget, edit};
 use crate::local::{MemoryRegister, run_generation};
 use crate::register::Register;
 use crate::sink::files::FileSink;
 use crate::sink::postgres::PostgresPublisher;
+use crate::storage::Disk;
 use crate::testing::Postgres as Server;
 use crate::value;
 

@@ -11,11 +11,11 @@ use toml::Value;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::environment::{self, DriverOptions};
-use crate::files::Disk;
 use crate::job::{Job, edit};
 use crate::local::{JOB, MemoryRegister, published_files, run_with_options};
 use crate::register::{Register, RegisterStore, StoreError};
 use crate::savepoint::{Savepoint, SavepointError, take};
+use crate::storage::Disk;
 use crate::submit::{begin_from, driver_spec};
 use crate::testing::{Minio, Postgres as Server};
 use crate::time::format_rfc3339_ms;

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use serde_json::Value;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, run_generation};
 use crate::register::{RegisterStore, TABLE_KEY};
+use crate::storage::Disk;
 
 /// Stops a driver after the commit of each batch, once.
 #[derive(Clone, Default)]

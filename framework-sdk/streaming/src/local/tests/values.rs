@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, published_files, run_generation};
 use crate::probe::NoProbe;
+use crate::storage::Disk;
 
 /// Returns a finite job over files. `rest` continues its `[source]` section.
 fn parse_job(rest: &str) -> Job {

@@ -8,9 +8,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
-use crate::files::Disk;
 use crate::job::Job;
 use crate::local::{MemoryRegister, run_generation};
+use crate::storage::Disk;
 use crate::testing::Minio;
 
 const JOB: &str = "name = 'hook'\nslots = 2\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\

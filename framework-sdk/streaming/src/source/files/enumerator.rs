@@ -15,12 +15,11 @@ use super::index::{FileIndex, IndexSnapshot, TrackedFile};
 use super::listing::{self, FileSelection, FileStamp, SkippedFiles};
 use super::open_file::{OpenFile, is_sealed};
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, Reconciler, SETTLE_TIME, tolerate};
-use crate::files::{Disk, FileFault};
 use crate::job::{Directory, Job, Source};
 use crate::source::error::SourceError;
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
 use crate::source::scan::{Block, Chunk, Scan, ScanLimits};
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, StorageLocation};
 
 /// Maximum number of files per batch.
 pub(super) const MAX_FILES_PER_SCAN: usize = 1024;

@@ -10,9 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::fingerprint::ReadContent;
 use super::listing::{FileSelection, FileStamp};
-use crate::files::{Disk, FileFault, FileRef, read_verified};
 use crate::source::position::FilePosition;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
 
 /// Magic number and format version of a segment. Postcard-encoded entries follow.
 const SEGMENT_HEADER: &[u8] = b"TPFI\x01";

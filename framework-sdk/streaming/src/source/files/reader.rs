@@ -26,7 +26,7 @@ impl FileRangeReader {
     /// If the file cannot be read, or its bytes have changed since the range was planned.
     pub(crate) fn read(&mut self, range: &Range) -> Result<RangeData, SourceError> {
         let changed = |detail: String| SourceError::Changed { file: range.file.clone(), detail };
-        if !range.file.split('/').all(crate::files::is_plain_name) {
+        if !range.file.split('/').all(crate::storage::is_plain_name) {
             return Err(changed("not a path within the source directory".to_owned()));
         }
         let cached = self.open.iter().position(|f| f.name == range.file && f.can_reuse_at(range.start));

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::replication::WalReplicas;
-use crate::files::FileFault;
 use crate::receiver::{WalClient, WalEndpoint};
+use crate::storage::FileFault;
 
 /// An unreachable server is retried after this time, or immediately if its address changes.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -11,10 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use super::{FileEnumerator, IndexSnapshot};
 use crate::batch::plan_next;
-use crate::files::Disk;
 use crate::job::{Input, Job};
-use crate::names;
 use crate::source::{Position, Scan, ScanLimits, SourceError, TOMBSTONE};
+use crate::storage::{Disk, names};
 
 const NONE: [&str; 0] = [];
 

@@ -13,11 +13,9 @@ use std::path::PathBuf;
 use tepui_proto::final_exit;
 use tracing::debug;
 
-use crate::files::{Disk, FileFault};
 use crate::job::Job;
-use crate::names;
 use crate::sink::files::FileSink;
-use crate::storage::StorageLocation;
+use crate::storage::{Disk, FileFault, StorageLocation, names};
 
 /// A directory that the driver and its executors must share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,73 +1,18 @@
-//! Durable, immutable files shared between processes: written once, fsynced, referenced by length and SHA-256, and
-//! verified on read.
-//!
-//! Names are unique and nothing is overwritten, so a stale writer can only leave an orphan.
+//! Durable writes. Names are unique and nothing is overwritten, so a stale writer can only leave an orphan.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
-use ring::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
 
-use crate::storage::{StorageLocation, StoredFile};
-
-/// A reference to a file in a known directory, with its expected length and checksum.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileRef {
-    /// Path relative to that directory.
-    pub name: String,
-    pub bytes: u64,
-    /// Lowercase hexadecimal.
-    pub sha256: String,
-}
-
-/// A failed file operation, with its path.
-#[derive(Debug, thiserror::Error)]
-pub enum FileFault {
-    #[error("failed to {action} {}: {source}", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} is corrupt: {detail}", path.display())]
-    Corrupt { path: PathBuf, detail: String },
-    #[error(
-        "committed output file {} is missing: it is neither published nor staged in {}; restore it, or \
-         start from scratch with another `name` and an empty `sink.path` and `checkpoint.path`",
-        path.display(), root.display()
-    )]
-    Lost { path: PathBuf, root: PathBuf },
-}
-
-impl FileFault {
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
-        let path = path.to_owned();
-        move |source| Self::Io { action, path, source }
-    }
-
-    pub(crate) fn corrupt(path: &Path, detail: impl Into<String>) -> Self {
-        Self::Corrupt { path: path.to_owned(), detail: detail.into() }
-    }
-
-    /// Returns whether the file or directory does not exist.
-    pub(crate) fn is_absent(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
-    }
-
-    /// Returns whether a retry would fail in the same way.
-    pub(crate) fn is_final(&self) -> bool {
-        match self {
-            Self::Io { source, .. } => source.kind() == io::ErrorKind::Unsupported,
-            Self::Corrupt { .. } | Self::Lost { .. } => true,
-        }
-    }
-}
+use super::{FileFault, FileRef, StorageLocation, hex_sha256};
 
 /// Durability mode of file operations. Simulated runs skip fsync, since their crashes never lose the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Disk {
-    sync: bool,
+    pub(super) sync: bool,
     /// Allow replacing published files. Only for negative-control tests.
     overwrites: bool,
     /// Hard links are available. Tests disable this to mimic file systems without them.
@@ -105,17 +50,7 @@ impl Disk {
         name: &str,
         content: &[u8],
     ) -> Result<FileRef, FileFault> {
-        let path = dir.path.join(name);
-        if let Some(bucket) = &dir.bucket {
-            bucket.put(&path, content).map_err(FileFault::io("write", &path))?;
-        } else {
-            let mut file = File::create_new(&path).map_err(FileFault::io("create", &path))?;
-            file.write_all(content).map_err(FileFault::io("write", &path))?;
-            if self.sync {
-                file.sync_all().map_err(FileFault::io("fsync", &path))?;
-            }
-            self.sync_dir(&dir.path)?;
-        }
+        dir.backend().write_new(self, &dir.path.join(name), content)?;
         Ok(FileRef { name: name.to_owned(), bytes: content.len() as u64, sha256: hex_sha256(content) })
     }
 
@@ -130,23 +65,7 @@ impl Disk {
             Err(error) if error.is_absent() => self.prepare(dir)?,
             found => return found.map(drop),
         }
-        let path = dir.path.join(name);
-        if let Some(bucket) = &dir.bucket {
-            return bucket.put_if_absent(&path, content).map_err(FileFault::io("write", &path));
-        }
-        let temp_path = dir.path.join(format!(".{name}-{}", uuid::Uuid::new_v4().simple()));
-        let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-            file.write_all(content)?;
-            self.sync_file(&file)?;
-            self.link_new(&temp_path, &path)
-        };
-        match (write(), remove_if_present(&temp_path)) {
-            (Err(error), _) if error.kind() != io::ErrorKind::AlreadyExists => {
-                Err(FileFault::io("write", &path)(error))
-            }
-            (_, removed) => removed,
-        }
+        dir.backend().write_if_absent(self, &dir.path.join(name), content)
     }
 
     /// Links or renames `from` to `to` without replacing an existing file. `from` may still exist afterward.
@@ -195,9 +114,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Creates the directory of a storage location. Buckets need no preparation.
+    /// Creates the directory of a storage location. Other backends need no preparation.
     pub(crate) fn prepare(self, location: &StorageLocation) -> Result<(), FileFault> {
-        if location.bucket.is_some() { Ok(()) } else { self.create_dir(&location.path) }
+        if location.is_directory() { self.create_dir(&location.path) } else { Ok(()) }
     }
 
     /// Durably creates `dir` and its parents.
@@ -219,42 +138,6 @@ fn may_lack_links(error: &io::Error) -> bool {
     matches!(error, Some(Errno::EPERM | Errno::EACCES | Errno::EMLINK | Errno::ENOSYS | Errno::EOPNOTSUPP))
 }
 
-/// Reads a referenced file and verifies length and hash.
-pub(crate) fn read_verified(dir: &StorageLocation, reference: &FileRef) -> Result<Vec<u8>, FileFault> {
-    read_and_verify(dir.open(&reference.name)?, dir, reference)
-}
-
-/// Reads and verifies a referenced file on a blocking thread.
-pub(crate) async fn fetch_verified(dir: &StorageLocation, reference: FileRef) -> Result<Vec<u8>, FileFault> {
-    dir.run_blocking(move |dir| read_verified(dir, &reference)).await
-}
-
-/// Reads and verifies a file that is already open.
-pub(crate) fn read_and_verify(
-    file: StoredFile,
-    dir: &StorageLocation,
-    reference: &FileRef,
-) -> Result<Vec<u8>, FileFault> {
-    let path = dir.path.join(&reference.name);
-    let mut content = Vec::new();
-    // Growing would hold two copies. A length too large to reserve is left to the check below.
-    let _ = content.try_reserve_exact(usize::try_from(reference.bytes).unwrap_or_default());
-    // One byte more than expected is enough to see that a file is too long.
-    file.take(reference.bytes.saturating_add(1))
-        .read_to_end(&mut content)
-        .map_err(FileFault::io("read", &path))?;
-    if content.len() as u64 != reference.bytes {
-        return Err(FileFault::corrupt(
-            &path,
-            format!("length mismatch, expected {} bytes", reference.bytes),
-        ));
-    }
-    if hex_sha256(&content) != reference.sha256 {
-        return Err(FileFault::corrupt(&path, "SHA-256 mismatch"));
-    }
-    Ok(content)
-}
-
 /// Returns whether `name` can be joined to a directory without escaping it.
 pub(crate) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\0'])
@@ -268,34 +151,9 @@ pub(crate) fn remove_if_present(path: &Path) -> Result<(), FileFault> {
     }
 }
 
-/// Returns the SHA-256 of `content` in lowercase hexadecimal.
-pub(crate) fn hex_sha256(content: &[u8]) -> String {
-    // Everything written is hashed, and `ring` is faster than `sha2` on CPUs without SHA instructions.
-    hex::encode(digest(&SHA256, content))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn reads_verify_length_and_checksum() {
-        let dir = tempfile::tempdir().unwrap();
-        let reference = Disk::DURABLE.write_new(&StorageLocation::local(dir.path()), "a", b"hello").unwrap();
-        assert_eq!(read_verified(&StorageLocation::local(dir.path()), &reference).unwrap(), b"hello");
-        assert_eq!(reference.sha256, "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824");
-        assert!(
-            Disk::DURABLE.write_new(&StorageLocation::local(dir.path()), "a", b"other").is_err(),
-            "names are never reused"
-        );
-        for changed in [&b"hellO"[..], b"hell", b"hello!"] {
-            fs::write(dir.path().join("a"), changed).unwrap();
-            assert!(matches!(
-                read_verified(&StorageLocation::local(dir.path()), &reference),
-                Err(FileFault::Corrupt { .. })
-            ));
-        }
-    }
 
     #[test]
     fn an_existing_file_is_never_replaced() {

@@ -5,7 +5,7 @@
 
 mod config;
 
-use std::io::{self, ErrorKind};
+use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -19,6 +19,8 @@ use tepui_sdk::backoff::Backoff;
 use tokio::runtime::{Builder, Runtime};
 use tracing::warn;
 
+use super::backend::Backend;
+use super::{Disk, FileFault, StoredFile};
 use crate::stall::{StallReason, StallTracker};
 
 pub(crate) use config::BucketConfig;
@@ -64,12 +66,6 @@ impl Bucket {
         Self { config, client: Mutex::default(), stalls: OnceLock::new() }
     }
 
-    /// From now on, reports errors to `stalls` and retries without a limit. A driver that exited on them would use up
-    /// its restarts.
-    pub(crate) fn retry_forever(&self, stalls: StallTracker) {
-        self.stalls.get_or_init(|| stalls);
-    }
-
     /// Writes an object, replacing any existing one.
     pub(crate) fn put(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let content = Bytes::copy_from_slice(content);
@@ -99,7 +95,7 @@ impl Bucket {
     }
 
     /// Returns the size of an object in bytes. Fails with `NotFound` if it does not exist.
-    pub(crate) fn length(&self, path: &Path) -> io::Result<u64> {
+    fn object_size(&self, path: &Path) -> io::Result<u64> {
         // Use GET, because a HEAD response does not distinguish a missing key from a missing bucket.
         self.with_retries(path, async |client, key| {
             if_present(client.get(&key).await.map(|object| object.meta.size))
@@ -107,14 +103,14 @@ impl Bucket {
     }
 
     /// Returns the names of the objects directly under `dir`.
-    pub(crate) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+    fn list_objects(&self, dir: &Path) -> io::Result<Vec<String>> {
         let found =
             self.with_retries(dir, async |client, key| client.list_with_delimiter(Some(&key)).await)?;
         Ok(found.objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
     }
 
     /// Deletes objects, up to 1000 per request. Missing objects are ignored.
-    pub(crate) fn remove(&self, dir: &Path, names: &[String]) -> io::Result<()> {
+    fn delete_objects(&self, dir: &Path, names: &[String]) -> io::Result<()> {
         let keys = names.iter().map(|name| object_key(&dir.join(name))).collect::<io::Result<Vec<_>>>()?;
         self.with_retries(dir, async move |client, _| {
             client.delete_stream(stream::iter(keys).map(Ok).boxed()).try_collect::<Vec<_>>().await.map(drop)
@@ -159,6 +155,40 @@ impl Bucket {
             Some(client) => Ok(client.clone()),
             None => Ok(cached.insert(self.config.build_client(&read_environment())?).clone()),
         }
+    }
+}
+
+impl Backend for Bucket {
+    fn open(&self, path: &Path) -> Result<StoredFile, FileFault> {
+        Ok(Box::new(Cursor::new(self.get(path).map_err(FileFault::io("open", path))?)))
+    }
+
+    fn length(&self, path: &Path) -> Result<u64, FileFault> {
+        self.object_size(path).map_err(FileFault::io("stat", path))
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>, FileFault> {
+        self.list_objects(dir).map_err(FileFault::io("read directory", dir))
+    }
+
+    fn write_new(&self, _disk: Disk, path: &Path, content: &[u8]) -> Result<(), FileFault> {
+        self.put(path, content).map_err(FileFault::io("write", path))
+    }
+
+    fn write_if_absent(&self, _disk: Disk, path: &Path, content: &[u8]) -> Result<(), FileFault> {
+        self.put_if_absent(path, content).map_err(FileFault::io("write", path))
+    }
+
+    fn truncate(&self, path: &Path) -> Result<(), FileFault> {
+        self.put(path, b"").map_err(FileFault::io("truncate", path))
+    }
+
+    fn remove(&self, dir: &Path, names: &[String]) -> Result<(), FileFault> {
+        self.delete_objects(dir, names).map_err(FileFault::io("remove files in", dir))
+    }
+
+    fn retry_forever(&self, stalls: StallTracker) {
+        self.stalls.get_or_init(|| stalls);
     }
 }
 

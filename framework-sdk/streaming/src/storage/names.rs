@@ -5,8 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::files::FileFault;
-use crate::storage::StorageLocation;
+use crate::storage::{FileFault, StorageLocation};
 
 /// Maximum number of orphans removed per sweep.
 const MAX_REMOVED_PER_SWEEP: usize = 1000;

@@ -1,0 +1,86 @@
+//! Storage location: a path and the backend that serves it. Calls block. Writes are in `disk.rs`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::backend::Backend;
+use super::directory::Directory;
+use super::{Bucket, FileFault, StoredFile};
+use crate::stall::StallTracker;
+
+/// A kind of storage, with its client.
+#[derive(Clone, Debug)]
+pub(crate) enum Storage {
+    Directory,
+    Bucket(Arc<Bucket>),
+}
+
+/// A directory, or a prefix in another kind of storage.
+#[derive(Clone, Debug)]
+pub(crate) struct StorageLocation {
+    /// A file system path only for a directory. Otherwise a URI, such as `s3://bucket/prefix`.
+    pub(crate) path: PathBuf,
+    pub(crate) storage: Storage,
+}
+
+impl StorageLocation {
+    pub(crate) fn local(dir: &Path) -> Self {
+        Self { path: dir.to_owned(), storage: Storage::Directory }
+    }
+
+    pub(crate) fn join(&self, name: &str) -> Self {
+        Self { path: self.path.join(name), storage: self.storage.clone() }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        matches!(self.storage, Storage::Directory)
+    }
+
+    pub(super) fn backend(&self) -> &dyn Backend {
+        match &self.storage {
+            Storage::Directory => &Directory,
+            Storage::Bucket(bucket) => &**bucket,
+        }
+    }
+
+    /// From now on, reports failed requests to `stalls` and retries them without a limit. A driver that exited on them
+    /// would use up its restarts.
+    pub(crate) fn retry_forever(&self, stalls: StallTracker) {
+        self.backend().retry_forever(stalls);
+    }
+
+    /// Opens a file. A remote one is downloaded in full.
+    pub(crate) fn open(&self, name: &str) -> Result<StoredFile, FileFault> {
+        self.backend().open(&self.path.join(name))
+    }
+
+    /// Returns the size of a file in bytes.
+    pub(crate) fn length(&self, name: &str) -> Result<u64, FileFault> {
+        self.backend().length(&self.path.join(name))
+    }
+
+    /// Returns the names of the direct children.
+    pub(crate) fn list(&self) -> Result<Vec<String>, FileFault> {
+        self.backend().list(&self.path)
+    }
+
+    /// Truncates a file to zero length.
+    pub(crate) fn truncate(&self, name: &str) -> Result<(), FileFault> {
+        self.backend().truncate(&self.path.join(name))
+    }
+
+    /// Removes files, ignoring missing ones.
+    pub(crate) fn remove(&self, names: &[String]) -> Result<(), FileFault> {
+        self.backend().remove(&self.path, names)
+    }
+
+    /// Runs `work` on a blocking thread, so that it does not delay leases and connections.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, FileFault> + Send + 'static,
+    ) -> Result<T, FileFault> {
+        let location = self.clone();
+        let result = tokio::task::spawn_blocking(move || work(&location)).await;
+        result.map_err(|error| FileFault::io("access", &self.path)(error.into()))?
+    }
+}

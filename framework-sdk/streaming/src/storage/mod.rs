@@ -1,0 +1,31 @@
+//! Storage of a job's files: written once, referenced by length and SHA-256, and verified on read.
+//!
+//! ```text
+//! location.rs      a path and its backend; what the rest of the crate uses
+//! disk.rs          durable writes
+//! file_ref.rs      references and verified reads
+//! backend.rs       the interface of the backends:
+//!   directory.rs     a file system
+//!   bucket.rs        S3
+//! names.rs         unique names, and the removal of orphans
+//! shared_dirs.rs   checks that the job's processes see the same directories
+//! ```
+
+mod backend;
+pub(crate) mod bucket;
+mod directory;
+mod disk;
+mod error;
+mod file_ref;
+mod location;
+pub(crate) mod names;
+pub(crate) mod shared_dirs;
+
+pub(crate) use backend::StoredFile;
+pub(crate) use bucket::{Bucket, BucketConfig};
+pub use disk::Disk;
+pub(crate) use disk::{is_plain_name, remove_if_present};
+pub use error::FileFault;
+pub use file_ref::FileRef;
+pub(crate) use file_ref::{fetch_verified, hex_sha256, read_and_verify, read_verified};
+pub(crate) use location::{Storage, StorageLocation};
