@@ -28,7 +28,15 @@ const MASTER_ROUTES: &str = "/ /allocator(1)/offer_constraints_debug /api/v1 /ap
     /registrar(1)/registry /reserve /roles /roles.json /slaves /slaves.json /state /state-summary /state-summary.json /state.json
     /stats.json /system/stats.json /tasks /tasks.json /teardown /tepui/assets/app.css /tepui/assets/app.js /tepui/v1/agent
     /tepui/v1/backup /tepui/v1/events /tepui/v1/masters /tepui/v1/operator /tepui/v1/sandbox /tepui/v1/scheduler /unreserve /version
-    /weights";
+    /weights /tepui/v1/actions /tepui/v1/artifacts/0 /tepui/v1/auth/artifact-token /tepui/v1/auth/can-i /tepui/v1/auth/review
+    /tepui/v1/auth/session /tepui/v1/auth/ticket /tepui/v1/auth/whoami /tepui/v1/endpoints /tepui/v1/endpoints/prometheus
+    /tepui/v1/endpoints/traefik /tepui/v1/secrets /tepui/v1/secrets/release /tepui/v1/security/admin /tepui/v1/security/join
+    /tepui/v1/security/policy /tepui/v1/security/renew /tepui/v1/security/revoke /tepui/v1/security/rotate /tepui/v1/security/status
+    /tepui/v1/security/strict /tepui/v1/security/tokens /tepui/v1/view/agent?id=AGENT /tepui/v1/view/agents /tepui/v1/view/cluster
+    /tepui/v1/view/driver?id=events /tepui/v1/view/drivers /tepui/v1/view/events /tepui/v1/view/files?id=long
+    /tepui/v1/view/framework?id=probe /tepui/v1/view/frameworks /tepui/v1/view/job?id=web /tepui/v1/view/jobs /tepui/v1/view/overview
+    /tepui/v1/view/reservations /tepui/v1/view/role?id=web /tepui/v1/view/roles /tepui/v1/view/stream?id=events /tepui/v1/view/streams
+    /tepui/v1/view/task?id=long /tepui/v1/view/tasks /tepui/v1/view/top /tepui/v1/view/usage?id=long";
 const AGENT_ROUTES: &str = "/api/v1 /api/v1/executor /containers /files/browse /files/debug /files/download /files/read /flags /health
     /help /logging/toggle /metrics /metrics/snapshot /monitor/statistics /monitor/statistics.json /slave(1)/state /state /state.json
     /stats /system/stats /tepui/v1/sandbox /version";
@@ -39,39 +47,73 @@ const ALIASES: [&str; 4] = [".json", "/master/", "/slave(1)/", "/stats"];
 const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
 
 /// Commands run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` a framework ID.
-const JSON_COMMANDS: [&str; 21] = [
+const JSON_COMMANDS: &[&str] = &[
     "agents",
+    "auth actions",
     "config show master",
+    "describe long",
     "doctor",
     "drivers",
     "drivers events",
+    "events",
     "explain FRAMEWORK",
     "frameworks",
+    "job endpoints web",
+    "job plan DIR/web.toml",
+    "job run DIR/web.toml",
+    "job scale web 1",
+    "job status",
+    "job status report",
+    "job status web",
+    "job validate DIR/web.toml",
     "maintenance schedule",
     "maintenance status",
+    "quota",
     "raft backup DIR/backup --force",
     "raft backup --verify DIR/backup",
     "raft snapshot",
     "raft status",
+    "reservations",
+    "roles",
     "state",
+    "status",
     "stream plan DIR/job.toml",
     "stream savepoint events DIR/savepoint",
     "stream scale events 2",
+    "stream status",
     "stream status events",
     "submit --name once -- true",
     "tasks",
     "tasks --all",
+    "version",
+    "weights",
 ];
-/// Commands of which only the exit code is recorded.
-const FAILING_COMMANDS: [&str; 4] = [
+/// Commands that run once, and of which only the exit code is recorded.
+const INITIAL_COMMANDS: &[&str] = &[
     "--no-such-flag",
+    "job run DIR/report.toml --wait",
+    "job run DIR/web.toml --wait",
+    "job status no-such-job",
+    "job validate DIR/job.toml",
     "kill-driver no-such-driver",
     "run --quiet exit\t7",
     "tasks --timeout 100ms --masters NO_MASTER",
 ];
 
-/// A cluster with a running and a finished task, a role with a quota and a weight, and a stream with a receiver and
-/// keyed state.
+const SERVICE: &str = "name = 'web'
+    kind = 'service'
+    role = 'shop'
+    command = 'exec sleep 1000'
+    resources = { cpus = 0.01, mem = 32 }
+    ports = ['http', 'metrics']
+    routes.http = 'Host(`web.test`)'
+    health.command = 'true'
+    update.min_healthy_time = '0s'
+    persistent_volumes = [{ path = 'data', size = 8 }]";
+const BATCH_JOB: &str = "name = 'report'\nkind = 'batch'\nrole = 'shop'\ncommand = 'true'";
+
+/// A cluster with a running and a finished task, a role with a quota and a weight, a service, a batch job, and a stream
+/// with a receiver and keyed state.
 struct Probe {
     test: TestCluster,
     job: Job,
@@ -81,9 +123,11 @@ struct Probe {
 }
 
 impl Probe {
-    /// Starts the cluster, and adds the exit codes of the failing commands to `interface`.
+    /// Starts the cluster, and adds the exit codes of the initial commands to `interface`.
     async fn start(executable: &str, interface: &mut Interface) -> anyhow::Result<Self> {
-        let test = harness::start(harness::options(executable, 1, 1)).await?;
+        let mut options = harness::options(executable, 1, 1);
+        options.resources = "cpus:4;mem:4096;disk:4096;ports:[31000-32000]".to_owned();
+        let test = harness::start(options).await?;
         let http = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
@@ -107,6 +151,8 @@ impl Probe {
             executors = {{ count = 2, cpus = 0.1 }}"
         );
         std::fs::write(dir.path().join("job.toml"), &text)?;
+        std::fs::write(dir.path().join("web.toml"), SERVICE)?;
+        std::fs::write(dir.path().join("report.toml"), BATCH_JOB)?;
         let job = Job::from_toml_str(&text)?;
         let stream = SubmittedJob::new(&test, job.clone(), &[]).await?;
         for (sent, time) in [(1, 1), (2, 100)] {
@@ -115,7 +161,7 @@ impl Probe {
         }
         let mut probe = Self { test, job, http, dir, framework: None };
         // Before the framework subscribes: it holds on to its offers, so `tepui run` would get none.
-        for line in FAILING_COMMANDS {
+        for line in INITIAL_COMMANDS {
             probe.observe_command(interface, line, &[]).await?;
         }
         let mut framework = TestFramework::subscribe(probe.test.cluster.masters(), "probe").await?;
@@ -171,7 +217,7 @@ impl Probe {
 
     async fn observe_once(&self, interface: &mut Interface) -> anyhow::Result<()> {
         let cluster = &self.test.cluster;
-        let (_, receiver) =
+        let (agent_id, receiver) =
             eventually("a receiver", || async { receiver_addresses(&self.job).pop() }).await?;
         for (server, address, routes) in [
             ("master", &cluster.masters()[0], MASTER_ROUTES),
@@ -180,12 +226,14 @@ impl Probe {
         ] {
             for route in routes.split_whitespace() {
                 let name = format!("{server} {route}");
-                self.observe_route(interface, &name, address, route).await.context(name.clone())?;
+                let route = route.replace("AGENT", &agent_id);
+                self.observe_route(interface, &name, address, &route).await.context(name.clone())?;
             }
         }
         for line in JSON_COMMANDS {
             let stdout = self.observe_command(interface, line, &["--output", "json"]).await?;
-            if let Ok(document) = serde_json::from_slice::<Value>(&stdout) {
+            let documents = serde_json::Deserializer::from_slice(&stdout).into_iter::<Value>();
+            for document in documents.map_while(Result::ok) {
                 interface.add_json(&format!("tepui {line} "), &document);
             }
         }
@@ -237,8 +285,8 @@ impl Probe {
             .stdin(Stdio::null())
             .output()
             .await?;
-        // The verdict of `doctor` depends on the host.
-        if line != "doctor" {
+        // The verdicts of these depend on the host.
+        if !["doctor", "status"].contains(&line) {
             interface.add(format!("tepui {line} exits with {}", output.status.code().unwrap_or(-1)));
         }
         Ok(output.stdout)

@@ -1,5 +1,9 @@
-//! Storage compatibility of secure clusters: the CA, tokens, an agent's identity, secrets and a driver's submitter of
-//! earlier builds work in this build. The keys in the fixtures were generated for them and protect nothing.
+//! Storage compatibility of secure clusters: the CA, tokens, an agent's identity, secrets, artifacts and a driver's
+//! submitter of earlier builds work in this build. The keys in the fixtures were generated for them and protect
+//! nothing.
+//!
+//! The hosts' certificates are recorded with a lifetime of a minute and the users' tokens with none, so a fixture takes
+//! the same path however old it is: the certificates have expired and are renewed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,10 +13,23 @@ use tepui_sdk::tepui::operator::{Driver, DriverState};
 use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT};
 
 use super::archive::{pack, unpack};
+use super::interface::Interface;
+use super::power_loss::master_address;
 use super::{fixtures, previous_build};
 use crate::TEPUI;
 
 const FIXTURE: &str = "secure-cluster.gz";
+const KEYS_FIXTURE: &str = "secure-commands.txt";
+/// Commands whose JSON keys only a secure cluster shows.
+const JSON_COMMANDS: [&str; 7] = [
+    "auth can-i view_cluster",
+    "auth whoami",
+    "ca show",
+    "secret list",
+    "security status",
+    "token create --agent",
+    "token list",
+];
 
 fn options(executable: &str) -> tepui::cluster::Options {
     let mut options = harness::options(executable, 1, 1);
@@ -36,20 +53,50 @@ async fn wait_for_driver(test: &TestCluster, name: &str, generation: u64) -> any
     .await
 }
 
-/// Adds a user, a secret and a driver of this name.
+/// Adds a user, a secret and a driver of this name. The driver prints an uploaded file.
 async fn populate(test: &TestCluster, name: &str) -> anyhow::Result<()> {
     let value = test.cluster.dir().join("value");
     fs::write(&value, format!("{name} value"))?;
-    test.cluster.create_token(&["--user", name, "--preset", "submitter"]).await?;
+    let token = test.cluster.create_token(&["--user", name, "--preset", "submitter"]).await?;
+    fs::write(test.cluster.dir().join(format!("{name}.token")), token)?;
     run(test, &["secret", "set", name, "--from-file", &value.display().to_string()]).await?;
-    run(test, &["submit", "--name", name, "--secret", name, "--", "exec sleep 1000"]).await?;
+
+    fs::write(&value, format!("{name} artifact\n"))?;
+    let file = value.display().to_string();
+    let command = "cat value && exec sleep 1000";
+    run(test, &["submit", "--name", name, "--secret", name, "--file", &file, "--", command]).await?;
     wait_for_driver(test, name, 1).await.map(drop)
+}
+
+async fn observe_commands(test: &TestCluster) -> anyhow::Result<Interface> {
+    let mut interface = Interface::default();
+    for line in JSON_COMMANDS {
+        let arguments: Vec<&str> = line.split(' ').chain(["--output", "json"]).collect();
+        if let Ok(document) = serde_json::from_str(&run(test, &arguments).await?) {
+            interface.add_json(&format!("tepui {line} "), &document);
+        }
+    }
+    Ok(interface)
+}
+
+async fn check_token_and_artifact(test: &TestCluster, name: &str) -> anyhow::Result<()> {
+    let token = fs::read_to_string(test.cluster.dir().join(format!("{name}.token")))?;
+    let output = test.cluster.command().args(["auth", "whoami"]).env("TEPUI_TOKEN", token).output().await?;
+    assert!(String::from_utf8_lossy(&output.stdout).contains(name), "{output:?}");
+
+    harness::eventually("the content of the uploaded file", || async {
+        let log = run(test, &["logs", name]).await.ok()?;
+        log.contains(&format!("{name} artifact")).then_some(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes a fixture into the source tree"]
 async fn record() -> anyhow::Result<()> {
-    let mut test = harness::start(options(&previous_build())).await?;
+    let mut options = options(&previous_build());
+    options.master_args.push("--certificate-lifetime=1mins".to_owned());
+    let mut test = harness::start(options).await?;
     populate(&test, "early").await?;
     let snapshots = test.cluster.master_dir(0).join("raft").join("snapshots");
     harness::eventually("a snapshot", || async {
@@ -58,10 +105,20 @@ async fn record() -> anyhow::Result<()> {
     })
     .await?;
     populate(&test, "late").await?;
+    observe_commands(&test).await?.record(KEYS_FIXTURE)?;
+
     test.cluster.stop_master(0, WAIT_TIMEOUT).await?;
     test.cluster.kill_agent_host(0);
-    let parts =
-        ["master-1/raft", "master-1/security", "master-1/admin.toml", "agent-1/meta", "agent-1/security"];
+    let parts = [
+        "master-1/raft",
+        "master-1/security",
+        "master-1/admin.toml",
+        "agent-1/meta",
+        "agent-1/security",
+        "master-1/artifacts",
+        "early.token",
+        "late.token",
+    ];
     Ok(fs::write(super::recording_dir()?.join(FIXTURE), pack(test.cluster.dir(), &parts)?)?)
 }
 
@@ -71,8 +128,11 @@ async fn secure_work_directories_of_every_earlier_build_open() -> anyhow::Result
         let mut test = harness::prepare(options(TEPUI))?;
         unpack(&archive, test.cluster.dir())?;
         fs::set_permissions(test.cluster.client_file(), fs::Permissions::from_mode(0o600))?;
+        let has_artifacts = test.cluster.master_dir(0).join("artifacts").exists();
+
         // The agent has no join token, so it needs its stored key.
         test.cluster.start_master(0)?;
+        run(&test, &["raft", "move", "1", &master_address(&test)?, "--timeout", "120secs"]).await?;
         test.cluster.start_agent(0)?;
         test.wait_for_agents(1).await.with_context(|| archive.display().to_string())?;
         let output =
@@ -82,8 +142,12 @@ async fn secure_work_directories_of_every_earlier_build_open() -> anyhow::Result
         for name in ["early", "late"] {
             assert!(tokens.contains(name), "{tokens}");
             assert_eq!(wait_for_driver(&test, name, 2).await?.spec.unwrap_or_default().principal(), "admin");
+            if has_artifacts {
+                check_token_and_artifact(&test, name).await?;
+            }
             run(&test, &["kill-driver", name]).await?;
         }
+        observe_commands(&test).await?.ensure_covers(&Interface::released(KEYS_FIXTURE)?)?;
     }
     Ok(())
 }

@@ -14,7 +14,6 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
-use anyhow::Context;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use nix::sys::signal::Signal;
@@ -25,14 +24,11 @@ use tepui_tests::harness::{
     self, TestCluster, WAIT_TIMEOUT, eventually, receiver_addresses, stream_processes,
 };
 
-use super::archive::{pack, unpack};
-use super::{fixtures, previous_build, recording_dir};
-use crate::TEPUI;
+use super::power_loss::{data_path, master_address, on_each_fixture, options, record_after_power_loss, run};
+use super::previous_build;
 use crate::jobs::{DRIVER, process_state, signal};
 
 const FIXTURE: &str = "streams.gz";
-/// Depth of a sandbox below the cluster's directory.
-const SANDBOX_DEPTH: usize = 9;
 const ROWS_PER_FILE: u64 = 1_000;
 const ROWS: u64 = 3 * ROWS_PER_FILE;
 const KEYS: u64 = 7;
@@ -40,12 +36,6 @@ const WINDOW_ROWS: u64 = 1_000;
 /// Number of requests that `events` has committed, and number that it has acknowledged.
 const COMMITTED_REQUESTS: u64 = 10;
 const ACKNOWLEDGED_REQUESTS: u64 = 20;
-
-/// Returns the cluster's `data` directory as a task sees it. Stored jobs hold absolute paths, and this one is valid
-/// wherever the fixture is unpacked.
-fn data_path() -> String {
-    format!("/proc/self/cwd/{}data", "../".repeat(SANDBOX_DEPTH))
-}
 
 fn sums_job(name: &str) -> String {
     let data = data_path();
@@ -99,31 +89,10 @@ fn write_input(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn options(executable: &str) -> tepui::cluster::Options {
-    let mut options = harness::options(executable, 1, 2);
-    // So that the fixture has a snapshot, and log entries after it.
-    options.master_args.extend(["--raft-snapshot-entries", "50"].map(str::to_owned));
-    options
-}
-
-/// Runs the cluster's executable in a directory from which [`data_path`] resolves correctly.
-async fn run(test: &TestCluster, arguments: &[&str]) -> anyhow::Result<()> {
-    let dir = test.cluster.dir().join("cwd/".repeat(SANDBOX_DEPTH));
-    fs::create_dir_all(&dir)?;
-    let output = tokio::process::Command::new(test.cluster.executable())
-        .args(arguments)
-        .env("TEPUI_MASTERS", test.cluster.masters().join(","))
-        .current_dir(dir)
-        .output()
-        .await?;
-    anyhow::ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
-}
-
 async fn submit(test: &TestCluster, job: &str, flags: &[&str]) -> anyhow::Result<()> {
     let file = test.cluster.dir().join("job.toml");
     fs::write(&file, job)?;
-    run(test, &[&["submit", &file.display().to_string()], flags].concat()).await
+    run(test, &[&["submit", &file.display().to_string()], flags].concat()).await.map(drop)
 }
 
 /// Waits until a job has committed at least this many records, and returns how many.
@@ -224,34 +193,6 @@ async fn assert_exact_events(test: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `HOST:PEER_PORT/API_PORT` of the master.
-fn master_address(test: &TestCluster) -> anyhow::Result<String> {
-    let api = test.cluster.masters().remove(0);
-    let (host, api_port) = api.rsplit_once(':').context("a master has a port")?;
-    Ok(format!("{host}:{}/{api_port}", test.cluster.peer_ports()[0]))
-}
-
-/// Unpacks each fixture, lets `prepare` change it, starts the cluster and runs `check`.
-async fn on_each_fixture(
-    name: &str,
-    prepare: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
-    check: impl AsyncFn(&TestCluster) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    for fixture in fixtures(name)? {
-        let mut test = harness::prepare(options(TEPUI))?;
-        unpack(&fixture, test.cluster.dir())?;
-        prepare(&test).await?;
-        test.cluster.start_master(0)?;
-        // The log has the master's former ports, which would be passed to drivers.
-        run(&test, &["raft", "move", "1", &master_address(&test)?, "--timeout", "120secs"]).await?;
-        test.cluster.start_agent(0)?;
-        test.cluster.start_agent(1)?;
-        test.wait_for_agents(2).await?;
-        check(&test).await.with_context(|| format!("{}\n{}", fixture.display(), test.cluster.log_tails()))?;
-    }
-    Ok(())
-}
-
 async fn assert_running_jobs_resume(test: &TestCluster) -> anyhow::Result<()> {
     assert_exact_events(test).await?;
     assert_exact_sums(test, &["sums"]).await
@@ -269,7 +210,7 @@ async fn released_streams_resume_from_a_released_backup() -> anyhow::Result<()> 
         fs::remove_dir_all(cluster.master_dir(0))?;
         let master = format!("1={}", master_address(test)?);
         let work_dir = cluster.master_dir(0).display().to_string();
-        run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await
+        run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await.map(drop)
     };
     on_each_fixture(FIXTURE, restore, assert_running_jobs_resume).await
 }
@@ -321,12 +262,4 @@ async fn record() -> anyhow::Result<()> {
         current_receivers(&test, &Job::from_toml_str(&events_job(&dir.join("data").display().to_string()))?);
     fs::write(dir.join(STALE_RECEIVERS), receivers.join("\n"))?;
     record_after_power_loss(test, FIXTURE)
-}
-
-fn record_after_power_loss(mut test: TestCluster, name: &str) -> anyhow::Result<()> {
-    test.cluster.kill_master(0);
-    test.cluster.kill_agent_host(0);
-    test.cluster.kill_agent_host(1);
-    let archive = pack(test.cluster.dir(), &["master-1/raft", "agent-1/meta", "agent-2/meta", "data"])?;
-    Ok(fs::write(recording_dir()?.join(name), archive)?)
 }

@@ -1,0 +1,156 @@
+//! Storage compatibility of Flink jobs. The fixture is a cluster that lost power under `CountJob`, with the job record,
+//! the checkpoints and the release's plugin. The job resumes with that plugin, and then with the plugin of this build.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use tepui_tests::harness::{self, TestCluster, eventually};
+use tokio::process::Command;
+
+use super::interface::Interface;
+use super::power_loss::{on_each_fixture, options, record_after_power_loss, run};
+use super::previous_build;
+
+const FIXTURE: &str = "flink.gz";
+const KEYS_FIXTURE: &str = "flink-status.txt";
+/// Flink stores normalized absolute paths, so the job reaches its data and Flink through links in this directory.
+const LINKS_DIR: &str = "/tmp/tepui-flink-fixture";
+
+/// Owner of [`LINKS_DIR`].
+struct Links;
+
+impl Links {
+    fn create(engines: &Path) -> anyhow::Result<Self> {
+        fs::create_dir(LINKS_DIR)
+            .with_context(|| format!("create {LINKS_DIR}; remove it if no test is running"))?;
+        let links = Self;
+        symlink(engines.join("flink"), Path::new(LINKS_DIR).join("flink"))?;
+        Ok(links)
+    }
+
+    fn point_to(&self, test: &TestCluster) -> anyhow::Result<()> {
+        let staged = Path::new(LINKS_DIR).join("staged");
+        symlink(test.cluster.dir().join("data"), &staged)?;
+        Ok(fs::rename(staged, Path::new(LINKS_DIR).join("data"))?)
+    }
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(LINKS_DIR));
+    }
+}
+
+fn find_engines() -> Option<PathBuf> {
+    Some(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(std::env::var_os("TEPUI_ENGINES_DIR")?))
+}
+
+async fn run_in_links_dir(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.current_dir(LINKS_DIR).output().await?;
+    anyhow::ensure!(output.status.success(), "{command:?}: {output:?}");
+    Ok(())
+}
+
+async fn submit(test: &TestCluster) -> anyhow::Result<()> {
+    let line = format!(
+        "flink submit --replace --name count --flink-home flink --storage-dir data/storage --task-managers 1
+        -Djobmanager.memory.process.size=900m -Dtaskmanager.memory.process.size=1200m
+        -Dexecution.checkpointing.interval=1s data/job.jar -- {LINKS_DIR}/data/out"
+    );
+    let mut command = test.cluster.command();
+    command.args(line.split_whitespace()).env("TEPUI_CACHE_DIR", test.cluster.dir().join("cache"));
+    run_in_links_dir(&mut command).await
+}
+
+/// Returns the committed rows, in any order.
+fn read_rows(test: &TestCluster) -> anyhow::Result<Vec<String>> {
+    let mut rows = Vec::new();
+    for entry in fs::read_dir(test.cluster.dir().join("data/out"))? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("part-") {
+            rows.extend(fs::read_to_string(entry.path())?.lines().map(str::to_owned));
+        }
+    }
+    Ok(rows)
+}
+
+/// Waits for more commits than an earlier JobManager can have begun.
+async fn wait_for_progress(test: &TestCluster) -> anyhow::Result<()> {
+    let count_rows = || read_rows(test).map_or(0, |rows| rows.len());
+    for _ in 0..3 {
+        let before = count_rows();
+        eventually("more output", || async { (count_rows() > before).then_some(()) }).await?;
+    }
+    Ok(())
+}
+
+async fn observe_status(test: &TestCluster) -> anyhow::Result<Interface> {
+    let status = run(test, &["flink", "status", "count", "--output", "json"]).await?;
+    let mut interface = Interface::default();
+    interface.add_json("tepui flink status ", &serde_json::from_str(&status)?);
+    Ok(interface)
+}
+
+async fn check_resumed(test: &TestCluster) -> anyhow::Result<()> {
+    wait_for_progress(test).await?;
+
+    let operator = test.operator()?;
+    let released = operator.state_get("count", "flink.job").await?.generation();
+    submit(test).await?;
+    eventually("a job record of this build", || async {
+        let record = operator.state_get("count", "flink.job").await.ok()?;
+        (record.generation() > released).then_some(())
+    })
+    .await?;
+    wait_for_progress(test).await?;
+    observe_status(test).await?.ensure_covers(&Interface::released(KEYS_FIXTURE)?)?;
+    run(test, &["flink", "stop", "count"]).await?;
+
+    let mut rows = read_rows(test)?;
+    let format_row =
+        |number: usize| format!("{number},{},1", (number % 7..=number).step_by(7).sum::<usize>());
+    let mut expected: Vec<String> = (0..rows.len()).map(format_row).collect();
+    rows.sort();
+    expected.sort();
+    assert_eq!(rows, expected);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_flink_job_resumes_from_its_record() -> anyhow::Result<()> {
+    let Some(engines) = find_engines() else {
+        eprintln!("skipped: run .ci/engines, and set TEPUI_ENGINES_DIR to the directory that it prints");
+        return Ok(());
+    };
+    let links = Links::create(&engines)?;
+    on_each_fixture(FIXTURE, async |test| links.point_to(test), check_resumed).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a fixture into the source tree"]
+async fn record() -> anyhow::Result<()> {
+    let links = Links::create(&find_engines().context("set TEPUI_ENGINES_DIR")?)?;
+    let test = harness::start(options(&previous_build())).await?;
+    fs::create_dir(test.cluster.dir().join("data"))?;
+    links.point_to(&test)?;
+
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/engines/flink/CountJob.java");
+    run_in_links_dir(Command::new("javac").args([
+        "-proc:none",
+        "-cp",
+        "flink/lib/*",
+        "-d",
+        "classes",
+        source,
+    ]))
+    .await?;
+    run_in_links_dir(Command::new("jar").args(["cfe", "data/job.jar", "CountJob", "-C", "classes", "."]))
+        .await?;
+
+    submit(&test).await?;
+    wait_for_progress(&test).await?;
+    observe_status(&test).await?.record(KEYS_FIXTURE)?;
+    record_after_power_loss(test, FIXTURE)
+}
