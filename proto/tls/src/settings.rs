@@ -125,6 +125,14 @@ impl Tls {
         Ok(())
     }
 
+    /// Creates the settings of a server that presents a certificate of any CA to every client.
+    pub fn serving(chain_pem: &str, key_pem: &str) -> Result<Self> {
+        let own = load_certified_key(chain_pem, key_pem)?;
+        let tls = Self::new();
+        tls.update(&|settings| settings.own = Some(Arc::clone(&own)));
+        Ok(tls)
+    }
+
     /// Returns this host's certificate.
     pub fn certificate(&self) -> Option<CertificateInfo> {
         CertificateInfo::from_der(self.0.load().own.as_ref()?.cert.first()?).ok()
