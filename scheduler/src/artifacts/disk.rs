@@ -61,9 +61,7 @@ impl ArtifactDisk {
                 let entry = entry?;
                 let (name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);
                 if let Some(id) = ArtifactId::parse(&name).filter(|_| metadata.is_file()) {
-                    let copy =
-                        StoredCopy { bytes: metadata.len(), used_at: Instant::now(), verified_at: None };
-                    index.stored.insert(id, copy);
+                    index.stored.insert(id, StoredCopy::new(metadata.len(), Instant::now()));
                 } else if name.ends_with(PARTIAL_SUFFIX) {
                     fs::remove_file(entry.path())?;
                 } else {
@@ -103,14 +101,16 @@ impl ArtifactDisk {
         Some(*copy)
     }
 
-    /// Renews `ids`, and returns those that have no file of the right size. Blocks.
+    /// Renews `ids`, and returns those that have no readable file of the right size. Blocks.
     pub(super) fn renew_all(&self, ids: &BTreeSet<ArtifactId>) -> Vec<ArtifactId> {
         ids.iter().copied().filter(|id| self.renew_on_disk(*id).is_none()).collect()
     }
 
-    /// Like [`Self::renew`], but also checks that the file exists and has the right size. Blocks.
+    /// Like [`Self::renew`], but also checks that the file is readable and has the right size. Blocks.
     pub(super) fn renew_on_disk(&self, id: ArtifactId) -> Option<StoredCopy> {
-        self.renew(id).filter(|copy| fs::metadata(self.path(id)).is_ok_and(|file| file.len() == copy.bytes))
+        self.renew(id)
+            .filter(|copy| !copy.is_unreadable)
+            .filter(|copy| fs::metadata(self.path(id)).is_ok_and(|file| file.len() == copy.bytes))
     }
 
     /// Reserves room for a file. Blocks.
@@ -166,7 +166,9 @@ impl ArtifactDisk {
             fs::rename(&partial, self.path(id))?;
             File::open(&self.dir)?.sync_all()?;
             let now = Instant::now();
-            lock(&self.index).stored.insert(id, StoredCopy { bytes, used_at: now, verified_at: Some(now) });
+            lock(&self.index)
+                .stored
+                .insert(id, StoredCopy { verified_at: Some(now), ..StoredCopy::new(bytes, now) });
             Ok(())
         });
         if stored.is_err()
@@ -207,18 +209,28 @@ impl ArtifactDisk {
         let copy = lock(&self.index).stored.get(&id).copied().ok_or(ArtifactError::Missing)?;
         let file = match File::open(self.path(id)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(self.discard(id, copy, &error));
+                return Err(self.discard(id, copy));
             }
-            file => file?,
+            file => file.map_err(|error| self.mark_unreadable(id, copy, error))?,
         };
         let hasher = ArtifactHasher::default();
         Ok(ArtifactReader { disk: self.clone(), id, copy, file, hasher, remaining_bytes: copy.bytes })
     }
 
+    /// Keeps a copy that could not be read, and has it repaired: read again, or else replaced from another master.
+    fn mark_unreadable(&self, id: ArtifactId, opened: StoredCopy, cause: io::Error) -> ArtifactError {
+        if let Some(copy) = lock(&self.index).stored.get_mut(&id)
+            && copy.verified_at == opened.verified_at
+        {
+            copy.is_unreadable = true;
+        }
+        cause.into()
+    }
+
     /// Deletes a corrupt copy, unless an upload has replaced it since it was opened.
-    fn discard(&self, id: ArtifactId, opened: StoredCopy, cause: &io::Error) -> ArtifactError {
+    fn discard(&self, id: ArtifactId, opened: StoredCopy) -> ArtifactError {
         match self.remove_if(id, |copy| copy.verified_at == opened.verified_at) {
-            Ok(true) => tracing::warn!(%id, %cause, "deleted a corrupt copy of an artifact"),
+            Ok(true) => tracing::warn!(%id, "deleted a corrupt copy of an artifact"),
             Ok(false) => {}
             Err(error) => return error.into(),
         }
@@ -301,7 +313,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Reads a copy and verifies it. A corrupt copy is deleted, and its last chunk is never returned.
+/// Reads a copy and verifies it. A corrupt copy is deleted, and its last chunk is never returned. An I/O error proves
+/// nothing about the content, so it deletes nothing.
 pub(super) struct ArtifactReader {
     disk: Arc<ArtifactDisk>,
     id: ArtifactId,
@@ -314,23 +327,33 @@ pub(super) struct ArtifactReader {
 impl ArtifactReader {
     /// Returns the next chunk. An empty file has one empty chunk. Blocks.
     pub(super) fn read_chunk(&mut self) -> Result<Bytes, ArtifactError> {
-        self.read_and_verify().map_err(|cause| self.disk.discard(self.id, self.copy, &cause))
+        match self.read_and_verify() {
+            Ok(Some(chunk)) => Ok(chunk),
+            Ok(None) => Err(self.disk.discard(self.id, self.copy)),
+            Err(cause) => Err(self.disk.mark_unreadable(self.id, self.copy, cause)),
+        }
     }
 
-    fn read_and_verify(&mut self) -> io::Result<Bytes> {
+    /// Returns `None` if the file has the wrong length or SHA-256.
+    fn read_and_verify(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = vec![0; self.remaining_bytes.min(READ_STEP_BYTES) as usize];
-        self.file.read_exact(&mut chunk)?;
+        match self.file.read_exact(&mut chunk) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            result => result?,
+        }
         self.hasher.update(&chunk);
         self.remaining_bytes -= chunk.len() as u64;
+
         if self.remaining_bytes == 0 {
             if self.hasher.finish() != self.id || self.file.read(&mut [0])? != 0 {
-                return Err(io::Error::other("its SHA-256 does not match its name"));
+                return Ok(None);
             }
             if let Some(copy) = lock(&self.disk.index).stored.get_mut(&self.id) {
                 copy.verified_at = Some(Instant::now());
+                copy.is_unreadable = false;
             }
         }
-        Ok(chunk.into())
+        Ok(Some(chunk.into()))
     }
 }
 
@@ -408,6 +431,22 @@ mod tests {
             assert!(matches!(reader.read_chunk(), Err(ArtifactError::Corrupt)));
             assert_eq!((disk.renew(id).is_some(), disk.path(id).exists()), (is_replaced, is_replaced));
         }
+    }
+
+    #[test]
+    fn a_read_error_keeps_the_copy_and_asks_for_its_repair() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = open(&dir);
+        let id = insert(&disk, "abc").unwrap();
+        let ids = BTreeSet::from([id]);
+
+        let mut reader = disk.read(id).unwrap();
+        reader.file = File::options().write(true).open(disk.path(id)).unwrap();
+        assert!(matches!(reader.read_chunk(), Err(ArtifactError::Disk(_))));
+        assert_eq!(disk.renew_all(&ids), [id]);
+
+        assert_eq!(disk.read(id).unwrap().read_chunk().unwrap(), "abc");
+        assert!(disk.renew_all(&ids).is_empty());
     }
 
     #[test]

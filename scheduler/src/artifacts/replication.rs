@@ -84,8 +84,8 @@ impl ArtifactStore {
         if stored + pending >= majority {
             return Ok(Durability::Pending);
         }
-        // If this master's copy was corrupt, the client must send the content again.
-        self.disk.renew(id).ok_or(ArtifactError::Missing)?;
+        // If this master's copy is corrupt or unreadable, the client must send the content again.
+        self.disk.renew(id).filter(|copy| !copy.is_unreadable).ok_or(ArtifactError::Missing)?;
         let failures = failures.join("; ");
         Err(ArtifactError::Unavailable(format!(
             "the file is on {stored} of the {majority} masters that make a majority ({failures})"

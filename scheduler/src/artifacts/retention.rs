@@ -20,6 +20,15 @@ pub(super) struct StoredCopy {
     pub(super) used_at: Instant,
     /// When this process last found the content intact.
     pub(super) verified_at: Option<Instant>,
+    /// The last read failed. The file may still be intact, so it is kept, but it does not count as a copy.
+    pub(super) is_unreadable: bool,
+}
+
+impl StoredCopy {
+    /// Returns a copy that has not been verified.
+    pub(super) fn new(bytes: u64, used_at: Instant) -> Self {
+        Self { bytes, used_at, verified_at: None, is_unreadable: false }
+    }
 }
 
 /// The artifacts that one state of the registry refers to.
@@ -96,7 +105,7 @@ mod tests {
     fn select(copies: &[(u64, u64)], referenced: &[usize], minute: Option<u64>, low: bool) -> Vec<usize> {
         let start = Instant::now();
         let at = |minute| start + Duration::from_mins(minute);
-        let copy = |&(bytes, used): &(u64, u64)| StoredCopy { bytes, used_at: at(used), verified_at: None };
+        let copy = |&(bytes, used): &(u64, u64)| StoredCopy::new(bytes, at(used));
         let stored = (0..).map(id).zip(copies.iter().map(copy)).collect();
         let ids = referenced.iter().copied().map(id).collect();
         let limits = ArtifactLimits { total_bytes: 100, count: 10, ..ArtifactLimits::default() };
