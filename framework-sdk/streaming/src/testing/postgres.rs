@@ -21,15 +21,14 @@ pub struct Postgres {
     bin_dir: PathBuf,
     port: u16,
     process: Option<Child>,
+    pooler: Option<Child>,
 }
 
 impl Postgres {
     /// Starts a server and waits until it is ready. Returns `None` if PostgreSQL is not installed.
     pub async fn start() -> Option<Self> {
         let Some(bin_dir) = find_bin_dir() else {
-            let required = std::env::var("TEPUI_POSTGRES_REQUIRED").is_ok_and(|value| value == "1");
-            assert!(!required, "PostgreSQL is required and not installed");
-            println!("skipped: PostgreSQL is not installed");
+            report_missing("PostgreSQL");
             return None;
         };
         let dir = tempfile::tempdir().unwrap();
@@ -37,7 +36,7 @@ impl Postgres {
             std::os::unix::fs::chown(dir.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
         }
         let port = tepui_testkit::reserve_port();
-        let mut server = Self { dir, bin_dir, port, process: None };
+        let mut server = Self { dir, bin_dir, port, process: None, pooler: None };
         let output = server
             .command("initdb")
             .args([
@@ -80,9 +79,43 @@ impl Postgres {
             .stderr(log)
             .spawn();
         self.process = Some(process.unwrap());
+        self.wait_until_ready(&self.url(), "log").await;
+    }
+
+    /// Starts `pgbouncer` in transaction mode and returns its connection string, or `None` if it is not installed. It
+    /// rotates its sessions, so that consecutive transactions of a client run in different ones.
+    pub async fn start_pooler(&mut self) -> Option<String> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
+        let Some(program) = dirs.map(|dir| dir.join("pgbouncer")).find(|file| file.is_file()) else {
+            report_missing("PgBouncer");
+            return None;
+        };
+
+        let port = tepui_testkit::reserve_port();
+        let config = format!(
+            "[databases]\npostgres = {}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+             unix_socket_dir =\nauth_type = any\npool_mode = transaction\nserver_round_robin = 1\n",
+            self.url()
+        );
+        self.write_file("pooler.ini", &config);
+        let log = File::create(self.dir.path().join("pooler.log")).unwrap();
+        self.pooler = Some(self.unprivileged_command(&program).arg("data/pooler.ini").stderr(log).spawn().unwrap());
+        let url = format!("host=127.0.0.1 port={port} user=tepui dbname=postgres");
+        self.wait_until_ready(&url, "pooler.log").await;
+
+        // Overlapping transactions make it open two sessions.
+        let (client, _connection) = connect(&url).await.unwrap();
+        client.batch_execute("BEGIN").await.unwrap();
+        Self::query(&url, "SELECT 1").await;
+        client.batch_execute("COMMIT").await.unwrap();
+        Some(url)
+    }
+
+    async fn wait_until_ready(&self, url: &str, log_name: &str) {
         let start = std::time::Instant::now();
-        while let Err(error) = connect(&self.url()).await {
-            let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
+        while let Err(error) = connect(url).await {
+            let log = std::fs::read_to_string(self.dir.path().join(log_name)).unwrap();
             assert!(start.elapsed() < START_TIMEOUT, "{error}: {log}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -133,8 +166,14 @@ impl Postgres {
         }
     }
 
-    // The server does not run as root, and must not outlive a killed test.
     fn command(&self, program: &str) -> Command {
+        let mut command = self.unprivileged_command(&self.bin_dir.join(program));
+        command.arg("-D").arg(self.dir.path().join("data"));
+        command
+    }
+
+    // A server does not run as root, and must not outlive a killed test.
+    fn unprivileged_command(&self, program: &Path) -> Command {
         let mut command = Command::new("setpriv");
         command.arg("--pdeathsig=QUIT");
         if let Some(user) = unprivileged_user() {
@@ -144,16 +183,25 @@ impl Postgres {
                 "--clear-groups".into(),
             ]);
         }
-        command.arg(self.bin_dir.join(program)).arg("-D").arg(self.dir.path().join("data"));
-        command.current_dir(self.dir.path());
+        command.arg(program).current_dir(self.dir.path());
         command
     }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
+        if let Some(mut pooler) = self.pooler.take() {
+            pooler.kill().unwrap();
+            pooler.wait().unwrap();
+        }
         self.stop();
     }
+}
+
+fn report_missing(program: &str) {
+    let required = std::env::var("TEPUI_POSTGRES_REQUIRED").is_ok_and(|value| value == "1");
+    assert!(!required, "{program} is required and not installed");
+    println!("skipped: {program} is not installed");
 }
 
 async fn connect(url: &str) -> Result<(Client, JoinSet<()>), tokio_postgres::Error> {

@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use toml::Value;
 
 use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::job::{Job, SinkTarget, edit};
 use crate::local::{MemoryRegister, run_generation};
 use crate::register::Register;
+use crate::sink::PublishError;
 use crate::sink::files::FileSink;
 use crate::sink::postgres::PostgresPublisher;
 use crate::storage::Disk;
@@ -208,6 +211,87 @@ async fn two_drivers_that_publish_the_same_batch_at_once_have_one_effect() {
         assert!(old_driver.load(&register).await.unwrap().is_none());
     }
     assert_eq!(Server::query(&server.url(), "SELECT count(*) FROM rows").await, [["1000"]]);
+}
+
+/// Stages a first batch of 50 rows, and returns its register and the publishers of two drivers.
+fn stage_first_batch(job: &Job) -> (Register, [PostgresPublisher; 2]) {
+    let SinkTarget::Postgres(target) = &job.sink.target else { panic!("unexpected sink kind") };
+    let sink = FileSink::new(job, Disk::VOLATILE);
+    sink.prepare().unwrap();
+
+    let rows = vec![vec![value::Value::Null; 5]; 50];
+    let mut register = Register::initial(job);
+    register.committed.batch = 1;
+    register.committed.outputs = vec![sink.stage(1, 1, 0, &rows).unwrap().unwrap()];
+    (register, std::array::from_fn(|_| PostgresPublisher::new(job, target, sink.staging().to_owned(), true)))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_behind_a_transaction_pooler_are_exact_and_leave_no_session_state() {
+    let Some(mut server) = Server::start().await else { return };
+    let Some(url) = server.start_pooler().await else { return };
+    let appending = Fixture::new(100);
+    let upserting = Fixture::new(100);
+    // `line` is also the name of a built-in type.
+    let keyed = [("name", text("keyed")), ("sink.table", text("line")), ("sink.key", texts(&["k"]))];
+
+    tokio::try_join!(Box::pin(appending.run(&url, &[])), Box::pin(upserting.run(&url, &keyed))).unwrap();
+    assert_eq!(Server::query(&url, "SELECT count(*), count(DISTINCT n) FROM rows").await, [["100", "100"]]);
+    assert_eq!(Server::query(&url, "SELECT n FROM line ORDER BY n").await, [["97"], ["98"], ["99"]]);
+
+    // A pooler that tracks prepared statements keeps them under names of its own.
+    let leftovers = "SELECT relname::text FROM pg_class WHERE relpersistence = 't' \
+                     UNION SELECT name FROM pg_prepared_statements WHERE name NOT LIKE 'PGBOUNCER%' \
+                     UNION SELECT name FROM pg_settings WHERE source = 'session' AND name <> 'application_name'";
+    for _session in 0..2 {
+        assert_eq!(Server::query(&url, leftovers).await.concat().join(", "), "");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_driver_blocks_neither_its_successor_nor_a_change_of_the_table() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let fixture = Fixture::new(0);
+    let job = fixture.job(&url, &[("sink.table", text(r"it's\"))]);
+    let (mut register, [mut silent, mut successor]) = stage_first_batch(&job);
+
+    register.committed.outputs[0].rows += 1;
+    let error = silent.load(&register).await.err();
+    assert!(format!("{error:?}").contains("50 of the 51 rows"), "{error:?}");
+    register.committed.outputs[0].rows -= 1;
+
+    let _open = silent.load(&register).await.unwrap().unwrap();
+    Server::query(&url, r#"BEGIN; LOCK "it's\", tepui_stream_commit NOWAIT; COMMIT"#).await;
+    successor.load(&register).await.unwrap().unwrap().apply().await.unwrap();
+    assert_eq!(Server::query(&url, r#"SELECT count(*) FROM "it's\""#).await, [["50"]]);
+}
+
+#[tokio::test]
+async fn a_server_process_that_hangs_is_abandoned() {
+    let Some(server) = Server::start().await else { return };
+    let url = server.url();
+    let fixture = Fixture::new(0);
+    let (register, [mut publisher, _]) = stage_first_batch(&fixture.job(&url, &[]));
+    let loaded = publisher.load(&register).await.unwrap().unwrap();
+
+    // The process must have finished its last command, or it could stop inside a critical section.
+    let find = "SELECT pid FROM pg_stat_activity WHERE application_name = 'tepui' AND wait_event = 'ClientRead'";
+    let backend = loop {
+        if let Some(row) = Server::query(&url, find).await.pop() {
+            break Pid::from_raw(row[0].parse().unwrap());
+        }
+    };
+    kill(backend, Signal::SIGSTOP).unwrap();
+    tokio::time::pause();
+    let result = tokio::time::timeout(Duration::from_secs(600), loaded.apply()).await;
+    tokio::time::resume();
+    let retried = async { publisher.load(&register).await?.unwrap().apply().await }.await;
+    kill(backend, Signal::SIGCONT).unwrap();
+
+    assert!(matches!(result, Ok(Err(PublishError::Transient(_)))), "{result:?}");
+    retried.unwrap();
+    assert_eq!(Server::query(&url, "SELECT count(*) FROM rows").await, [["50"]]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -48,6 +48,8 @@ fn classify_db_error(db_error: &DbError) -> PublishError {
 /// starting, stopping, full or read-only.
 fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
     match (code, code.get(..2)?) {
+        // Another client of a pooler has left a prepared statement behind. The next attempt uses another name.
+        ("42P05", _) => None,
         // No unique index over these columns.
         ("42P10", _) => Some("sink.key"),
         // In the temporary table, only the key columns are NOT NULL.

@@ -1,17 +1,20 @@
 //! The exactly-once PostgreSQL sink.
 //!
 //! ```text
-//! staged files ── COPY ──▶ temporary table ── one statement ──▶ table + marker N-1 → N
+//! BEGIN ── COPY of the staged files ──▶ temporary table ── one message ──▶ table + marker N-1 → N, COMMIT
 //! ```
 //!
 //! The commit marker is the job's row in `tepui_stream_commit`. The statement that inserts batch N also advances the
 //! marker from N-1 to N, and inserts nothing if the marker is not N-1. So a batch takes effect once, however many
-//! drivers publish it, in sequence or concurrently. A paused driver holds no locks, because no transaction spans two of
-//! its messages.
+//! drivers publish it, in sequence or concurrently. Two invariants hold:
+//!
+//! - No setting, table or prepared statement outlives its transaction, so a pooler may run each one in another session.
+//! - A message that locks the marker or the target also commits. The server reads a message whole before it runs it, so
+//!   a driver that pauses or loses power holds neither lock. That rules out parameters, which take several messages.
 //!
 //! ```text
 //! publisher.rs  publishes one batch
-//! session.rs    connection setup; tls.rs: its TLS configuration
+//! session.rs    connection setup and timeouts; tls.rs: its TLS configuration
 //! sql.rs        the SQL statements of a job
 //! error.rs      server errors → transient, or the job file key at fault
 //! ```

@@ -5,36 +5,38 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::SinkExt as _;
-use tokio::time::timeout;
-use tokio_postgres::Client;
 
-use super::session::Session;
+use super::session::{RESPONSE_TIMEOUT, Session, await_response};
 use super::sql::{self, Statements};
 use crate::job::{Job, PostgresTable, SinkTarget};
-use crate::register::{OutputFile, Register};
+use crate::register::Register;
 use crate::sink::PublishError;
 use crate::sink::staged::StagedReader;
 use crate::storage::StorageLocation;
 
 /// Timeout for connecting and preparing a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_APPLY_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Publishes committed batches to one table.
 pub(crate) struct PostgresPublisher {
     target: PostgresTable,
     staging: StorageLocation,
     statements: Statements,
+    /// A session outside a transaction. One that has failed is never put back: closing it rolls back.
     session: Option<Session>,
+    /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
+    /// like one that hangs.
+    apply_timeout: Duration,
     /// False only in negative-control tests.
     uses_marker: bool,
 }
 
-/// A batch that is loaded into a connection's temporary table but not yet applied. Only that connection can apply it.
+/// A batch that is loaded into the temporary table of an open transaction. Dropping it rolls back.
 pub(crate) struct LoadedBatch<'a> {
-    client: &'a Client,
-    statements: &'a Statements,
+    publisher: &'a mut PostgresPublisher,
+    session: Session,
     register: &'a Register,
-    uses_marker: bool,
 }
 
 impl PostgresPublisher {
@@ -45,7 +47,7 @@ impl PostgresPublisher {
         uses_marker: bool,
     ) -> Self {
         let statements = Statements::new(target, &job.output_columns(), uses_marker);
-        Self { target: target.clone(), staging, statements, session: None, uses_marker }
+        Self { target: target.clone(), staging, statements, session: None, apply_timeout: RESPONSE_TIMEOUT, uses_marker }
     }
 
     /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
@@ -56,37 +58,93 @@ impl PostgresPublisher {
         &'a mut self,
         register: &'a Register,
     ) -> Result<Option<LoadedBatch<'a>>, PublishError> {
-        let session = match self.session.take().filter(|session| !session.client.is_closed()) {
-            Some(session) => session,
-            // Some proxies accept a connection and then never respond.
-            None => timeout(OPEN_TIMEOUT, Session::open(&self.target, &self.statements)).await.map_err(
-                |_| PublishError::Transient(format!("the server did not respond within {OPEN_TIMEOUT:?}")),
-            )??,
-        };
-        let client = &self.session.insert(session).client;
-        let is_published =
-            async || Ok::<_, PublishError>(self.uses_marker && is_published(client, register).await?);
-        if is_published().await? {
+        if self.uses_marker && self.is_published(register).await? {
             return Ok(None);
         }
-        let copied =
-            copy_files(client, &self.statements.copy, &self.staging, &register.committed.outputs).await;
-        if let Err(error) = copied {
-            // Another driver may have published the batch and removed the staged files in the meantime.
-            return if is_published().await? { Ok(None) } else { Err(error) };
+
+        let session = self.take_session().await?;
+        let Err(error) = self.copy_rows(&session, register).await else {
+            return Ok(Some(LoadedBatch { publisher: self, session, register }));
+        };
+        drop(session);
+
+        // Another driver may have published the batch and removed the staged files in the meantime.
+        if matches!(error, PublishError::Permanent(_)) && self.uses_marker && self.is_published(register).await? {
+            return Ok(None);
         }
-        let uses_marker = self.uses_marker;
-        Ok(Some(LoadedBatch { client, statements: &self.statements, register, uses_marker }))
+        Err(error)
+    }
+
+    async fn take_session(&mut self) -> Result<Session, PublishError> {
+        match self.session.take().filter(|session| !session.client.is_closed()) {
+            Some(session) => Ok(session),
+            // Some proxies accept a connection and then never respond.
+            None => await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements))).await?,
+        }
+    }
+
+    /// Reads the marker and returns whether the last committed batch has been applied.
+    async fn is_published(&mut self, register: &Register) -> Result<bool, PublishError> {
+        let session = self.take_session().await?;
+        let row = session.run_transaction(&sql::select_marker(register)).await?;
+        self.session = Some(session);
+
+        let marker = row.as_ref().and_then(|row| Some((row.get(0)?, row.get(1)?.parse().ok()?)));
+        check_marker(marker, register)
+    }
+
+    /// Begins the transaction of a batch that has output, and fills its temporary table.
+    async fn copy_rows(&self, session: &Session, register: &Register) -> Result<(), PublishError> {
+        if register.committed.outputs.is_empty() {
+            return Ok(());
+        }
+        let client = &session.client;
+        let begin = self.statements.begin_batch(&session.row_type);
+        await_response(RESPONSE_TIMEOUT, client.batch_execute(&begin)).await??;
+
+        // The library copies only through a named statement. It is closed on return, within the transaction.
+        let statement = await_response(RESPONSE_TIMEOUT, client.prepare(&self.statements.copy)).await??;
+        let mut copy = pin!(await_response(RESPONSE_TIMEOUT, client.copy_in::<_, Bytes>(&statement)).await??);
+        for file in &register.committed.outputs {
+            let mut staged = StagedReader::open(&self.staging, file).await?;
+            while let Some(chunk) = staged.next().await? {
+                await_response(RESPONSE_TIMEOUT, copy.send(chunk)).await??;
+            }
+        }
+
+        let copied = await_response(RESPONSE_TIMEOUT, copy.finish()).await??;
+        let expected = count_rows(register);
+        if copied != expected {
+            let message = format!(
+                "the server received {copied} of the {expected} rows of batch {}, so none was inserted; check any \
+                 proxy in front of it",
+                register.committed.batch
+            );
+            return Err(PublishError::permanent("sink.url", message));
+        }
+        Ok(())
     }
 }
 
 impl LoadedBatch<'_> {
     /// Applies the batch, unless another driver has done so in the meantime.
     pub(crate) async fn apply(self) -> Result<(), PublishError> {
-        let register = self.register;
-        let batch = to_bigint(register.committed.batch);
-        self.client.execute(&self.statements.apply, &[&register.job, &register.run(), &batch]).await?;
-        if !self.uses_marker || is_published(self.client, register).await? {
+        let Self { publisher, session, register } = self;
+        let rows = count_rows(register);
+        let commit = publisher.statements.commit_batch(register, rows);
+
+        let limit = publisher.apply_timeout + Duration::from_millis(rows);
+        match await_response(limit, session.client.batch_execute(&commit)).await {
+            Ok(response) => response?,
+            Err(timed_out) => {
+                publisher.apply_timeout = (publisher.apply_timeout * 2).min(MAX_APPLY_TIMEOUT);
+                return Err(timed_out);
+            }
+        }
+        publisher.apply_timeout = RESPONSE_TIMEOUT;
+        publisher.session = Some(session);
+
+        if !publisher.uses_marker || publisher.is_published(register).await? {
             return Ok(());
         }
         Err(PublishError::Transient("the commit marker did not advance".to_owned()))
@@ -109,27 +167,25 @@ pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
     table.key.iter().filter(reaches_sink).filter_map(index_of).collect()
 }
 
-/// Reads the marker and returns whether the last committed batch has been applied.
-async fn is_published(client: &Client, register: &Register) -> Result<bool, PublishError> {
-    let (job, run, batch) = (&register.job, register.run(), to_bigint(register.committed.batch));
-    if batch <= 1 {
-        client.execute(sql::INSERT_MARKER, &[job, &run]).await?;
-    }
+/// Returns whether a marker, which is a run and a batch, covers the last committed batch.
+fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<bool, PublishError> {
+    let job = &register.job;
+    let batch = register.committed.batch;
     let inconsistent = |detail: String| {
-        let advice = "to start from scratch, submit the job with a new `name` and a new `checkpoint.path`";
+        let advice = "to start from scratch, submit the job with a new `name`, and a new `checkpoint.path` if it has one";
         Err(PublishError::permanent(
             "sink.url",
             format!("marker table {} {detail}; {advice}", sql::MARKER_TABLE),
         ))
     };
-    let Some(row) = client.query_opt(sql::SELECT_MARKER, &[job]).await? else {
+    
+    let Some((run, marked)) = marker else {
         return inconsistent(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
     };
-    let (found, marked): (String, i64) = (row.get(0), row.get(1));
-    if found != run {
+    if run != register.run() {
         return inconsistent(format!("has a row of a different job named `{job}`"));
     }
-    if marked < batch - 1 {
+    if marked + 1 < batch {
         return inconsistent(format!(
             "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
         ));
@@ -137,28 +193,6 @@ async fn is_published(client: &Client, register: &Register) -> Result<bool, Publ
     Ok(marked >= batch)
 }
 
-async fn copy_files(
-    client: &Client,
-    statement: &str,
-    staging: &StorageLocation,
-    files: &[OutputFile],
-) -> Result<(), PublishError> {
-    client.batch_execute(sql::TRUNCATE_TEMP_TABLE).await?;
-    if files.is_empty() {
-        return Ok(());
-    }
-    // Dropping the COPY before it finishes rolls it back.
-    let mut copy = pin!(client.copy_in::<_, Bytes>(statement).await?);
-    for file in files {
-        let mut staged = StagedReader::open(staging, file).await?;
-        while let Some(chunk) = staged.next().await? {
-            copy.send(chunk).await?;
-        }
-    }
-    copy.finish().await?;
-    Ok(())
-}
-
-fn to_bigint(batch: u64) -> i64 {
-    i64::try_from(batch).unwrap_or(i64::MAX)
+fn count_rows(register: &Register) -> u64 {
+    register.committed.outputs.iter().map(|file| file.rows).sum()
 }

@@ -1,11 +1,14 @@
 //! PostgreSQL session setup: connects, creates missing tables, and checks that the target has the job's columns.
+//!
+//! TCP keepalives detect a host that has vanished. A server that hangs, or that has vanished behind a pooler, is
+//! detected by a timeout on every response.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Config, Error};
+use tokio_postgres::{Client, Config, Error, SimpleQueryMessage, SimpleQueryRow};
 
 use super::sql::{self, Statements};
 use super::tls::{TlsConnector, find_tls_error};
@@ -13,14 +16,19 @@ use crate::job::{PostgresTable, SslMode, load_password, sink_password_key};
 use crate::sink::PublishError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// TCP user timeout and keepalive idle time, to detect a vanished server.
-const TCP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the server's host may leave data or keepalives unacknowledged.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Longer than the lock timeout, whose error is more informative.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Advisory lock key that keeps concurrent drivers from creating the same table twice.
 const CREATE_TABLES_LOCK: i64 = 0x7465_7075_6931;
 
 /// A connection, closed on drop.
 pub(super) struct Session {
     pub(super) client: Client,
+    /// The name of the target's row type, as the server quotes it.
+    pub(super) row_type: String,
     _connection: JoinSet<()>,
 }
 
@@ -31,7 +39,10 @@ impl Session {
             server.connect_timeout(CONNECT_TIMEOUT);
         }
         if server.get_tcp_user_timeout().is_none() {
-            server.tcp_user_timeout(TCP_TIMEOUT).keepalives_idle(TCP_TIMEOUT);
+            server.tcp_user_timeout(TCP_TIMEOUT).keepalives_idle(KEEPALIVE_INTERVAL);
+        }
+        if server.get_keepalives_interval().is_none() {
+            server.keepalives_interval(KEEPALIVE_INTERVAL);
         }
         if server.get_application_name().is_none() {
             server.application_name("tepui");
@@ -42,11 +53,31 @@ impl Session {
                 .map_err(|error| PublishError::permanent(sink_password_key(path), error.to_string()))?;
             server.password(password);
         }
-        let session = Self::negotiate(server, target).await?;
-        session.client.batch_execute(sql::CONFIGURE_SESSION).await?;
+
+        let mut session = Self::negotiate(server, target).await?;
         session.create_tables(statements).await?;
-        session.client.batch_execute(&statements.create_temp_table).await?;
+
+        let described = session.run_transaction(&statements.describe_table).await?;
+        let Some(row_type) = described.as_ref().and_then(|row| row.get(0)) else {
+            return Err(PublishError::Transient(format!("table {} is being replaced", statements.table)));
+        };
+        row_type.clone_into(&mut session.row_type);
         Ok(session)
+    }
+
+    /// Runs statements as one transaction in one message, and returns the row of the last query, if it has one. After
+    /// an error, the session must be dropped.
+    pub(super) async fn run_transaction(&self, statements: &str) -> Result<Option<SimpleQueryRow>, PublishError> {
+        let text = sql::wrap_in_transaction(statements);
+        let mut last_row = None;
+        for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(&text)).await?? {
+            match message {
+                SimpleQueryMessage::RowDescription(_) => last_row = None,
+                SimpleQueryMessage::Row(row) => last_row = Some(row),
+                _ => {}
+            }
+        }
+        Ok(last_row)
     }
 
     /// Connects with or without TLS, in the order in which libpq tries them.
@@ -84,7 +115,7 @@ impl Session {
         let mut running = JoinSet::new();
         // The connection's error can be ignored: the statement in progress reports it too.
         running.spawn(async move { drop(connection.await) });
-        Ok(Self { client, _connection: running })
+        Ok(Self { client, row_type: String::new(), _connection: running })
     }
 
     async fn create_tables(&self, statements: &Statements) -> Result<(), PublishError> {
@@ -95,13 +126,17 @@ impl Session {
         for (table, create) in wanted {
             let Some(create) = create else { continue };
             // Check first, so that the CREATE privilege is needed only if the table is missing.
-            let row = self.client.query_one("SELECT to_regclass($1) IS NULL", &[&table]).await?;
-            if row.get(0) {
-                // One message is one transaction, so a driver that pauses here does not keep holding the lock.
-                let text = format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}");
-                self.client.batch_execute(&text).await?;
+            let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
+            if self.run_transaction(&find).await?.is_none() {
+                self.run_transaction(&format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}")).await?;
             }
         }
         Ok(())
     }
+}
+
+/// Waits for a response of the server, for at most `limit`.
+pub(super) async fn await_response<T>(limit: Duration, response: impl Future<Output = T>) -> Result<T, PublishError> {
+    let timed_out = |_| PublishError::Transient(format!("the server did not respond within {} s", limit.as_secs()));
+    tokio::time::timeout(limit, response).await.map_err(timed_out)
 }
