@@ -25,6 +25,11 @@ public final class CountJob {
 
     public static void main(String[] args) throws Exception {
         String output = args[0];
+        // Fail point: a program that prints its usage, or logs an exception, and returns.
+        if (new File(output + ".return-early").delete()) {
+            return;
+        }
+
         long count = args.length > 1 ? Long.parseLong(args[1]) : Long.MAX_VALUE;
         var environment = StreamExecutionEnvironment.getExecutionEnvironment();
         var numbers = new DataGeneratorSource<Long>(n -> n, count, RateLimiterStrategy.perSecond(50), Types.LONG);

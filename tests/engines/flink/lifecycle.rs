@@ -57,6 +57,30 @@ async fn a_killed_replaced_or_failed_job_resumes_where_it_was() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long; run by .ci/full engines"]
+async fn a_program_that_returns_without_its_job_keeps_the_checkpoint() -> Result<()> {
+    harness::run(Engine::Flink, async |cluster| {
+        job::build_jar(cluster, "CountJob").await?;
+        cluster.allow_failures(NAME);
+        job::submit_count(cluster, &[]).await?;
+        wait_for_progress(cluster, 1).await?;
+
+        job::arm(cluster, "return-early")?;
+        cluster.kill_driver(NAME).await?;
+        job::expect_failure(cluster, &["had not finished"]).await?;
+
+        job::arm(cluster, "return-early")?;
+        job::submit_count(cluster, &[]).await?;
+        job::expect_failure(cluster, &["without starting a streaming job"]).await?;
+
+        job::submit_count(cluster, &[]).await?;
+        wait_for_progress(cluster, 1).await?;
+        job::stop(cluster, &[]).await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long; run by .ci/full engines"]
 async fn a_stop_that_a_kill_interrupts_is_completed_without_duplicates() -> Result<()> {
     harness::run(Engine::Flink, async |cluster| {
         job::build_jar(cluster, "CountJob").await?;

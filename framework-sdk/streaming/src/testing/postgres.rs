@@ -100,7 +100,8 @@ impl Postgres {
         );
         self.write_file("pooler.ini", &config);
         let log = File::create(self.dir.path().join("pooler.log")).unwrap();
-        self.pooler = Some(self.unprivileged_command(&program).arg("data/pooler.ini").stderr(log).spawn().unwrap());
+        self.pooler =
+            Some(self.unprivileged_command(&program).arg("data/pooler.ini").stderr(log).spawn().unwrap());
         let url = format!("host=127.0.0.1 port={port} user=tepui dbname=postgres");
         self.wait_until_ready(&url, "pooler.log").await;
 

@@ -276,7 +276,8 @@ async fn a_server_process_that_hangs_is_abandoned() {
     let loaded = publisher.load(&register).await.unwrap().unwrap();
 
     // The process must have finished its last command, or it could stop inside a critical section.
-    let find = "SELECT pid FROM pg_stat_activity WHERE application_name = 'tepui' AND wait_event = 'ClientRead'";
+    let find =
+        "SELECT pid FROM pg_stat_activity WHERE application_name = 'tepui' AND wait_event = 'ClientRead'";
     let backend = loop {
         if let Some(row) = Server::query(&url, find).await.pop() {
             break Pid::from_raw(row[0].parse().unwrap());

@@ -47,7 +47,14 @@ impl PostgresPublisher {
         uses_marker: bool,
     ) -> Self {
         let statements = Statements::new(target, &job.output_columns(), uses_marker);
-        Self { target: target.clone(), staging, statements, session: None, apply_timeout: RESPONSE_TIMEOUT, uses_marker }
+        Self {
+            target: target.clone(),
+            staging,
+            statements,
+            session: None,
+            apply_timeout: RESPONSE_TIMEOUT,
+            uses_marker,
+        }
     }
 
     /// Copies the last committed batch into the temporary table. Returns `None` if the batch is already published.
@@ -69,7 +76,10 @@ impl PostgresPublisher {
         drop(session);
 
         // Another driver may have published the batch and removed the staged files in the meantime.
-        if matches!(error, PublishError::Permanent(_)) && self.uses_marker && self.is_published(register).await? {
+        if matches!(error, PublishError::Permanent(_))
+            && self.uses_marker
+            && self.is_published(register).await?
+        {
             return Ok(None);
         }
         Err(error)
@@ -79,7 +89,9 @@ impl PostgresPublisher {
         match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => Ok(session),
             // Some proxies accept a connection and then never respond.
-            None => await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements))).await?,
+            None => {
+                await_response(OPEN_TIMEOUT, Box::pin(Session::open(&self.target, &self.statements))).await?
+            }
         }
     }
 
@@ -178,7 +190,7 @@ fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<bool
             format!("marker table {} {detail}; {advice}", sql::MARKER_TABLE),
         ))
     };
-    
+
     let Some((run, marked)) = marker else {
         return inconsistent(format!("has no row for job `{job}`, which is about to publish batch {batch}"));
     };

@@ -67,7 +67,10 @@ impl Session {
 
     /// Runs statements as one transaction in one message, and returns the row of the last query, if it has one. After
     /// an error, the session must be dropped.
-    pub(super) async fn run_transaction(&self, statements: &str) -> Result<Option<SimpleQueryRow>, PublishError> {
+    pub(super) async fn run_transaction(
+        &self,
+        statements: &str,
+    ) -> Result<Option<SimpleQueryRow>, PublishError> {
         let text = sql::wrap_in_transaction(statements);
         let mut last_row = None;
         for message in await_response(RESPONSE_TIMEOUT, self.client.simple_query(&text)).await?? {
@@ -128,7 +131,10 @@ impl Session {
             // Check first, so that the CREATE privilege is needed only if the table is missing.
             let find = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", sql::literal(table));
             if self.run_transaction(&find).await?.is_none() {
-                self.run_transaction(&format!("SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}")).await?;
+                self.run_transaction(&format!(
+                    "SELECT pg_advisory_xact_lock({CREATE_TABLES_LOCK}); {create}"
+                ))
+                .await?;
             }
         }
         Ok(())
@@ -136,7 +142,11 @@ impl Session {
 }
 
 /// Waits for a response of the server, for at most `limit`.
-pub(super) async fn await_response<T>(limit: Duration, response: impl Future<Output = T>) -> Result<T, PublishError> {
-    let timed_out = |_| PublishError::Transient(format!("the server did not respond within {} s", limit.as_secs()));
+pub(super) async fn await_response<T>(
+    limit: Duration,
+    response: impl Future<Output = T>,
+) -> Result<T, PublishError> {
+    let timed_out =
+        |_| PublishError::Transient(format!("the server did not respond within {} s", limit.as_secs()));
     tokio::time::timeout(limit, response).await.map_err(timed_out)
 }

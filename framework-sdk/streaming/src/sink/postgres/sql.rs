@@ -121,7 +121,9 @@ pub(super) fn select_marker(register: &Register) -> String {
     }
 
     let run = literal(register.run());
-    format!("INSERT INTO {MARKER_TABLE} (job, run, batch) VALUES ({job}, {run}, 0) ON CONFLICT (job) DO NOTHING; {select}")
+    format!(
+        "INSERT INTO {MARKER_TABLE} (job, run, batch) VALUES ({job}, {run}, 0) ON CONFLICT (job) DO NOTHING; {select}"
+    )
 }
 
 /// Returns a string constant whose meaning does not depend on `standard_conforming_strings`.

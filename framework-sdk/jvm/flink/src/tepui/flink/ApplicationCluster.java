@@ -2,9 +2,13 @@ package tepui.flink;
 
 import java.io.File;
 import java.io.IOException;
+import java.util.HashSet;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import org.apache.flink.api.common.ApplicationState;
+import org.apache.flink.api.common.JobID;
+import org.apache.flink.api.common.JobStatus;
 import org.apache.flink.client.deployment.application.ApplicationClusterEntryPoint;
 import org.apache.flink.client.deployment.application.ApplicationDispatcherLeaderProcessFactoryFactory;
 import org.apache.flink.client.program.PackagedProgram;
@@ -26,6 +30,7 @@ import org.apache.flink.runtime.entrypoint.component.DefaultDispatcherResourceMa
 import org.apache.flink.runtime.entrypoint.component.DispatcherResourceManagerComponentFactory;
 import org.apache.flink.runtime.highavailability.HighAvailabilityServices;
 import org.apache.flink.runtime.jobgraph.JobType;
+import org.apache.flink.runtime.jobmaster.JobResult;
 import org.apache.flink.runtime.resourcemanager.StandaloneResourceManagerFactory;
 import org.apache.flink.runtime.rest.ApplicationRestEndpointFactory;
 import org.apache.flink.runtime.rpc.RpcSystemUtils;
@@ -115,11 +120,13 @@ final class ApplicationCluster extends ApplicationClusterEntryPoint {
     }
 
     /** Flink rejects a batch job in reactive mode, and the type of a job is known only once the program submits it. */
-    private static JobManagerRunnerFactory createRunnerFactory() {
+    private JobManagerRunnerFactory createRunnerFactory() {
         return (plan, configuration, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp) -> {
             Configuration settings = new Configuration(configuration);
             if (plan.getJobType() == JobType.BATCH) {
                 settings.removeConfig(JobManagerOptions.SCHEDULER_MODE);
+            } else {
+                record.setStateOwner(plan.getJobID());
             }
             return JobMasterServiceLeadershipRunnerFactory.INSTANCE.createJobManagerRunner(
                     plan, settings, rpc, ha, heartbeats, shared, metrics, errors, enrichers, listener, timestamp);
@@ -128,7 +135,7 @@ final class ApplicationCluster extends ApplicationClusterEntryPoint {
 
     private void recordEnd(ArchivedApplication application) throws IOException {
         if (application.getApplicationStatus() == ApplicationState.FINISHED) {
-            record.succeed();
+            record.complete(listFinishedJobs(application));
         } else if (application.getApplicationStatus() == ApplicationState.CANCELED) {
             record.end(JobRecord.State.CANCELED, null);
         } else {
@@ -137,6 +144,23 @@ final class ApplicationCluster extends ApplicationClusterEntryPoint {
                     .map(entry -> Exit.describe(entry.getException().deserializeError(getClass().getClassLoader())))
                     .orElse("see the JobManager's log"));
         }
+    }
+
+    /** Returns the jobs that finished in this generation or in an earlier one. */
+    private Set<JobID> listFinishedJobs(ArchivedApplication application) throws IOException {
+        Set<JobID> finished = new HashSet<>();
+        application.getJobs().forEach((id, job) -> {
+            if (job.getArchivedExecutionGraph().getState() == JobStatus.FINISHED) {
+                finished.add(id);
+            }
+        });
+
+        for (JobResult result : new RegisterJobResults(store, record.run(), Runnable::run).getDirtyResults()) {
+            if (result.getJobStatus().orElse(null) == JobStatus.FINISHED) {
+                finished.add(result.getJobId());
+            }
+        }
+        return finished;
     }
 
     /**

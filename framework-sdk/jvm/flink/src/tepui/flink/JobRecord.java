@@ -4,8 +4,10 @@ import java.io.DataInputStream;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Set;
 import java.util.UUID;
 import java.util.function.Predicate;
+import org.apache.flink.api.common.JobID;
 import org.apache.flink.core.fs.FileStatus;
 import org.apache.flink.core.fs.FileSystem;
 import org.apache.flink.core.fs.Path;
@@ -143,13 +145,30 @@ final class JobRecord {
         store.update(KEY, record -> record.with("stop", null).with("stop_error", cause));
     }
 
-    /** Records that the application succeeded: it was stopped if there is a savepoint, or else finished. */
-    synchronized void succeed() throws IOException {
+    /** Records that a streaming job is starting. It restores the run's state, which a batch job would ignore. */
+    void setStateOwner(JobID job) {
+        set("state_owner", job.toHexString());
+    }
+
+    /**
+     * Records the end of an application whose {@code main} has returned. Flink counts that as a success even if no job
+     * ran, but only the end of the job that owns the state makes that state obsolete.
+     */
+    synchronized void complete(Set<JobID> finishedJobs) throws IOException {
         String savepoint = findStopSavepoint();
+        String owner = get("state_owner").string(null);
         if (savepoint != null) {
             set("restore", savepoint);
+            end(State.STOPPED, null);
+        } else if (owner != null && !finishedJobs.contains(JobID.fromHexString(owner))) {
+            end(State.FAILED, "the program returned although its streaming job had not finished; "
+                    + "see `tepui logs` for the reason, and submit it again to resume");
+        } else if (owner == null && findCheckpoint() != null) {
+            end(State.FAILED, "the program returned without starting a streaming job, so the earlier state is kept; "
+                    + "check its arguments and `tepui logs`, or submit it with --fresh if it does not need that state");
+        } else {
+            end(State.FINISHED, null);
         }
-        end(savepoint == null ? State.FINISHED : State.STOPPED, null);
     }
 
     /** Records how the run ended, unless it already has. The cause may be null. */

@@ -10,6 +10,7 @@ import java.util.Set;
 import java.util.TreeMap;
 import java.util.function.UnaryOperator;
 import java.util.stream.Collectors;
+import org.apache.flink.api.common.JobID;
 import org.apache.flink.core.fs.Path;
 import org.apache.flink.util.FileUtils;
 import tepui.client.Check;
@@ -61,6 +62,8 @@ public final class RecoveryTest {
         void run(RecoveryTest job) throws Exception;
     }
 
+    private static final JobID STREAMING_JOB = new JobID();
+
     private final HaltingStore store = new HaltingStore();
     private final JobRecord record = new JobRecord(store);
     private final File directory = Files.createTempDirectory("recovery").toFile();
@@ -69,6 +72,7 @@ public final class RecoveryTest {
     private RecoveryTest() throws IOException {
         record.open(submission("first"), 1);
         record.attachStorage();
+        record.setStateOwner(STREAMING_JOB);
         String key = record.run().key(RegisterCheckpoints.REGISTER);
         store.update(key, value -> value.with(RegisterHandleStore.LOCATION, "chk-7"));
     }
@@ -116,13 +120,35 @@ public final class RecoveryTest {
     }
 
     static void aFinishedJobStaysFinishedAndItsCleanupIsCompleted() throws Exception {
-        haltAtEachWrite(job -> job.record.succeed(), job -> job.record.cleanUp(), job -> {
+        haltAtEachWrite(job -> job.record.complete(Set.of(STREAMING_JOB)), job -> job.record.cleanUp(), job -> {
             job.record.open(job.submission("first"), 2);
             Check.equal(JobRecord.State.FINISHED, job.record.state());
             job.record.cleanUp();
             Check.equal(Set.of(JobRecord.KEY), job.store.registers.keySet());
             Check.equal(List.of(), List.of(job.directory.list()));
         });
+    }
+
+    static void aProgramThatReturnsWithoutFinishingTheStreamingJobKeepsItsState() throws Exception {
+        // The same submission is a restart of the JobManager, and another one is `--replace`.
+        for (String submission : List.of("first", "second")) {
+            for (Set<JobID> finished : List.of(Set.<JobID>of(), Set.of(new JobID()))) {
+                RecoveryTest job = new RecoveryTest();
+                File state = new File(job.record.run().directory.getPath());
+                job.record.open(job.submission(submission), 2);
+                job.record.complete(finished);
+                job.record.cleanUp();
+                Check.equal(JobRecord.State.FAILED, job.record.state());
+                Check.equal("chk-7", job.record.findCheckpoint());
+
+                job.record.open(job.submission("fresh").with("fresh", true), 3);
+                job.record.complete(finished);
+                job.record.cleanUp();
+                Check.equal(JobRecord.State.FINISHED, job.record.state());
+                Check.that(state.exists(), "the checkpoint was deleted");
+                FileUtils.deleteDirectory(job.directory);
+            }
+        }
     }
 
     static void theCheckpointSurvivesFailuresAndResubmissionsUntilOneIsFresh() throws Exception {
