@@ -140,7 +140,7 @@ async fn distinguishes_conflicts_from_fencing() {
 }
 
 fn lease_response(valid: bool) -> Response {
-    let renew_lease = response::RenewLease { valid: Some(valid), generation: Some(5), lease_ms: Some(400) };
+    let renew_lease = response::RenewLease { valid: Some(valid), generation: Some(5), lease_ms: Some(400), suspicion_ms: None };
     Response {
         r#type: Some(response::Type::RenewLease as i32),
         renew_lease: Some(renew_lease),

@@ -24,6 +24,7 @@ pub mod decoded_size;
 pub mod discovery;
 pub mod drain;
 pub mod duration;
+pub mod fencing;
 pub mod final_exit;
 pub mod ids;
 pub mod job_driver;

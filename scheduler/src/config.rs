@@ -25,6 +25,9 @@ use crate::artifacts::ArtifactLimits;
 use crate::secret::Secret;
 use crate::security::SecurityConfig;
 
+/// With a shorter one, a single TCP retransmission could restart a driver.
+const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Intervals and timeouts. All are configurable so that tests can run fast.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timers {
@@ -42,6 +45,9 @@ pub struct Timers {
     pub framework_disconnected_grace: Duration,
     /// Lease duration of a supervised driver whose specification sets none.
     pub driver_lease: Duration,
+    /// Silence of a host after which its fenced drivers are replaced. Zero disables this, and `None` derives it from
+    /// the election timeout.
+    pub suspicion_timeout: Option<Duration>,
     /// How long observed task states are batched before they are committed.
     pub observe_interval: Duration,
     /// How long changes are batched before resources are offered.
@@ -84,6 +90,7 @@ impl Default for Timers {
             framework_failover_grace: Duration::from_secs(30),
             framework_disconnected_grace: Duration::from_secs(10),
             driver_lease: Duration::from_secs(10),
+suspicion_timeout: None,
             observe_interval: Duration::from_millis(100),
             allocation_delay: Duration::from_millis(20),
             allocation_interval: Duration::from_secs(1),
@@ -311,6 +318,9 @@ pub enum ConfigError {
     Domain,
     #[error("require_agent_domain needs --domain: a master without a domain rejects agents that have one")]
     RequiredDomain,
+    /// The suspicion timeout is too short.
+    #[error("--suspicion-timeout must be at least {MIN_SUSPICION_TIMEOUT:?}, or 0secs to disable it")]
+    SuspicionTimeout,
     #[error("{0} must not be zero")]
     Zero(&'static str),
 }
@@ -414,6 +424,9 @@ impl Config {
                 return Err(ConfigError::Zero(name));
             }
         }
+if timers.suspicion_timeout.is_some_and(|timeout| !timeout.is_zero() && timeout < MIN_SUSPICION_TIMEOUT) {
+return Err(ConfigError::SuspicionTimeout);
+}
         let limits = &self.limits;
         let bounds = [
             ("body_bytes", limits.body_bytes),

@@ -15,6 +15,9 @@ use crate::rate_limits;
 const NEVER_MS: u64 = 1 << 52;
 /// Maximum size of a Raft command in bytes. A launch can carry several task descriptions.
 const MAX_COMMAND_BYTES: usize = 16 << 20;
+/// The default suspicion timeout follows the election timeout, which reflects the delays that the operator expects.
+const ELECTION_TIMEOUTS_PER_SUSPICION: u64 = 10;
+const MIN_DEFAULT_SUSPICION_MS: u64 = 1_000;
 
 /// Returns the core's settings. `masters` is passed to drivers: the comma-separated `host:port` of every master.
 pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_core::Config {
@@ -33,6 +36,7 @@ pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_c
         operation_retry_min_ms: ms(timers.operation_retry_min),
         operation_retry_max_ms: ms(timers.operation_retry_max),
         driver_lease_ms: ms(timers.driver_lease),
+suspicion_timeout_ms: suspicion_timeout_ms(config),
         roles: config.offers.roles.clone(),
         allocator: Options {
             role_sorter: config.offers.role_sorter,
@@ -59,6 +63,11 @@ pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_c
         registry_max_agent_count: config.limits.registry_max_agent_count,
         ..Default::default()
     }
+}
+
+fn suspicion_timeout_ms(config: &Config) -> u64 {
+    let derived = config.raft_timing.election_min_ms.saturating_mul(ELECTION_TIMEOUTS_PER_SUSPICION);
+    config.timers.suspicion_timeout.map_or(derived.max(MIN_DEFAULT_SUSPICION_MS), ms)
 }
 
 /// Returns the Raft store's settings.
@@ -112,6 +121,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("agent_failover_grace", secs(timers.agent_failover_grace)),
         ("framework_failover_grace", secs(timers.framework_failover_grace)),
         ("driver_lease", secs(timers.driver_lease)),
+("suspicion_timeout", millis(suspicion_timeout_ms(config))),
         ("observe_interval", secs(timers.observe_interval)),
         ("allocation_interval", secs(timers.allocation_interval)),
         ("offer_timeout", timers.offer_timeout.map_or_else(String::new, secs)),

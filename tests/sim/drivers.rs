@@ -56,6 +56,12 @@ fn deletes_registers(seed: u64) -> bool {
     seed.is_multiple_of(4)
 }
 
+/// Returns whether this seed's driver asks to be replaced on suspicion. It renews too rarely to prevent that, so every
+/// fault of its agent races it against a successor. The exclusive ones among these must keep their lease.
+fn declares_fencing(seed: u64) -> bool {
+    matches!(seed % 12, 2 | 4 | 7 | 9)
+}
+
 /// Returns the driver spec to submit.
 pub(crate) fn spec(seed: u64) -> operator::DriverSpec {
     operator::DriverSpec {
@@ -223,6 +229,7 @@ impl World {
             id: Some(id.clone()),
             failover_timeout: Some(3_600.0),
             checkpoint: Some(true),
+labels: declares_fencing(self.report.seed).then(|| v1::Labels { labels: vec![tepui_proto::fencing::label()] }),
             ..base
         };
         let call = v1::scheduler::Call {

@@ -132,6 +132,10 @@ struct TimerArgs {
     /// always sets its own [default: 10secs].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     driver_lease: Option<Duration>,
+    /// Replace the drivers and executors of streams whose host has been silent for this long; at least 500ms, or 0secs
+    /// to wait for leases [default: ten minimum election timeouts: 1secs, or 5secs with the wan profile].
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    suspicion_timeout: Option<Duration>,
     /// How long task states reported by agents are batched before they are committed to the Raft log [default: 100ms].
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     observe_interval: Option<Duration>,
@@ -285,6 +289,7 @@ impl TimerArgs {
         set(&mut timers.framework_failover_grace, self.framework_failover_grace);
         set(&mut timers.framework_disconnected_grace, self.framework_disconnected_grace);
         set(&mut timers.driver_lease, self.driver_lease);
+timers.suspicion_timeout = self.suspicion_timeout;
         set(&mut timers.observe_interval, self.observe_interval);
         set(&mut timers.allocation_delay, self.allocation_delay);
         set(&mut timers.allocation_interval, self.allocation_interval);

@@ -38,6 +38,8 @@ pub struct Config {
     pub operation_retry_max_ms: u64,
     /// Lease duration of a driver whose spec sets none.
     pub driver_lease_ms: u64,
+    /// Silence of a host after which its fenced drivers are replaced. 0 leaves that to their leases.
+    pub suspicion_timeout_ms: u64,
     /// Comma-separated `host:port` of every master's API, passed to drivers.
     pub masters: String,
     /// Allowed roles, or `None` to allow all. `*` is always allowed.
@@ -82,6 +84,7 @@ impl Default for Config {
             operation_retry_min_ms: 10_000,
             operation_retry_max_ms: 600_000,
             driver_lease_ms: 10_000,
+suspicion_timeout_ms: 1_000,
             masters: String::new(),
             roles: None,
             acls: None,

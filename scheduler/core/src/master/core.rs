@@ -10,6 +10,7 @@ use tepui_proto::v1;
 use super::agents::display_state::OperationIndex;
 use super::agents::reregistration::Reregistrations;
 use super::agents::session::AgentSession;
+use super::agents::suspicion::FailureDetector;
 use super::config::Config;
 use super::drivers::Supervisor;
 use super::effect::{Effect, LocalChange, LogEvent, LogLevel, Reply};
@@ -83,6 +84,7 @@ pub struct Master {
     pub(super) backlog: LaunchBacklog,
     pub(super) timers: Timers,
     pub(super) supervisor: Supervisor,
+    pub(super) failure_detector: FailureDetector,
     /// Warnings about the parts of the current call that have no effect.
     pub(super) warnings: Warnings,
     pub(super) fleet: Fleet,
@@ -139,6 +141,7 @@ impl Master {
             backlog: LaunchBacklog::default(),
             timers: Timers::default(),
             supervisor: Supervisor::default(),
+failure_detector: FailureDetector::default(),
             warnings: Warnings::default(),
             fleet: Fleet::default(),
             pending_requests: BTreeSet::new(),
@@ -286,6 +289,7 @@ impl Master {
                 Timer::FilterExpiry => self.expire_filters(),
                 Timer::Framework(id) => self.on_framework_deadline(&id),
                 Timer::Agent(id) => self.on_agent_deadline(&id),
+Timer::Suspicion => self.on_suspicion_timer(),
                 Timer::Retry => self.retry_proposals(),
                 Timer::Fleet(timer) => self.on_fleet_timer(timer),
                 Timer::Operation(key) => self.retry_operation_status(&key),

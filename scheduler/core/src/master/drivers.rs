@@ -5,7 +5,7 @@
 //!             ▼                                                        │
 //! submit ─► QUEUED ─ place: LaunchDriver ─► STAGING ─► RUNNING ─ exit ─┼─► BACKOFF ─ deadline ─► QUEUED
 //!             ▲                                │          │            └─► FINISHED · FAILED · KILLED
-//!             └─── terminal update arrives ─── UNREACHABLE ◄── lease expired, agent unreachable
+//!             └─── terminal update arrives ─── UNREACHABLE ◄── lease expired, host silent, agent unreachable
 //!                                                  └─ place: LaunchDriver with the next generation
 //! ```
 //!
@@ -38,6 +38,7 @@ use tepui_proto::v1;
 
 pub(super) use calls::AuthorizeError;
 pub(super) use launch::failover_timeout_ms;
+pub(super) use lease::allows_suspicion;
 pub use view::{get_drivers, next_launch_in_ms, restarts};
 
 use self::lease::Leases;
@@ -55,6 +56,8 @@ const RETRY_DELAY_MS: u64 = 1_000;
 
 /// Time that a driver waits for resources before outstanding offers may be rescinded for it.
 const RESCIND_DELAY_MS: u64 = 1_000;
+/// The same for a driver that is replaced on suspicion. Its predecessor may hold offers that it will never decline.
+const SUSPECT_RESCIND_DELAY_MS: u64 = 100;
 
 /// Time for which a driver that became unresponsive or keeps failing avoids its last agent, because the host may be at
 /// fault.
@@ -113,6 +116,8 @@ pub(crate) enum Request {
         task: TaskKey,
         uuid: bytes::Bytes,
     },
+    /// Reports to the failure detector that a fenced driver on this agent has renewed its lease.
+    RecordLiveHost { agent_id: AgentId },
     Log(LogEvent),
 }
 
@@ -145,6 +150,8 @@ pub(crate) struct Supervisor {
     rescind_at_ms: BTreeMap<String, u64>,
     /// For drivers that became unresponsive or keep failing, the time until which they avoid their last agent.
     avoid_until_ms: BTreeMap<String, u64>,
+    /// For drivers that are being replaced on suspicion, the generation on the silent host.
+    suspected: BTreeMap<String, u64>,
     next_deadline: Option<u64>,
     reviewed: OrdMap<Arc<str>, Arc<DriverRecord>>,
 }
@@ -257,7 +264,7 @@ impl Supervisor {
 
     /// Handles an agent that disconnected, became unreachable or was removed. Its task updates arrive through `status`.
     ///
-    /// This has no immediate effect: the lease decides when a driver is replaced.
+    /// This has no immediate effect: the lease or the failure detector decides when a driver is replaced.
     pub(crate) fn on_agent_lost(&mut self, cx: &mut Context<'_>, _agent_id: &AgentId) {
         self.tick(cx);
     }
@@ -292,8 +299,9 @@ impl Supervisor {
         {
             return;
         }
-        let operation =
-            launch::operation(cx.registry, &record, agent_id, cx.id_generator, &cx.config.masters);
+let is_suspected = self.suspected.get(driver) == Some(&record.generation);
+let silent_agent = Some(record.agent_id.as_str()).filter(|last| is_suspected && *last != agent_id.as_str());
+let operation = launch::operation(cx.registry, &record, agent_id, cx.id_generator, &cx.config.masters, silent_agent);
         let Some(operation) = operation else { return };
         let tag = ProposalTag::Launch { name: driver.to_owned(), generation: operation.generation };
         self.in_flight.insert(driver.to_owned());

@@ -38,6 +38,8 @@ pub(crate) enum Timer {
     /// Marks a disconnected agent unreachable.
     Agent(AgentId),
     Supervisor,
+    /// Runs a round of the failure detector.
+    Suspicion,
     /// Resends an operation status.
     Operation(OperationKey),
     /// Retries proposals that failed to commit.

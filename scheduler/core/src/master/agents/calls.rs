@@ -27,6 +27,7 @@ impl Master {
                     session.record_activity();
                 }
                 self.cancel_removal(&id);
+                self.clear_suspicion(&id);
                 self.on_disk_report(&id, call.disk_fault.take());
                 let more = std::mem::take(&mut call.more);
                 for call in std::iter::once(call).chain(more) {

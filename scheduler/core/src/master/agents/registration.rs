@@ -79,6 +79,7 @@ impl Master {
         let is_new = id.as_str().is_empty();
         let id = if is_new { self.generate_agent_id() } else { id };
         self.connections.insert(connection, Peer::Agent(id.clone()));
+        self.failure_detector.record_call(&id);
         let session = AgentSession::new(connection, stream_id, call.disk_fault);
         if !request.boot_id().is_empty() {
             self.pending_boot_ids.insert(request.boot_id().to_owned(), id.clone());

@@ -105,6 +105,7 @@ impl Master {
             self.validate_domain(info.and_then(|info| info.domain.as_ref()))?;
         }
         self.connections.insert(connection, Peer::Agent(id.clone()));
+        self.failure_detector.record_call(&id);
         if let Some(old) =
             self.agents.insert(id.clone(), AgentSession::new(connection, stream_id, call.disk_fault))
         {

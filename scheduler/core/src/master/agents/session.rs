@@ -39,6 +39,8 @@ pub(crate) struct AgentSession {
     pub(crate) sent_drain: Option<DrainRecord>,
     /// The disk fault in the agent's latest request.
     pub(super) disk_fault: Option<Arc<DiskFault>>,
+    /// Whether the failure detector found the host silent, and the agent has not called since.
+    pub(crate) is_suspect: bool,
     /// Number of pings sent since the agent's last call.
     missed_pings: u32,
 }
@@ -53,6 +55,7 @@ impl AgentSession {
             awaits_full_state: false,
             sent_drain: None,
             disk_fault: disk_fault.map(truncate_fault),
+            is_suspect: false,
             missed_pings: 0,
         }
     }
@@ -269,7 +272,8 @@ impl Master {
                 self.allocator.set_agent(id, &info);
                 self.usage.add_agent(id);
                 let disconnected = self.agents.get(id).is_none_or(|session| session.registered().is_none());
-                if disconnected || record.deactivated || has_disk_fault {
+                let is_suspect = self.agents.get(id).is_some_and(|session| session.is_suspect);
+                if disconnected || is_suspect || record.deactivated || has_disk_fault {
                     self.allocator.deactivate_agent(id);
                 }
             }

@@ -7,6 +7,7 @@ use tepui_proto::tepui::operator::{self, call, response};
 use super::{Context, ProposalTag, Request, Supervisor, lease};
 use crate::digest::sha256;
 use crate::ids::{DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::master::Config;
 use crate::master::effect::Reply;
 use crate::master::input::RequestId;
 use crate::registry::{
@@ -323,7 +324,7 @@ impl Supervisor {
             let tag = ProposalTag::Renew { request, name, generation };
             cx.requests.push(Request::Propose { operation: Operation::RenewLease(renew), tag });
         } else {
-            respond(cx, request, renewal_response(&driver, valid));
+            respond(cx, request, renewal_response(cx.config, &driver, valid));
         }
     }
 
@@ -342,7 +343,7 @@ impl Supervisor {
         // Later entries of the same batch may have ended the run, and the record may then have another lease duration.
         let valid =
             *outcome == Outcome::Done && driver.generation == generation && driver.exclusive_lease_ms > 0;
-        respond(cx, request, renewal_response(driver, valid));
+        respond(cx, request, renewal_response(cx.config, driver, valid));
     }
 
     /// Authorizes a SUBSCRIBE with this framework ID.
@@ -417,11 +418,12 @@ fn admit_write(cx: &mut Context<'_>, request: RequestId, scope: &str, token: Opt
     Some(sha256(token.as_bytes()))
 }
 
-fn renewal_response(driver: &DriverRecord, valid: bool) -> operator::Response {
+fn renewal_response(config: &Config, driver: &DriverRecord, valid: bool) -> operator::Response {
     let renew_lease = response::RenewLease {
         valid: Some(valid),
         generation: Some(driver.generation),
         lease_ms: Some(lease::duration_ms(driver)),
+suspicion_ms: Some(config.suspicion_timeout_ms).filter(|timeout_ms| *timeout_ms > 0),
     };
     operator::Response {
         r#type: Some(response::Type::RenewLease as i32),

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use tepui_proto::fencing;
 use tepui_proto::resources::Resources;
 use tepui_proto::tepui::operator::DriverState;
 use tepui_proto::v1::{self, CommandInfo, TaskInfo};
@@ -78,6 +79,7 @@ pub(super) fn operation(
     agent_id: &AgentId,
     id_generator: &mut IdGenerator,
     masters: &str,
+silent_agent: Option<&str>,
 ) -> Option<LaunchDriver> {
     let spec = driver.spec.as_ref()?;
     let generation = registry.next_generation(driver);
@@ -99,6 +101,9 @@ pub(super) fn operation(
     if !register_token.is_empty() {
         variables.push(("TEPUI_REGISTER_TOKEN", &register_token));
     }
+if let Some(agent) = silent_agent {
+variables.push((fencing::SILENT_AGENT, agent));
+}
     let resources = Resources::from_proto(&spec.resources).ok()?.allocate(spec.role()).to_proto();
     let info = TaskInfo {
         name: Some(name.to_owned()),

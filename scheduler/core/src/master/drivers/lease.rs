@@ -8,12 +8,16 @@
 
 use std::collections::BTreeMap;
 
+use tepui_proto::fencing;
 use tepui_proto::tepui::operator::DriverState;
 
-use crate::registry::DriverRecord;
+use super::policy;
+use crate::registry::{DriverRecord, Registry};
 
 /// Number of lease periods that a driver gets to start up before its first renewal.
 const STARTUP_LEASE_PERIODS: u64 = 3;
+/// A driver with a longer lease than this default was submitted to outlast outages, so it is not replaced on suspicion.
+const MAX_SUSPECT_LEASE_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
@@ -74,6 +78,19 @@ pub(super) fn duration_ms(driver: &DriverRecord) -> u64 {
         return driver.exclusive_lease_ms;
     }
     driver.spec.as_ref().and_then(|spec| spec.lease_ms).unwrap_or_default()
+}
+
+/// Returns whether the driver may be replaced before its lease expires if its host is silent.
+pub(in crate::master) fn allows_suspicion(registry: &Registry, driver: &DriverRecord) -> bool {
+    let framework = registry.frameworks.get(driver.framework_id.as_str());
+    let is_fenced = framework.and_then(|record| record.info.as_ref()).is_some_and(fencing::is_declared);
+
+    is_fenced
+        && driver.exclusive_lease_ms == 0
+        && (1..=MAX_SUSPECT_LEASE_MS).contains(&duration_ms(driver))
+        && !driver.has_ended()
+        && driver.kill.is_none()
+        && policy::restarts_on_agent_loss(driver)
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod exclusive;
 mod failover;
 mod ownership;
 mod runs;
+mod suspicion;
 
 const LEASE_MS: u64 = 10_000;
 

@@ -1,0 +1,160 @@
+//! Failure detector for the hosts of fenced drivers, which notices a power cut long before a lease or a ping times out.
+//!
+//! A host is suspected when neither its agent nor a fenced driver on it has called for the suspicion timeout. Its
+//! fenced drivers are then replaced, and its agent is not offered until it calls again. Its other tasks are unaffected.
+//!
+//! Silence is counted in rounds, not measured by the clock, and only while other hosts are heard. A leader that stalls
+//! or is cut off from all agents therefore suspects none. All state is leader-local.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use tepui_proto::tepui::agent_link::{Event, event};
+use tepui_proto::tepui::operator::DriverState;
+
+use crate::ids::AgentId;
+use crate::master::core::Master;
+use crate::master::drivers::allows_suspicion;
+use crate::master::effect::{LocalChange, LogLevel};
+use crate::master::timers::Timer;
+
+const ROUNDS_PER_TIMEOUT: u64 = 5;
+/// A host is pinged from this round on, which is the first to follow a whole interval of silence.
+const FIRST_PING_ROUND: u64 = 2;
+/// Number of other agents that are pinged along with silent ones, to show that the leader can hear.
+const WITNESSES: usize = 3;
+
+#[derive(Debug, Default)]
+pub(crate) struct FailureDetector {
+    is_armed: bool,
+    /// Number of rounds in this leadership.
+    rounds: u64,
+    /// For each host of a fenced driver, the number of rounds since its last call.
+    silent_rounds: BTreeMap<AgentId, u64>,
+    /// Whether any host has called since the last round.
+    has_heard_any: bool,
+    /// Witnesses rotate, because they may have failed too.
+    last_witness: Option<AgentId>,
+}
+
+impl FailureDetector {
+    /// Records a call from an agent, or from a fenced driver on it.
+    pub(crate) fn record_call(&mut self, agent: &AgentId) {
+        self.has_heard_any = true;
+        if let Some(rounds) = self.silent_rounds.get_mut(agent) {
+            *rounds = 0;
+        }
+    }
+
+    fn count_round(&mut self, hosts: BTreeSet<AgentId>) {
+        self.rounds += 1;
+        self.silent_rounds.retain(|host, _| hosts.contains(host));
+
+        let has_heard_any = std::mem::take(&mut self.has_heard_any);
+        for host in hosts {
+            let rounds = self.silent_rounds.entry(host).or_default();
+            if *rounds < FIRST_PING_ROUND || has_heard_any {
+                *rounds += 1;
+            }
+        }
+    }
+
+    fn hosts_silent_for(&self, min_rounds: u64) -> BTreeSet<AgentId> {
+        let silent = self.silent_rounds.iter().filter(|(_, rounds)| **rounds >= min_rounds);
+        silent.map(|(host, _)| host.clone()).collect()
+    }
+}
+
+impl Master {
+    /// Starts the rounds unless they are running. They stop when no fenced driver is left.
+    pub(crate) fn start_failure_detector(&mut self) {
+        if !self.failure_detector.is_armed && self.config.suspicion_timeout_ms > 0 {
+            self.on_suspicion_timer();
+        }
+    }
+
+    pub(crate) fn on_suspicion_timer(&mut self) {
+        let drivers = self.registry.drivers.values();
+        let fenced: Vec<_> = drivers.filter(|driver| allows_suspicion(&self.registry, driver)).collect();
+        if fenced.is_empty() {
+            self.failure_detector = FailureDetector::default();
+            return;
+        }
+
+        let hosts = fenced
+            .into_iter()
+            .filter(|driver| matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning))
+            .map(|driver| AgentId::from(driver.agent_id.as_str()))
+            .collect();
+        if self.reregistrations.connected.is_empty() || self.agents_have_priority() {
+            // Hosts are still finding this leader.
+            self.failure_detector.silent_rounds.clear();
+        }
+        self.failure_detector.count_round(hosts);
+
+        self.ping_silent_hosts();
+        for host in self.failure_detector.hosts_silent_for(ROUNDS_PER_TIMEOUT + 1) {
+            self.suspect_host(&host);
+        }
+        self.shorten_quota_recovery();
+
+        let interval_ms = self.config.suspicion_timeout_ms.div_ceil(ROUNDS_PER_TIMEOUT);
+        self.failure_detector.is_armed = true;
+        self.timers.arm(self.now.cluster_ms.saturating_add(interval_ms), Timer::Suspicion);
+    }
+
+    fn ping_silent_hosts(&mut self) {
+        let silent = self.failure_detector.hosts_silent_for(FIRST_PING_ROUND);
+        if silent.is_empty() {
+            return;
+        }
+
+        let connected = &self.reregistrations.connected;
+        let start = self.failure_detector.last_witness.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let rotated = connected.range::<AgentId, _>((start, Bound::Unbounded)).chain(connected);
+        let witnesses: Vec<_> = rotated.filter(|id| !silent.contains(*id)).take(WITNESSES).cloned().collect();
+        self.failure_detector.last_witness = witnesses.last().cloned();
+
+        let mut targets = silent;
+        targets.extend(witnesses);
+        for id in targets {
+            self.send_to_agent(&id, Event { r#type: Some(event::Type::Ping as i32), ..Default::default() });
+        }
+    }
+
+    fn suspect_host(&mut self, id: &AgentId) {
+        if let Some(session) = self.agents.get_mut(id).filter(|session| !session.is_suspect) {
+            session.is_suspect = true;
+            let fields = vec![("agent_id", id.to_string())];
+            self.log(LogLevel::Info, "agent gets no new tasks until it responds", fields);
+            self.rescind_offers_on(id);
+            self.sync_allocator_agent(id);
+            self.notify_changed(LocalChange::Agent(id.clone()));
+        }
+
+        self.with_supervisor(|supervisor, cx| supervisor.on_host_silent(cx, id));
+    }
+
+    /// Records a call of an agent, and offers the agent again if it was suspected.
+    pub(super) fn clear_suspicion(&mut self, id: &AgentId) {
+        self.failure_detector.record_call(id);
+
+        if let Some(session) = self.agents.get_mut(id).filter(|session| session.is_suspect) {
+            session.is_suspect = false;
+            self.log(LogLevel::Info, "agent responds again", vec![("agent_id", id.to_string())]);
+            self.sync_allocator_agent(id);
+            self.notify_changed(LocalChange::Agent(id.clone()));
+        }
+    }
+
+    /// Stops waiting for a single agent. In a cluster of fewer than five, the one that failed with the last leader
+    /// would otherwise block all placements until it is unreachable. Its tasks still count against their quotas.
+    fn shorten_quota_recovery(&mut self) {
+        if self.failure_detector.rounds > ROUNDS_PER_TIMEOUT
+            && self.is_recovering_quota()
+            && self.reregistrations.connected.len() + 1 == self.registry.reachable_agents()
+        {
+            self.quota_recovered = true;
+        }
+    }
+}
