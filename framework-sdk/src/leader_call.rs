@@ -116,7 +116,7 @@ impl LeaderCaller {
         repeat: Repeat,
         deadline: Instant,
     ) -> Result<Answer, CallError> {
-        self.retry(repeat, deadline, || self.attempt(request, deadline)).await
+        self.retry(repeat, deadline, || self.attempt(request, repeat, deadline)).await
     }
 
     /// Opens a stream to the leader, retrying until `deadline`.
@@ -204,7 +204,7 @@ impl LeaderCaller {
         }
     }
 
-    async fn attempt(&self, request: &Request, deadline: Instant) -> Attempt<Answer> {
+    async fn attempt(&self, request: &Request, repeat: Repeat, deadline: Instant) -> Attempt<Answer> {
         // Allow a short time even past the deadline: aborting a request only makes its outcome unknown.
         let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(50));
         let request = request.clone().answer_within(request.timeout().min(remaining));
@@ -213,7 +213,13 @@ impl LeaderCaller {
             Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
-            let response = match self.transport.send(&address, &request).await {
+let sending = Box::pin(self.transport.send(&address, &request));
+let sent = match repeat {
+Repeat::Idempotent => self.detector.abandon_if_replaced(&self.transport, &address, sending).await,
+// Abandoning it would turn a request that could not connect into an unknown outcome.
+Repeat::Never => sending.await,
+};
+let response = match sent {
                 Ok(response) => response,
                 Err(error) => return self.on_transport_error(&address, error),
             };
@@ -243,7 +249,8 @@ impl LeaderCaller {
             Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
-            let response = match self.transport.open(&address, request).await {
+let opening = Box::pin(self.transport.open(&address, request));
+let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
                 Ok(Opened::Stream(stream)) => {
                     self.detector.confirmed(&address);
                     self.detector.learn(&masters_of(&stream));

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -17,6 +18,7 @@ use crate::transport::SetupError;
 
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
+const RENEWALS_PER_SUSPICION_TIMEOUT: u32 = 5;
 
 /// Why the lease was lost. The driver must stop immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -48,6 +50,8 @@ pub struct Lease {
     margin: Duration,
     /// When the last successful renewal was sent.
     renewed_at: Option<Instant>,
+    /// For a fenced driver, the leader's suspicion timeout.
+    suspicion_timeout: Option<watch::Sender<Option<Duration>>>,
 }
 
 impl Lease {
@@ -63,6 +67,7 @@ impl Lease {
             duration: DEFAULT_LEASE_DURATION,
             margin: Duration::ZERO,
             renewed_at: None,
+suspicion_timeout: None,
         }
     }
 
@@ -77,6 +82,13 @@ impl Lease {
     pub fn timing(mut self, renewal_interval: Duration, duration: Duration) -> Self {
         self.renewal_interval = renewal_interval;
         self.duration = duration;
+        self
+    }
+
+    /// Renews often enough for a driver that subscribes with [`tepui_proto::fencing::label`]. Each renewal publishes
+    /// the leader's suspicion timeout, or `None` if it has none.
+    pub fn fenced(mut self, suspicion_timeout: watch::Sender<Option<Duration>>) -> Self {
+        self.suspicion_timeout = Some(suspicion_timeout);
         self
     }
 
@@ -102,9 +114,15 @@ impl Lease {
                 Ok(sent_at) => sent_at,
                 Err(lost) => return lost,
             };
-            tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + self.renewal_interval))
+let interval = self.renewal_interval.min(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
+tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval))
                 .await;
         }
+    }
+
+    /// Returns how long the driver may be silent without being suspected.
+    fn max_silence(&self) -> Duration {
+        self.suspicion_timeout.as_ref().and_then(|timeout| *timeout.borrow()).unwrap_or(Duration::MAX)
     }
 
     fn lost_at(&self, renewed_at: Instant) -> Instant {
@@ -121,7 +139,9 @@ impl Lease {
                 return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
             let call = renew_lease(&self.name, self.generation);
-            let deadline = expires_at.min(sent_at + self.renewal_interval);
+// A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout.
+let attempt_timeout = self.renewal_interval.min(self.max_silence());
+let deadline = expires_at.min(sent_at + attempt_timeout);
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
                 Ok(Ok(response)) => {
@@ -133,6 +153,9 @@ impl Lease {
                         self.duration = Duration::from_millis(lease_ms);
                         self.renewal_interval = self.renewal_interval.min(self.duration / 3);
                     }
+if let Some(timeout) = &self.suspicion_timeout {
+timeout.send_replace(renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis));
+}
                     debug!(generation = self.generation, "lease renewed");
                     return Ok(sent_at);
                 }
@@ -141,7 +164,7 @@ impl Lease {
                 }
                 Ok(Err(error)) => {
                     warn!(%error, "failed to renew the driver's lease, retrying");
-                    tokio::time::sleep_until(expires_at.min(Instant::now() + self.renewal_interval / 10))
+                    tokio::time::sleep_until(expires_at.min(Instant::now() + attempt_timeout / 10))
                         .await;
                 }
                 Err(_) => {}

@@ -3,6 +3,7 @@
 //! Any master can be queried, because standbys name the leader in a redirect. After losing a leader, the detector
 //! watches all masters until one reports that it is the leader. Retrying calls is left to the caller.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -24,6 +25,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const STALE_LEADER_WINDOW: Duration = Duration::from_millis(300);
 /// How long to wait for a successor to a lost leader before the lookup fails and has to be retried.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+/// Initial and maximum interval at which another master is asked about the leader while a response is outstanding.
+const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum length of a learned master list; more than any real cluster has.
 const MAX_LEARNED_MASTERS: usize = 64;
 
@@ -222,6 +226,40 @@ impl MasterDetector {
         confirmed.ok().filter(|confirmed| confirmed != leader)
     }
 
+    /// Runs an idempotent request to `leader`, and abandons it once another master leads. A leader that has lost power
+    /// sends no reset, so the request would otherwise last until its timeout.
+    pub(crate) async fn abandon_if_replaced<T>(
+        &self,
+        transport: &Transport,
+        leader: &str,
+        request: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        tokio::select! {
+            biased;
+            response = request => response,
+            successor = self.poll_for_successor(transport, leader) => {
+                let reason = format!("{successor} is the new leader");
+                self.confirmed(&successor);
+                Err(TransportError::Unknown { address: leader.to_owned(), reason })
+            }
+        }
+    }
+
+    /// Polls over pooled connections, because streams to all masters would add handshakes to every slow request.
+    async fn poll_for_successor(&self, transport: &Transport, leader: &str) -> String {
+        let mut interval = INITIAL_CHECK_INTERVAL;
+        loop {
+            tokio::time::sleep(interval).await;
+            interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);
+
+            // If the masters know the leader by another address, they would seem to name a successor.
+            let is_alias = self.state(|state| !state.learned.is_empty() && state.learned.iter().all(|known| known != leader));
+            if !is_alias && let Some(successor) = Box::pin(self.replaced(transport, leader)).await {
+                return successor;
+            }
+        }
+    }
+
     /// Waits until a master other than `leader` reports itself as leader with a higher epoch, and returns its address.
     /// Never returns if the masters do not report leadership.
     ///
@@ -236,12 +274,19 @@ impl MasterDetector {
         let mut watched = self.masters();
         let mut watcher = LeaderWatcher::new(transport, watched.clone());
         let mut epoch = None;
+let mut last_named = BTreeMap::new();
         loop {
             let (master, event) = watcher.next().await;
             let WatchEvent::Update(update) = event else { continue };
             if !update.serving() {
-                update.leader.into_iter().for_each(|leader| watcher.add(leader));
-                continue;
+let Some(named) = update.leader else { continue };
+if named != leader && last_named.get(&master) != Some(&named) {
+    // A leader announces itself before its standbys do, so its stream may date from before a power cut.
+    watcher = LeaderWatcher::new(transport, watched.clone());
+    last_named.insert(master, named.clone());
+}
+watcher.add(named);
+continue;
             }
             self.learn(&update.masters);
             if master == leader {
