@@ -1,5 +1,12 @@
 //! Chooses the master to try next: round-robin over the known addresses, with priority for the last redirect.
 
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+/// A master that takes longer to accept a connection may have lost power.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Master addresses in the order in which they are tried.
 pub(crate) struct MasterCandidates {
     addresses: Vec<String>,
@@ -50,6 +57,22 @@ impl MasterCandidates {
     }
 }
 
+/// Rotates the list to the first master that accepts a connection promptly, if any, so that a launch does not wait for
+/// the request timeout of a silent one.
+pub(crate) async fn prefer_reachable(masters: &mut [String]) {
+    if masters.len() < 2 {
+        return;
+    }
+
+    for _ in 0..masters.len() {
+        let connecting = TcpStream::connect(masters[0].as_str());
+        if matches!(tokio::time::timeout(PROBE_TIMEOUT, connecting).await, Ok(Ok(_))) {
+            return;
+        }
+        masters.rotate_left(1);
+    }
+}
+
 /// Returns `host:port` from a redirect's `Location`, which is `//host:port/path` with or without a scheme.
 pub(crate) fn address_of(location: &str) -> Option<&str> {
     let rest = location.strip_prefix("http:").unwrap_or(location).strip_prefix("//")?;
@@ -92,5 +115,17 @@ mod tests {
         for (location, expected) in cases {
             assert_eq!(address_of(location), expected, "{location}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_unreachable_master_is_tried_last() {
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let open = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let [down, up] = [closed.local_addr(), open.local_addr()].map(|address| address.unwrap().to_string());
+
+        let mut masters = [down.clone(), up.clone()];
+        prefer_reachable(&mut masters).await;
+        assert_eq!(masters, [up, down]);
     }
 }

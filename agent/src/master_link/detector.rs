@@ -69,6 +69,9 @@ pub(crate) struct LeaderDetector {
     addresses: watch::Receiver<Vec<String>>,
     watchers: BTreeMap<String, MasterWatcher>,
     tasks: JoinSet<()>,
+    /// Notified when a standby names a new leader that has not announced itself, which a leader does first. The
+    /// connection to it may date from before a power cut, and TCP would take many seconds to notice.
+    pub(super) stale_connection: Arc<Notify>,
 }
 
 struct MasterWatcher {
@@ -87,7 +90,7 @@ impl LeaderDetector {
         let (updates, inbox) = mpsc::channel(64);
         let (view, receiver) = watch::channel(LeaderView::default());
         let (watchers, tasks) = (BTreeMap::new(), JoinSet::new());
-        (Self { client, updates, inbox, view, addresses, watchers, tasks }, receiver)
+        (Self { client, updates, inbox, view, addresses, watchers, tasks, stale_connection: Arc::default() }, receiver)
     }
 
     /// Watches the masters until `stop` is cancelled.
@@ -136,8 +139,14 @@ impl LeaderDetector {
 
     fn on_update(&mut self, address: String, update: Option<News>) {
         let Some(watcher) = self.watchers.get_mut(&address) else { return };
-        watcher.latest.clone_from(&update);
+let previous = std::mem::replace(&mut watcher.latest, update.clone());
         if let Some(leader) = update.filter(|update| !update.serving()).and_then(|update| update.leader) {
+let has_changed = previous.is_some_and(|previous| previous.leader.as_ref() != Some(&leader));
+let is_announced = self.view.borrow().leader.as_ref().is_some_and(|known| known.address == leader);
+if has_changed && !is_announced && self.watchers.contains_key(&leader) {
+    self.stale_connection.notify_one();
+}
+
             // A claim about another master does not count, but it is a reason to contact that master.
             match self.watchers.get(&leader) {
                 Some(watcher) if watcher.latest.is_none() => watcher.wake.notify_one(),
@@ -282,5 +291,24 @@ mod tests {
         assert_eq!(listening(&detector), ["127.0.0.1:3", "127.0.0.1:4"]);
         detector.on_update("127.0.0.1:1".to_owned(), serving(9));
         assert!(detector.view.borrow().leader.is_none(), "a removed master must be ignored");
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_that_only_a_standby_reports_has_a_stale_connection() {
+        let [standby, first, second] = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
+        let (mut detector, _view, _list) = new_detector(&[standby, first, second]);
+        let following = |leader: &str| Some(News { leader: Some(leader.to_owned()), ..News::default() });
+        for (master, update, is_stale) in [
+            (standby, following(first), false),
+            (first, serving(1), false),
+            (second, serving(2), false),
+            (standby, following(second), false),
+            (standby, following(first), true),
+            // Repeated on the new connection.
+            (standby, following(first), false),
+        ] {
+            detector.on_update(master.to_owned(), update);
+            assert_eq!(std::pin::pin!(detector.stale_connection.notified()).enable(), is_stale);
+        }
     }
 }

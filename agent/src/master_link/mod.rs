@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::candidates::MasterCandidates;
-pub(crate) use self::candidates::address_of;
+pub(crate) use self::candidates::{address_of, prefer_reachable};
 use self::detector::{Leader, LeaderDetector, LeaderView};
 use self::session::{Session, SessionOutcome};
 use crate::config::{Config, Timers};
@@ -95,9 +95,18 @@ impl MasterLink {
             }
             std::future::pending::<()>().await;
         };
+let stale_connection = detector.stale_connection.clone();
+let security = self.security.clone();
+let reconnect = async {
+loop {
+stale_connection.notified().await;
+security.reconnect();
+}
+};
         tokio::select! {
             () = detector.run(stop.clone()) => {}
             () = follow => {}
+            () = reconnect => {}
             () = self.maintain(view, stop) => {}
         }
     }

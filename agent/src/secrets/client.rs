@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use super::SecretError;
-use crate::master_link::merge_addresses;
+use crate::master_link::{merge_addresses, prefer_reachable};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(45);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,7 +55,9 @@ impl SecretResolver {
         while Instant::now() < deadline {
             let mut reported = masters.reported.borrow().clone();
             reported.shuffle(&mut rand::rng());
-            for address in merge_addresses(&masters.configured, &reported) {
+let mut addresses = merge_addresses(&masters.configured, &reported);
+prefer_reachable(&mut addresses).await;
+for address in addresses {
                 match masters.request(&address, request).await {
                     Err(SecretError::Unavailable(error)) => last_error = format!("{address}: {error}"),
                     result => return result,

@@ -97,6 +97,14 @@ impl Security {
         self.post_with(&client, self.config.secret.as_ref().filter(|_| !client.is_tls), path, body).await
     }
 
+    /// Makes later requests use new connections. Open streams continue.
+    pub(crate) fn reconnect(&self) {
+        self.client.send_modify(|client| match MasterClient::new(&self.tls, client.is_tls) {
+            Ok(fresh) => *client = fresh,
+            Err(error) => tracing::warn!(%error, "failed to replace the connections to the masters"),
+        });
+    }
+
     /// Tries each master once, starting with the last known leader.
     pub(super) async fn post_with(
         &self,
