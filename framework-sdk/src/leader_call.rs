@@ -213,13 +213,15 @@ impl LeaderCaller {
             Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
-let sending = Box::pin(self.transport.send(&address, &request));
-let sent = match repeat {
-Repeat::Idempotent => self.detector.abandon_if_replaced(&self.transport, &address, sending).await,
-// Abandoning it would turn a request that could not connect into an unknown outcome.
-Repeat::Never => sending.await,
-};
-let response = match sent {
+            let sending = Box::pin(self.transport.send(&address, &request));
+            let sent = match repeat {
+                Repeat::Idempotent => {
+                    self.detector.abandon_if_replaced(&self.transport, &address, sending).await
+                }
+                // Abandoning it would turn a request that could not connect into an unknown outcome.
+                Repeat::Never => sending.await,
+            };
+            let response = match sent {
                 Ok(response) => response,
                 Err(error) => return self.on_transport_error(&address, error),
             };
@@ -249,8 +251,8 @@ let response = match sent {
             Err(error) => return error.into_attempt(),
         };
         for _ in 0..=MAX_REDIRECTS {
-let opening = Box::pin(self.transport.open(&address, request));
-let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
+            let opening = Box::pin(self.transport.open(&address, request));
+            let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
                 Ok(Opened::Stream(stream)) => {
                     self.detector.confirmed(&address);
                     self.detector.learn(&masters_of(&stream));

@@ -67,7 +67,7 @@ impl Lease {
             duration: DEFAULT_LEASE_DURATION,
             margin: Duration::ZERO,
             renewed_at: None,
-suspicion_timeout: None,
+            suspicion_timeout: None,
         }
     }
 
@@ -114,9 +114,8 @@ suspicion_timeout: None,
                 Ok(sent_at) => sent_at,
                 Err(lost) => return lost,
             };
-let interval = self.renewal_interval.min(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
-tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval))
-                .await;
+            let interval = self.renewal_interval.min(self.max_silence() / RENEWALS_PER_SUSPICION_TIMEOUT);
+            tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)).await;
         }
     }
 
@@ -139,9 +138,9 @@ tokio::time::sleep_until(self.lost_at(renewed_at).min(Instant::now() + interval)
                 return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
             let call = renew_lease(&self.name, self.generation);
-// A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout.
-let attempt_timeout = self.renewal_interval.min(self.max_silence());
-let deadline = expires_at.min(sent_at + attempt_timeout);
+            // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout.
+            let attempt_timeout = self.renewal_interval.min(self.max_silence());
+            let deadline = expires_at.min(sent_at + attempt_timeout);
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
                 Ok(Ok(response)) => {
@@ -153,9 +152,11 @@ let deadline = expires_at.min(sent_at + attempt_timeout);
                         self.duration = Duration::from_millis(lease_ms);
                         self.renewal_interval = self.renewal_interval.min(self.duration / 3);
                     }
-if let Some(timeout) = &self.suspicion_timeout {
-timeout.send_replace(renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis));
-}
+                    if let Some(timeout) = &self.suspicion_timeout {
+                        timeout.send_replace(
+                            renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
+                        );
+                    }
                     debug!(generation = self.generation, "lease renewed");
                     return Ok(sent_at);
                 }
@@ -164,8 +165,7 @@ timeout.send_replace(renewed.suspicion_ms.filter(|ms| *ms > 0).map(Duration::fro
                 }
                 Ok(Err(error)) => {
                     warn!(%error, "failed to renew the driver's lease, retrying");
-                    tokio::time::sleep_until(expires_at.min(Instant::now() + attempt_timeout / 10))
-                        .await;
+                    tokio::time::sleep_until(expires_at.min(Instant::now() + attempt_timeout / 10)).await;
                 }
                 Err(_) => {}
             }

@@ -253,7 +253,9 @@ impl MasterDetector {
             interval = (interval + interval / 4).min(MAX_CHECK_INTERVAL);
 
             // If the masters know the leader by another address, they would seem to name a successor.
-            let is_alias = self.state(|state| !state.learned.is_empty() && state.learned.iter().all(|known| known != leader));
+            let is_alias = self.state(|state| {
+                !state.learned.is_empty() && state.learned.iter().all(|known| known != leader)
+            });
             if !is_alias && let Some(successor) = Box::pin(self.replaced(transport, leader)).await {
                 return successor;
             }
@@ -274,19 +276,19 @@ impl MasterDetector {
         let mut watched = self.masters();
         let mut watcher = LeaderWatcher::new(transport, watched.clone());
         let mut epoch = None;
-let mut last_named = BTreeMap::new();
+        let mut last_named = BTreeMap::new();
         loop {
             let (master, event) = watcher.next().await;
             let WatchEvent::Update(update) = event else { continue };
             if !update.serving() {
-let Some(named) = update.leader else { continue };
-if named != leader && last_named.get(&master) != Some(&named) {
-    // A leader announces itself before its standbys do, so its stream may date from before a power cut.
-    watcher = LeaderWatcher::new(transport, watched.clone());
-    last_named.insert(master, named.clone());
-}
-watcher.add(named);
-continue;
+                let Some(named) = update.leader else { continue };
+                if named != leader && last_named.get(&master) != Some(&named) {
+                    // A leader announces itself before its standbys do, so its stream may date from before a power cut.
+                    watcher = LeaderWatcher::new(transport, watched.clone());
+                    last_named.insert(master, named.clone());
+                }
+                watcher.add(named);
+                continue;
             }
             self.learn(&update.masters);
             if master == leader {

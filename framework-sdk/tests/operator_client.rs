@@ -4,13 +4,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tepui_sdk::leader_call::CallError;
+use tepui_sdk::leader_call::{CallError, Repeat};
 use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::operator::{Client, OperatorError, Subscription};
 use tepui_sdk::state_store::{Cas, RegisterClient, RegisterError, VALUE_LIMIT_BYTES};
 use tepui_sdk::tepui::operator::{Call, DriverSpec, Response, response};
 use tepui_sdk::testing::ScriptedMaster;
+use tepui_sdk::transport::Request;
 use tepui_sdk::{MediaType, v1};
+
+const HOUR: Duration = Duration::from_hours(1);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Received calls with their driver tokens.
 type ReceivedCalls = Arc<Mutex<Vec<(Call, Option<String>)>>>;
@@ -140,7 +144,12 @@ async fn distinguishes_conflicts_from_fencing() {
 }
 
 fn lease_response(valid: bool) -> Response {
-    let renew_lease = response::RenewLease { valid: Some(valid), generation: Some(5), lease_ms: Some(400), suspicion_ms: None };
+    let renew_lease = response::RenewLease {
+        valid: Some(valid),
+        generation: Some(5),
+        lease_ms: Some(400),
+        suspicion_ms: None,
+    };
     Response {
         r#type: Some(response::Type::RenewLease as i32),
         renew_lease: Some(renew_lease),
@@ -164,6 +173,41 @@ async fn a_lease_is_renewed_until_a_newer_generation_replaces_it() {
         Ok(lease_response(renewals < 4))
     });
     assert_eq!(lease(&master).keep().await, LeaseLost::Replaced { generation: 5 });
+}
+
+#[tokio::test]
+async fn a_fenced_lease_is_renewed_within_the_suspicion_timeout() {
+    let master = ScriptedMaster::start().await.unwrap();
+    let mut renewals = 0;
+    master.on_tepui(move |_, _| {
+        renewals += 1;
+        let renewed = response::RenewLease {
+            valid: Some(renewals < 3),
+            generation: Some(5),
+            lease_ms: None,
+            suspicion_ms: Some(500),
+        };
+        Ok(Response { renew_lease: Some(renewed), ..lease_response(true) })
+    });
+
+    let (sender, suspicion_timeout) = tokio::sync::watch::channel(None);
+    let keeping = lease(&master).timing(HOUR, HOUR).fenced(sender).keep();
+    assert_eq!(tokio::time::timeout(HANG_TIMEOUT, keeping).await, Ok(LeaseLost::Replaced { generation: 5 }));
+    assert_eq!(*suspicion_timeout.borrow(), Some(Duration::from_millis(500)));
+}
+
+#[tokio::test]
+async fn a_request_to_a_silent_leader_moves_to_its_successor() {
+    let silent = ScriptedMaster::start().await.unwrap();
+    let successor = ScriptedMaster::start().await.unwrap();
+    let client = client(&[&silent, &successor]).retry_timeout(HOUR);
+    client.caller().detector().confirmed(silent.address());
+    silent.freeze();
+
+    let request = Request::get("/health").answer_within(HOUR);
+    let calling = client.caller().call(&request, Repeat::Idempotent, client.deadline());
+    tokio::time::timeout(HANG_TIMEOUT, calling).await.unwrap().unwrap();
+    assert_eq!(client.caller().detector().leader().as_deref(), Some(successor.address()));
 }
 
 #[tokio::test]

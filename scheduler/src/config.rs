@@ -90,7 +90,7 @@ impl Default for Timers {
             framework_failover_grace: Duration::from_secs(30),
             framework_disconnected_grace: Duration::from_secs(10),
             driver_lease: Duration::from_secs(10),
-suspicion_timeout: None,
+            suspicion_timeout: None,
             observe_interval: Duration::from_millis(100),
             allocation_delay: Duration::from_millis(20),
             allocation_interval: Duration::from_secs(1),
@@ -424,9 +424,12 @@ impl Config {
                 return Err(ConfigError::Zero(name));
             }
         }
-if timers.suspicion_timeout.is_some_and(|timeout| !timeout.is_zero() && timeout < MIN_SUSPICION_TIMEOUT) {
-return Err(ConfigError::SuspicionTimeout);
-}
+        if timers
+            .suspicion_timeout
+            .is_some_and(|timeout| !timeout.is_zero() && timeout < MIN_SUSPICION_TIMEOUT)
+        {
+            return Err(ConfigError::SuspicionTimeout);
+        }
         let limits = &self.limits;
         let bounds = [
             ("body_bytes", limits.body_bytes),

@@ -36,7 +36,7 @@ pub(crate) fn core_config(config: &Config, masters: String) -> tepui_scheduler_c
         operation_retry_min_ms: ms(timers.operation_retry_min),
         operation_retry_max_ms: ms(timers.operation_retry_max),
         driver_lease_ms: ms(timers.driver_lease),
-suspicion_timeout_ms: suspicion_timeout_ms(config),
+        suspicion_timeout_ms: suspicion_timeout_ms(config),
         roles: config.offers.roles.clone(),
         allocator: Options {
             role_sorter: config.offers.role_sorter,
@@ -121,7 +121,7 @@ pub(crate) fn flags(config: &Config) -> Vec<(String, String)> {
         ("agent_failover_grace", secs(timers.agent_failover_grace)),
         ("framework_failover_grace", secs(timers.framework_failover_grace)),
         ("driver_lease", secs(timers.driver_lease)),
-("suspicion_timeout", millis(suspicion_timeout_ms(config))),
+        ("suspicion_timeout", millis(suspicion_timeout_ms(config))),
         ("observe_interval", secs(timers.observe_interval)),
         ("allocation_interval", secs(timers.allocation_interval)),
         ("offer_timeout", timers.offer_timeout.map_or_else(String::new, secs)),

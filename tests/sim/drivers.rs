@@ -229,7 +229,8 @@ impl World {
             id: Some(id.clone()),
             failover_timeout: Some(3_600.0),
             checkpoint: Some(true),
-labels: declares_fencing(self.report.seed).then(|| v1::Labels { labels: vec![tepui_proto::fencing::label()] }),
+            labels: declares_fencing(self.report.seed)
+                .then(|| v1::Labels { labels: vec![tepui_proto::fencing::label()] }),
             ..base
         };
         let call = v1::scheduler::Call {

@@ -130,7 +130,7 @@ impl Fetcher {
             if let (Some(resolver), Some(source), Some(sha256)) =
                 (&self.artifacts, &mut item.artifact, &item.sha256)
             {
-Box::pin(crate::master_link::prefer_reachable(&mut source.masters)).await;
+                Box::pin(crate::master_link::prefer_reachable(&mut source.masters)).await;
                 Box::pin(resolver.authorize(source, sha256, self.stall_timeout)).await?;
             }
             if let Some(cache) = self.cache.as_ref().filter(|_| uri.cache()) {

@@ -90,7 +90,19 @@ impl LeaderDetector {
         let (updates, inbox) = mpsc::channel(64);
         let (view, receiver) = watch::channel(LeaderView::default());
         let (watchers, tasks) = (BTreeMap::new(), JoinSet::new());
-        (Self { client, updates, inbox, view, addresses, watchers, tasks, stale_connection: Arc::default() }, receiver)
+        (
+            Self {
+                client,
+                updates,
+                inbox,
+                view,
+                addresses,
+                watchers,
+                tasks,
+                stale_connection: Arc::default(),
+            },
+            receiver,
+        )
     }
 
     /// Watches the masters until `stop` is cancelled.
@@ -139,13 +151,14 @@ impl LeaderDetector {
 
     fn on_update(&mut self, address: String, update: Option<News>) {
         let Some(watcher) = self.watchers.get_mut(&address) else { return };
-let previous = std::mem::replace(&mut watcher.latest, update.clone());
+        let previous = std::mem::replace(&mut watcher.latest, update.clone());
         if let Some(leader) = update.filter(|update| !update.serving()).and_then(|update| update.leader) {
-let has_changed = previous.is_some_and(|previous| previous.leader.as_ref() != Some(&leader));
-let is_announced = self.view.borrow().leader.as_ref().is_some_and(|known| known.address == leader);
-if has_changed && !is_announced && self.watchers.contains_key(&leader) {
-    self.stale_connection.notify_one();
-}
+            let has_changed = previous.is_some_and(|previous| previous.leader.as_ref() != Some(&leader));
+            let is_announced =
+                self.view.borrow().leader.as_ref().is_some_and(|known| known.address == leader);
+            if has_changed && !is_announced && self.watchers.contains_key(&leader) {
+                self.stale_connection.notify_one();
+            }
 
             // A claim about another master does not count, but it is a reason to contact that master.
             match self.watchers.get(&leader) {

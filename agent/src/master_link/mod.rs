@@ -95,14 +95,14 @@ impl MasterLink {
             }
             std::future::pending::<()>().await;
         };
-let stale_connection = detector.stale_connection.clone();
-let security = self.security.clone();
-let reconnect = async {
-loop {
-stale_connection.notified().await;
-security.reconnect();
-}
-};
+        let stale_connection = detector.stale_connection.clone();
+        let security = self.security.clone();
+        let reconnect = async {
+            loop {
+                stale_connection.notified().await;
+                security.reconnect();
+            }
+        };
         tokio::select! {
             () = detector.run(stop.clone()) => {}
             () = follow => {}

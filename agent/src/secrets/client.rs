@@ -55,9 +55,9 @@ impl SecretResolver {
         while Instant::now() < deadline {
             let mut reported = masters.reported.borrow().clone();
             reported.shuffle(&mut rand::rng());
-let mut addresses = merge_addresses(&masters.configured, &reported);
-prefer_reachable(&mut addresses).await;
-for address in addresses {
+            let mut addresses = merge_addresses(&masters.configured, &reported);
+            prefer_reachable(&mut addresses).await;
+            for address in addresses {
                 match masters.request(&address, request).await {
                     Err(SecretError::Unavailable(error)) => last_error = format!("{address}: {error}"),
                     result => return result,

@@ -289,7 +289,7 @@ impl TimerArgs {
         set(&mut timers.framework_failover_grace, self.framework_failover_grace);
         set(&mut timers.framework_disconnected_grace, self.framework_disconnected_grace);
         set(&mut timers.driver_lease, self.driver_lease);
-timers.suspicion_timeout = self.suspicion_timeout;
+        timers.suspicion_timeout = self.suspicion_timeout;
         set(&mut timers.observe_interval, self.observe_interval);
         set(&mut timers.allocation_delay, self.allocation_delay);
         set(&mut timers.allocation_interval, self.allocation_interval);

@@ -71,8 +71,8 @@ impl Link {
             Err(error) => return OpenResult::Failed { reason: error.to_string(), fatal: error.is_final() },
         };
         for _ in 0..=MAX_REDIRECTS {
-let opening = Box::pin(self.transport.open(&address, &request));
-let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
+            let opening = Box::pin(self.transport.open(&address, &request));
+            let response = match self.detector.abandon_if_replaced(&self.transport, &address, opening).await {
                 Ok(Opened::Stream(body)) => return self.on_opened(address, body),
                 Ok(Opened::Answer(response)) => response,
                 Err(error) => {

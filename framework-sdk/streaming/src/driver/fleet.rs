@@ -2,6 +2,9 @@
 //!
 //! A task counts while it is connected or may still connect: it is starting, or it was running when this driver took
 //! over and has not reconnected yet. Task IDs are never reused.
+//!
+//! A *suspect* task, whose host may have lost power, does not count, and its replacement goes to another agent. It is
+//! killed only after the longer timeouts below, so a wrong suspicion costs no more than a surplus executor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,8 @@ const FETCH_TIMEOUT_MS: u64 = 600_000;
 const CONNECT_TIMEOUT_MS: u64 = 20_000;
 /// Timeout for a running task to reconnect. Executors find a new driver within a second or two.
 const RECONNECT_TIMEOUT_MS: u64 = 5_000;
+/// A task that has not started or reconnected after this many suspicion timeouts is suspect.
+const ABSENCE_SUSPICION_TIMEOUTS: u64 = 3;
 /// An agent that lacks the shared directories gets no executor for this long, after which it may have been fixed.
 const EXCLUSION_MS: u64 = 300_000;
 /// If no agent has had the shared directories, how long to wait for one that does.
@@ -33,6 +38,8 @@ struct ExecutorTask {
     /// When it entered its current state or lost its connection.
     since_ms: u64,
     killed: bool,
+    /// It has stopped responding, or was on the silent host of the previous driver.
+    is_silent: bool,
 }
 
 /// A task to kill, and its agent if known.
@@ -48,6 +55,9 @@ pub(crate) struct Fleet {
     startup_timeout_ms: u64,
     tasks: BTreeMap<String, ExecutorTask>,
     connected: BTreeSet<String>,
+    suspicion_timeout_ms: Option<u64>,
+    /// The agent whose silence caused this driver's launch.
+    silent_agent: Option<String>,
     /// The driver's agent, while executors on it do not count as proof that the directories are shared.
     driver_agent: Option<String>,
     /// An executor has found the shared directories.
@@ -66,6 +76,8 @@ impl Fleet {
             startup_timeout_ms: STARTUP_TIMEOUT_MS,
             tasks: BTreeMap::new(),
             connected: BTreeSet::new(),
+            suspicion_timeout_ms: None,
+            silent_agent: None,
             driver_agent: None,
             sharing_confirmed: false,
             unshared_agents: BTreeMap::new(),
@@ -83,6 +95,11 @@ impl Fleet {
         Self { startup_timeout_ms: if has_artifacts { FETCH_TIMEOUT_MS } else { STARTUP_TIMEOUT_MS }, ..self }
     }
 
+    /// Sets the agent whose executors the driver does not wait for.
+    pub(super) fn with_silent_agent(self, silent_agent: Option<String>) -> Self {
+        Self { silent_agent, ..self }
+    }
+
     /// Handles a task status update.
     pub(super) fn on_status(&mut self, now_ms: u64, task: &str, agent: Option<String>, state: TaskState) {
         if state.is_terminal() || state.is_unreachable() || state == TaskState::TaskUnknown {
@@ -96,6 +113,7 @@ impl Fleet {
             awaiting_connect: false,
             since_ms: now_ms,
             killed: false,
+            is_silent: agent.is_some() && agent == self.silent_agent,
         };
         let executor = self.tasks.entry(task.to_owned()).or_insert(fresh);
         executor.agent = agent.or(executor.agent.take());
@@ -128,6 +146,37 @@ impl Fleet {
         self.connected = connected;
     }
 
+    /// Updates which of the connected executors are silent. One that disconnects keeps its last state.
+    pub(super) fn on_silent(&mut self, silent: &BTreeSet<String>, suspicion_timeout_ms: Option<u64>) {
+        self.suspicion_timeout_ms = suspicion_timeout_ms;
+        for (task, executor) in self.tasks.iter_mut().filter(|(task, _)| self.connected.contains(*task)) {
+            executor.is_silent = silent.contains(task);
+        }
+    }
+
+    fn is_suspect(&self, now_ms: u64, task: &str, executor: &ExecutorTask) -> bool {
+        if executor.is_silent {
+            return true;
+        }
+
+        let may_be_fetching = !executor.running && self.startup_timeout_ms == FETCH_TIMEOUT_MS;
+        let may_await_dirs = executor.running && executor.awaiting_connect;
+        if self.connected.contains(task) || may_be_fetching || may_await_dirs {
+            return false;
+        }
+
+        let absent_ms = now_ms.saturating_sub(executor.since_ms);
+        self.suspicion_timeout_ms
+            .is_some_and(|timeout_ms| absent_ms / ABSENCE_SUSPICION_TIMEOUTS >= timeout_ms)
+    }
+
+    /// Returns the connected executors that are neither silent nor being killed.
+    fn working(&self) -> impl DoubleEndedIterator<Item = &String> {
+        self.connected.iter().filter(|task| {
+            self.tasks.get(*task).is_none_or(|executor| !executor.is_silent && !executor.killed)
+        })
+    }
+
     /// Records that an executor did not find a shared directory on its agent.
     pub(super) fn on_unshared(&mut self, now_ms: u64, agent: &str, dir: SharedDir) {
         self.unshared_agents.insert(agent.to_owned(), (dir, now_ms));
@@ -140,6 +189,12 @@ impl Fleet {
 
     /// Returns whether an executor may be launched on `agent`.
     pub(super) fn may_launch_on(&self, now_ms: u64, agent: &str) -> bool {
+        let mut on_agent = self.tasks.iter().filter(|(_, executor)| executor.agent.as_deref() == Some(agent));
+        // A killed task that is still listed has not been reported by its agent.
+        if on_agent.any(|(task, executor)| executor.killed || self.is_suspect(now_ms, task, executor)) {
+            return false;
+        }
+
         self.unshared_agents.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= EXCLUSION_MS)
     }
 
@@ -167,18 +222,19 @@ impl Fleet {
             .filter(|(task, executor)| {
                 !self.connected.contains(*task)
                     && !executor.killed
+                    && !self.is_suspect(now_ms, task, executor)
                     && !is_overdue(executor, now_ms, self.startup_timeout_ms)
             })
             .count();
-        let count = u32::try_from(self.connected.len() + expected).unwrap_or(u32::MAX);
+        let count = u32::try_from(self.working().count() + expected).unwrap_or(u32::MAX);
         self.desired.saturating_sub(count)
     }
 
     /// Returns the tasks to kill: those that did not connect in time, and connected ones above the desired count. Each
     /// is returned once.
     pub(super) fn take_surplus(&mut self, now_ms: u64) -> Vec<KillTarget> {
-        let excess = self.connected.len().saturating_sub(self.desired as usize);
-        let excess_tasks: BTreeSet<String> = self.connected.iter().rev().take(excess).cloned().collect();
+        let excess = self.working().count().saturating_sub(self.desired as usize);
+        let excess_tasks: BTreeSet<String> = self.working().rev().take(excess).cloned().collect();
         let connected = &self.connected;
         let should_kill = |task: &String, executor: &ExecutorTask| {
             !executor.killed
@@ -199,8 +255,14 @@ impl Fleet {
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
         let task = format!("{}-x{}-{}", self.job, self.generation, self.launched);
-        let executor =
-            ExecutorTask { agent, running: false, awaiting_connect: true, since_ms: now_ms, killed: false };
+        let executor = ExecutorTask {
+            agent,
+            running: false,
+            awaiting_connect: true,
+            since_ms: now_ms,
+            killed: false,
+            is_silent: false,
+        };
         self.tasks.insert(task.clone(), executor);
         task
     }
@@ -386,5 +448,44 @@ mod tests {
         assert_eq!(fleet.missing(1), 1);
         fleet.on_status(2, &task, None, TaskRunning);
         assert_eq!(fleet.missing(2), 0);
+    }
+
+    #[test]
+    fn a_silent_executor_is_replaced_elsewhere_and_one_is_dismissed_if_it_returns() {
+        let mut fleet = Fleet::new("job", 1, 1);
+        let first = fleet.launch(0, Some("a1".into()));
+        connect(&mut fleet, 10, &[&first]);
+        fleet.on_silent(&BTreeSet::from([first.clone()]), Some(1_000));
+        assert_eq!(fleet.missing(20), 1);
+        assert!(!fleet.may_launch_on(20, "a1") && fleet.may_launch_on(20, "a2"));
+
+        let second = fleet.launch(20, Some("a2".into()));
+        connect(&mut fleet, 30, &[&first, &second]);
+        assert!(fleet.take_surplus(30).is_empty());
+
+        fleet.on_silent(&BTreeSet::new(), Some(1_000));
+        assert_eq!(names(fleet.take_surplus(40)), [second]);
+        assert!(fleet.take_surplus(50).is_empty());
+    }
+
+    #[test]
+    fn executors_on_the_silent_host_of_the_previous_driver_are_not_awaited() {
+        let mut fleet = Fleet::new("job", 2, 2).with_silent_agent(Some("a1".into()));
+        fleet.on_status(0, "job-x1-1", Some("a1".into()), TaskRunning);
+        fleet.on_status(0, "job-x1-2", Some("a2".into()), TaskRunning);
+        assert_eq!((fleet.missing(0), fleet.may_launch_on(0, "a1")), (1, false));
+
+        fleet.on_status(10, "job-x1-1", None, TaskGone);
+        assert!(fleet.may_launch_on(10, "a1"), "the host has rebooted");
+    }
+
+    #[test]
+    fn a_launch_on_a_silent_agent_is_repeated_elsewhere_unless_it_may_be_downloading() {
+        for (has_artifacts, missing) in [(false, 1), (true, 0)] {
+            let mut fleet = Fleet::new("job", 1, 1).with_artifacts(has_artifacts);
+            fleet.on_silent(&BTreeSet::new(), Some(1_000));
+            fleet.launch(0, Some("a1".into()));
+            assert_eq!((fleet.missing(2_999), fleet.missing(3_000)), (0, missing));
+        }
     }
 }

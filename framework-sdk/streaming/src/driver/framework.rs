@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tepui_proto::fencing;
 use tepui_proto::resources::Resources;
 use tepui_sdk::environment::{DRIVER_NAME, DriverEnvironment, MASTERS};
 use tepui_sdk::scheduler::{DriverError, DriverGone, Event, Events, Handle, Outcome};
@@ -26,12 +27,14 @@ use crate::storage::shared_dirs::{self, SharedDir};
 
 /// After a driver restart, how long to wait for task reconciliation before launching executors.
 const RECONCILE_DELAY: Duration = Duration::from_millis(1500);
+/// The same after a replacement on suspicion, by which time all live agents have found the leader.
+const SUSPICION_RECONCILE_DELAY: Duration = Duration::from_millis(150);
 /// How long to try spreading executors across agents before accepting any agent.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long executors may be unplaced before the shortage is reported.
 const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
-const TICK_INTERVAL: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
 /// How long to wait for executors to exit when the job finishes.
@@ -53,8 +56,14 @@ pub(super) fn framework_info(job: &Job, environment: &DriverEnvironment) -> v1::
         checkpoint: Some(true),
         failover_timeout: Some(FAILOVER_TIMEOUT_SECONDS),
         capabilities: vec![capability(Type::MultiRole), capability(Type::PartitionAware)],
+        labels: Some(v1::Labels { labels: vec![fencing::label()] }),
         ..v1::FrameworkInfo::default()
     }
+}
+
+/// Returns the agent of the previous driver, if that was replaced because its host was silent.
+fn silent_agent() -> Option<String> {
+    std::env::var(fencing::SILENT_AGENT).ok()
 }
 
 fn user() -> String {
@@ -116,7 +125,8 @@ impl FrameworkScheduler {
             mark,
             lost_dir: None,
             fleet: Fleet::new(&job.name, environment.generation, job.executors.count)
-                .with_artifacts(job.has_artifacts()),
+                .with_artifacts(job.has_artifacts())
+                .with_silent_agent(silent_agent()),
             connected,
             stalls,
             pool,
@@ -168,7 +178,13 @@ impl FrameworkScheduler {
     async fn on_event(&mut self, event: Event) -> Result<(), FrameworkError> {
         match event {
             Event::Subscribed { again, .. } => {
-                let wait = if self.environment.generation > 1 { RECONCILE_DELAY } else { Duration::ZERO };
+                let wait = if silent_agent().is_some() {
+                    SUSPICION_RECONCILE_DELAY
+                } else if self.environment.generation > 1 {
+                    RECONCILE_DELAY
+                } else {
+                    Duration::ZERO
+                };
                 self.launch_after.get_or_insert_with(|| Instant::now() + wait);
                 // Decline filters outlive a connection, so revive again.
                 self.revived = false;
@@ -272,7 +288,7 @@ impl FrameworkScheduler {
                 self.fleet.set_desired(self.job.executors.count.max(disks));
             }
         }
-        self.fleet.on_connected(now_ms, self.connected.executors());
+        self.update_fleet(now_ms);
         self.connected.set_health(self.pool_health(now_ms));
         if let Input::Received(receiver) = &self.job.source.input {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
@@ -296,6 +312,13 @@ impl FrameworkScheduler {
         Ok(())
     }
 
+    fn update_fleet(&mut self, now_ms: u64) {
+        let timeout = *self.connected.suspicion_timeout.borrow();
+        let timeout_ms = timeout.and_then(|timeout| u64::try_from(timeout.as_millis()).ok());
+        self.fleet.on_connected(now_ms, self.connected.executors());
+        self.fleet.on_silent(&self.connected.silent_executors(), timeout_ms);
+    }
+
     fn has_receivers(&self) -> bool {
         matches!(self.job.source.input, Input::Received(_))
     }
@@ -306,7 +329,7 @@ impl FrameworkScheduler {
 
     async fn on_offers(&mut self, offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
-        self.fleet.on_connected(now_ms, self.connected.executors());
+        self.update_fleet(now_ms);
         let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
         // Spread over at least two agents if possible. Only one receiver can use an agent's disk.
         let per_agent = match spread {

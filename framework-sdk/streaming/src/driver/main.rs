@@ -108,7 +108,7 @@ pub(super) async fn run(
         options,
     });
     let stalls = engine.stalls();
-    let lease = Lease::from_environment(environment)?;
+    let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
     let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
     let checkpoint = job.checkpoint.location();
     checkpoint.retry_forever(stalls.clone());

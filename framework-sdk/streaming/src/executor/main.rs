@@ -127,7 +127,11 @@ pub(crate) async fn serve_driver(
                 }
                 missing_since = None;
                 let mut authenticated = false;
-                match worker.serve(&address, highest, || authenticated = true).await {
+                let end = tokio::select! {
+                    end = worker.serve(&address, highest, || authenticated = true) => end,
+                    end = Box::pin(worker.wait_for_successor(locator, generation)) => end,
+                };
+                match end {
                     SessionEnd::Dismissed(reason) => {
                         info!(reason, "dismissed");
                         return ExecutorExit::Dismissed;

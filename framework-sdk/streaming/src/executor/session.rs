@@ -7,12 +7,12 @@ use std::time::Duration;
 use tepui_tls::{Alpn, Expect, MaybeTls, Tls};
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
-use super::HighestGeneration;
+use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::batch::slot::SlotRunner;
 use crate::batch::{SlotFailure, SlotTask};
 use crate::environment;
@@ -25,6 +25,11 @@ use crate::wire::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Silence after which the executor looks for a successor of its driver. Just above the longest ping interval.
+const SUCCESSOR_LOOKUP_DELAY: Duration = Duration::from_millis(1_100);
+/// Bounds of the interval between those lookups, which grows with the silence.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 /// Capacity of the queue of messages to the driver.
 const OUTBOX_CAPACITY: usize = 64;
 
@@ -46,12 +51,22 @@ pub(super) struct Worker {
     pub(super) uses_tls: bool,
     /// Idle slot runners, kept because they hold input files open.
     idle: Arc<Mutex<Vec<SlotRunner>>>,
+    /// When a driver last sent a message.
+    heard_at: watch::Sender<Instant>,
 }
 
 impl Worker {
     pub(super) fn new(job: &Job, name: &str, capacity: u32, disk: Disk) -> Self {
         let uses_tls = environment::executor_uses_tls();
-        Self { job: job.clone(), name: name.to_owned(), capacity, disk, uses_tls, idle: Arc::default() }
+        Self {
+            job: job.clone(),
+            name: name.to_owned(),
+            capacity,
+            disk,
+            uses_tls,
+            idle: Arc::default(),
+            heard_at: watch::Sender::new(Instant::now()),
+        }
     }
 
     /// Connects to a driver and serves it until the connection ends. Calls `on_authenticated` after the handshake.
@@ -75,6 +90,29 @@ impl Worker {
             }
             Ok(Err(error)) => SessionEnd::Lost(error.to_string()),
             Err(_) => SessionEnd::Lost("the handshake with the driver timed out".to_owned()),
+        }
+    }
+
+    /// Waits until the driver of `generation` is silent and the register names a newer one. A driver that has lost
+    /// power closes no connection, while one that is only slow keeps its executors.
+    pub(super) async fn wait_for_successor(
+        &self,
+        locator: &impl DriverLocator,
+        generation: u64,
+    ) -> SessionEnd {
+        loop {
+            let heard_at = *self.heard_at.borrow();
+            sleep((heard_at.elapsed() / 20).clamp(MIN_LOOKUP_INTERVAL, MAX_LOOKUP_INTERVAL)).await;
+            sleep_until(heard_at + SUCCESSOR_LOOKUP_DELAY).await;
+            if *self.heard_at.borrow() != heard_at {
+                continue;
+            }
+
+            if let Ok(DriverLocation::Driver { generation: newest, .. }) = locator.locate().await
+                && newest > generation
+            {
+                return SessionEnd::Lost(format!("generation {newest} has replaced it"));
+            }
         }
     }
 
@@ -149,6 +187,8 @@ impl Worker {
                 Ok(Err(error)) => return SessionEnd::Lost(error.to_string()),
                 Ok(Ok(message)) => message,
             };
+            self.heard_at.send_replace(Instant::now());
+
             match message {
                 ToExecutor::Ping => {
                     // If the queue is full, its messages serve as heartbeats.

@@ -22,7 +22,7 @@ pub(crate) use message::{FromExecutor, ToExecutor};
 
 use std::time::Duration;
 
-/// Interval between pings.
+/// Maximum interval between pings.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer that sends nothing for this long is considered dead.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -84,7 +84,7 @@ impl Default for Config {
             operation_retry_min_ms: 10_000,
             operation_retry_max_ms: 600_000,
             driver_lease_ms: 10_000,
-suspicion_timeout_ms: 1_000,
+            suspicion_timeout_ms: 1_000,
             masters: String::new(),
             roles: None,
             acls: None,

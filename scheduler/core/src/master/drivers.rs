@@ -117,7 +117,9 @@ pub(crate) enum Request {
         uuid: bytes::Bytes,
     },
     /// Reports to the failure detector that a fenced driver on this agent has renewed its lease.
-    RecordLiveHost { agent_id: AgentId },
+    RecordLiveHost {
+        agent_id: AgentId,
+    },
     Log(LogEvent),
 }
 
@@ -299,9 +301,17 @@ impl Supervisor {
         {
             return;
         }
-let is_suspected = self.suspected.get(driver) == Some(&record.generation);
-let silent_agent = Some(record.agent_id.as_str()).filter(|last| is_suspected && *last != agent_id.as_str());
-let operation = launch::operation(cx.registry, &record, agent_id, cx.id_generator, &cx.config.masters, silent_agent);
+        let is_suspected = self.suspected.get(driver) == Some(&record.generation);
+        let silent_agent =
+            Some(record.agent_id.as_str()).filter(|last| is_suspected && *last != agent_id.as_str());
+        let operation = launch::operation(
+            cx.registry,
+            &record,
+            agent_id,
+            cx.id_generator,
+            &cx.config.masters,
+            silent_agent,
+        );
         let Some(operation) = operation else { return };
         let tag = ProposalTag::Launch { name: driver.to_owned(), generation: operation.generation };
         self.in_flight.insert(driver.to_owned());

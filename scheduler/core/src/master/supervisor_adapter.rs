@@ -58,10 +58,10 @@ impl Master {
                 // If this is dropped, the update is acknowledged when the agent retries it.
                 let _ = self.acknowledge(&agent_id, &task, uuid);
             }
-Request::RecordLiveHost { agent_id } => {
-self.failure_detector.record_call(&agent_id);
-self.start_failure_detector();
-}
+            Request::RecordLiveHost { agent_id } => {
+                self.failure_detector.record_call(&agent_id);
+                self.start_failure_detector();
+            }
             Request::Log(event) => self.effects.push(Effect::Log(event)),
         }
     }

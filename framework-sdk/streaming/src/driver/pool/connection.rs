@@ -1,18 +1,26 @@
 //! Connection to one executor: forwards frames in both directions until either side closes or times out.
+//!
+//! Long before that timeout, an executor that misses its pings is marked silent. Pings are counted, not timed, so that
+//! a stall of the driver is not blamed on its executors.
+
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tepui_tls::MaybeTls;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
-use tokio::time::{interval, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{ConnectionId, PoolEvent};
+use super::{ConnectedExecutors, ConnectionId, PoolEvent};
 use crate::wire::{FromExecutor, IDLE_TIMEOUT, PING_INTERVAL, ToExecutor, read_frame, write_frame};
+
+const PINGS_PER_SUSPICION_TIMEOUT: u32 = 5;
 
 pub(super) struct Connection {
     id: ConnectionId,
     stream: MaybeTls,
     frames: mpsc::Receiver<ToExecutor>,
     events: mpsc::Sender<PoolEvent>,
+    connected: ConnectedExecutors,
 }
 
 impl Connection {
@@ -21,17 +29,19 @@ impl Connection {
         stream: MaybeTls,
         frames: mpsc::Receiver<ToExecutor>,
         events: mpsc::Sender<PoolEvent>,
+        connected: ConnectedExecutors,
     ) -> Self {
-        Self { id, stream, frames, events }
+        Self { id, stream, frames, events, connected }
     }
 
     /// Runs until the connection ends, and returns the reason.
     pub(super) async fn run(self) -> String {
         let (reader, writer) = tokio::io::split(self.stream);
+        let missed_pings = AtomicU32::new(0);
         // Reading and writing are separate futures, so that a send never cancels a partly read frame.
         tokio::select! {
-            reason = receive(self.id, reader, self.events) => reason,
-            reason = send(writer, self.frames) => reason,
+            reason = receive(self.id, reader, self.events, &missed_pings) => reason,
+            reason = send(self.id, writer, self.frames, &missed_pings, &self.connected) => reason,
         }
     }
 }
@@ -40,6 +50,7 @@ async fn receive(
     id: ConnectionId,
     mut reader: ReadHalf<MaybeTls>,
     events: mpsc::Sender<PoolEvent>,
+    missed_pings: &AtomicU32,
 ) -> String {
     loop {
         let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
@@ -47,6 +58,8 @@ async fn receive(
             Ok(Err(error)) => return error.to_string(),
             Ok(Ok(message)) => message,
         };
+        missed_pings.store(0, Ordering::Relaxed);
+
         let event = match message {
             FromExecutor::Pong => continue,
             FromExecutor::Done { done } => PoolEvent::Done { connection: id, result: Box::new(done) },
@@ -63,15 +76,29 @@ async fn receive(
     }
 }
 
-async fn send(mut writer: WriteHalf<MaybeTls>, mut frames: mpsc::Receiver<ToExecutor>) -> String {
-    let mut pings = interval(PING_INTERVAL);
+async fn send(
+    id: ConnectionId,
+    mut writer: WriteHalf<MaybeTls>,
+    mut frames: mpsc::Receiver<ToExecutor>,
+    missed_pings: &AtomicU32,
+    connected: &ConnectedExecutors,
+) -> String {
+    let mut ping_at = Instant::now();
     loop {
         let frame = tokio::select! {
             frame = frames.recv() => match frame {
                 Some(frame) => frame,
                 None => return "the driver is shutting down".to_owned(),
             },
-            _ = pings.tick() => ToExecutor::Ping,
+            () = sleep_until(ping_at) => {
+                let missed = missed_pings.fetch_add(1, Ordering::Relaxed);
+                connected.set_silent(id, missed >= PINGS_PER_SUSPICION_TIMEOUT);
+
+                let suspicion_timeout = *connected.suspicion_timeout.borrow();
+                let interval = suspicion_timeout.map_or(PING_INTERVAL, |limit| limit / PINGS_PER_SUSPICION_TIMEOUT);
+                ping_at = Instant::now() + interval.min(PING_INTERVAL);
+                ToExecutor::Ping
+            }
         };
         if let Err(error) = write_frame(&mut writer, &frame).await {
             return error.to_string();

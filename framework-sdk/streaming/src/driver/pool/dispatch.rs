@@ -27,6 +27,8 @@ struct Attempt {
     id: String,
     connection: ConnectionId,
     started_ms: u64,
+    /// Its executor has stopped responding, so a result is accepted but not awaited.
+    is_suspect: bool,
 }
 
 #[derive(Debug)]
@@ -102,14 +104,15 @@ impl SlotScheduler {
         let all_placed = self.slots.iter().all(|slot| slot.result.is_some() || !slot.running.is_empty());
         let straggler_ms = all_placed.then(|| self.straggler_ms()).flatten();
         for slot in self.slots.iter_mut().filter(|slot| slot.result.is_none()) {
-            let oldest = slot.running.iter().map(|attempt| attempt.started_ms).min();
+            let awaited = slot.running.iter().filter(|attempt| !attempt.is_suspect);
+            let oldest = awaited.clone().map(|attempt| attempt.started_ms).min();
             let needs_attempt = match oldest {
                 None => true,
                 Some(started_ms) => {
                     let age_ms = now_ms.saturating_sub(started_ms);
                     let is_slow =
                         age_ms >= self.slot_timeout_ms || straggler_ms.is_some_and(|limit| age_ms >= limit);
-                    is_slow && slot.running.len() < MAX_CONCURRENT_ATTEMPTS
+                    is_slow && awaited.count() < MAX_CONCURRENT_ATTEMPTS
                 }
             };
             if !needs_attempt {
@@ -124,7 +127,7 @@ impl SlotScheduler {
             if let Some(left) = capacity.get_mut(&connection) {
                 *left -= 1;
             }
-            let attempt = Attempt { id: next_id(), connection, started_ms: now_ms };
+            let attempt = Attempt { id: next_id(), connection, started_ms: now_ms, is_suspect: false };
             starts.push((connection, SlotTask { attempt: attempt.id.clone(), ..slot.task.clone() }));
             slot.running.push(attempt);
         }
@@ -163,6 +166,14 @@ impl SlotScheduler {
             RestartDecision::Restart { .. } => Ok(()),
             RestartDecision::Escalate => Err(failure),
             RestartDecision::Stop => Err(SlotFailure::fatal(failure.message)),
+        }
+    }
+
+    /// Handles an executor that has stopped responding. Its slots also run elsewhere.
+    pub(super) fn on_silent(&mut self, connection: ConnectionId) {
+        let attempts = self.slots.iter_mut().flat_map(|slot| &mut slot.running);
+        for attempt in attempts.filter(|attempt| attempt.connection == connection) {
+            attempt.is_suspect = true;
         }
     }
 
@@ -342,6 +353,18 @@ mod tests {
         fixture.scheduler.on_done(3, done(0, "t1"));
         assert_eq!(fixture.scheduler.waiting(), 0);
         assert!(fixture.scheduler.take_results().is_none(), "the result of a lost attempt is ignored");
+    }
+
+    #[test]
+    fn a_silent_executors_slot_runs_elsewhere_and_its_result_still_counts() {
+        let mut fixture = Fixture::new(1);
+        fixture.assign(0, &[(A, 1)]);
+        fixture.scheduler.on_silent(A);
+        assert_eq!(fixture.assign(1, &[(B, 2)]), starts(&[(2, 0, "t2")]));
+        assert_eq!(fixture.assign(2, &[(ConnectionId(3), 1)]), []);
+
+        fixture.scheduler.on_done(3, done(0, "t1"));
+        assert_eq!(fixture.scheduler.take_results().unwrap()[0].attempt, "t1");
     }
 
     #[test]

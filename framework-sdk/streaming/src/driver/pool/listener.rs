@@ -137,7 +137,7 @@ async fn serve(
     connected.join(id, &executor, outbox.clone());
     let joined = PoolEvent::Joined { connection: id, executor: executor.clone(), capacity, outbox };
     let reason = if events.send(joined).await.is_ok() {
-        Connection::new(id, stream, frames, events.clone()).run().await
+        Connection::new(id, stream, frames, events.clone(), connected.clone()).run().await
     } else {
         "the driver is shutting down".to_owned()
     };

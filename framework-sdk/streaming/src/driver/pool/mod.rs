@@ -12,8 +12,9 @@ mod dispatch;
 mod listener;
 mod slots;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
@@ -54,18 +55,27 @@ pub(crate) struct ConnectedExecutors {
     members: Arc<Mutex<BTreeMap<ConnectionId, Member>>>,
     changes: watch::Sender<u64>,
     health: watch::Sender<PoolHealth>,
+    /// The leader's suspicion timeout, which the lease publishes and which applies to executors too.
+    pub(super) suspicion_timeout: watch::Sender<Option<Duration>>,
 }
 
 #[derive(Clone, Debug)]
 struct Member {
     executor: String,
     outbox: mpsc::Sender<ToExecutor>,
+    /// It has not responded to pings for the suspicion timeout.
+    is_silent: bool,
 }
 
 impl Default for ConnectedExecutors {
     fn default() -> Self {
         let health = watch::Sender::new(Ok(None));
-        Self { members: Arc::default(), changes: watch::Sender::new(0), health }
+        Self {
+            members: Arc::default(),
+            changes: watch::Sender::new(0),
+            health,
+            suspicion_timeout: watch::Sender::new(None),
+        }
     }
 }
 
@@ -78,7 +88,32 @@ impl ConnectedExecutors {
         executors
     }
 
-    /// Returns a receiver that is notified on every connect and disconnect.
+    /// Returns the task IDs of the executors that are connected, but respond on no connection.
+    pub(crate) fn silent_executors(&self) -> BTreeSet<String> {
+        let members = self.lock();
+        let silent = members.values().filter(|member| member.is_silent);
+        let mut executors: BTreeSet<String> = silent.map(|member| member.executor.clone()).collect();
+        for member in members.values().filter(|member| !member.is_silent) {
+            executors.remove(&member.executor);
+        }
+        executors
+    }
+
+    fn is_silent(&self, connection: ConnectionId) -> bool {
+        self.lock().get(&connection).is_some_and(|member| member.is_silent)
+    }
+
+    fn set_silent(&self, connection: ConnectionId, is_silent: bool) {
+        if let Some(member) = self.lock().get_mut(&connection).filter(|member| member.is_silent != is_silent)
+        {
+            member.is_silent = is_silent;
+            let change = if is_silent { "stopped responding" } else { "responds again" };
+            tracing::info!(executor = member.executor, "executor {change}");
+            self.changes.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Returns a receiver that is notified when an executor connects, disconnects, falls silent or responds again.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -101,7 +136,7 @@ impl ConnectedExecutors {
     }
 
     fn join(&self, connection: ConnectionId, executor: &str, outbox: mpsc::Sender<ToExecutor>) {
-        self.lock().insert(connection, Member { executor: executor.to_owned(), outbox });
+        self.lock().insert(connection, Member { executor: executor.to_owned(), outbox, is_silent: false });
         self.changes.send_modify(|count| *count += 1);
     }
 

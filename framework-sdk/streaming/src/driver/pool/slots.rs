@@ -69,7 +69,15 @@ impl<P: Probe> PoolSlots<P> {
         let free = |executor: &Executor| {
             executor.capacity.saturating_sub(u32::try_from(executor.running.len()).unwrap_or(u32::MAX))
         };
-        let mut capacity = self.executors.iter().map(|(id, executor)| (*id, free(executor))).collect();
+        let mut capacity = BTreeMap::new();
+        for (id, executor) in &self.executors {
+            if self.connected.is_silent(*id) {
+                scheduler.on_silent(*id);
+            } else {
+                capacity.insert(*id, free(executor));
+            }
+        }
+
         let new_name = || uuid::Uuid::new_v4().simple().to_string();
         for (connection, task) in scheduler.assign(self.now_ms(), &mut capacity, new_name) {
             let Some(executor) = self.executors.get_mut(&connection) else { continue };

@@ -83,7 +83,9 @@ impl Master {
 
         let hosts = fenced
             .into_iter()
-            .filter(|driver| matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning))
+            .filter(|driver| {
+                matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning)
+            })
             .map(|driver| AgentId::from(driver.agent_id.as_str()))
             .collect();
         if self.reregistrations.connected.is_empty() || self.agents_have_priority() {

@@ -423,7 +423,7 @@ fn renewal_response(config: &Config, driver: &DriverRecord, valid: bool) -> oper
         valid: Some(valid),
         generation: Some(driver.generation),
         lease_ms: Some(lease::duration_ms(driver)),
-suspicion_ms: Some(config.suspicion_timeout_ms).filter(|timeout_ms| *timeout_ms > 0),
+        suspicion_ms: Some(config.suspicion_timeout_ms).filter(|timeout_ms| *timeout_ms > 0),
     };
     operator::Response {
         r#type: Some(response::Type::RenewLease as i32),

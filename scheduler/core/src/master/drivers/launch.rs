@@ -79,7 +79,7 @@ pub(super) fn operation(
     agent_id: &AgentId,
     id_generator: &mut IdGenerator,
     masters: &str,
-silent_agent: Option<&str>,
+    silent_agent: Option<&str>,
 ) -> Option<LaunchDriver> {
     let spec = driver.spec.as_ref()?;
     let generation = registry.next_generation(driver);
@@ -101,9 +101,9 @@ silent_agent: Option<&str>,
     if !register_token.is_empty() {
         variables.push(("TEPUI_REGISTER_TOKEN", &register_token));
     }
-if let Some(agent) = silent_agent {
-variables.push((fencing::SILENT_AGENT, agent));
-}
+    if let Some(agent) = silent_agent {
+        variables.push((fencing::SILENT_AGENT, agent));
+    }
     let resources = Resources::from_proto(&spec.resources).ok()?.allocate(spec.role()).to_proto();
     let info = TaskInfo {
         name: Some(name.to_owned()),

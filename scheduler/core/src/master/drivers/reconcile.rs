@@ -11,7 +11,8 @@ use super::ownership::launch_denial;
 use super::policy::{self, Decision, RunEnd};
 use super::run_state::{self, RunState};
 use super::{
-    AVOID_AGENT_MS, Context, HeldResources, ProposalTag, RESCIND_DELAY_MS, Request, SUSPECT_RESCIND_DELAY_MS, Supervisor, allows_suspicion, launch,
+    AVOID_AGENT_MS, Context, HeldResources, ProposalTag, RESCIND_DELAY_MS, Request, SUSPECT_RESCIND_DELAY_MS,
+    Supervisor, allows_suspicion, launch,
 };
 use crate::allocator::Demand;
 use crate::ids::{AgentId, DRIVERS_FRAMEWORK, FrameworkId, TaskKey};
@@ -32,7 +33,9 @@ impl Supervisor {
         }
         self.leases.retain(|name| drivers.contains_key(name));
         self.retry_at_ms.retain(|name, at_ms| drivers.contains_key(&**name) && *at_ms > cx.now.cluster_ms);
-self.suspected.retain(|name, generation| drivers.get(name.as_str()).is_some_and(|driver| driver.generation == *generation));
+        self.suspected.retain(|name, generation| {
+            drivers.get(name.as_str()).is_some_and(|driver| driver.generation == *generation)
+        });
         self.kill_unwanted(cx);
         self.terminal_updates.retain(|task, _| is_current(cx.registry, task));
         self.kill_requests.retain(|task, _| cx.registry.tasks.contains_key(task));
@@ -161,12 +164,18 @@ self.suspected.retain(|name, generation| drivers.get(name.as_str()).is_some_and(
     pub(crate) fn on_host_silent(&mut self, cx: &mut Context<'_>, agent_id: &AgentId) {
         let registry = cx.registry;
         for driver in registry.drivers.values().filter(|driver| driver.agent_id == agent_id.as_str()) {
-            let is_running = matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
+            let is_running =
+                matches!(driver.state(), DriverState::DriverStaging | DriverState::DriverRunning);
             if !is_running || !allows_suspicion(registry, driver) || self.in_flight.contains(driver.name()) {
                 continue;
             }
 
-            let decision = policy::decide_next(driver, RunEnd::Unreachable, "its host stopped responding", cx.now.cluster_ms);
+            let decision = policy::decide_next(
+                driver,
+                RunEnd::Unreachable,
+                "its host stopped responding",
+                cx.now.cluster_ms,
+            );
             self.suspected.insert(driver.name().to_owned(), driver.generation);
             self.observe(cx, driver, decision, None);
         }
@@ -176,9 +185,9 @@ self.suspected.retain(|name, generation| drivers.get(name.as_str()).is_some_and(
     /// successor.
     pub(super) fn record_liveness(&mut self, cx: &mut Context<'_>, driver: &DriverRecord) {
         self.leases.renew(driver, cx.now.cluster_ms);
-if allows_suspicion(cx.registry, driver) {
-cx.requests.push(Request::RecordLiveHost { agent_id: AgentId::from(driver.agent_id.as_str()) });
-}
+        if allows_suspicion(cx.registry, driver) {
+            cx.requests.push(Request::RecordLiveHost { agent_id: AgentId::from(driver.agent_id.as_str()) });
+        }
 
         let recovered =
             driver.state() == DriverState::DriverUnreachable && !policy::restarts_on_agent_loss(driver);
@@ -329,8 +338,9 @@ cx.requests.push(Request::RecordLiveHost { agent_id: AgentId::from(driver.agent_
         self.rescind_at_ms.retain(|name, _| is_unchanged(name));
         self.avoid_until_ms.retain(|name, _| waiting.contains(&**name));
         for name in waiting {
-let delay_ms = if self.suspected.contains_key(name) { SUSPECT_RESCIND_DELAY_MS } else { RESCIND_DELAY_MS };
-let rescind_at_ms = cx.now.cluster_ms.saturating_add(delay_ms);
+            let delay_ms =
+                if self.suspected.contains_key(name) { SUSPECT_RESCIND_DELAY_MS } else { RESCIND_DELAY_MS };
+            let rescind_at_ms = cx.now.cluster_ms.saturating_add(delay_ms);
             add_deadline(Some(*self.rescind_at_ms.entry(name.to_owned()).or_insert(rescind_at_ms)));
         }
         let same = |(new, old): (&Demand, &Demand)| new == old;

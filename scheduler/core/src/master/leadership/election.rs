@@ -155,7 +155,7 @@ impl Master {
             self.quota_recovered = true;
         }
         self.with_supervisor(|supervisor, cx| supervisor.take_lead(cx));
-self.start_failure_detector();
+        self.start_failure_detector();
     }
 
     pub(crate) fn retry_take_lead(&mut self) {

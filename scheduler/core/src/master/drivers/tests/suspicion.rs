@@ -152,7 +152,7 @@ fn a_new_leader_counts_silence_once_an_agent_has_found_it_and_quotas_add_no_dela
         ..Default::default()
     };
     fixture.harness.operator(OperatorCall::UpdateQuota { force: false, configs: vec![quota] }, None);
-assert_eq!(fixture.harness.registry.quotas.len(), 1);
+    assert_eq!(fixture.harness.registry.quotas.len(), 1);
     fixture.harness.elect();
     run(&mut fixture, &[], 3_000);
 
