@@ -1,5 +1,5 @@
-//! Test utilities shared by all packages: reserved ports, child processes tied to a test, an Apache Kafka server and an
-//! independent recount of stream output.
+//! Test utilities shared by all packages: reserved ports, child processes tied to a test, separate hosts, an Apache
+//! Kafka server and an independent recount of stream output.
 //!
 //! Depends on no Tepui package, so any of them can use it. Panics on failure.
 
@@ -7,6 +7,7 @@
 
 pub mod child_process;
 pub mod container_tools;
+pub mod hosts;
 pub mod image;
 mod kafka;
 mod memory;

@@ -1,0 +1,15 @@
+//! Separate hosts on one Linux machine, which can lose their power, their disk and their links.
+//!
+//! A [`Site`] is a switch without a route to anything else, so any number of sites can use the same addresses. Each
+//! [`Host`] has its own network, mount, PID, UTS and IPC namespaces, cgroups and boot ID. All of it is held by
+//! processes that exit when a pipe from the test closes, so nothing remains even if the test is killed.
+//!
+//! A power cut keeps the page cache, so it does not reveal a missing fsync.
+
+mod cgroups;
+mod host;
+mod namespaces;
+mod site;
+
+pub use host::Host;
+pub use site::{Site, is_available};
