@@ -7,6 +7,7 @@ pub mod chaos;
 pub mod conformance;
 pub mod fuzz;
 pub mod harness;
+pub mod hosts;
 pub mod points;
 
 /// The `tepui` subcommands with which the processes of a test cluster are started.
@@ -27,7 +28,9 @@ const SUBCOMMANDS: [&str; 9] = [
 /// Each campaign binary also serves as the binary under test, so that `cargo run --bin chaos` needs no second build and
 /// no path: the clusters that it starts run its own executable.
 pub fn acts_as_tepui() -> bool {
-    std::env::args().nth(1).is_some_and(|first| SUBCOMMANDS.contains(&first.as_str()))
+    let is_installed_as_tepui = std::env::current_exe().is_ok_and(|path| path.ends_with("tepui"));
+    is_installed_as_tepui
+        || std::env::args().nth(1).is_some_and(|first| SUBCOMMANDS.contains(&first.as_str()))
 }
 
 /// Runs a campaign until it completes or this process receives SIGINT or SIGTERM. A signal drops the campaign, which

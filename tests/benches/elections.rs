@@ -17,10 +17,10 @@ use crate::harness::{MachineLock, WAIT_TIMEOUT};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// CPU-bound processes that run until dropped.
-struct BusyLoops(Vec<Child>);
+pub(super) struct BusyLoops(Vec<Child>);
 
 impl BusyLoops {
-    fn start(count: usize) -> anyhow::Result<Self> {
+    pub(super) fn start(count: usize) -> anyhow::Result<Self> {
         let mut loops = BusyLoops(Vec::new());
         for _ in 0..count {
             let shell = Command::new("sh")
@@ -58,8 +58,7 @@ pub(super) async fn spurious(settings: &Settings) -> anyhow::Result<Vec<Figure>>
     let mut figures = Vec::new();
     for (load, count) in [("idle", 0), ("beside two busy loops", 2)] {
         let _loops = BusyLoops::start(count)?;
-        let elections =
-            count_elections(&cluster, &operator, Duration::from_secs_f64(settings.minutes * 60.0)).await?;
+        let elections = count_elections(&cluster, &operator, settings.phase_duration()).await?;
         let what = format!(
             "elections of three healthy masters in {} minutes, {load}, profile {}",
             settings.minutes,

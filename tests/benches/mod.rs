@@ -9,6 +9,7 @@ mod elections;
 mod failover;
 mod fleet_launches;
 mod handshakes;
+mod hosts;
 mod images;
 mod inputs;
 mod jobs;
@@ -36,13 +37,13 @@ use serde::Serialize;
 pub struct Settings {
     /// Selects a smoke run with few repetitions.
     pub short: bool,
-    /// Duration of each phase of `elections`.
+    /// Duration of each phase of the benchmarks that count elections and restarts.
     pub minutes: f64,
     /// The `--raft-profile` for benchmarks that run masters. `None` uses the masters' default.
     pub profile: Option<String>,
     /// The `tepui` executable that is measured.
     pub executable: std::path::PathBuf,
-    /// Rounds of `stream-peers`, `stream-state` and `small-files`; three by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints` and `power-cuts`; three by default.
     pub rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.
     pub engines: Vec<String>,
@@ -98,7 +99,7 @@ impl Figure {
 }
 
 /// The name and the ID of every benchmark. Figures carry the ID, and the command line accepts both.
-pub const BENCHMARKS: [(&str, &str); 33] = [
+pub const BENCHMARKS: [(&str, &str); 38] = [
     ("allocation", "P1"),
     ("quota", "P2"),
     ("reoffer", "P3"),
@@ -120,6 +121,11 @@ pub const BENCHMARKS: [(&str, &str); 33] = [
     ("stream-peers", "stream-peers"),
     ("stream-state", "stream-state"),
     ("small-files", "small-files"),
+    ("checkpoints", "checkpoints"),
+    ("power-cuts", "power-cuts"),
+    ("restarts", "restarts"),
+    ("state-restarts", "state-restarts"),
+    ("busy-streams", "busy-streams"),
     ("jobs", "jobs"),
     ("job-memory", "job-memory"),
     ("kafka", "kafka"),
@@ -170,6 +176,11 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
         "stream-peers" => Box::pin(stream_scale::compare(settings)).await?,
         "stream-state" => Box::pin(stream_scale::state(settings)).await?,
         "small-files" => Box::pin(stream_scale::small_files(settings)).await?,
+        "checkpoints" => Box::pin(stream_scale::checkpoints(settings)).await?,
+        "power-cuts" => hosts::run(settings, hosts::power_cuts).await?,
+        "restarts" => hosts::run(settings, hosts::restarts_beside_busy_loops).await?,
+        "state-restarts" => hosts::run(settings, hosts::restarts_with_large_state).await?,
+        "busy-streams" => hosts::run(settings, hosts::busy_streams).await?,
         "jobs" => Box::pin(jobs::compare(settings)).await?,
         "job-memory" => Box::pin(jobs::memory(settings)).await?,
         "kafka" => inputs::kafka(settings).await?,
@@ -184,6 +195,14 @@ pub async fn measure(id: &str, settings: &Settings) -> anyhow::Result<Option<Vec
 }
 
 impl Settings {
+    fn count_rounds(&self) -> usize {
+        self.rounds.map_or(if self.short { 1 } else { 3 }, usize::from)
+    }
+
+    fn phase_duration(&self) -> std::time::Duration {
+        std::time::Duration::from_secs_f64(self.minutes * 60.0)
+    }
+
     /// Returns the extra command-line arguments for the masters.
     fn master_args(&self) -> Vec<String> {
         self.profile.iter().flat_map(|name| ["--raft-profile".to_owned(), name.clone()]).collect()

@@ -25,19 +25,19 @@ struct Arguments {
     /// Do a smoke run with few repetitions.
     #[arg(long)]
     short: bool,
-    /// Duration of each phase of `elections`, in minutes. Use 10 for a conclusive result.
+    /// Duration of each phase that counts elections or restarts, in minutes. Use 10 for a conclusive result.
     #[arg(long, default_value_t = 0.5)]
     minutes: f64,
     /// Start the masters with this `--raft-profile`.
     #[arg(long)]
     profile: Option<String>,
     /// The `tepui` executable to measure [default: the result of `cargo build --release`].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = tepui_tests::hosts::EXECUTABLE_VARIABLE)]
     tepui: Option<std::path::PathBuf>,
     /// Write the plots of `soak` to this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<std::path::PathBuf>,
-    /// Rounds of `stream-peers`, `stream-state` and `small-files`; three by default.
+    /// Rounds of `stream-peers`, `stream-state`, `small-files`, `checkpoints` and `power-cuts`; three by default.
     #[arg(long)]
     rounds: Option<std::num::NonZeroUsize>,
     /// Engines of `stream-peers`: tepui, tepui-defaults, flink, spark3, spark4, duckdb; by default all installed ones.

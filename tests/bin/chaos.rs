@@ -11,12 +11,12 @@ use clap::{Parser, ValueEnum};
 use tepui_tests::benches::Figure;
 use tepui_tests::chaos::isolation::{self, Stage};
 use tepui_tests::chaos::{self, Cycle, Report, Settings, Totals};
-use tepui_tests::points;
+use tepui_tests::{hosts, points};
 
 #[derive(Parser)]
 #[command(
     about = "Kills, pauses and partitions a real cluster under load, and checks that nothing is lost",
-    after_help = "Examples:\n  chaos --cycles 20\n  chaos --cycles 1000 --sum campaign.jsonl --masters 5\n  chaos --minutes 30 --json\n  chaos --fail-points 500\n  chaos --stream 60\n\n\
+    after_help = "Examples:\n  chaos --cycles 20\n  chaos --cycles 1000 --sum campaign.jsonl --masters 5\n  chaos --minutes 30 --json\n  chaos --fail-points 500\n  chaos --stream 60\n  chaos --hosts 100\n\n\
         With --sum, --cycles is the total over all runs with that file: repeat the command to resume a run."
 )]
 struct Arguments {
@@ -65,6 +65,13 @@ struct Arguments {
     /// all processes.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["cycles", "minutes", "sum", "interruptions", "fail_points"])]
     stream: Option<f64>,
+    /// Instead of the campaign, inject this many power cuts, partitions and wiped disks into three separate hosts under
+    /// a stream. Needs root and PostgreSQL, and takes only --seed.
+    #[arg(long, value_name = "FAULTS", conflicts_with_all = [
+        "cycles", "minutes", "masters", "agents", "launches", "no_stream", "only", "keep", "form", "sum", "record",
+        "interruptions", "fail_points", "stream", "json", "slow_timers",
+    ])]
+    hosts: Option<usize>,
     /// Interval between the kills of --stream.
     #[arg(long, value_name = "SECONDS", default_value_t = 20, requires = "stream")]
     every: u64,
@@ -93,6 +100,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let done = match isolation::stage() {
         _any if arguments.fail_points.is_some() => run_fail_points(&arguments),
+        _any if arguments.hosts.is_some() => run_on_hosts(&arguments),
         Stage::Outside => run_outside(&arguments),
         Stage::Init => isolation::run_init(),
         Stage::Campaign if arguments.stream.is_some() => run_endurance_test(&arguments),
@@ -172,6 +180,16 @@ fn run_campaign(arguments: &Arguments, full: bool) -> anyhow::Result<ExitCode> {
         .map_err(|error| error.context(format!("seed {}", settings.seed)))?;
     print_totals(arguments, &report, &totals, start.elapsed())?;
     Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Runs the campaign on separate hosts.
+fn run_on_hosts(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(tepui_testkit::hosts::is_available(), "the campaign did not run");
+    let executable = hosts::select_executable(std::env::current_exe()?);
+    let faults = arguments.hosts.unwrap_or_default();
+    let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    hosts::campaign::run(&executable, faults, seed, &|line| print_text(arguments, line))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs the fail point campaign against one agent.

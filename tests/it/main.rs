@@ -22,6 +22,7 @@ mod drivers;
 mod failover;
 mod failure_matrix;
 mod flights;
+mod hosts;
 mod interrupts;
 mod invalid_input;
 mod jobs;

@@ -26,6 +26,8 @@ const TUNED: &str = "tepui";
 const DEFAULTS: &str = "tepui-defaults";
 /// The default job with a driver that is large enough from the start.
 const LARGE_DRIVER: &str = "tepui-large-driver";
+/// The default job with its checkpoint in the cluster. The others have theirs in a directory.
+const CLUSTER_CHECKPOINT: &str = "tepui-cluster-checkpoint";
 const ENGINES: [&str; 6] = [TUNED, DEFAULTS, "flink", "spark3", "spark4", "duckdb"];
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -38,8 +40,7 @@ const JOB: &str = "name = 'job'
     window.size = '1h'
     aggregate.keys = ['key']
     aggregate.values = [{ function = 'count', as = 'n' }, { function = 'sum', column = 'amount', as = 'total' }]
-    sink = { kind = 'files', path = 'out' }
-    checkpoint.path = 'state'";
+    sink = { kind = 'files', path = 'out' }";
 const TUNING: &str = "slots = 2
     batch = { interval_ms = 10, max_records = 1000000, max_bytes = '64MiB' }
     backpressure.enabled = false
@@ -53,7 +54,7 @@ pub(super) async fn compare(settings: &Settings) -> anyhow::Result<Vec<Figure>> 
         let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
         let workload = Workload::write(dir.path().join("in"), 10, rows, keys)?;
         let mut runs = vec![Vec::new(); engines.len()];
-        for round in 0..count_rounds(settings) {
+        for round in 0..settings.count_rounds() {
             for turn in 0..engines.len() {
                 let index = if round % 2 == 0 { turn } else { engines.len() - 1 - turn };
                 runs[index].push(run(settings, engines[index], &workload).await?);
@@ -103,6 +104,35 @@ pub(super) async fn state(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     Ok(figures)
 }
 
+/// Runs `checkpoints`. The two kinds take turns, in reverse order in every other round.
+pub(super) async fn checkpoints(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+    let _lock = MachineLock::exclusive()?;
+    let rows = if settings.short { 100_000 } else { 10_000_000 };
+    let mut figures = Vec::new();
+    for (keys, target) in [(1_000, "<= 1.3"), (rows / 10, "<= 2")] {
+        let dir = tempfile::Builder::new().prefix("tepui-bench-").tempdir()?;
+        let workload = Workload::write(dir.path().join("in"), 10, rows, keys)?;
+
+        let mut directory = Vec::new();
+        let mut cluster = Vec::new();
+        let mut turns = [(DEFAULTS, &mut directory), (CLUSTER_CHECKPOINT, &mut cluster)];
+        for _ in 0..settings.count_rounds() {
+            for (engine, seconds) in &mut turns {
+                seconds.push(run(settings, engine, &workload).await?.job_seconds);
+            }
+            turns.reverse();
+        }
+
+        let ratios = cluster.iter().zip(&directory).map(|(cluster, directory)| cluster / directory).collect();
+        figures.extend([
+            Figure::of("checkpoints", &format!("{keys} keys, local directory"), "s", "", directory),
+            Figure::of("checkpoints", &format!("{keys} keys, cluster"), "s", "", cluster),
+            Figure::of("checkpoints", &format!("{keys} keys, cluster / directory"), "x", target, ratios),
+        ]);
+    }
+    Ok(figures)
+}
+
 /// Runs `small-files`.
 pub(super) async fn small_files(settings: &Settings) -> anyhow::Result<Vec<Figure>> {
     let (_lock, mut figures) = (MachineLock::exclusive()?, Vec::new());
@@ -144,13 +174,9 @@ fn select_engines(requested: &[String]) -> anyhow::Result<Vec<&'static str>> {
     Ok(engines)
 }
 
-fn count_rounds(settings: &Settings) -> usize {
-    settings.rounds.map_or(if settings.short { 1 } else { 3 }, usize::from)
-}
-
 async fn repeat(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::Result<Vec<Usage>> {
     let mut runs = Vec::new();
-    for _ in 0..count_rounds(settings) {
+    for _ in 0..settings.count_rounds() {
         runs.push(run(settings, engine, workload).await?);
     }
     Ok(runs)
@@ -179,10 +205,14 @@ async fn run(settings: &Settings, engine: &str, workload: &Workload) -> anyhow::
 
 /// Returns the seconds from the start of the first batch, which waits for the executors, until all output is published.
 async fn run_job(cluster: &LocalCluster, engine: &str, input: &Path, dir: &Path) -> anyhow::Result<f64> {
-    let text =
-        format!("{JOB}\nsource.path = '{}'\n{}", input.display(), if engine == TUNED { TUNING } else { "" });
+    let checkpoint = if engine == CLUSTER_CHECKPOINT { "" } else { "checkpoint.path = 'state'" };
+    let text = format!(
+        "{JOB}\n{checkpoint}\nsource.path = '{}'\n{}",
+        input.display(),
+        if engine == TUNED { TUNING } else { "" }
+    );
     let mut spec = tepui_streaming::submit::driver_spec(&Job::from_toml_str(&text)?.with_base(dir)?)?;
-    if engine != DEFAULTS {
+    if [TUNED, LARGE_DRIVER].contains(&engine) {
         spec.resources = Resources::parse("cpus:1;mem:4096")?.to_proto();
     }
     let client = tepui_sdk::operator::Client::new(cluster.masters())?;

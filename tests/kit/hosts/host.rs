@@ -23,7 +23,8 @@ const UNUSED_MAC: &str = "02:00:00:00:ff:ff";
 /// Detects a command that hangs.
 const COMMAND_TIMEOUT: &str = "120s";
 /// Moves itself into the cgroups that precede `--`, and runs the rest.
-const JOIN_CGROUPS: &str = r#"until [ "$1" = -- ]; do echo $$ >"$1/cgroup.procs"; shift; done; shift; exec "$@""#;
+const JOIN_CGROUPS: &str =
+    r#"until [ "$1" = -- ]; do echo $$ >"$1/cgroup.procs"; shift; done; shift; exec "$@""#;
 
 pub struct Host {
     site: Arc<Site>,
@@ -45,7 +46,8 @@ impl Host {
     /// Boots a host with an empty disk and the address 192.0.2.`number`.
     pub fn boot(site: &Arc<Site>, number: u8) -> anyhow::Result<Self> {
         assert!((1..=MAX_HOSTS).contains(&number));
-        let mut host = Self { site: Arc::clone(site), number, boots: 0, services: BTreeMap::new(), system: None };
+        let mut host =
+            Self { site: Arc::clone(site), number, boots: 0, services: BTreeMap::new(), system: None };
         host.power_on()?;
         Ok(host)
     }
@@ -131,7 +133,8 @@ impl Host {
 
     /// Undoes [`Self::unplug`] and [`Self::drop_packets_to`].
     pub fn heal(&self) -> anyhow::Result<()> {
-        let neighbors: String = (1..=MAX_HOSTS).map(|peer| set_neighbor("eth0", peer, &mac_of(peer))).collect();
+        let neighbors: String =
+            (1..=MAX_HOSTS).map(|peer| set_neighbor("eth0", peer, &mac_of(peer))).collect();
         self.system()?.namespaces.configure_network(&neighbors)?;
 
         let neighbor = set_neighbor("switch", self.number, &mac_of(self.number));
@@ -140,10 +143,16 @@ impl Host {
 
     /// Runs a shell command in `/srv` and returns its output. Fails if the command does.
     pub fn run(&self, script: &str) -> anyhow::Result<String> {
-        let output = self.enter()?.args(["timeout", "-v", "-sKILL", COMMAND_TIMEOUT, "sh", "-ec", script]).output()?;
+        let output =
+            self.enter()?.args(["timeout", "-v", "-sKILL", COMMAND_TIMEOUT, "sh", "-ec", script]).output()?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let stderr = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "`{script}` on {}: {}\n{stdout}{stderr}", self.name(), output.status);
+        anyhow::ensure!(
+            output.status.success(),
+            "`{script}` on {}: {}\n{stdout}{stderr}",
+            self.name(),
+            output.status
+        );
         Ok(stdout.into_owned())
     }
 
@@ -151,9 +160,13 @@ impl Host {
     pub fn start(&mut self, service: &str, script: &str) -> anyhow::Result<()> {
         let logs = self.site.dir().join("logs");
         fs::create_dir_all(&logs)?;
-        let log = File::options().create(true).append(true).open(logs.join(format!("{}-{service}.log", self.name())))?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(logs.join(format!("{}-{service}.log", self.name())))?;
 
-        let process = self.enter()?.args(["sh", "-ec", script]).stdout(log.try_clone()?).stderr(log).spawn()?;
+        let process =
+            self.enter()?.args(["sh", "-ec", script]).stdout(log.try_clone()?).stderr(log).spawn()?;
         self.system.as_mut().unwrap().processes.push((service.to_owned(), process));
         self.enable(service, script);
         Ok(())
@@ -186,7 +199,10 @@ impl Host {
     fn plug_in(&self, namespaces: &Namespaces) -> anyhow::Result<()> {
         let peer = format!("name eth0 address {} netns {}", mac_of(self.number), namespaces.pid);
         self.site.switch.configure_network(&format!("link add {} type veth peer {peer}", self.port()))?;
-        namespaces.configure_network(&format!("link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up", self.ip()))
+        namespaces.configure_network(&format!(
+            "link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up",
+            self.ip()
+        ))
     }
 
     /// Returns a command that runs its arguments on the host.

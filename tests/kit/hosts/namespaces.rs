@@ -49,7 +49,11 @@ impl Namespaces {
         writeln!(child.stdin.take().unwrap(), "{commands}")?;
 
         let output = child.wait_with_output()?;
-        anyhow::ensure!(output.status.success(), "ip {commands}: {}", String::from_utf8_lossy(&output.stderr));
+        anyhow::ensure!(
+            output.status.success(),
+            "ip {commands}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }

@@ -1,0 +1,15 @@
+//! Streams on separate hosts that lose power, links and disks: a secure cluster as the deployment page builds it, a
+//! pipeline from HTTP to PostgreSQL, and a seeded fault campaign.
+
+pub mod campaign;
+mod cluster;
+mod database;
+pub mod flights;
+mod pipeline;
+mod runner;
+mod sender;
+
+pub use cluster::{HostCluster, StreamProgress};
+pub use database::is_postgres_installed;
+pub use pipeline::Pipeline;
+pub use runner::{EXECUTABLE_VARIABLE, run_in_site, select_executable, wait_for};

@@ -1,0 +1,170 @@
+//! A stream on separate hosts: flights arrive over HTTP, and their counts by carrier and day go to PostgreSQL.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use serde_json::Value;
+use tepui_testkit::hosts::Site;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::database::Database;
+use super::sender::Sender;
+use super::{HostCluster, StreamProgress, flights, wait_for};
+
+const NAME: &str = "flights";
+const PORT: u16 = 8088;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+
+/// The watermark delay keeps windows open across faults. The sink has no key, because an upsert would hide a repeat.
+const JOB: &str = "
+    source.kind = 'http'
+    source.format = 'csv'
+    source.wal = '/var/lib/tepui/received/{agent}'
+    source.numbered = true
+    source.on_bad_record = 'dead_letter'
+    source.null_values = ['', 'NA']
+    source.columns = [{ name = 'carrier' }, { name = 'dep_delay', type = 'int' }, { name = 'time_hour', type = 'time' }]
+    source.event_time = { column = 'time_hour', watermark_delay = '3d' }
+    window.size = '1d'
+    aggregate.keys = ['carrier']
+    aggregate.values = [
+        { function = 'count', as = 'flights' },
+        { function = 'count', column = 'dep_delay', as = 'departed' },
+        { function = 'sum', column = 'dep_delay', as = 'delay_minutes' },
+    ]
+    executors.count = 3
+    sink.kind = 'postgres'
+    sink.table = 'departures'
+    sink.create = true";
+const QUERY: &str =
+    "select window_start::date, carrier, flights, departed, coalesce(delay_minutes, 0) from departures";
+
+pub struct Pipeline {
+    pub cluster: HostCluster,
+    database: Database,
+    sender: Arc<Sender>,
+    input: JoinSet<anyhow::Result<()>>,
+    stop_input: CancellationToken,
+}
+
+impl Pipeline {
+    /// Deploys the cluster and the database, and waits until the job has a receiver on every host.
+    pub async fn start(site: &Arc<Site>) -> anyhow::Result<Self> {
+        let database = Database::start(site).await?;
+        let cluster = HostCluster::deploy(site).await?;
+        let job = format!("{JOB}\nsource.listen = '0.0.0.0:{PORT}'\nsink.url = '{}'", database.url());
+        cluster.submit(NAME, &job, "")?;
+
+        let receivers = cluster.hosts.iter().map(|host| SocketAddr::from((host.ip(), PORT))).collect();
+        let sender = Arc::new(Sender::new(receivers)?);
+        let mut pipeline =
+            Self { cluster, database, sender, input: JoinSet::new(), stop_input: CancellationToken::new() };
+        pipeline.wait_until_healthy().await?;
+        Ok(pipeline)
+    }
+
+    /// Waits until earlier input has been acknowledged, then sends these requests in the background.
+    pub async fn feed(
+        &mut self,
+        requests: impl Iterator<Item = Vec<String>> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        self.wait_for_sender().await?;
+        let sender = Arc::clone(&self.sender);
+        let stop = self.stop_input.clone();
+        self.input.spawn(async move {
+            for records in requests {
+                if stop.is_cancelled() {
+                    break;
+                }
+                sender.send(records).await.inspect_err(|error| eprintln!("the sender failed: {error:#}"))?;
+                tokio::time::sleep(REQUEST_INTERVAL).await;
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
+    /// Returns the number of records that have left the sender, acknowledged or not.
+    pub fn count_sent(&self) -> u64 {
+        self.sender.ledger().records.len() as u64
+    }
+
+    /// Makes the sender use the receiver of this host, for as long as that responds.
+    pub fn use_receiver(&self, host: usize) {
+        self.sender.ledger().receiver = host;
+    }
+
+    /// Returns the sender's longest wait for an acknowledgement since the previous call.
+    pub fn take_longest_wait(&self) -> Duration {
+        std::mem::take(&mut self.sender.ledger().longest_wait)
+    }
+
+    /// Waits until the job has committed at least this many records.
+    pub async fn wait_for_records(&self, records: u64) -> anyhow::Result<StreamProgress> {
+        self.cluster.wait_for_records(NAME, records).await
+    }
+
+    /// Waits until the job commits a record that has not been sent yet.
+    pub async fn wait_for_new_records(&self) -> anyhow::Result<StreamProgress> {
+        self.wait_for_records(self.count_sent() + 1).await
+    }
+
+    /// Returns the index of the driver's host.
+    pub async fn find_driver(&self) -> anyhow::Result<usize> {
+        let driver = self.wait_for_records(0).await?.driver.context("no driver has run")?;
+        self.cluster.find_host(&driver.address)
+    }
+
+    /// Waits until the cluster is healthy and a receiver listens on every host.
+    pub async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
+        self.cluster.wait_until_healthy().await?;
+        for &address in &self.sender.receivers {
+            let connect = async || Ok(tokio::net::TcpStream::connect(address).await?);
+            wait_for(&format!("a receiver at {address}"), connect)
+                .await
+                .with_context(|| self.cluster.describe())?;
+        }
+        Ok(())
+    }
+
+    /// Stops the input, closes all windows and compares the table with a recount. Returns the number of rows.
+    pub async fn verify_table(&mut self) -> anyhow::Result<usize> {
+        self.stop_input.cancel();
+        self.wait_for_sender().await?;
+        let expected = flights::recount(&self.sender.ledger().records)?.rows;
+
+        self.sender.send(vec![flights::CLOSING_RECORD.to_owned()]).await?;
+        let sent = self.count_sent();
+        let totals = self.wait_for_records(sent).await?.totals;
+        anyhow::ensure!(
+            totals.records == sent && totals.dropped_late == 0,
+            "sent {sent} records: {totals:?}"
+        );
+
+        wait_for("the table", async || flights::compare(&expected, &self.database.query(QUERY)?)).await?;
+        Ok(expected.len())
+    }
+
+    /// Checks, after [`Self::verify_table`], that each bad record has one dead letter. Returns their number.
+    pub fn verify_dead_letters(&self) -> anyhow::Result<usize> {
+        let mut found = Vec::new();
+        for line in self.cluster.cli(&format!("stream dead-letters {NAME}"))?.lines() {
+            let letter: Value = serde_json::from_str(line).with_context(|| format!("parse {line}"))?;
+            found.push(letter["record"].as_str().with_context(|| format!("no record in {line}"))?.to_owned());
+        }
+
+        let expected = flights::recount(&self.sender.ledger().records)?.dead_letters;
+        flights::compare(&expected, &found).context("compare the dead letters")?;
+        Ok(found.len())
+    }
+
+    async fn wait_for_sender(&mut self) -> anyhow::Result<()> {
+        while let Some(sent) = self.input.join_next().await {
+            sent?.with_context(|| self.cluster.describe())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! Tests on separate hosts, which share no disk and fail silently.
+
+use std::io::ErrorKind;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use tepui_testkit::hosts::{Host, is_available};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
+use tepui_tests::hosts::{
+    HostCluster, Pipeline, flights, is_postgres_installed, run_in_site, select_executable, wait_for,
+};
+
+use crate::TEPUI;
+
+#[test]
+#[ignore = "needs idle cores for the default timers; .ci/run has a stage for it"]
+fn flights_are_counted_once_while_each_host_loses_power() -> anyhow::Result<()> {
+    if !is_available() || !is_postgres_installed() {
+        return Ok(());
+    }
+    let _lock = MachineLock::shared()?;
+    let flights = flights::read_demo()?;
+    let split_into_requests = |records: &[String]| {
+        let requests: Vec<Vec<String>> = records.chunks(100).map(<[String]>::to_vec).collect();
+        requests.into_iter()
+    };
+
+    run_in_site(&select_executable(TEPUI), async |site| {
+        let mut pipeline = Pipeline::start(&site).await?;
+        let mut sent = 0;
+        for (host, part) in flights.chunks(flights.len().div_ceil(HostCluster::HOSTS)).enumerate() {
+            let (around_cut, after_cut) = part.split_at(part.len() * 3 / 4);
+            pipeline.use_receiver(host);
+            pipeline.feed(split_into_requests(around_cut)).await?;
+            pipeline.wait_for_records(sent + 1).await?;
+
+            pipeline.cluster.hosts[host].power_off()?;
+            pipeline.feed(split_into_requests(after_cut)).await?;
+            sent += part.len() as u64;
+            pipeline.wait_for_records(sent).await?;
+
+            pipeline.cluster.hosts[host].power_on()?;
+            pipeline.wait_until_healthy().await?;
+        }
+        assert_eq!(pipeline.count_sent(), 27_004);
+        pipeline.verify_table().await?;
+
+        let lists_every_receiver = async || {
+            let status = pipeline.cluster.cli("stream status")?;
+            for host in &pipeline.cluster.hosts {
+                anyhow::ensure!(status.contains(&format!("http://{}:8088/records", host.ip())), "{status}");
+            }
+            Ok(())
+        };
+        wait_for("the receivers in the status", lists_every_receiver).await
+    })
+}
+
+#[test]
+fn a_disk_is_private_and_survives_a_power_cut_but_not_a_wipe() -> anyhow::Result<()> {
+    if !is_available() {
+        return Ok(());
+    }
+    run_in_site(Path::new(TEPUI), async |site| {
+        let list = "find /var/lib /srv /tmp /run -name mark";
+        let mut host = Host::boot(&site, 1)?;
+        host.run("touch /var/lib/mark /run/mark")?;
+        assert_eq!(Host::boot(&site, 2)?.run(list)?, "");
+
+        host.power_off()?;
+        host.power_on()?;
+        assert_eq!(host.run(list)?, "/var/lib/mark\n");
+
+        host.power_off()?;
+        host.wipe()?;
+        host.power_on()?;
+        assert_eq!(host.run(list)?, "");
+        Ok(())
+    })
+}
+
+#[test]
+fn partitions_and_power_cuts_are_silent() -> anyhow::Result<()> {
+    if !is_available() {
+        return Ok(());
+    }
+    run_in_site(Path::new(TEPUI), async |site| {
+        let mut host = Host::boot(&site, 1)?;
+        let peer = Host::boot(&site, 2)?;
+        let connect = "bash -c ': </dev/tcp/192.0.2.2/1' || echo $?";
+        host.drop_packets_to(&peer)?;
+        assert_eq!(host.run(&format!("timeout 0.3 {connect}"))?, "124\n", "timed out");
+        host.heal()?;
+        assert_eq!(host.run(connect)?, "1\n", "refused");
+
+        let listener = TcpListener::bind("192.0.2.254:80")?;
+        host.run("bash -c 'exec 3</dev/tcp/192.0.2.254/80; sleep infinity &' >/dev/null 2>&1")?;
+        let (connection, address) = listener.accept()?;
+        let probe = |timeout| TcpStream::connect_timeout(&address, timeout).unwrap_err().kind();
+        assert_eq!(probe(WAIT_TIMEOUT), ErrorKind::ConnectionRefused);
+
+        host.power_off()?;
+        assert_eq!(probe(Duration::from_millis(300)), ErrorKind::TimedOut);
+        connection.set_nonblocking(true)?;
+        assert_eq!(connection.peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+        Ok(())
+    })
+}
