@@ -2,7 +2,8 @@
 //! agents' executor API.
 //!
 //! The clients handle connections, redirects, retries, resubscription, acknowledgements and reconciliation. The SDK
-//! depends on no server package and spawns no background tasks: all work happens in futures that the caller polls.
+//! depends on no server package. Only `checkpoints` spawns background tasks: all other work happens in futures that
+//! the caller polls.
 //!
 //! ```text
 //! scheduler::Driver        a framework's subscription to the leading master
@@ -10,6 +11,7 @@
 //! operator::Client         the Mesos operator API and Tepui's extensions
 //! ClientConfig             TLS and a user's token, from the environment or a client file
 //! artifacts                uploads of files that agents fetch into sandboxes
+//! checkpoints              a driver's immutable files, which the masters replicate
 //! state_store              a driver's registers: compare-and-set, fenced by generation
 //! relay                    requests from clients through the leader to a supervised driver
 //! lease                    lease renewal for a supervised driver
@@ -19,6 +21,7 @@
 
 pub mod artifacts;
 pub mod backoff;
+pub mod checkpoints;
 mod client_config;
 pub mod environment;
 pub mod event_stream;
