@@ -94,6 +94,25 @@ pub fn read_backup<T>(
     Ok((info, read))
 }
 
+/// Like [`read_backup`], for a backup that takes up the next `bytes` bytes of `input`. `state` gets only verified
+/// blocks.
+///
+/// # Errors
+/// If the backup is corrupt or truncated, has another format version, or `state` cannot decode its body.
+pub fn read_backup_from<T>(
+    input: &mut dyn Read,
+    bytes: u64,
+    state: impl FnOnce(&mut dyn Read) -> Result<T, anyhow::Error>,
+) -> Result<(BackupInfo, T), anyhow::Error> {
+    let (header, mut body) = crate::snapshot::open_stream(input.take(bytes))?;
+    let read = state(&mut body)?;
+    std::io::copy(&mut body, &mut std::io::sink())?;
+
+    let members = list_members(&StoredMembership::try_from(header.membership)?);
+    let last = header.last.map(Position::from);
+    Ok((BackupInfo { cluster_id: header.cluster_id, last, members, bytes }, read))
+}
+
 /// Error from reading the metadata of a backup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MetadataError {

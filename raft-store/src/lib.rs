@@ -33,7 +33,7 @@ mod store;
 mod testing;
 mod types;
 
-pub use backup::{Backup, BackupInfo, Position, read_backup};
+pub use backup::{Backup, BackupInfo, Position, read_backup, read_backup_from};
 pub use config::{Config, DiskLimits, Join, NodeId, Peer, Timing};
 pub use disk::space::DiskLevel;
 pub use error::{

@@ -246,16 +246,19 @@ impl Node {
         };
         self.spawn_until_cancelled(Box::pin(reconciler.run()));
         if let Some(join) = config.join.clone() {
-            let me = (config.node_id, config.me.clone());
-            let joining = join::join_until_member(
-                join,
-                me,
-                JoinClient::new(config.secret.clone(), self.tls.clone()),
-                self.view.clone(),
-                self.fatal.clone(),
-            );
-            self.spawn_until_cancelled(Box::pin(joining));
+            self.spawn_join(join);
         }
+    }
+
+    pub(crate) fn spawn_join(&self, join: crate::Join) {
+        let joining = join::join_until_member(
+            join,
+            (self.config.node_id, self.config.me.clone()),
+            JoinClient::new(self.config.secret.clone(), self.tls.clone()),
+            self.view.clone(),
+            self.fatal.clone(),
+        );
+        self.spawn_until_cancelled(Box::pin(joining));
     }
 
     fn stop_runtime(&self) {

@@ -1,5 +1,6 @@
 //! `RaftStore`, the public handle to a replica. Its methods delegate to the other modules.
 
+mod promotion;
 mod tls;
 
 use std::collections::BTreeMap;

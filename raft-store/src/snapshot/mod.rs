@@ -98,6 +98,11 @@ impl SnapshotFile {
     }
 }
 
+/// Returns the header of the snapshot in `input`, and a reader that verifies the body.
+pub(crate) fn open_stream(input: impl Read) -> io::Result<(SnapshotHeader, impl Read)> {
+    SnapshotReader::new(input)
+}
+
 struct OffsetReader {
     file: Arc<File>,
     offset: u64,
