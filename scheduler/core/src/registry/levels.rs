@@ -20,8 +20,9 @@ use super::supervision::{ReplaceDriver, SubmitDriver};
 /// 6   registers can be deleted; register tokens; exclusive drivers
 /// 7   security state; secrets; drivers record their submitter
 /// 8   atomic batches of register writes; larger and retained scopes
+/// 9   terminated drivers that can resume are evicted last
 /// ```
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// The level from which masters run consistency checks.
 pub const CONSISTENCY_CHECK_LEVEL: u32 = 2;
@@ -49,6 +50,9 @@ pub const SECURITY_LEVEL: u32 = 7;
 
 /// The level from which registers can be written in batches, and scopes can be enlarged and retained.
 const REGISTER_BATCH_LEVEL: u32 = 8;
+
+/// The level from which terminated drivers are evicted by what they lose, and only then by age.
+pub(super) const EVICTION_ORDER_LEVEL: u32 = 9;
 
 impl Operation {
     /// Returns the lowest feature level whose builds can apply this operation.

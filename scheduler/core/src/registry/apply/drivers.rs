@@ -9,6 +9,7 @@ use tepui_proto::v1;
 
 use super::ApplyContext;
 use crate::ids::{AgentId, DRIVER_FRAMEWORK_PREFIX, DRIVERS_FRAMEWORK, FrameworkId};
+use crate::registry::levels::EVICTION_ORDER_LEVEL;
 use crate::registry::outcome::{Change, Outcome, RejectReason};
 use crate::registry::records::{DriverKill, DriverRecord, FrameworkRecord};
 use crate::registry::supervision::{
@@ -23,6 +24,15 @@ pub const MAX_ATTEMPTS: usize = 50;
 const MAX_FAILURES: usize = 1000;
 /// Added to an exclusive lease, because cluster time is rounded and gains a millisecond with each leader.
 const LEASE_MARGIN_MS: u64 = 100;
+
+/// What the eviction of a terminated driver deletes, from the least valuable to the most.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum EvictionLoss {
+    History,
+    FinishedState,
+    /// The registers of a failed or killed driver, from which its next submission resumes.
+    ResumableState,
+}
 
 impl ApplyContext<'_> {
     pub(super) fn submit_driver(&mut self, submit: &SubmitDriver) -> Result<Outcome, RejectReason> {
@@ -243,7 +253,17 @@ impl ApplyContext<'_> {
         self.changes.push(Change::Driver(name));
     }
 
-    /// Evicts the terminated driver that was submitted first, along with its registers.
+    fn rate_eviction(&self, driver: &DriverRecord) -> EvictionLoss {
+        if self.tables.scope_registers(driver.name(), "").next().is_none() {
+            EvictionLoss::History
+        } else if driver.state() == DriverState::DriverFinished {
+            EvictionLoss::FinishedState
+        } else {
+            EvictionLoss::ResumableState
+        }
+    }
+
+    /// Evicts a terminated driver with its registers: of those that lose the least, the one submitted first.
     fn evict_terminated_driver(&mut self) -> Result<(), RejectReason> {
         let ended = self.tables.drivers.values().filter(|driver| driver.has_ended());
         let ended = ended.filter(|driver| !driver.holds_exclusive_lease(self.tables.cluster_ms));
@@ -251,8 +271,13 @@ impl ApplyContext<'_> {
             !driver.spec.as_ref().is_some_and(DriverSpec::retain_registers)
                 || self.tables.scope_registers(driver.name(), "").next().is_none()
         });
-        let oldest = ended.min_by_key(|driver| driver.submitted_wall_ms).ok_or(RejectReason::TooMany)?;
-        let name: Arc<str> = Arc::from(oldest.name());
+        let evicted = if self.tables.feature_level >= EVICTION_ORDER_LEVEL {
+            ended.min_by_key(|driver| (self.rate_eviction(driver), driver.submitted_wall_ms))
+        } else {
+            ended.min_by_key(|driver| driver.submitted_wall_ms)
+        };
+
+        let name: Arc<str> = Arc::from(evicted.ok_or(RejectReason::TooMany)?.name());
         for key in self.tables.registers_of(&name) {
             self.changes.push(Change::Register { scope: key.scope.to_string(), key: key.key.to_string() });
             self.tables.registers.remove(&key);

@@ -294,6 +294,26 @@ fn every_kind_of_write_counts_against_the_scopes_limits() {
 }
 
 #[test]
+fn a_failed_driver_with_registers_outlasts_a_newer_one_without() {
+    let submit = |name: &str| Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec(name, "cpus:1")) });
+    // Below level 9, the choice must be that of older masters.
+    for (level, evicted, kept) in [(8, "d", "newer1"), (9, "newer1", "d")] {
+        let fixture = &mut setup();
+        fixture.apply(Operation::RaiseLevel(crate::registry::RaiseLevel { level }));
+        write(fixture, cas(0, 1, "a"));
+        let state = tepui_proto::tepui::operator::DriverState::DriverFailed as i32;
+        fixture.apply(Operation::ObserveDriver(ObserveDriver { name: "d".to_owned(), generation: 1, state, ..Default::default() }));
+        for number in 1..crate::registry::MAX_DRIVERS {
+            fixture.apply(submit(&format!("newer{number}")));
+        }
+        fixture.apply(Operation::KillDriver(KillDriver { name: "newer1".to_owned(), grace_ms: None }));
+
+        fixture.apply(submit("last"));
+        assert!(fixture.registry.driver(evicted).is_none() && fixture.registry.driver(kept).is_some());
+    }
+}
+
+#[test]
 fn retained_registers_are_never_evicted() {
     let fixture = &mut setup();
     replace_spec(fixture, DriverSpec { retain_registers: Some(true), ..driver_spec("d", "cpus:1") });
