@@ -56,9 +56,14 @@ fn open_for_node(
         GuardError::Corrupt(corruption) => corrupt_error(&guard_file, corruption.0),
         GuardError::Io(e) => io_error(&guard_file, e),
     })?;
-    let present = std::fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
+    let present = match std::fs::metadata(&file) {
+        Ok(metadata) => metadata.len() > 0,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        // A log that counts as absent is replaced by an empty one.
+        Err(error) => return Err(io_error(&file, error)),
+    };
     // The guard file is created only after the log is complete, so even an empty one proves that a log existed.
-    if !present && guard_file.exists() {
+    if !present && guard_file.try_exists().map_err(|e| io_error(&guard_file, e))? {
         let text = match guard {
             Some(guard) => format!("although {} commits were acknowledged", guard.serial),
             None => "although its guard file exists".to_owned(),

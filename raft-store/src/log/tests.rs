@@ -343,6 +343,15 @@ async fn the_cluster_id_survives_a_restart() {
 }
 
 #[tokio::test]
+async fn a_log_that_cannot_be_examined_is_not_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join(LOG_FILE);
+    std::os::unix::fs::symlink(&log, &log).unwrap();
+    assert!(matches!(open_at(dir.path()), Err(OpenError::Io { .. })));
+    assert!(log.is_symlink());
+}
+
+#[tokio::test]
 async fn a_guard_from_a_newer_build_is_rejected_and_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     open_at(dir.path()).unwrap().close().await;
