@@ -136,7 +136,15 @@ pub(crate) async fn list_offsets(
     let options = ListOffsetsOptions::default().read_committed(read_committed);
     let mut offsets = BTreeMap::new();
     for (partition, found) in admin.list_offsets(specs, options).await? {
-        offsets.insert(partition.partition, u64::try_from(found?.offset).unwrap_or_default());
+        if let Ok(offset) = u64::try_from(found?.offset) {
+            offsets.insert(partition.partition, offset);
+        }
+    }
+
+    // An unknown offset must not pass for an empty partition.
+    if let Some(partition) = partitions.iter().find(|partition| !offsets.contains_key(*partition)) {
+        let message = format!("the brokers returned no offset for partition {partition} of topic `{topic}`");
+        return Err(KafkaFault { message, transient: true });
     }
     Ok(offsets)
 }

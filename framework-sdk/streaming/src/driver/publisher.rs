@@ -8,13 +8,13 @@ use super::error::EngineError;
 use crate::job::{Job, SinkTarget};
 use crate::probe::{Point, Probe};
 use crate::register::{OutputFile, Register, RegisterStore};
-use crate::sink::PublishRetry;
 use crate::sink::files::FileSink;
 use crate::sink::kafka::KafkaPublisher;
 use crate::sink::postgres::PostgresPublisher;
 use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
 use crate::sink::webhook::WebhookPublisher;
+use crate::sink::{PublishRetry, Refused};
 use crate::stall::StallTracker;
 use crate::storage::Disk;
 
@@ -63,6 +63,44 @@ impl Publisher {
                 Self::Kafka(Box::new(KafkaPublisher::new(job, target, staging, !disk.allows_overwrite())))
             }
         }
+    }
+
+    /// Checks, after a driver's first publication, that the sink's marker is not ahead of the register. The job would
+    /// skip the batches up to the marker, although it may divide the input differently this time.
+    ///
+    /// # Errors
+    /// If it is ahead. A driver that has merely been replaced finds that out when it records the error.
+    pub(super) async fn check_marker(
+        &mut self,
+        register: &Register,
+        stalls: &StallTracker,
+    ) -> Result<(), Refused> {
+        let marked = match self {
+            Self::Postgres(sink) => sink.marked_batch,
+            Self::Kafka(sink) => {
+                let mut retry = PublishRetry::new(stalls);
+                let marked = loop {
+                    match Box::pin(sink.find_marked_batch(register)).await {
+                        Ok(marked) => break marked,
+                        Err(error) => retry.back_off(error).await?,
+                    }
+                };
+                retry.finish();
+                marked
+            }
+            _ => return Ok(()),
+        };
+
+        let batch = register.committed.batch;
+        if marked > batch {
+            let message = format!(
+                "it already has batch {marked}, but the job is at batch {batch}, so the job was restored from older \
+                 state; take a savepoint with `tepui stream stop` and start it under a new name, which repeats the \
+                 output after batch {batch}"
+            );
+            return Err(Refused { key: "sink", message });
+        }
+        Ok(())
     }
 
     /// Publishes the last committed batch of `register`, retrying transient errors.

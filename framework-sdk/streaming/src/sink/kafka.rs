@@ -41,6 +41,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Maximum number of messages in flight.
 const MAX_IN_FLIGHT: usize = 10_000;
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many offsets at the end of the marker topic are read first, and the factor by which that range grows.
+const MARKER_TAIL_OFFSETS: u64 = 16;
 /// Timeout for reading the last marker.
 const MARKER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -159,6 +161,14 @@ impl KafkaPublisher {
         Ok(true)
     }
 
+    /// Returns the batch of the marker. Connects if no batch has needed that yet.
+    pub(crate) async fn find_marked_batch(&mut self, register: &Register) -> Result<u64, PublishError> {
+        if self.producer.is_none() {
+            self.producer = Some(self.open(register).await?);
+        }
+        Ok(self.published_batch)
+    }
+
     /// Commits the open transaction.
     pub(crate) async fn commit(&mut self, register: &Register) -> Result<(), PublishError> {
         let lost = || PublishError::Transient("the transaction is no longer open".to_owned());
@@ -238,7 +248,7 @@ impl From<KafkaFault> for PublishError {
     }
 }
 
-/// Reads the newest marker.
+/// Reads the newest marker. It searches from the end, because the topic holds every marker since its last compaction.
 async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitMarker>, PublishError> {
     let consumer = kafka
         .consumer_without_group()
@@ -254,11 +264,21 @@ async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitM
         let end = ends.get(&0).copied().unwrap_or_default();
         let consumer = consumer.build().await?;
         consumer.assign(marker_topic, vec![0]).await?;
-        let (mut at, mut newest) = (0, None);
-        while at < end {
-            newest = consumer.poll(POLL_TIMEOUT).await?.pop().and_then(|record| record.value).or(newest);
-            let position = consumer.position(marker_topic, 0).await;
-            at = position.and_then(|next| u64::try_from(next).ok()).unwrap_or(at);
+
+        let mut newest = None;
+        let mut start = end;
+        let mut tail = 1_u64;
+        while newest.is_none() && start > 0 {
+            tail = tail.saturating_mul(MARKER_TAIL_OFFSETS);
+            start = end.saturating_sub(tail);
+            consumer.seek(marker_topic, 0, start.cast_signed()).await?;
+
+            let mut at = start;
+            while at < end {
+                newest = consumer.poll(POLL_TIMEOUT).await?.pop().and_then(|record| record.value).or(newest);
+                let position = consumer.position(marker_topic, 0).await;
+                at = position.and_then(|next| u64::try_from(next).ok()).unwrap_or(at);
+            }
         }
         Ok::<_, KafkaFault>(newest)
     };
@@ -272,4 +292,29 @@ async fn read_marker(kafka: &Kafka, marker_topic: &str) -> Result<Option<CommitM
         PublishError::permanent("sink.brokers", format!("{marker_topic}: {error}"))
     };
     newest.map(|marker| serde_json::from_slice(&marker).map_err(invalid)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Broker;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_newest_marker_is_found_behind_aborted_ones() {
+        let broker = Broker::fake().await;
+        broker.create_topic("markers", 1).await;
+        let kafka = broker.connect().await;
+        let producer = kafka.producer().build_transactional("test".to_owned()).await.unwrap();
+        for batch in 1..=2 + MARKER_TAIL_OFFSETS {
+            let marker = serde_json::to_vec(&CommitMarker { run: String::new(), batch }).unwrap();
+            producer.begin().unwrap();
+            let _written = producer.send(Record::new("markers", marker)).await.unwrap();
+            if batch <= 2 {
+                producer.commit().await.unwrap();
+            } else {
+                producer.abort().await.unwrap();
+            }
+        }
+        assert_eq!(read_marker(&kafka, "markers").await.unwrap().unwrap().batch, 2);
+    }
 }

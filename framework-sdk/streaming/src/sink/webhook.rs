@@ -13,12 +13,14 @@ use tepui_sdk::transport::install_crypto;
 use super::PublishError;
 use crate::job::{Webhook, load_password, sink_password_key};
 use crate::register::Register;
-use crate::storage::{StorageLocation, fetch_verified};
+use crate::storage::{StorageLocation, fetch_verified, names};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request timeout. One second is added per 100 kB, so that a large part can pass over a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
+/// A restore of the masters advances the generations of all drivers by at least this much.
+const GENERATIONS_PER_RESTORE: u64 = 1_000_000;
 
 /// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
@@ -35,7 +37,7 @@ impl WebhookPublisher {
     /// Sends part `part` of the last committed batch, unless it has already been accepted.
     pub(crate) async fn send(&mut self, register: &Register, part: usize) -> Result<(), PublishError> {
         let file = &register.committed.outputs[part];
-        let key = format!("{}/{}/{}/{part}", register.job, register.run(), register.committed.batch);
+        let key = format_key(register, part, &file.staged);
         let name = file.staged.clone();
         match self.staging.run_blocking(move |staging| staging.length(&name)).await {
             Ok(0) => return Ok(()),
@@ -59,10 +61,11 @@ impl WebhookPublisher {
             .header("Content-Type", "application/x-ndjson")
             .header("Idempotency-Key", &key)
             .body(content);
-        let response = request
-            .send()
-            .await
-            .map_err(|error| PublishError::Transient(error_chain(&error.without_url())))?;
+        let response = request.send().await.map_err(|error| {
+            // An HTTP/2 connection to a server that hangs would stay in the client's pool.
+            self.client = None;
+            PublishError::Transient(error_chain(&error.without_url()))
+        })?;
         let status = response.status();
         match status {
             _ if status.is_success() => {}
@@ -106,6 +109,17 @@ impl WebhookPublisher {
     }
 }
 
+/// Returns the `Idempotency-Key` of a part. After a restore of the masters, batch numbers recur with other rows, which
+/// the server would drop as duplicates. So the run gets a suffix, from the generation that staged the part.
+fn format_key(register: &Register, part: usize, staged: &str) -> String {
+    let generation = names::parse_name(staged).map_or(0, |(_batch, generation)| generation);
+    let suffix = match generation / GENERATIONS_PER_RESTORE {
+        0 => String::new(),
+        restores => format!("-r{restores}"),
+    };
+    format!("{}/{}{suffix}/{}/{part}", register.job, register.run(), register.committed.batch)
+}
+
 fn transient_error(status: StatusCode) -> PublishError {
     PublishError::Transient(format!("the webhook returned {status}"))
 }
@@ -118,4 +132,19 @@ fn error_chain(error: &dyn std::error::Error) -> String {
         cause = inner.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::job::Job;
+
+    #[test]
+    fn a_batch_that_runs_again_after_a_restore_has_another_key() {
+        let job = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/state'";
+        let register = Register::initial(&Job::from_toml_str(job).unwrap());
+        let key = |generation| format_key(&register, 0, &names::unique(0, generation, "part"));
+        assert_eq!(key(1), key(2));
+        assert_ne!(key(1), key(1_000_002));
+    }
 }

@@ -39,7 +39,7 @@ pub(crate) fn batch_of(name: &str) -> Option<u64> {
 }
 
 /// Parses the batch and generation from a file name.
-fn parse_name(name: &str) -> Option<(u64, u64)> {
+pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (batch, rest) = name.strip_prefix('b')?.split_once("-g")?;
     let (generation, _) = rest.split_once('-')?;
     Some((batch.parse().ok()?, generation.parse().ok()?))

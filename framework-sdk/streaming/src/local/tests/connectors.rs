@@ -107,6 +107,24 @@ async fn a_tombstone_is_a_row_of_nulls_unless_it_is_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_is_behind_its_marker_stops() {
+    let broker = Broker::fake().await;
+    broker.create_topic("rows", 1).await;
+    let fixture = Fixture::new(&broker, "rows");
+    let job = fixture.write_input("a,1\n");
+    fixture.run(&job).await.unwrap();
+
+    let topic = "tepui-stream-commit-rows";
+    let mut marker = broker.committed(&[topic.to_owned()]).await.remove(0);
+    marker["batch"] = json!(9);
+    let producer = broker.connect().await.producer().build().await.unwrap();
+    let _written = producer.send(Record::new(topic, marker.to_string().into_bytes())).await.unwrap();
+
+    let error = fixture.run(&job).await.unwrap_err();
+    assert!(error.contains("already has batch 9"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_above_the_size_limit_is_a_bad_record() {
     let broker = Broker::fake().await;
     let large = "x".repeat(1024);

@@ -349,6 +349,13 @@ async fn permanent_errors_stop_the_job_and_name_the_key() {
     Server::query(&url, "UPDATE tepui_stream_commit SET batch = 2 WHERE job = 'restored'").await;
     let error = fixture.run(&url, &name).await.unwrap_err().to_string();
     assert!(error.contains("batch 2 of job `restored`, but the next batch to publish is 4"), "{error}");
+    // The masters were restored to a point before the last batches.
+    Server::query(&url, "UPDATE tepui_stream_commit SET batch = 9 WHERE job = 'restored'").await;
+    let error = fixture.run(&url, &name).await.unwrap_err();
+    assert!(
+        error.is_final() && error.to_string().contains("has batch 9, but the job is at batch 4"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,6 +28,8 @@ pub(crate) struct PostgresPublisher {
     /// Time to apply a batch, beyond a millisecond per row. It doubles whenever it expires, because a slow server looks
     /// like one that hangs.
     apply_timeout: Duration,
+    /// The batch of the marker, as last read.
+    pub(crate) marked_batch: u64,
     /// False only in negative-control tests.
     uses_marker: bool,
 }
@@ -52,6 +54,7 @@ impl PostgresPublisher {
             staging,
             statements,
             session: None,
+            marked_batch: 0,
             apply_timeout: RESPONSE_TIMEOUT,
             uses_marker,
         }
@@ -102,7 +105,8 @@ impl PostgresPublisher {
         self.session = Some(session);
 
         let marker = row.as_ref().and_then(|row| Some((row.get(0)?, row.get(1)?.parse().ok()?)));
-        check_marker(marker, register)
+        self.marked_batch = check_marker(marker, register)?;
+        Ok(self.marked_batch >= register.committed.batch)
     }
 
     /// Begins the transaction of a batch that has output, and fills its temporary table.
@@ -179,8 +183,8 @@ pub(crate) fn find_key_inputs(job: &Job) -> Vec<usize> {
     table.key.iter().filter(reaches_sink).filter_map(index_of).collect()
 }
 
-/// Returns whether a marker, which is a run and a batch, covers the last committed batch.
-fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<bool, PublishError> {
+/// Checks that a marker, which is a run and a batch, is this job's and leaves no gap. Returns its batch.
+fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<u64, PublishError> {
     let job = &register.job;
     let batch = register.committed.batch;
     let inconsistent = |detail: String| {
@@ -202,7 +206,7 @@ fn check_marker(marker: Option<(&str, u64)>, register: &Register) -> Result<bool
             "is at batch {marked} of job `{job}`, but the next batch to publish is {batch}"
         ));
     }
-    Ok(marked >= batch)
+    Ok(marked)
 }
 
 fn count_rows(register: &Register) -> u64 {

@@ -295,14 +295,20 @@ fn every_kind_of_write_counts_against_the_scopes_limits() {
 
 #[test]
 fn a_failed_driver_with_registers_outlasts_a_newer_one_without() {
-    let submit = |name: &str| Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec(name, "cpus:1")) });
+    let submit =
+        |name: &str| Operation::SubmitDriver(SubmitDriver { spec: Some(driver_spec(name, "cpus:1")) });
     // Below level 9, the choice must be that of older masters.
     for (level, evicted, kept) in [(8, "d", "newer1"), (9, "newer1", "d")] {
         let fixture = &mut setup();
         fixture.apply(Operation::RaiseLevel(crate::registry::RaiseLevel { level }));
         write(fixture, cas(0, 1, "a"));
         let state = tepui_proto::tepui::operator::DriverState::DriverFailed as i32;
-        fixture.apply(Operation::ObserveDriver(ObserveDriver { name: "d".to_owned(), generation: 1, state, ..Default::default() }));
+        fixture.apply(Operation::ObserveDriver(ObserveDriver {
+            name: "d".to_owned(),
+            generation: 1,
+            state,
+            ..Default::default()
+        }));
         for number in 1..crate::registry::MAX_DRIVERS {
             fixture.apply(submit(&format!("newer{number}")));
         }
