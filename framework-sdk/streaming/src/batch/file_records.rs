@@ -37,6 +37,7 @@ impl SlotRunner {
                 }
                 Decoded::Bad(error) => Err(decode_error(error)),
                 Decoded::Fatal(error) => return Err(fail(record.offset, &error)),
+                Decoded::Unreadable(error) => return Err(source_failure(*error)),
                 Decoded::Ignored => {
                     ignored += 1;
                     continue;

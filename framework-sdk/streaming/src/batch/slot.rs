@@ -88,11 +88,12 @@ impl SlotRunner {
         self.pipeline
             .refresh()
             .map_err(|error| SlotFailure { message: error.message, transient: error.transient })?;
-        for range in &task.ranges {
+        for (index, range) in task.ranges.iter().enumerate() {
+            let head = task.heads.get(index).copied().flatten();
             let range = &*task.locate(range);
             let (mut at, mut records) = (range.start, 0);
             while at < range.end {
-                let piece = self.reader.read(range, &mut at).map_err(source_failure)?;
+                let piece = self.reader.read(range, head, &mut at).map_err(source_failure)?;
                 records += match &piece {
                     RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
                     RawRecords::Messages(messages) => {

@@ -8,6 +8,7 @@ use tepui_proto::stream_status::RecordSample;
 
 use crate::register::{OutputFile, SlotRanges};
 use crate::source::Range;
+use crate::source::files::Fingerprint;
 use crate::storage::FileRef;
 
 /// One attempt at one slot of a planned batch.
@@ -30,6 +31,9 @@ pub(crate) struct SlotTask {
     /// The current names of files that were renamed after planning.
     #[serde(default)]
     pub(crate) moved: BTreeMap<String, String>,
+    /// For each range of a file, the fingerprint of the file's header and first record.
+    #[serde(default)]
+    pub(crate) heads: Vec<Option<Fingerprint>>,
 }
 
 fn is_from_released_driver() -> bool {

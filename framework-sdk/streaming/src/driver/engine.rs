@@ -31,12 +31,12 @@ use super::publisher::Publisher;
 use crate::batch::pacing::Pacer;
 use crate::batch::{self, BatchOutcome, SlotFailure, SlotResult, SlotTask, backpressure};
 use crate::environment::DriverOptions;
-use crate::job::Job;
+use crate::job::{Input, Job};
 use crate::ops::{StatefulOperators, watermark_event_ms, watermark_ms};
 use crate::probe::{Point, Probe};
 use crate::register::{BatchStats, Plan, Register, RegisterExtension, RegisterStore, StateRefs};
 use crate::sink::files::FileSink;
-use crate::source::{Scan, SourceError, SplitEnumerator};
+use crate::source::{Range, Scan, SourceError, SplitEnumerator};
 use crate::stall::{StallReason, StallTracker};
 use crate::state::{ShardedState, StateError};
 use crate::storage::{Disk, shared_dirs};
@@ -111,6 +111,12 @@ pub(crate) struct Engine<S, X, P> {
 impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(crate) fn new(setup: EngineSetup<S, X, P>) -> Self {
         let job = &setup.job;
+        let stalls = StallTracker::default();
+        job.sink.location().retry_forever(stalls.clone());
+        if let Input::Files(dir) = &job.source.input {
+            dir.location().retry_forever(stalls.clone());
+        }
+
         let sink = FileSink::new(job, setup.disk);
         Self {
             publisher: Publisher::new(job, &sink, setup.disk),
@@ -124,7 +130,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             history: BatchHistory::default(),
             details: DetailsWriter::new(job),
             pacer: Pacer::default(),
-            stalls: StallTracker::default(),
+            stalls,
             delay_ms: 0,
             active_at: Instant::now(),
             idle_watermark_ms: None,
@@ -242,7 +248,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.setup.probe.reach(Point::Planned, batch).await?;
         let started = Instant::now();
         let next_position = self.register.planned_position();
-        let mut work = self.batch_work(&plan, &BTreeMap::new());
+        let mut work = self.batch_work(&plan);
+        let planned_work = work.clone();
         let early_results = work.early_results.subscribe(work.tasks.len());
         // Scan the input of the next batch while this one runs.
         let (limits, enumerator, stalls) = (self.scan_limits(), &mut self.enumerator, &self.stalls);
@@ -267,7 +274,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let (scan, (results, merged, slot_time)) = tokio::join!(scanning, running);
         let mut results = match results {
             Ok(results) => results,
-            Err(failure) => Box::pin(self.rerun_with_moved_files(&plan, failure)).await?,
+            Err(failure) => Box::pin(self.rerun_with_moved_files(&plan, &planned_work, failure)).await?,
         };
         early_merge::substitute(&mut results, &merged?);
         let scan = scan?;
@@ -318,9 +325,10 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Ok(())
     }
 
-    fn batch_work(&self, plan: &Plan, moved: &BTreeMap<String, String>) -> BatchWork {
+    /// Must precede the next scan, which changes the file index.
+    fn batch_work(&self, plan: &Plan) -> BatchWork {
         let plan_hash = plan.hash();
-        let task = |(slot, ranges): (usize, &Vec<_>)| SlotTask {
+        let task = |(slot, ranges): (usize, &Vec<Range>)| SlotTask {
             generation: self.setup.generation,
             batch: plan.batch,
             plan_hash: plan_hash.clone(),
@@ -330,7 +338,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             batch_time_ms: Some(plan.batch_time_ms),
             watermark_ms: self.register.committed.watermark_ms,
             legacy: self.extension.legacy,
-            moved: moved.clone(),
+            moved: BTreeMap::new(),
+            heads: ranges.iter().map(|range| self.enumerator.files()?.head(&range.file)).collect(),
         };
         BatchWork {
             batch: plan.batch,

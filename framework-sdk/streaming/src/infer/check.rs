@@ -1,15 +1,16 @@
 //! Input check: decodes the first records of some of a job's files, and loads its lookup tables. It writes nothing and
-//! contacts no server.
+//! contacts no server but the buckets of its source and sink.
 //!
 //! A job may be submitted from a host that does not mount its input, so input that is not accessible is only a warning.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use super::{SampleError, choose_files, escape_controls};
-use crate::job::{Directory, Input, Job, OnBadRecord, Operator, Source};
+use crate::job::{BucketAccess, Directory, Input, Job, OnBadRecord, Operator, Source};
 use crate::ops::check_table;
 use crate::source::SourceError;
 use crate::source::files::select_files;
@@ -48,7 +49,10 @@ impl fmt::Display for InputReport {
 /// If the sample or a lookup table would stop a new job.
 pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
     let mut report = InputReport::default();
-    if let Input::Files(dir) = &job.source.input {
+    check_bucket(&job.sink.path, job.sink.bucket.as_ref(), &mut report)?;
+    if let Input::Files(dir) = &job.source.input
+        && check_bucket(&dir.path, dir.bucket.as_ref(), &mut report)?
+    {
         check_files(&job.source, dir, &mut report)?;
     }
     for operator in &job.operators {
@@ -66,9 +70,25 @@ pub fn check_input(job: &Job) -> Result<InputReport, SampleError> {
     Ok(report)
 }
 
+/// Returns `false` if `path` is in a bucket that this host cannot access, although the agents may.
+fn check_bucket(
+    path: &Path,
+    bucket: Option<&BucketAccess>,
+    report: &mut InputReport,
+) -> Result<bool, SampleError> {
+    let Some(Err(failure)) = bucket.map(|bucket| bucket.0.check_access(path)) else { return Ok(true) };
+    if failure.is_rejected {
+        return Err(SampleError::Access { path: path.to_owned(), source: io::Error::other(failure.message) });
+    }
+    report.warnings.push(format!("{} is not accessible from this host: {}", path.display(), failure.message));
+    Ok(false)
+}
+
 fn check_files(source: &Source, dir: &Directory, report: &mut InputReport) -> Result<(), SourceError> {
     let path = dir.path.display();
-    if let Err(error) = dir.path.read_dir() {
+    if dir.bucket.is_none()
+        && let Err(error) = dir.path.read_dir()
+    {
         report.warnings.push(format!("source.path: {path} is not readable on this host: {error}"));
         return Ok(());
     }

@@ -1,12 +1,11 @@
-//! Input discovery: turns the path of a file or directory into a file source, and detects its format.
+//! Input discovery: turns the path of a file, directory or S3 prefix into a file source, and detects its format.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Read;
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-use super::{SampleError, resolve, resolve_parent};
-use crate::job::{Directory, FileFormat};
+use super::{SampleError, quote, resolve, resolve_parent};
+use crate::job::{Directory, FileFormat, Input, Inputs};
 use crate::source::SourceError;
 use crate::source::files::select_files;
 use crate::source::format::{classify, sniff};
@@ -16,12 +15,18 @@ const DETECTION_LINES: u64 = 200;
 
 /// Returns a source with a format that reads `input`. `base` is the directory of the job file.
 pub(super) fn locate_input(input: &Path, base: &Path) -> Result<Directory, SampleError> {
-    let path = resolve(input)?;
-    let (mut dir, files) = if path.is_dir() {
-        search_directory(&path, base)?
+    let plain = match input.to_str().filter(|text| text.starts_with("s3://")) {
+        Some(uri) => locate_uri(uri)?,
+        None if resolve(input)?.is_dir() => Directory { path: resolve(input)?, ..Directory::default() },
+        None => {
+            Directory { path: resolve_parent(input)?, include: include_only(input), ..Directory::default() }
+        }
+    };
+
+    let (mut dir, files) = if plain.include.is_empty() {
+        search_directory(plain, base)?
     } else {
-        let include = vec![input.file_name().unwrap_or_default().to_string_lossy().into_owned()];
-        let dir = Directory { path: resolve_parent(input)?, include, ..Directory::default() };
+        let dir = plain;
         if dir.include[0].starts_with(['.', '_']) {
             let detail = "a job skips files whose names start with `.` or `_`; rename it";
             return Err(SourceError::invalid(&dir.include[0], detail).into());
@@ -33,7 +38,8 @@ pub(super) fn locate_input(input: &Path, base: &Path) -> Result<Directory, Sampl
     if dir.format.is_some() {
         return Ok(dir);
     }
-    let has_content = |name: &&String| dir.path.join(name).metadata().is_ok_and(|file| file.len() > 0);
+    let has_content =
+        |name: &&String| !matches!(dir.location().open_input(name).and_then(|file| file.size()), Ok(0));
     let first = files.iter().find(has_content).ok_or_else(|| SampleError::NoData(input.to_owned()))?;
     let format = detect_format(&dir, first)?;
     // These formats select files by their extension only.
@@ -47,11 +53,39 @@ pub(super) fn locate_input(input: &Path, base: &Path) -> Result<Directory, Sampl
     Ok(Directory { format: Some(format), ..dir })
 }
 
+fn include_only(file: &Path) -> Vec<String> {
+    vec![file.file_name().unwrap_or_default().to_string_lossy().into_owned()]
+}
+
+/// Returns a source for a prefix or an object. Its endpoint and credentials come from the environment.
+fn locate_uri(uri: &str) -> Result<Directory, SampleError> {
+    let text = format!("source = {{ kind = 'files', path = {}, columns = [{{ name = 'a' }}] }}", quote(uri));
+    let Input::Files(dir) = Inputs::from_toml_str(&text)?.source.input else {
+        unreachable!("the kind is `files`")
+    };
+    let failed = |source| SampleError::Access { path: uri.into(), source };
+    if let Some(bucket) = &dir.bucket {
+        bucket.0.check_access(&dir.path).map_err(|failure| failed(io::Error::other(failure.message)))?;
+    }
+
+    let key = uri.rsplit_once('/').filter(|(parent, name)| *parent != "s3:/" && !name.is_empty());
+    let Some((parent, name)) = key else { return Ok(dir) };
+    let object = Directory { path: parent.into(), include: include_only(&dir.path), ..dir.clone() };
+    // Credentials that are limited to a prefix may not read the key of its name, so that is tried last.
+    if search_directory(dir.clone(), Path::new("/")).is_ok() {
+        return Ok(dir);
+    }
+    match object.location().open_input(name) {
+        Ok(_) => Ok(object),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(dir),
+        Err(error) => Err(failed(error)),
+    }
+}
+
 /// Returns the first selection that finds files. It prefers names that show a format, and the directory itself.
-fn search_directory(path: &Path, base: &Path) -> Result<(Directory, Vec<String>), SourceError> {
-    let plain = Directory { path: path.to_owned(), ..Directory::default() };
+fn search_directory(plain: Directory, base: &Path) -> Result<(Directory, Vec<String>), SourceError> {
     // The subdirectories of the job's own directory hold the output of other jobs.
-    for recursive in [false, !base.starts_with(path)] {
+    for recursive in [false, !base.starts_with(&plain.path)] {
         for format in [None, Some(FileFormat::Parquet), Some(FileFormat::JsonLines)] {
             let dir = Directory { format, recursive, ..plain.clone() };
             if let Ok(files) = select_files(&dir) {
@@ -64,7 +98,7 @@ fn search_directory(path: &Path, base: &Path) -> Result<(Directory, Vec<String>)
 
 fn detect_format(dir: &Directory, name: &str) -> Result<FileFormat, SourceError> {
     let mut magic = [0; 4];
-    if File::open(dir.path.join(name)).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+    if dir.location().open_input(name).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
         && &magic == b"PAR1"
     {
         return Ok(FileFormat::Parquet);

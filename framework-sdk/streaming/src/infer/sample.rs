@@ -1,6 +1,5 @@
 //! Input sample: the fields of the first records of some files, by column, and the keys needed to read them.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -66,11 +65,20 @@ pub(super) fn read_sample(input: &Path, base: &Path) -> Result<InputSample, Samp
     let mut dir = locate_input(input, base)?;
     let (files, format) = (select_files(&dir)?, dir.format.unwrap_or(FileFormat::Csv));
     let mut sample = InputSample { dir: dir.path.clone(), ..InputSample::default() };
+    if let Some(bucket) = &dir.bucket {
+        sample.keys.extend(
+            bucket.0.config.server_keys().iter().map(|(key, value)| format!("{key} = {}", quote(value))),
+        );
+        sample
+            .keys
+            .push("#credentials_secret = \"s3\"  # on a cluster, instead of the AWS_* variables".to_owned());
+    }
     if !dir.include.is_empty() {
         let patterns: Vec<String> = dir.include.iter().map(|pattern| quote(pattern)).collect();
         sample.keys.push(format!("include = [{}]  # file names, with * and ?", patterns.join(", ")));
     }
-    if let Some(other) = files.iter().find(|name| input.is_file() && !dir.include.contains(name)) {
+    let is_file = if dir.bucket.is_some() { dir.path != input } else { input.is_file() };
+    if let Some(other) = files.iter().find(|name| is_file && !dir.include.contains(name)) {
         sample.warn(format!("`include` selects {} files, such as {other}", files.len()));
     }
     sample.keys.extend(dir.recursive.then(|| "recursive = true".to_owned()));
@@ -189,8 +197,9 @@ impl InputSample {
         name: &str,
         max_records: usize,
     ) -> io::Result<Vec<SampledColumn>> {
-        let (file, mut readable) = (File::open(dir.path.join(name))?, Vec::new());
-        for (name, kind) in read_schema(&file)? {
+        let mut file = dir.location().open_input(name)?;
+        let mut readable = Vec::new();
+        for (name, kind) in read_schema(&mut file)? {
             match kind {
                 Some(kind) => readable.push(Column { name, kind }),
                 None => self.warn(format!("`{name}` is left out, because its Parquet type is not supported")),

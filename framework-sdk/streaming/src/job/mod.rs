@@ -14,6 +14,7 @@
 //!   window.rs, aggregate.rs             windows; keys and aggregate functions
 //!   selection.rs, guarantee.rs          `having` and `top`; exactly-once or at-least-once
 //!   artifact.rs, secrets.rs             uploaded files; the Unix user and secrets
+//!   bucket.rs                           the keys of a path in S3
 //! expr/        predicates, value expressions and their parser
 //! file.rs      the text of a job file, in any Unicode encoding
 //! functions.rs the registry of user-defined functions
@@ -43,6 +44,7 @@ pub use parse::edit::edit;
 pub use parse::inputs::Inputs;
 pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
 pub(crate) use spec::artifact::JobArtifact;
+pub use spec::bucket::BucketAccess;
 pub use spec::call::Call;
 pub use spec::checkpoint::Checkpoint;
 pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};

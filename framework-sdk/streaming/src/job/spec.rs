@@ -2,6 +2,7 @@
 
 pub(super) mod aggregate;
 pub(super) mod artifact;
+pub(super) mod bucket;
 pub(super) mod call;
 pub(super) mod checkpoint;
 pub(super) mod deduplicate;

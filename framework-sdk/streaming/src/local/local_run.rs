@@ -1,6 +1,6 @@
 //! Local run: a job in this process that commits to a file, so that the next run resumes it after any interruption.
 
-use std::fs::File;
+use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -159,9 +159,10 @@ impl LocalRun {
     }
 
     /// Reads rows of the batch that was just committed, while its files are still staged.
-    fn update_preview(&self) -> Result<(), EngineError> {
+    async fn update_preview(&self) -> Result<(), EngineError> {
         let running = self.job.aggregate.as_ref().filter(|all| matches!(all.window, Window::Running { .. }));
-        let (mut rows, max_rows) = (self.lock_preview(), self.max_preview_rows);
+        let max_rows = self.max_preview_rows;
+        let mut rows = self.preview();
         if max_rows == 0 || (running.is_none() && rows.len() == max_rows) {
             return Ok(());
         }
@@ -171,13 +172,19 @@ impl LocalRun {
         for output in &register.committed.outputs {
             let path = sink.staging().path.join(&output.staged);
             let wanted = if running.is_some() { usize::MAX } else { max_rows - rows.len() };
-            let read = File::open(&path).and_then(|file| read_output_rows(&self.job, file, wanted));
-            let read = read.map_err(FileFault::io("read", &path))?;
+            let job = self.job.clone();
+            let name = output.staged.clone();
+            let read = sink.staging().run_blocking(move |staging| {
+                let read = staging.open_input(&name).and_then(|file| read_output_rows(&job, file, wanted));
+                read.map_err(FileFault::io("read", &path))
+            });
+            let read = Box::pin(read).await?;
             match running {
                 Some(aggregate) => upsert_rows(&mut rows, read, aggregate.keys.len(), max_rows),
                 None => rows.extend(read),
             }
         }
+        *self.lock_preview() = rows;
         Ok(())
     }
 }
@@ -190,6 +197,11 @@ fn lock_dir(job: &Job) -> Result<RunDir, LocalRunError> {
     if !job.checkpoint.location().is_directory() {
         return Err(LocalRunError::NeedsCluster("a `checkpoint.path` in S3"));
     }
+    for (path, bucket) in job.file_buckets() {
+        bucket
+            .check_access(path)
+            .map_err(|failure| FileFault::io("access", path)(io::Error::other(failure.message)))?;
+    }
     RunDir::lock(job)
 }
 
@@ -200,7 +212,7 @@ impl Probe for CommitObserver<'_> {
     async fn reach(&self, point: Point, _: u64) -> Result<(), Stopped> {
         self.0.is_publishing.send_replace(matches!(point, Point::Committed | Point::MidPublish));
         if point == Point::Committed
-            && let Err(error) = self.0.update_preview()
+            && let Err(error) = Box::pin(self.0.update_preview()).await
         {
             warn!(%error, "failed to preview the output");
         }

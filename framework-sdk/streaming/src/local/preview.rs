@@ -1,19 +1,19 @@
 //! Output preview: reads the first rows of a staged file back as text.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 
 use serde_json::value::RawValue;
 
 use crate::job::{Job, SinkCompression, SinkFormat};
 use crate::parquet::open_rows;
+use crate::storage::InputFile;
 use crate::value::{Column, Type};
 
 /// The fields of a row, with `None` for null.
 pub(crate) type TextRow = Vec<Option<String>>;
 
-pub(super) fn read_output_rows(job: &Job, file: File, max_rows: usize) -> io::Result<Vec<TextRow>> {
+pub(super) fn read_output_rows(job: &Job, file: InputFile, max_rows: usize) -> io::Result<Vec<TextRow>> {
     let (format, columns) = (job.sink.format, job.output_columns());
     let mut content: Box<dyn Read> = match job.sink.compression {
         _ if format == SinkFormat::Parquet => Box::new(open_rows(file, &columns)?),

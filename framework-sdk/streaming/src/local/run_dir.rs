@@ -10,7 +10,7 @@
 //! ```
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -104,13 +104,23 @@ impl RunDir {
         self.sink.prepare()?;
         let id = uuid::Uuid::new_v4().to_string();
         replace_file(&self.path, ID_FILE, id.as_bytes())?;
-        Ok(replace_file(&self.sink.staging().path, ID_FILE, id.as_bytes())?)
+        self.sink.staging().remove(&[ID_FILE.to_owned()])?;
+        Disk::DURABLE.write_new(self.sink.staging(), ID_FILE, id.as_bytes())?;
+        Ok(())
     }
 
     /// Returns whether the sink directory is the one that this run wrote to. `sink.path` may have been edited since.
     pub(super) fn owns_sink(&self) -> Result<bool, FileFault> {
-        let id = read_if_present(&self.path.join(ID_FILE))?;
-        Ok(id.is_some() && id == read_if_present(&self.sink.staging().path.join(ID_FILE))?)
+        let Some(id) = read_if_present(&self.path.join(ID_FILE))? else { return Ok(false) };
+        let staging = self.sink.staging();
+        let mut found = Vec::new();
+        match staging.open(ID_FILE) {
+            Err(error) if error.is_absent() => return Ok(false),
+            file => {
+                file?.read_to_end(&mut found).map_err(FileFault::io("read", &staging.path.join(ID_FILE)))?
+            }
+        };
+        Ok(found == id)
     }
 
     /// Deletes the position, state, dead letters and output files of the stored run. Returns whether there was one.
@@ -135,11 +145,13 @@ impl RunDir {
                 if batch.is_some_and(|batch| batch <= run.committed.batch) {
                     let dir = self.sink.root().join(&name);
                     remove_matching(&dir, &|name| name.starts_with("part-"))?;
-                    fs::remove_dir(&dir.path).map_err(FileFault::io("remove", &dir.path))?;
+                    if dir.is_directory() {
+                        fs::remove_dir(&dir.path).map_err(FileFault::io("remove", &dir.path))?;
+                    }
                 }
             }
             remove_matching(self.sink.staging(), &is_batch_file)?;
-            remove_if_present(&self.sink.staging().path.join(ID_FILE))?;
+            self.sink.staging().remove(&[ID_FILE.to_owned()])?;
         }
         remove_matching(&job.checkpoint.state_dir(), &is_batch_file)?;
         remove_matching(&job.checkpoint.dead_letter_dir(), &|name| name.starts_with(&job.name))?;

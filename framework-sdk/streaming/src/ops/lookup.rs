@@ -130,6 +130,7 @@ impl Lookup {
             let mut decoder = RecordDecoder::new(&source, &name, &range).with_total_check(false);
             for record in decoder.by_ref() {
                 let mut values = match record.decoded {
+                    Decoded::Unreadable(error) => return Err(self.explain(*error)),
                     Decoded::Row(row) => row.values,
                     Decoded::Ignored => continue,
                     Decoded::Bad(error) | Decoded::Fatal(error) => {

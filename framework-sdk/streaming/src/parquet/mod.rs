@@ -3,12 +3,14 @@
 //! ```text
 //! schema.rs  the columns of a file, and how their values are to be interpreted
 //! reader.rs  a file → JSON lines, which the file source reads like decompressed text
+//! pages.rs   the pages of a column, from a file or an object
 //! render.rs  one value → JSON; a stored format
 //! writer.rs  rows → a file
 //! ```
 //!
 //! Only the column-level API of the `parquet` crate is used. Its Arrow and record APIs are slow to compile.
 
+mod pages;
 mod reader;
 mod render;
 mod schema;

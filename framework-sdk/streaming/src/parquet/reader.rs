@@ -1,11 +1,8 @@
 //! Parquet reader: streams the declared columns of a file as JSON lines. It holds about one page and one dictionary of
 //! each column in memory.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 use parquet::basic::{Compression, Encoding};
 use parquet::column::page::{Page, PageMetadata, PageReader};
@@ -13,11 +10,12 @@ use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader}
 use parquet::data_type::DataType;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, ParquetMetaDataReader};
-use parquet::file::serialized_reader::SerializedPageReader;
 
+use super::pages::PageSource;
 use super::render::{PhysicalValue, write_string};
 use super::schema::{Annotation, column_name, find_column, natural_type};
 use super::{corrupt, invalid_data};
+use crate::storage::InputFile;
 use crate::value::{Column, Type};
 
 const MAGIC: &[u8; 4] = b"PAR1";
@@ -32,8 +30,8 @@ const RENDER_BYTES: usize = 32 * 1024;
 ///
 /// # Errors
 /// `UnexpectedEof` if the file is incomplete. `InvalidData` if it is corrupt or lacks a column.
-pub(crate) fn open_rows(file: File, columns: &[Column]) -> io::Result<impl Read + Send + use<>> {
-    let metadata = read_footer(&file)?;
+pub(crate) fn open_rows(mut file: InputFile, columns: &[Column]) -> io::Result<impl Read + Send + use<>> {
+    let metadata = read_footer(&mut file)?;
     let schema = metadata.file_metadata().schema_descr();
     let names: Vec<String> = (0..schema.num_columns()).map(|leaf| column_name(schema, leaf)).collect();
     let mut members = Vec::new();
@@ -45,7 +43,7 @@ pub(crate) fn open_rows(file: File, columns: &[Column]) -> io::Result<impl Read 
         members.push(Member { prefix, leaf, annotation });
     }
     Ok(RowReader {
-        file: Arc::new(file),
+        file: PageSource::new(file),
         metadata,
         members,
         next_group: 0,
@@ -61,7 +59,7 @@ pub(crate) fn open_rows(file: File, columns: &[Column]) -> io::Result<impl Read 
 ///
 /// # Errors
 /// As for [`open_rows`].
-pub(crate) fn read_schema(file: &File) -> io::Result<Vec<(String, Option<Type>)>> {
+pub(crate) fn read_schema(file: &mut InputFile) -> io::Result<Vec<(String, Option<Type>)>> {
     let metadata = read_footer(file)?;
     let schema = metadata.file_metadata().schema_descr();
     let describe = |leaf| (column_name(schema, leaf), natural_type(&schema.column(leaf)));
@@ -70,12 +68,12 @@ pub(crate) fn read_schema(file: &File) -> io::Result<Vec<(String, Option<Type>)>
     Ok(columns)
 }
 
-fn read_footer(file: &File) -> io::Result<ParquetMetaData> {
-    let read_word = |offset| {
+fn read_footer(file: &mut InputFile) -> io::Result<ParquetMetaData> {
+    let size = file.size()?;
+    let mut read_word = |offset| {
         let mut word = [0; 4];
         file.read_exact_at(&mut word, offset).map(|()| word)
     };
-    let size = file.metadata()?.len();
     if size >= 4 {
         match &read_word(0)? {
             MAGIC => {}
@@ -109,7 +107,7 @@ fn catch_panic<T>(decode: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// Keeps errors of the operating system, which may be transient. All others are caused by the content.
-fn convert_error(error: ParquetError) -> io::Error {
+pub(super) fn convert_error(error: ParquetError) -> io::Error {
     let code =
         std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
     code.map_or_else(|| corrupt(error), io::Error::from_raw_os_error)
@@ -124,7 +122,7 @@ struct Member {
 }
 
 struct RowReader {
-    file: Arc<File>,
+    file: PageSource,
     metadata: ParquetMetaData,
     members: Vec<Member>,
     next_group: usize,
@@ -146,8 +144,13 @@ impl RowReader {
                 self.next_group += 1;
                 self.rows_left = usize::try_from(group.num_rows()).map_err(corrupt)?;
                 self.cursors.clear();
-                for member in self.members.iter().filter(|_| self.rows_left > 0) {
-                    self.cursors.push(open_cursor(&self.file, group.column(member.leaf), self.rows_left)?);
+                if self.rows_left > 0 {
+                    let chunks: Vec<_> =
+                        self.members.iter().map(|member| group.column(member.leaf)).collect();
+                    chunks.iter().try_for_each(|chunk| check_codec(chunk))?;
+                    let pages = self.file.open_chunks(&chunks, self.rows_left)?;
+                    self.cursors
+                        .extend(chunks.iter().zip(pages).map(|(chunk, pages)| open_cursor(chunk, pages)));
                 }
                 continue;
             }
@@ -172,6 +175,7 @@ impl Read for RowReader {
             self.rendered.clear();
             self.consumed = 0;
             catch_panic(|| self.render_rows())
+                .map_err(|error| self.file.failure().unwrap_or(error))
                 .inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))?;
         }
         let count = (&self.rendered[self.consumed..]).read(buffer)?;
@@ -185,25 +189,19 @@ trait ColumnCursor: Send {
     fn render_next(&mut self, annotation: Annotation, out: &mut Vec<u8>) -> io::Result<()>;
 }
 
-fn open_cursor(
-    file: &Arc<File>,
-    chunk: &ColumnChunkMetaData,
-    rows: usize,
-) -> io::Result<Box<dyn ColumnCursor>> {
+fn check_codec(chunk: &ColumnChunkMetaData) -> io::Result<()> {
     if matches!(chunk.compression(), Compression::BROTLI(_) | Compression::LZO) {
         let message =
             "Brotli and LZO are not supported; write the Parquet file with snappy, gzip, zstd or lz4";
         return Err(invalid_data(message.to_owned()));
     }
-    let start = chunk.dictionary_page_offset().unwrap_or(chunk.data_page_offset());
-    let end = i128::from(start) + i128::from(chunk.compressed_size());
-    if start < 0 || chunk.compressed_size() < 0 || end > i128::from(file.metadata()?.len()) {
-        return Err(corrupt("a column chunk is outside the file"));
-    }
-    let pages = SerializedPageReader::new(file.clone(), chunk, rows, None).map_err(convert_error)?;
+    Ok(())
+}
+
+fn open_cursor(chunk: &ColumnChunkMetaData, pages: Box<dyn PageReader>) -> Box<dyn ColumnCursor> {
     let pages = Box::new(CheckedPages { pages, has_dictionary: false });
     let level = chunk.column_descr().max_def_level();
-    Ok(match get_column_reader(chunk.column_descr_ptr(), pages) {
+    match get_column_reader(chunk.column_descr_ptr(), pages) {
         ColumnReader::BoolColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
         ColumnReader::Int32ColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
         ColumnReader::Int64ColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
@@ -212,7 +210,7 @@ fn open_cursor(
         ColumnReader::DoubleColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
         ColumnReader::ByteArrayColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
         ColumnReader::FixedLenByteArrayColumnReader(reader) => Box::new(TypedCursor::new(reader, level)),
-    })
+    }
 }
 
 struct TypedCursor<T: DataType> {
@@ -252,7 +250,7 @@ impl<T: DataType<T: PhysicalValue>> ColumnCursor for TypedCursor<T> {
 
 /// Checks dictionaries before the library uses them: it allocates as many entries as a page header states.
 struct CheckedPages {
-    pages: SerializedPageReader<File>,
+    pages: Box<dyn PageReader>,
     has_dictionary: bool,
 }
 

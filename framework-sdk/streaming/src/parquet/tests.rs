@@ -13,6 +13,7 @@ use super::render::PhysicalValue;
 use super::schema::Annotation;
 use super::*;
 use crate::job::SinkCompression;
+use crate::storage::InputFile;
 use crate::value::{Column, Type, Value};
 
 const NAMES: [&str; 6] = ["s", "i", "d", "b", "t", "f"];
@@ -53,7 +54,7 @@ fn store(content: &[u8]) -> File {
 fn read(file: &File, names: &[&str]) -> io::Result<String> {
     let columns: Vec<_> =
         names.iter().map(|name| Column { name: (*name).into(), kind: Type::Text }).collect();
-    io::read_to_string(open_rows(file.try_clone()?, &columns)?)
+    io::read_to_string(open_rows(InputFile::Local(file.try_clone()?), &columns)?)
 }
 
 #[test]
@@ -63,7 +64,13 @@ fn written_files_are_typed_deterministic_and_read_back_as_golden_bytes() {
         assert_eq!(content, write_all_types(700, compression));
         let file = store(&content);
         assert_eq!(read(&file, &NAMES).unwrap(), GOLDEN_ROWS.repeat(700));
-        assert!(read_schema(&file).unwrap().into_iter().map(|(_, kind)| kind.unwrap()).eq(TYPES));
+        assert!(
+            read_schema(&mut InputFile::Local(file))
+                .unwrap()
+                .into_iter()
+                .map(|(_, kind)| kind.unwrap())
+                .eq(TYPES)
+        );
     }
 }
 

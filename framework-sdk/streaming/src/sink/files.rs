@@ -7,7 +7,7 @@
 //!
 //! Publishing gives the staged file its published name, which fails if that name exists, and then removes the staged
 //! name. It is idempotent, so a recovering or stale driver may repeat it: a committed register references the files of
-//! only one attempt, and a published file is never replaced.
+//! only one attempt, and a published file is never replaced. S3 has no links, so there a conditional write makes a copy.
 //!
 //! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
 //! expects them.
@@ -21,19 +21,22 @@ use crate::job::{Job, SinkCompression, SinkFormat, SinkTarget};
 use crate::register::OutputFile;
 use crate::sink::EncodedRows;
 use crate::sink::format::RowEncoder;
-use crate::storage::{Disk, FileFault, FileRef, StorageLocation, is_plain_name, names, read_verified};
+use crate::storage::bucket::CopyOutcome;
+use crate::storage::{
+    Bucket, Disk, FileFault, FileRef, Storage, StorageLocation, is_plain_name, names, read_verified,
+};
 use crate::value::{Column, Value};
 
 const STAGING_DIR: &str = ".staging";
+/// Objects up to this size are copied without [`MEMORY_LOCK`].
+const MAX_CONCURRENT_COPY_BYTES: u64 = 2 << 20;
 
-/// Held while a published file is verified. Files are published in parallel, verification reads a whole file, and a
-/// driver has little memory.
-static VERIFY_LOCK: Mutex<()> = Mutex::new(());
+/// Held while a whole file is in memory. Files are published in parallel, and a driver has little memory.
+static MEMORY_LOCK: Mutex<()> = Mutex::new(());
 
 /// Writes and publishes the output files of one job.
 #[derive(Clone, Debug)]
 pub struct FileSink {
-    /// A bucket only when staging for another sink. The file sink always publishes to a directory.
     root: StorageLocation,
     staging: StorageLocation,
     encoder: RowEncoder,
@@ -45,7 +48,7 @@ pub struct FileSink {
 impl FileSink {
     pub fn new(job: &Job, disk: Disk) -> Self {
         let root = if matches!(job.sink.target, SinkTarget::Files) {
-            StorageLocation::local(&job.sink.path)
+            job.sink.location()
         } else {
             job.checkpoint.location().join("output")
         };
@@ -127,15 +130,34 @@ impl FileSink {
     /// Checks that files can be published here, before the first batch is committed.
     ///
     /// # Errors
-    /// If the file system supports neither hard links nor renaming without replacing.
+    /// If the file system supports neither hard links nor renaming without replacing, or S3 no conditional writes.
     pub(crate) fn check_publishable(&self, generation: u64) -> Result<(), FileFault> {
         let [staged, published] = ["staged", "published"].map(|what| names::unique(0, generation, what));
         self.disk.write_new(&self.staging, &staged, b"")?;
+        if let Storage::Bucket(bucket) = &self.root.storage {
+            return self.check_conditional_writes(bucket, staged);
+        }
+
         let [staged, published] = [staged, published].map(|name| self.staging.path.join(name));
         let linked = self.disk.link_new(&staged, &published);
         crate::storage::remove_if_present(&staged)?;
         linked.map_err(FileFault::io("publish files in", &self.root.path))?;
         crate::storage::remove_if_present(&published)
+    }
+
+    /// Tries to replace `name`, an empty staged file, and removes it.
+    fn check_conditional_writes(&self, bucket: &Bucket, name: String) -> Result<(), FileFault> {
+        let path = self.staging.path.join(&name);
+        bucket.put_if_absent(&path, b"replaced").map_err(FileFault::io("write", &path))?;
+        let is_replaced = self.staging.length(&name)? > 0;
+        self.staging.remove(&[name])?;
+
+        if is_replaced {
+            let reason = "the server ignores `If-None-Match`; use one that supports conditional writes";
+            let error = io::Error::new(io::ErrorKind::Unsupported, reason);
+            return Err(FileFault::io("publish files in", &self.root.path)(error));
+        }
+        Ok(())
     }
 
     /// Publishes one file of a committed batch. Idempotent.
@@ -152,6 +174,10 @@ impl FileSink {
                 "the register references a file outside the sink directory",
             ));
         };
+        if let Storage::Bucket(bucket) = &self.root.storage {
+            return self.publish_object(bucket, file);
+        }
+
         self.disk.create_dir(dir)?;
         if self.disk.allows_overwrite() {
             return fs::rename(&staged, &target)
@@ -171,11 +197,38 @@ impl FileSink {
         crate::storage::remove_if_present(&staged)
     }
 
+    fn publish_object(&self, bucket: &Bucket, file: &OutputFile) -> Result<(), FileFault> {
+        let staged = self.staging.path.join(&file.staged);
+        let target = self.root.path.join(&file.published);
+
+        let guard = (file.bytes > MAX_CONCURRENT_COPY_BYTES).then(|| MEMORY_LOCK.lock());
+        let outcome = bucket.copy_if_absent(&staged, &target, &file.sha256);
+        drop(guard);
+
+        match outcome.map_err(FileFault::io("publish", &target))? {
+            CopyOutcome::Copied => {}
+            CopyOutcome::SourceCorrupt => return Err(FileFault::corrupt(&staged, "SHA-256 mismatch")),
+            CopyOutcome::TargetExists => self.verify(file)?,
+            CopyOutcome::SourceMissing => match self.verify(file) {
+                Err(error) if error.is_absent() => {
+                    return Err(FileFault::Lost { path: target, root: self.root.path.clone() });
+                }
+                verified => verified?,
+            },
+        }
+        self.staging.remove(std::slice::from_ref(&file.staged))
+    }
+
     fn verify(&self, file: &OutputFile) -> Result<(), FileFault> {
-        let _guard = VERIFY_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = MEMORY_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let reference =
             FileRef { name: file.published.clone(), bytes: file.bytes, sha256: file.sha256.clone() };
         read_verified(&self.root, &reference).map(drop)
+    }
+
+    /// Returns the highest batch that has published output.
+    pub(crate) fn find_newest_batch(&self) -> Result<Option<u64>, FileFault> {
+        Ok(self.root.list()?.iter().filter_map(|name| name.strip_prefix("batch=")?.parse().ok()).max())
     }
 
     pub(crate) fn root(&self) -> &StorageLocation {

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::error::SourceError;
-use super::files::{FileEnumerator, FileRangeReader};
+use super::files::{FileEnumerator, FileRangeReader, Fingerprint};
 use super::format::RangeData;
 use super::generator::{self, GeneratorEnumerator};
 use super::kafka::{KafkaEnumerator, KafkaRangeReader, Message};
@@ -128,13 +128,18 @@ impl RangeReader {
     }
 
     /// Returns some or all of the records from `at` on, and advances `at` past them. `at` runs from the range's start
-    /// to its end. Blocking.
+    /// to its end. `head` is how a file began when the range was planned. Blocking.
     ///
     /// # Errors
     /// If the records cannot be read, or have changed since the range was planned.
-    pub(crate) fn read(&mut self, range: &Range, at: &mut u64) -> Result<RawRecords, SourceError> {
+    pub(crate) fn read(
+        &mut self,
+        range: &Range,
+        head: Option<Fingerprint>,
+        at: &mut u64,
+    ) -> Result<RawRecords, SourceError> {
         let data = match self {
-            Self::Files(files) => files.read(range)?,
+            Self::Files(files) => files.read(range, head)?,
             Self::Generator(generator) => generator::read(*generator, range),
             Self::Kafka(kafka) => return kafka.read(range, at).map(RawRecords::Messages),
             Self::Received(logs) => {

@@ -4,6 +4,7 @@
 //! location.rs      a path and its backend; what the rest of the crate uses
 //! disk.rs          durable writes
 //! file_ref.rs      references and verified reads
+//! input_file.rs    partial reads of a source's files
 //! backend.rs       the interface of the backends:
 //!   directory.rs     a file system
 //!   bucket.rs        S3
@@ -17,6 +18,7 @@ mod directory;
 mod disk;
 mod error;
 mod file_ref;
+mod input_file;
 mod location;
 pub(crate) mod names;
 pub(crate) mod shared_dirs;
@@ -28,4 +30,5 @@ pub(crate) use disk::{is_plain_name, remove_if_present};
 pub use error::FileFault;
 pub use file_ref::FileRef;
 pub(crate) use file_ref::{fetch_verified, hex_sha256, read_and_verify, read_verified};
+pub(crate) use input_file::InputFile;
 pub(crate) use location::{Storage, StorageLocation};

@@ -3,7 +3,8 @@
 //! If MinIO is not installed, its tests are skipped with a message, unless `TEPUI_MINIO_REQUIRED` is `1`.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use tempfile::TempDir;
 use tepui_testkit::child_process;
 
 use crate::job::{Job, edit};
+use crate::storage::{Disk, StorageLocation};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const ANY_JOB: &str = "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\ncheckpoint.path = '/'";
@@ -58,16 +60,48 @@ impl Minio {
 
     /// Returns the same job with its checkpoint in this server's bucket.
     pub fn keep(&self, job: &Job) -> Job {
+        self.redirect(job, "checkpoint", &format!("jobs/{}", job.name))
+    }
+
+    /// Returns the same job with the path of `section` at `prefix` in this server's bucket.
+    pub fn redirect(&self, job: &Job, section: &str, prefix: &str) -> Job {
         let file = |name: &str| self.dir.path().join(name).display().to_string();
         let scheme = if self.tls { "https" } else { "http" };
         let changes = [
-            ("checkpoint.path", format!("s3://streams/jobs/{}", job.name)),
-            ("checkpoint.endpoint", format!("{scheme}://127.0.0.1:{}", self.port)),
-            ("checkpoint.credentials_file", file("credentials")),
-            ("checkpoint.ca_file", file("ca.pem")),
+            (format!("{section}.path"), format!("s3://streams/{prefix}")),
+            (format!("{section}.endpoint"), format!("{scheme}://127.0.0.1:{}", self.port)),
+            (format!("{section}.credentials_file"), file("credentials")),
+            (format!("{section}.ca_file"), file("ca.pem")),
         ];
-        let changes = changes.map(|(key, text)| (key, text.into()));
+        let changes = changes.each_ref().map(|(key, text)| (key.as_str(), text.as_str().into()));
         Job::from_toml_str(&edit(job.as_toml(), &changes).unwrap()).unwrap()
+    }
+
+    /// Returns the port on loopback.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub(crate) fn location(&self, prefix: &str) -> StorageLocation {
+        self.redirect(&Job::from_toml_str(ANY_JOB).unwrap(), "checkpoint", prefix).checkpoint.location()
+    }
+
+    /// Writes or replaces an object.
+    pub fn put(&self, key: &str, content: &[u8]) {
+        Disk::VOLATILE.write_new(&self.location(""), key, content).unwrap();
+    }
+
+    /// Copies the published output of the sink at `prefix` into `dir`.
+    pub fn download_output(&self, prefix: &str, dir: &Path) {
+        let root = self.location(prefix);
+        fs::create_dir_all(dir).unwrap();
+        for batch in root.list().unwrap().iter().filter(|name| !name.starts_with('.')) {
+            fs::create_dir_all(dir.join(batch)).unwrap();
+            for part in root.join(batch).list().unwrap() {
+                let mut file = File::create(dir.join(batch).join(&part)).unwrap();
+                io::copy(&mut root.join(batch).open(&part).unwrap(), &mut file).unwrap();
+            }
+        }
     }
 
     /// Starts the process and waits until it responds.

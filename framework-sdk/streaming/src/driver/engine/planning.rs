@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{Engine, SlotExecutor, blocking, now_ms};
+use super::{BatchWork, Engine, SlotExecutor, blocking, now_ms};
 use crate::batch::{SlotFailure, SlotResult, plan_next};
 use crate::driver::EngineError;
 use crate::job::Input;
@@ -111,6 +111,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
     pub(super) async fn rerun_with_moved_files(
         &mut self,
         plan: &Plan,
+        planned_work: &BatchWork,
         mut failure: SlotFailure,
     ) -> Result<Vec<SlotResult>, EngineError> {
         let Input::Files(dir) = self.setup.job.source.input.clone() else { return Err(failure.into()) };
@@ -127,7 +128,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 files = moved.len(),
                 "planned files were renamed; running the batch again"
             );
-            let work = self.batch_work(plan, &moved);
+            let mut work = planned_work.clone();
+            work.tasks.iter_mut().for_each(|task| task.moved.clone_from(&moved));
             match self.setup.slots.run(work, &self.stalls).await {
                 Ok(results) => return Ok(results),
                 Err(next) => failure = next,
@@ -137,7 +139,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         // the error is permanent.
         let ranges: Vec<_> =
             plan.slots.iter().flatten().filter(|r| !moved.contains_key(&r.file)).cloned().collect();
-        match blocking(move || files::find_deleted(&dir.path, &ranges)).await? {
+        match blocking(move || files::find_deleted(&dir, &ranges)).await? {
             Some(file) if failure.transient => Err(SourceError::Missing { file }.into()),
             _ => Err(failure.into()),
         }

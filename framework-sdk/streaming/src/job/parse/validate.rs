@@ -50,6 +50,10 @@ pub(crate) fn parse_job(text: &str) -> Result<Job, JobError> {
     }
     let mut problems = Vec::new();
     let job = read_job(Section::root(table, &mut problems), text);
+    if problems.is_empty() && job.has_ambiguous_sink() {
+        let message = "is within `source.path`, so both need the same `endpoint`; or choose another prefix";
+        return Err(JobError::single("sink.path", message.to_owned()));
+    }
     if problems.is_empty() { Ok(job) } else { Err(JobError::from_reader(problems)) }
 }
 

@@ -10,8 +10,10 @@ use encoding_rs::{Encoding, ISO_2022_JP};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 
+use super::bucket::{BucketAccess, locate, read_files_path};
 use crate::job::parse::section::Section;
-use crate::job::parse::validate::read_path;
+use crate::storage::StorageLocation;
+use crate::storage::bucket::BucketUse;
 use crate::value::Column;
 
 const MAX_INCLUDE_PATTERNS: usize = 32;
@@ -32,6 +34,7 @@ const DELIMITED_KEYS: [&str; 9] = [
 /// A directory of input files.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
+    /// The directory, or `s3://bucket/prefix`.
     pub path: PathBuf,
     pub compression: Compression,
     /// `None` if the file names determine it.
@@ -42,6 +45,14 @@ pub struct Directory {
     pub include: Vec<String>,
     pub dialect: Dialect,
     pub pattern: Option<LinePattern>,
+    /// Set if `path` is in S3.
+    pub bucket: Option<BucketAccess>,
+}
+
+impl Directory {
+    pub(crate) fn location(&self) -> StorageLocation {
+        locate(&self.path, self.bucket.as_ref())
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -139,7 +150,7 @@ impl Default for Dialect {
 pub struct LinePattern(pub(crate) Regex);
 
 pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
-    let path = read_path(section, "path");
+    let (path, bucket) = read_files_path(section, BucketUse::Source);
     let formats = FileFormat::ALL.map(|format| (format.name(), Some(format)));
     let implied = section.has("pattern").then_some(FileFormat::Lines);
     let format = section.choice("format", &formats, Some(implied));
@@ -168,6 +179,7 @@ pub(crate) fn read_directory(section: &mut Section<'_>) -> Directory {
         include: section.texts("include", MAX_INCLUDE_PATTERNS).unwrap_or_default(),
         dialect: read_dialect(section),
         pattern,
+        bucket,
     }
 }
 

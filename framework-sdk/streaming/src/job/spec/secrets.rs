@@ -1,6 +1,6 @@
 //! The Unix user and the secrets of a job's processes: the keys `user`, `secrets` and `password_secret`.
 //!
-//! A `password_secret` is a password file in the sandbox, which the agent provides.
+//! A `password_secret` or `credentials_secret` is a file in the sandbox, which the agent provides.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,12 +29,20 @@ pub(crate) fn read_secrets(root: &mut Section<'_>) -> Vec<String> {
 
 /// Reads `password_file` or `password_secret`, and returns the path of the password.
 pub(super) fn read_password_path(section: &mut Section<'_>) -> Option<PathBuf> {
-    let file = section.has("password_file").then(|| read_path(section, "password_file"));
-    let Some(name) = section.optional_text("password_secret") else { return file };
+    read_secret_path(section, "password")
+}
+
+/// Reads `<stem>_file` or `<stem>_secret`, and returns the path of the value.
+pub(super) fn read_secret_path(section: &mut Section<'_>, stem: &str) -> Option<PathBuf> {
+    let file_key = format!("{stem}_file");
+    let secret_key = format!("{stem}_secret");
+
+    let file = section.has(&file_key).then(|| read_path(section, &file_key));
+    let Some(name) = section.optional_text(&secret_key) else { return file };
     if file.is_some() {
-        section.report("password_secret", "cannot be combined with `password_file`");
+        section.report(&secret_key, format!("cannot be combined with `{file_key}`"));
     } else if let Err(error) = validate_name(&name) {
-        section.report("password_secret", error.to_string());
+        section.report(&secret_key, error.to_string());
     }
     Some(Path::new(SECRETS_DIR).join(name))
 }
@@ -93,7 +101,12 @@ impl Job {
             SinkTarget::Webhook(webhook) => webhook.password_file.as_deref(),
             _ => None,
         };
-        let names = source.into_iter().chain(sink).filter_map(secret_name);
+        let credentials = self.credentials_files();
+        let names = source
+            .into_iter()
+            .chain(sink)
+            .chain(credentials.iter().map(PathBuf::as_path))
+            .filter_map(secret_name);
         let passwords = names.map(|name| format!("{name},file={SECRETS_DIR}/{name}"));
         for variable in self.secrets.iter().cloned().chain(passwords).flat_map(|text| parse_binding(&text)) {
             let variables = &mut command.environment.get_or_insert_default().variables;
@@ -131,6 +144,21 @@ mod tests {
         let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
         let files = ["in", "out"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}"));
         assert_eq!(names, ["TEPUI_JOB", "API_KEY", &files[0], &files[1]]);
+    }
+
+    #[test]
+    fn the_credentials_of_each_bucket_may_be_a_secret() {
+        let text = "name = 'a'\ncheckpoint = { path = 's3://c', credentials_secret = 'c' }\n\
+                    sink = { kind = 'files', path = 's3://b', credentials_secret = 'b' }\n[source]\n\
+                    kind = 'files'\npath = 's3://a'\ncredentials_secret = 'a'\ncolumns = [{ name = 'k' }]";
+        let job = Job::from_toml_str(text).unwrap();
+        assert_eq!(job.paths().count(), 0);
+
+        let mut command = v1::CommandInfo::default();
+        job.apply_identity(&mut command);
+        let variables = command.environment.unwrap().variables;
+        let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
+        assert_eq!(names, ["a", "b", "c"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
     }
 
     #[test]

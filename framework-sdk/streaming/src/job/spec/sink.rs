@@ -9,11 +9,13 @@ use std::str::FromStr as _;
 
 use serde::Serialize;
 
+use super::bucket::{BucketAccess, locate, read_files_path};
 use super::kafka::{KafkaCluster, read_topic};
 use super::secrets::{read_password_path, sink_password_key};
 use crate::job::expr;
 use crate::job::parse::section::Section;
-use crate::job::parse::validate::read_path;
+use crate::storage::StorageLocation;
+use crate::storage::bucket::BucketUse;
 use crate::value::Column;
 
 pub use ssl_mode::SslMode;
@@ -26,7 +28,7 @@ const MAX_IDENTIFIER_BYTES: usize = 63;
 /// Where output goes once its batch is committed.
 #[derive(Clone, Debug)]
 pub struct Sink {
-    /// Directory in which output is staged. The file sink also publishes there.
+    /// Directory or S3 URI in which output is staged. The file sink also publishes there.
     pub path: PathBuf,
     pub format: SinkFormat,
     pub target: SinkTarget,
@@ -34,6 +36,8 @@ pub struct Sink {
     pub compression: SinkCompression,
     /// Escape CSV and TSV fields that a spreadsheet would evaluate as formulas.
     pub escape_formulas: bool,
+    /// Set if the file sink writes to S3.
+    pub bucket: Option<BucketAccess>,
 }
 
 /// Compression of the file sink's output.
@@ -158,10 +162,18 @@ impl Sink {
         ))
     }
 
+    /// Returns where the file sink writes.
+    pub(crate) fn location(&self) -> StorageLocation {
+        locate(&self.path, self.bucket.as_ref())
+    }
+
     /// Returns the paths that the job file sets explicitly, each with its key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
         match &self.target {
-            SinkTarget::Files => vec![("sink.path", &self.path)],
+            SinkTarget::Files => match &self.bucket {
+                Some(bucket) => bucket.0.config.paths(),
+                None => vec![("sink.path", &self.path)],
+            },
             SinkTarget::Postgres(table) => {
                 let files = [("sink.password_file", &table.password_file), ("sink.ca_file", &table.ca_file)];
                 files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?))).collect()
@@ -222,11 +234,12 @@ pub(crate) fn read_sink(section: &mut Section<'_>, columns: &[Column], checkpoin
         target,
         compression: SinkCompression::None,
         escape_formulas: false,
+        bucket: None,
     }
 }
 
 fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
-    let path = read_path(section, "path");
+    let (path, bucket) = read_files_path(section, BucketUse::Sink);
     let formats = [
         ("csv", SinkFormat::Csv),
         ("tsv", SinkFormat::Tsv),
@@ -250,7 +263,7 @@ fn read_files(section: &mut Section<'_>, columns: &[Column]) -> Sink {
     if escape_formulas && !matches!(format, SinkFormat::Csv | SinkFormat::Tsv) {
         section.report("escape_formulas", "applies only to the formats `csv` and `tsv`");
     }
-    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas }
+    Sink { path, format, target: SinkTarget::Files, compression, escape_formulas, bucket }
 }
 
 fn read_postgres(section: &mut Section<'_>, columns: &[Column]) -> PostgresTable {

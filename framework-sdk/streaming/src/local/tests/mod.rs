@@ -11,6 +11,7 @@ mod nexmark;
 mod parquet;
 mod pipelines;
 mod postgres;
+mod s3;
 mod savepoints;
 mod sql;
 mod table;

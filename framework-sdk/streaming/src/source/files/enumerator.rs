@@ -6,15 +6,16 @@
 //! The current file stays open, so a compressed file is decompressed once and not once per batch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
-use super::fingerprint::{ContentHasher, ReadContent};
+use super::fingerprint::{ContentHasher, Fingerprint, ReadContent};
 use super::index::{FileIndex, IndexSnapshot, TrackedFile};
 use super::listing::{self, FileSelection, FileStamp, SkippedFiles};
 use super::open_file::{OpenFile, is_sealed};
-use super::reconcile::{ContentVerifier, PAUSE_FACTOR, Reconciler, SETTLE_TIME, tolerate};
+use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::job::{Directory, Job, Source};
 use crate::source::error::SourceError;
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
@@ -48,6 +49,8 @@ pub(crate) struct FileEnumerator {
     /// The files that may have unread records, in reading order, each with its unread bytes.
     queue: VecDeque<(String, u64)>,
     skipped: SkippedFiles,
+    /// The prefix in S3 has never had an object, so it may be misspelled.
+    is_prefix_unused: bool,
     /// A file that the last listing could not classify yet.
     postponed: Option<String>,
     /// Until then, scans use the last listing.
@@ -73,6 +76,7 @@ impl FileEnumerator {
             verifier: ContentVerifier::default(),
             queue: VecDeque::new(),
             skipped: SkippedFiles::default(),
+            is_prefix_unused: false,
             postponed: None,
             next_listing_at: None,
             current: Mutex::default(),
@@ -108,6 +112,11 @@ impl FileEnumerator {
         self.index.save(disk, &self.state_dir, name)
     }
 
+    /// Returns the fingerprint of a file up to the end of its first record, as of the last scan.
+    pub(crate) fn head(&self, name: &str) -> Option<Fingerprint> {
+        Some(self.index.get(name)?.content?.head)
+    }
+
     /// Returns the number of files and subdirectories that the last listing skipped.
     pub(crate) fn skipped_files(&self) -> u64 {
         self.skipped.count
@@ -127,8 +136,12 @@ impl FileEnumerator {
             .postponed
             .as_ref()
             .map(|name| format!("{name} is not read yet: it may be a copy in progress"));
+        let unused = self
+            .is_prefix_unused
+            .then(|| format!("there are no objects under {} yet", self.dir.path.display()));
         skipped
             .into_iter()
+            .chain(unused)
             .chain(postponed)
             .chain(self.waits.values().take(1).chain(&self.index.events).cloned())
             .collect()
@@ -210,19 +223,13 @@ impl FileEnumerator {
         let listing_time = started.elapsed();
         self.waits.retain(|name, _| listing.stamp(name).is_some());
         self.skipped = listing.skipped.clone();
+        self.is_prefix_unused = listing.is_prefix_unused && self.index.is_empty();
         if self.source.finite && self.index.is_empty() && position.is_empty() {
             listing.ensure_readable(&self.dir)?;
         }
         let Self { source, index, verifier, .. } = self;
-        let mut reconciler = Reconciler {
-            source,
-            dir: &self.dir.path,
-            index,
-            verifier,
-            listing: &listing,
-            now,
-            postponed: None,
-        };
+        let mut reconciler =
+            Reconciler { source, dir: &self.dir, index, verifier, listing: &listing, now, postponed: None };
         let migrates = self.needs_migration;
         if migrates {
             reconciler.migrate(position)?;
@@ -261,7 +268,12 @@ impl FileEnumerator {
         now: SystemTime,
     ) -> Result<Option<(Chunk, TrackedFile)>, SourceError> {
         let Some(entry) = self.index.get(name) else { return Ok(None) };
-        let read = self.read(name, entry, limits, retained_bytes, now);
+        let read = self.read(name, entry, limits, retained_bytes);
+        if self.dir.bucket.is_some() {
+            // Only the listed version of an object is read, and that is complete.
+            return read.map(Some).or_else(|error| tolerate(error, false).map(|()| None));
+        }
+
         // Verify after reading, so that a rewrite at any earlier moment is noticed. It also explains a failed read.
         let stamp =
             std::fs::metadata(self.dir.path.join(name)).map(|metadata| FileStamp::new(&metadata, now));
@@ -280,6 +292,33 @@ impl FileEnumerator {
         }
     }
 
+    /// Returns the file, ready to be read from the offset of its entry.
+    fn open(&mut self, name: &str, entry: TrackedFile) -> Result<OpenFile, SourceError> {
+        if let Some(file) = self.current.get_mut().ok().and_then(Option::take)
+            && file.name == name
+            && file.id() == entry.stamp.id
+            && file.can_reuse_at(entry.offset)
+        {
+            return Ok(file);
+        }
+
+        let mut file = OpenFile::open(&self.source, name, self.source.finite)?;
+        if self.dir.bucket.is_none() {
+            return Ok(file);
+        }
+
+        if file.id() != entry.stamp.id {
+            self.waits
+                .insert(name.to_owned(), format!("{name} is not read yet: its ETag is not the listed one"));
+            return Err(SourceError::io(name)(ErrorKind::NotFound.into()));
+        }
+        if file.splits_line(entry.offset)? {
+            let detail = format!("its last line was read as a record, and is longer now; {RENAME_HINT}");
+            return Err(SourceError::Changed { file: name.to_owned(), detail });
+        }
+        Ok(file)
+    }
+
     // The chunk may be empty, because the end of a file must be recorded too.
     fn read(
         &mut self,
@@ -287,17 +326,8 @@ impl FileEnumerator {
         mut entry: TrackedFile,
         limits: ScanLimits,
         retained_bytes: u64,
-        now: SystemTime,
     ) -> Result<(Chunk, TrackedFile), SourceError> {
-        let is_reusable = |file: &OpenFile| {
-            let is_same_file =
-                file.metadata().is_ok_and(|open| FileStamp::new(&open, now).id == entry.stamp.id);
-            file.name == name && is_same_file && file.can_reuse_at(entry.offset)
-        };
-        let mut file = match self.current.get_mut().ok().and_then(Option::take).filter(is_reusable) {
-            Some(file) => file,
-            None => OpenFile::open(&self.source, name, self.source.finite)?,
-        };
+        let mut file = self.open(name, entry)?;
         let (mut data, mut blocks, mut ends) = (Vec::new(), Vec::new(), Vec::new());
         let (mut chunk_start, mut length) = (entry.offset, 0);
         entry.done = false;
@@ -317,6 +347,9 @@ impl FileEnumerator {
             let Some(first_end) = records.ends.first() else { break };
             let content = match entry.content {
                 Some(content) if content.all.length() == records.start => content,
+                _ if file.header.length() == records.start => {
+                    ReadContent::new(file.header, &records.data[..*first_end])
+                }
                 _ => {
                     let header = ContentHasher::open(&self.source, name, 0)?.advance(records.start)?;
                     ReadContent::new(header, &records.data[..*first_end])

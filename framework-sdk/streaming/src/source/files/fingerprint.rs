@@ -18,9 +18,13 @@ const BUFFER_BYTES: u64 = 64 << 10;
 
 /// Length, CRC-32 and CRC-32C of some bytes. Unlike a cryptographic hash, it can be extended from its stored value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Fingerprint(u64, u32, u32);
+pub(crate) struct Fingerprint(u64, u32, u32);
 
 impl Fingerprint {
+    pub(super) fn of(bytes: &[u8]) -> Self {
+        Self::default().extend(bytes)
+    }
+
     pub(super) fn length(self) -> u64 {
         self.0
     }
@@ -121,8 +125,7 @@ impl<'a> ContentHasher<'a> {
 
 /// Returns the fingerprint of a file up to the end of its first record, or `None` if it has no record yet.
 pub(super) fn read_head(source: &Source, name: &str) -> Result<Option<Fingerprint>, SourceError> {
-    let first =
-        OpenFile::open(source, name, source.finite)?.read_records(0, ScanLimits { records: 1, bytes: 1 })?;
-    let Some(end) = first.ends.first() else { return Ok(None) };
-    ContentHasher::open(source, name, 0)?.advance(first.start + *end as u64).map(Some)
+    let mut file = OpenFile::open(source, name, source.finite)?;
+    let first = file.read_records(0, ScanLimits { records: 1, bytes: 1 })?;
+    Ok(first.ends.first().map(|end| file.header.extend(&first.data[..*end])))
 }

@@ -3,19 +3,21 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::objects::list_objects;
 use crate::job::{Directory, FileFormat};
 use crate::source::error::SourceError;
 use crate::source::format::classify;
 
 /// Maximum number of input files of a source.
-const MAX_FILES: usize = 1_000_000;
+pub(super) const MAX_FILES: usize = 1_000_000;
 /// Number of skipped entries that are named.
 const MAX_SKIPPED_NAMES: usize = 5;
 /// Upper bound of the kernel's timestamp resolution. Two writes this close together can leave the same change time.
@@ -24,7 +26,8 @@ const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(20);
 /// The metadata that shows whether a file may have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileStamp {
-    /// The inode number, mixed with the birth time because inode numbers are reused.
+    /// The inode number, mixed with the birth time because inode numbers are reused. For an object, a hash of its name
+    /// and ETag.
     pub(super) id: u64,
     pub(super) size: u64,
     /// `ctime`, in nanoseconds since the Unix epoch.
@@ -105,17 +108,22 @@ impl FileSelection {
         conflicts.into_iter().find_map(|(key, differs)| differs.then_some(key))
     }
 
-    fn selects_directory(&self, name: &str) -> bool {
+    pub(super) fn selects_directory(&self, name: &str) -> bool {
         !self.legacy && (self.recursive || name.split_once('=').is_some_and(|(key, _)| !key.is_empty()))
     }
 
-    fn includes(&self, name: &str) -> bool {
+    /// Returns whether an entry of unknown type may be input.
+    fn may_select(&self, name: &str, dir: &Directory) -> bool {
+        self.selects_directory(name) || (self.includes(name) && self.selects_file(name, dir.format.is_some()))
+    }
+
+    pub(super) fn includes(&self, name: &str) -> bool {
         // A rotated or compressed file stays included, because it may have unread records.
         let matches = |name: &str| self.include.iter().any(|pattern| matches_pattern(pattern, name));
         self.include.is_empty() || matches(name) || matches(classify(name).unrotated)
     }
 
-    fn selects_file(&self, name: &str, names_format: bool) -> bool {
+    pub(super) fn selects_file(&self, name: &str, names_format: bool) -> bool {
         if self.legacy {
             return name.ends_with(".csv") || name.ends_with(".csv.gz");
         }
@@ -157,7 +165,7 @@ pub(super) struct SkippedFiles {
 }
 
 impl SkippedFiles {
-    fn add(&mut self, name: String) {
+    pub(super) fn add(&mut self, name: String) {
         self.count += 1;
         self.first.insert(name);
         if self.first.len() > MAX_SKIPPED_NAMES {
@@ -181,6 +189,8 @@ pub(super) struct Listing {
     /// Input files by their relative path, sorted.
     pub(super) files: Vec<(String, FileStamp)>,
     pub(super) skipped: SkippedFiles,
+    /// No key has the prefix, which is the closest that S3 has to a missing directory.
+    pub(super) is_prefix_unused: bool,
 }
 
 impl Listing {
@@ -193,6 +203,11 @@ impl Listing {
     /// Rejects a directory that has files, none of which is read.
     pub(super) fn ensure_readable(&self, dir: &Directory) -> Result<(), SourceError> {
         let detail = match (self.files.is_empty(), self.skipped.count) {
+            _ if self.is_prefix_unused => {
+                "there are no objects under this prefix; correct `source.path` or, to read one object, \
+                 move its name to `source.include`"
+                    .to_owned()
+            }
             (true, 0) if !dir.include.is_empty() => "no file matches `source.include`".to_owned(),
             (false, _) | (true, 0) => return Ok(()),
             (true, _) => format!(
@@ -212,6 +227,45 @@ impl Listing {
 pub(super) fn list(
     dir: &Directory,
     selection: &mut FileSelection,
+    outputs: &[&Path],
+    now: SystemTime,
+) -> Result<Listing, SourceError> {
+    let root_name = dir.path.display().to_string();
+    let mut listing = match &dir.bucket {
+        Some(bucket) => list_objects(&bucket.0, dir, selection, outputs)?,
+        None => list_directory(dir, selection, outputs, now)?,
+    };
+
+    listing.files.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    if selection.format.is_none() {
+        selection.format =
+            choose_format(&listing).map_err(|error| SourceError::invalid(&root_name, error))?;
+        for (name, _) in listing.files.extract_if(.., |(name, _)| !selection.selects_file(name, false)) {
+            listing.skipped.add(name);
+        }
+    }
+    Ok(listing)
+}
+
+pub(super) fn is_hidden(name: &str) -> bool {
+    name.starts_with(['.', '_'])
+}
+
+/// Returns whether an entry is so clearly not input that it does not count as skipped. `holds_output` means that the
+/// job writes into the source directory itself.
+pub(super) fn is_ignored(name: &str, holds_output: bool) -> bool {
+    let is_output = holds_output && (name.starts_with("batch=") || name == "dead-letters");
+    is_output || (is_hidden(name) && classify(name).format.is_none() && !name.contains('='))
+}
+
+/// Returns whether a path leads to nothing.
+fn is_dangling(error: &io::Error) -> bool {
+    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP))
+}
+
+fn list_directory(
+    dir: &Directory,
+    selection: &FileSelection,
     outputs: &[&Path],
     now: SystemTime,
 ) -> Result<Listing, SourceError> {
@@ -237,13 +291,11 @@ pub(super) fn list(
             let entry = entry.map_err(SourceError::io(&root_name))?;
             let raw_name = entry.file_name();
             let name = raw_name.to_string_lossy();
-            let is_hidden = name.starts_with(['.', '_']);
-            let is_output = holds_output && (name.starts_with("batch=") || name == "dead-letters");
-            if is_output || (is_hidden && classify(&name).format.is_none() && !name.contains('=')) {
+            if is_ignored(&name, holds_output) {
                 continue;
             }
             let relative = format!("{prefix}{name}");
-            let is_valid = !is_hidden && raw_name.to_str().is_some();
+            let is_valid = !is_hidden(&name) && raw_name.to_str().is_some();
             match fs::metadata(entry.path()) {
                 Ok(metadata) if metadata.is_dir() => {
                     if is_valid && selection.selects_directory(&name) {
@@ -251,6 +303,10 @@ pub(super) fn list(
                     } else if selection.include.is_empty() && !visited.contains(&identify(metadata)) {
                         listing.skipped.add(relative + "/");
                     }
+                }
+                // To skip it would lose its records, and make a known file look deleted.
+                Err(error) if is_valid && !is_dangling(&error) && selection.may_select(&name, dir) => {
+                    return Err(SourceError::io(&relative)(error));
                 }
                 _ if !selection.includes(&name) => {}
                 Ok(metadata)
@@ -266,14 +322,6 @@ pub(super) fn list(
             if listing.files.len() > MAX_FILES {
                 return Err(SourceError::TooManyFiles { folder: root_name, limit: MAX_FILES }); // released
             }
-        }
-    }
-    listing.files.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    if selection.format.is_none() {
-        selection.format =
-            choose_format(&listing).map_err(|error| SourceError::invalid(&root_name, error))?;
-        for (name, _) in listing.files.extract_if(.., |(name, _)| !selection.selects_file(name, false)) {
-            listing.skipped.add(name);
         }
     }
     Ok(listing)

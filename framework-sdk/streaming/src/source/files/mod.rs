@@ -1,7 +1,8 @@
-//! The file source: the files of a directory.
+//! The file source: the files of a directory, or the objects under a prefix in S3.
 //!
 //! ```text
 //! listing.rs      directory listing, and the selection of input files
+//! objects.rs      the same for a prefix in S3, and the identity of objects
 //! fingerprint.rs  checksums of the content that has been read
 //! index.rs        the file index: what is known of each file, and its storage
 //! reconcile.rs    matches a listing with the index: new, grown, renamed and replaced files
@@ -17,6 +18,7 @@ mod fingerprint;
 mod index;
 mod listing;
 mod matching;
+mod objects;
 pub(crate) mod open_file;
 mod reader;
 mod reconcile;
@@ -25,6 +27,7 @@ mod relocate;
 mod tests;
 
 pub(crate) use enumerator::FileEnumerator;
+pub(crate) use fingerprint::Fingerprint;
 pub(crate) use index::IndexSnapshot;
 pub(crate) use listing::select_files;
 pub(crate) use reader::FileRangeReader;

@@ -1,11 +1,15 @@
 //! Reader for one input file: detects its layout, and yields whole records from a known offset of its content.
 
-use std::fs::{File, Metadata};
-use std::io::{self, Read};
+use std::fs::Metadata;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
+use super::fingerprint::Fingerprint;
+use super::listing::FileStamp;
+use super::objects::object_id;
 use crate::job::{Compression, Directory, FileFormat, Source};
 use crate::source::error::SourceError;
 pub(crate) use crate::source::format::content::open_content;
@@ -13,6 +17,8 @@ use crate::source::format::content::{ContentReader, READ_BYTES, directory_of};
 use crate::source::format::layout::{QuoteFault, Remainder, skip_line_breaks};
 use crate::source::format::{FormatError, Layout, RangeData, bad_record};
 use crate::source::scan::ScanLimits;
+use crate::storage::InputFile;
+use crate::storage::bucket::ObjectReader;
 
 /// Maximum size of a record.
 pub(crate) const MAX_RECORD_BYTES: u64 = 1 << 20;
@@ -33,14 +39,19 @@ pub(crate) struct Records {
     pub(crate) at_end: bool,
 }
 
+/// What a file was when it was opened.
+enum OpenedVersion {
+    Local(PathBuf, Metadata),
+    Object(ObjectReader),
+}
+
 /// An open input file.
 pub(crate) struct OpenFile {
     pub(crate) name: String,
     source: Source,
-    path: PathBuf,
-    file: File,
-    /// The file's metadata when it was opened.
-    opened: Metadata,
+    opened: OpenedVersion,
+    /// Covers the content before the first record.
+    pub(super) header: Fingerprint,
     is_final: bool,
     /// `None` if the file has no complete header yet.
     layout: Option<Arc<Layout>>,
@@ -59,20 +70,24 @@ pub(crate) fn is_sealed(dir: &Directory, name: &str) -> bool {
 
 impl OpenFile {
     /// Opens the file and finds the declared columns in it. `is_final` means that the file will not grow, so a last
-    /// line without a newline is complete.
+    /// line without a newline is complete. An object never grows.
     pub(crate) fn open(source: &Source, name: &str, is_final: bool) -> Result<Self, SourceError> {
         let dir = directory_of(source, name)?;
-        let (path, is_sealed) = (dir.path.join(name), is_sealed(dir, name));
-        let file = File::open(&path).map_err(SourceError::io(name))?;
-        let opened = file.metadata().map_err(SourceError::io(name))?;
-        let content = file.try_clone().and_then(|file| ContentReader::new(file, dir, &source.columns, name));
+        let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
+        let opened = match &file {
+            InputFile::Local(file) => {
+                OpenedVersion::Local(dir.path.join(name), file.metadata().map_err(SourceError::io(name))?)
+            }
+            InputFile::Object(object) => OpenedVersion::Object(object.clone()),
+        };
+
+        let content = ContentReader::new(file, dir, &source.columns, name);
         let mut file = Self {
             name: name.to_owned(),
             source: source.clone(),
-            path,
-            file,
             opened,
-            is_final: is_final || is_sealed,
+            header: Fingerprint::default(),
+            is_final: is_final || is_sealed(dir, name) || dir.bucket.is_some(),
             layout: None,
             content: content.map_err(SourceError::io(name))?,
             buffer: Vec::new(),
@@ -87,11 +102,38 @@ impl OpenFile {
             let layout = Layout::detect(dir, &source.columns, name, &file.buffer, file.remainder());
             file.layout = layout.map_err(|error| SourceError::invalid(name, error))?.map(Arc::new);
         }
+
+        file.header = file.fingerprint(file.layout.as_ref().map_or(0, |layout| layout.start))?;
         Ok(file)
     }
 
-    pub(crate) fn metadata(&self) -> io::Result<Metadata> {
-        self.file.metadata()
+    /// Returns the [`FileStamp::id`] of the file.
+    pub(super) fn id(&self) -> u64 {
+        match &self.opened {
+            OpenedVersion::Local(_, metadata) => FileStamp::new(metadata, UNIX_EPOCH).id,
+            OpenedVersion::Object(object) => object_id(&self.name, object.etag()),
+        }
+    }
+
+    /// Returns the fingerprint of the next `length` bytes, which stay unread.
+    pub(super) fn fingerprint(&mut self, length: u64) -> Result<Fingerprint, SourceError> {
+        self.peek(usize::try_from(length).unwrap_or(usize::MAX)).map(Fingerprint::of)
+    }
+
+    /// Returns whether `offset` is within the text of a line. Moves to the byte before it.
+    pub(super) fn splits_line(&mut self, offset: u64) -> Result<bool, SourceError> {
+        let Some(before) = offset.checked_sub(1) else { return Ok(false) };
+        self.seek_to(before)?;
+        let around = self.peek(2)?;
+        Ok(around.len() == 2 && !around.iter().any(|byte| matches!(byte, b'\r' | b'\n')))
+    }
+
+    /// Returns the next `count` bytes, or all that remain.
+    fn peek(&mut self, count: usize) -> Result<&[u8], SourceError> {
+        if self.buffer.len() < count {
+            self.fill(count - self.buffer.len())?;
+        }
+        Ok(&self.buffer[..count.min(self.buffer.len())])
     }
 
     /// Returns whether the file has a header or, if it needs none, a record.
@@ -99,14 +141,24 @@ impl OpenFile {
         self.layout.is_some()
     }
 
-    /// Returns whether to reuse this open file for `offset`: it cannot seek, and its name still refers to the same
-    /// bytes. Other files are always reopened.
+    /// Returns whether keeping the file open saves work: it cannot seek, or has downloaded ahead.
+    pub(super) fn is_worth_keeping(&self) -> bool {
+        let is_object = matches!(self.opened, OpenedVersion::Object(_));
+        self.has_layout() && (is_object || matches!(self.content, ContentReader::Stream(_)))
+    }
+
+    /// Returns whether to reuse this open file for `offset`. Its name must still refer to the same bytes.
     pub(crate) fn can_reuse_at(&self, offset: u64) -> bool {
+        if !self.is_worth_keeping() || offset < self.offset {
+            return false;
+        }
         let version = |file: &Metadata| (file.ino(), file.len(), file.mtime(), file.mtime_nsec());
-        matches!(self.content, ContentReader::Stream(_))
-            && self.has_layout()
-            && offset >= self.offset
-            && std::fs::metadata(&self.path).is_ok_and(|now| version(&now) == version(&self.opened))
+        match &self.opened {
+            OpenedVersion::Local(path, opened) => {
+                path.metadata().is_ok_and(|now| version(&now) == version(opened))
+            }
+            OpenedVersion::Object(object) => object.is_current(),
+        }
     }
 
     /// Returns the complete records from `offset` or from the end of the header, whichever is later.
@@ -194,9 +246,7 @@ impl OpenFile {
     pub(super) fn read_range(&mut self, start: u64, end: u64) -> Result<Option<RangeData>, SourceError> {
         self.seek_to(start)?;
         let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-        if self.buffer.len() < len {
-            self.fill(len - self.buffer.len())?;
-        }
+        self.peek(len)?;
         let layout = self.layout.clone().filter(|_| self.buffer.len() >= len);
         Ok(layout.map(|layout| RangeData { layout, start, data: self.consume(len) }))
     }
@@ -213,8 +263,7 @@ impl OpenFile {
     fn fill(&mut self, count: usize) -> Result<(), SourceError> {
         self.reserve(count);
         let read = match &mut self.content {
-            // Only a `File` reads into memory that has not been zeroed.
-            ContentReader::Plain(file) => file.take(count as u64).read_to_end(&mut self.buffer),
+            ContentReader::Plain(file) => file.append_to(&mut self.buffer, count),
             stream => stream.take(count as u64).read_to_end(&mut self.buffer),
         };
         self.is_exhausted = read.map_err(SourceError::io(&self.name))? < count;
@@ -223,7 +272,11 @@ impl OpenFile {
 
     /// Makes room for `count` more bytes, but not beyond the size of the file: a batch can hold many small ones.
     fn reserve(&mut self, count: usize) {
-        let unread = self.opened.len().saturating_sub(self.offset + self.buffer.len() as u64);
+        let size = match &self.opened {
+            OpenedVersion::Local(_, metadata) => metadata.len(),
+            OpenedVersion::Object(object) => object.size(),
+        };
+        let unread = size.saturating_sub(self.offset + self.buffer.len() as u64);
         self.buffer.reserve(count.min(usize::try_from(unread).unwrap_or(usize::MAX)));
     }
 

@@ -1,12 +1,13 @@
 //! File range reader: reads exactly one planned range and verifies it against the plan's checksum.
 
+use super::fingerprint::Fingerprint;
 use super::open_file::OpenFile;
 use crate::job::Source;
 use crate::source::error::SourceError;
 use crate::source::format::RangeData;
 use crate::source::position::Range;
 
-/// Maximum number of compressed files kept open for the next range.
+/// Maximum number of compressed files and objects kept open for the next range.
 const MAX_OPEN_FILES: usize = 4;
 
 /// Reads ranges from one directory. Keeps a few compressed files open, because they can only be read forward.
@@ -20,11 +21,15 @@ impl FileRangeReader {
         Self { source: Box::new(source.clone()), open: Vec::new() }
     }
 
-    /// Returns the planned bytes.
+    /// Returns the planned bytes. `head` is how the file began then: under another header they would be other rows.
     ///
     /// # Errors
     /// If the file cannot be read, or its bytes have changed since the range was planned.
-    pub(crate) fn read(&mut self, range: &Range) -> Result<RangeData, SourceError> {
+    pub(crate) fn read(
+        &mut self,
+        range: &Range,
+        head: Option<Fingerprint>,
+    ) -> Result<RangeData, SourceError> {
         let changed = |detail: String| SourceError::Changed { file: range.file.clone(), detail };
         if !range.file.split('/').all(crate::storage::is_plain_name) {
             return Err(changed("not a path within the source directory".to_owned()));
@@ -34,6 +39,11 @@ impl FileRangeReader {
             Some(index) => self.open.remove(index),
             None => OpenFile::open(&self.source, &range.file, true)?,
         };
+        let has_planned_head = match head {
+            Some(head) if cached.is_none() => file.fingerprint(head.length())? == head,
+            _ => true,
+        };
+
         let Some(content) = file.read_range(range.start, range.end)? else {
             return Err(changed(format!("it ends before byte {}, the end of the planned range", range.end)));
         };
@@ -43,7 +53,11 @@ impl FileRangeReader {
                 range.start, range.end
             )));
         }
-        if file.can_reuse_at(range.end) {
+        if !has_planned_head {
+            return Err(changed("its header or first record differs from the planned one".to_owned()));
+        }
+
+        if file.is_worth_keeping() {
             if self.open.len() == MAX_OPEN_FILES {
                 self.open.remove(0);
             }

@@ -13,14 +13,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::fingerprint::{ContentHasher, ReadContent, read_head};
 use super::index::{FileIndex, TrackedFile, former_name};
 use super::listing::{FileStamp, Listing};
 use super::matching::{Candidate, GoneContents, VanishedUnread, continue_gone_files};
-use crate::job::Source;
+use super::objects::RenameDetector;
+use crate::job::{Directory, Source};
 use crate::source::error::SourceError;
 use crate::source::format::classify;
 use crate::source::position::Position;
@@ -32,7 +32,7 @@ pub(super) const ALWAYS_VERIFIED_BYTES: u64 = 4 << 20;
 /// Costly checks are repeated only after this many times their duration.
 pub(super) const PAUSE_FACTOR: u32 = 10;
 
-const RENAME_HINT: &str = "restore or remove it, or rename it to read all of it as a new file";
+pub(super) const RENAME_HINT: &str = "restore or remove it, or rename it to read all of it as a new file";
 
 /// Verifies that changed files still begin with what was read.
 ///
@@ -95,7 +95,7 @@ pub(super) fn tolerate(error: SourceError, is_settling: bool) -> Result<(), Sour
 /// One reconciliation.
 pub(super) struct Reconciler<'a> {
     pub(super) source: &'a Source,
-    pub(super) dir: &'a Path,
+    pub(super) dir: &'a Directory,
     pub(super) index: &'a mut FileIndex,
     pub(super) verifier: &'a mut ContentVerifier,
     pub(super) listing: &'a Listing,
@@ -164,7 +164,20 @@ impl<'a> Reconciler<'a> {
             (self.index.gone().take_while(|_| !unmatched.is_empty()))
                 .map(|(key, _)| (classify(former_name(key)).uncompressed.to_owned(), key.clone()))
                 .collect();
+        let may_see_renames =
+            self.dir.bucket.is_some() && unmatched.iter().any(|new| self.is_settling(new.stamp));
+        let renames = may_see_renames.then(|| RenameDetector::new(self.listing, self.index, &unmatched));
         for candidate in unmatched {
+            if let Some(renames) = &renames
+                && self.is_settling(candidate.stamp)
+            {
+                let has_original = renames.has_original(self.source, &candidate);
+                if self.postpone_on_error(has_original, candidate.name, candidate.stamp)? != Some(false) {
+                    self.postponed = Some(candidate.name.to_owned());
+                    continue;
+                }
+            }
+
             let added = self.add(&candidate, &former_names);
             self.postpone_on_error(added, candidate.name, candidate.stamp)?;
         }
@@ -256,8 +269,9 @@ impl<'a> Reconciler<'a> {
         }
         // A listing is not atomic, so it can have both names of a file that was renamed meanwhile.
         let ids: BTreeSet<u64> = unknown.iter().map(|(_, stamp)| stamp.id).collect();
-        let id_now =
-            |name| self.dir.join(name).metadata().ok().map(|metadata| FileStamp::new(&metadata, self.now).id);
+        let id_now = |name| {
+            self.dir.path.join(name).metadata().ok().map(|metadata| FileStamp::new(&metadata, self.now).id)
+        };
         let renamed: Vec<String> = (self.index.present())
             .filter(|(name, entry)| ids.contains(&entry.stamp.id) && id_now(*name) != Some(entry.stamp.id))
             .map(|(name, _)| name.to_owned())

@@ -1,7 +1,7 @@
 //! Relocation of planned ranges: a file can be renamed, rotated, compressed or deleted between planning and reading.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::io::ErrorKind;
 use std::time::SystemTime;
 
 use super::index::{FileIndex, IndexSnapshot};
@@ -47,9 +47,19 @@ pub(crate) fn find_moved<'r>(
 
 /// Returns the first file of `ranges` that no longer exists in `dir`. Returns `None` if the directory is unreadable
 /// or empty, since it may be an unmounted mount point.
-pub(crate) fn find_deleted<'r>(dir: &Path, ranges: impl IntoIterator<Item = &'r Range>) -> Option<String> {
-    let is_deleted = |range: &&Range| matches!(dir.join(&range.file).try_exists(), Ok(false));
+pub(crate) fn find_deleted<'r>(
+    dir: &Directory,
+    ranges: impl IntoIterator<Item = &'r Range>,
+) -> Option<String> {
+    if dir.bucket.is_some() {
+        let is_deleted = |range: &&Range| {
+            dir.location().open_input(&range.file).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        return ranges.into_iter().find(is_deleted).map(|range| range.file.clone());
+    }
+
+    let is_deleted = |range: &&Range| matches!(dir.path.join(&range.file).try_exists(), Ok(false));
     let found = ranges.into_iter().find(is_deleted)?;
-    let is_mounted = dir.read_dir().is_ok_and(|mut files| files.next().is_some());
+    let is_mounted = dir.path.read_dir().is_ok_and(|mut files| files.next().is_some());
     is_mounted.then(|| found.file.clone())
 }

@@ -1,8 +1,7 @@
 //! File content: the byte stream that offsets count. It is decompressed, UTF-16 is transcoded to UTF-8, and Parquet is
 //! rendered as JSON Lines. Text in other encodings is left as it is, and decoded record by record.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::{Mutex, PoisonError};
 
 use encoding_rs::{DecoderResult, Encoding, UTF_16BE, UTF_16LE};
@@ -12,6 +11,7 @@ use super::error::FormatError;
 use super::name::partition_values;
 use crate::job::{Compression, Directory, FileFormat, Input, Source};
 use crate::source::SourceError;
+use crate::storage::InputFile;
 use crate::value::Column;
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
@@ -21,7 +21,7 @@ const INVALID_BYTE: u8 = 0xff;
 /// The content of a file.
 pub(crate) enum ContentReader {
     /// The bytes of the file itself, which allows seeking.
-    Plain(File),
+    Plain(InputFile),
     /// The mutex is never locked. It makes the reader `Sync`, as the engine must be.
     Stream(Mutex<Box<dyn Read + Send>>),
 }
@@ -48,7 +48,7 @@ fn classify_error(error: io::Error) -> io::Error {
 }
 
 impl ContentReader {
-    pub(crate) fn new(file: File, dir: &Directory, columns: &[Column], name: &str) -> io::Result<Self> {
+    pub(crate) fn new(file: InputFile, dir: &Directory, columns: &[Column], name: &str) -> io::Result<Self> {
         let compression = dir.compression.resolve(name);
         if dir.format_of(name) == FileFormat::Parquet {
             return open_parquet(file, columns, name);
@@ -76,7 +76,7 @@ impl ContentReader {
             // The file may be in the middle of receiving a byte order mark, so what follows must not be read as UTF-8.
             (None, _) if head.len() < 2 => Self::from_stream(Box::new(Cursor::new(head))),
             (None, Self::Plain(mut file)) => {
-                file.rewind()?;
+                file.seek_to(0)?;
                 Self::Plain(file)
             }
             (None, stream) => Self::from_stream(Box::new(Cursor::new(head).chain(stream))),
@@ -90,7 +90,7 @@ impl ContentReader {
     /// Moves from offset `from` to `to`, and returns the offset reached, which is lower if a stream ends before.
     pub(crate) fn advance(&mut self, from: u64, to: u64) -> io::Result<u64> {
         if let Self::Plain(file) = self {
-            return file.seek(SeekFrom::Start(to));
+            return file.seek_to(to).map(|()| to);
         }
         let backwards =
             || io::Error::new(io::ErrorKind::InvalidInput, "a compressed file cannot be read backwards");
@@ -99,12 +99,12 @@ impl ContentReader {
     }
 }
 
-fn open_parquet(file: File, columns: &[Column], name: &str) -> io::Result<ContentReader> {
+fn open_parquet(mut file: InputFile, columns: &[Column], name: &str) -> io::Result<ContentReader> {
     let mut columns = columns.to_vec();
     let partitions = partition_values(name);
     let is_key = |column: &Column| partitions.iter().any(|(key, _)| key.eq_ignore_ascii_case(&column.name));
     if columns.iter().any(is_key) {
-        let stored = crate::parquet::read_schema(&file)?;
+        let stored = crate::parquet::read_schema(&mut file)?;
         columns.retain(|column| {
             !is_key(column) || stored.iter().any(|(name, _)| name.eq_ignore_ascii_case(&column.name))
         });
@@ -157,7 +157,7 @@ pub(crate) fn open_content(
     offset: u64,
 ) -> Result<Box<dyn Read + Send>, SourceError> {
     let dir = directory_of(source, name)?;
-    let file = File::open(dir.path.join(name)).map_err(SourceError::io(name))?;
+    let file = dir.location().open_input(name).map_err(SourceError::io(name))?;
     let mut content = ContentReader::new(file, dir, &source.columns, name).map_err(SourceError::io(name))?;
     content.advance(0, offset).map_err(SourceError::io(name))?;
     Ok(Box::new(content))

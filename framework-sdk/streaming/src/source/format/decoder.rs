@@ -14,6 +14,7 @@ use super::layout::{ColumnOrigin, Layout};
 use super::tokenizer::{BOM, FieldSpan, QuoteFault, Quoting, skip_line_breaks, strip_bom};
 use super::totals;
 use crate::job::{FileFormat, Source};
+use crate::source::SourceError;
 use crate::source::decode::{DecodeError, FieldParser, Row};
 use crate::value::{Type, Value};
 
@@ -34,6 +35,8 @@ pub(crate) enum Decoded {
     Bad(Box<DecodeError>),
     /// To continue would lose or misread other records.
     Fatal(Box<DecodeError>),
+    /// Its meaning depends on the rows above it, which could not be read.
+    Unreadable(Box<SourceError>),
 }
 
 /// One record of a range.
@@ -185,9 +188,17 @@ impl<'a> RecordDecoder<'a> {
         if let Some(skips) = dialect.skip_total_rows {
             return skips.then_some(Decoded::Ignored);
         }
-        let find = || totals::find_total_row(self.source, self.name, self.layout);
-        let is_total =
-            offset < totals::MAX_REPORT_BYTES && *self.total_offset.get_or_init(find) == Some(offset);
+        if offset >= totals::MAX_REPORT_BYTES {
+            return None;
+        }
+
+        if self.total_offset.get().is_none() {
+            match totals::find_total_row(self.source, self.name, self.layout) {
+                Ok(found) => self.total_offset.get_or_init(|| found),
+                Err(error) => return Some(Decoded::Unreadable(Box::new(error))),
+            };
+        }
+        let is_total = self.total_offset.get() == Some(&Some(offset));
         is_total.then(|| Decoded::Bad(FormatError::TotalRow.into()))
     }
 

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs::File;
 use std::io::Read;
 
 use serde::de::{Deserializer, MapAccess, Visitor};
@@ -50,7 +49,8 @@ pub(crate) struct RawSample {
 /// Reads the start of a text file without declared columns.
 pub(crate) fn sniff(dir: &Directory, name: &str, max_records: u64) -> Result<RawSample, SourceError> {
     let mut head = Vec::new();
-    File::open(dir.path.join(name))
+    dir.location()
+        .open_input(name)
         .and_then(|file| ContentReader::new(file, dir, &[], name))
         .and_then(|content| content.take(MAX_SAMPLE_BYTES).read_to_end(&mut head))
         .map_err(SourceError::io(name))?;
@@ -246,6 +246,7 @@ pub(crate) fn decode_sample(source: &Source, name: &str, max_records: u64) -> Re
                     });
                 }
                 Decoded::Fatal(error) => return Err(bad_record(source, name, offset, error)),
+                Decoded::Unreadable(error) => return Err(*error),
             }
         }
         decoder.merge_absent(&mut sample.absent_columns);
@@ -275,6 +276,7 @@ pub fn read_file_in_batches(
                 Decoded::Ignored => {}
                 Decoded::Bad(error) => rows.push(Err(error.to_string())),
                 Decoded::Fatal(error) => return Err(bad_record(source, name, record.offset, error)),
+                Decoded::Unreadable(error) => return Err(*error),
             }
         }
     }

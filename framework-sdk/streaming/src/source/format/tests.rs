@@ -176,6 +176,7 @@ fn a_job_begun_by_the_first_release_keeps_what_it_read_correctly() {
         Decoded::Row(row) => render(&row.values),
         Decoded::Ignored => "ignored".to_owned(),
         Decoded::Bad(_) => "bad".to_owned(),
+        Decoded::Unreadable(error) => panic!("{error}"),
         Decoded::Fatal(error) => panic!("{error}"),
     });
     assert_eq!(texts.collect::<Vec<_>>(), ["1| 2", "x\ny|1", "null|null", "A|B", "b|a", "ignored", "bad"]);
@@ -418,4 +419,18 @@ fn sniffing_needs_no_declared_columns() {
         let lines: Vec<String> = [sample.names].into_iter().chain(rows).map(|row| row.join("|")).collect();
         assert_eq!(lines.join(" "), expected);
     }
+}
+
+#[test]
+fn a_total_row_is_not_read_as_a_record_when_its_check_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("a.csv"), "a,b\nx,1\ny,2\nTotal,3\n").unwrap();
+    let text =
+        format!("source = {{ kind = 'files', path = {:?}, columns = [{{ name = 'a' }}] }}", dir.path());
+    let source = crate::job::Inputs::from_toml_str(&text).unwrap().source;
+    let range = OpenFile::open(&source, "a.csv", true).unwrap().read_next(NO_LIMITS).unwrap().unwrap();
+
+    fs::remove_file(dir.path().join("a.csv")).unwrap();
+    let last = RecordDecoder::new(&source, "a.csv", &range).last().unwrap();
+    assert!(matches!(last.decoded, Decoded::Unreadable(error) if error.is_transient()));
 }

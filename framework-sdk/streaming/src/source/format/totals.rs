@@ -2,12 +2,13 @@
 //!
 //! `Total` may also be a name, so the label is not enough: a number in the row must be the sum of those above it.
 
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 
 use super::content::open_content;
 use super::layout::Layout;
 use super::tokenizer::skip_line_breaks;
 use crate::job::Source;
+use crate::source::SourceError;
 use crate::value::number::{MAX_NUMBER_BYTES, Separators};
 
 pub(super) const LABELS: [&str; 4] = ["total", "totals", "total:", "grand total"];
@@ -21,9 +22,19 @@ pub(super) fn is_label(field: &[u8]) -> bool {
 }
 
 /// Returns the offset of the first labeled row, if it holds the sum of at least two numbers above it.
-pub(super) fn find_total_row(source: &Source, name: &str, layout: &Layout) -> Option<u64> {
+pub(super) fn find_total_row(
+    source: &Source,
+    name: &str,
+    layout: &Layout,
+) -> Result<Option<u64>, SourceError> {
     let mut data = Vec::new();
-    open_content(source, name, layout.start).ok()?.take(MAX_REPORT_BYTES).read_to_end(&mut data).ok()?;
+    let mut content = open_content(source, name, layout.start)?.take(MAX_REPORT_BYTES);
+    match content.read_to_end(&mut data) {
+        // A compressed file that is still being written ends after the row in question.
+        Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(SourceError::io(name)(error)),
+        _ => {}
+    }
+
     let (mut sums, mut fields) = (vec![(0.0, 0); layout.width], Vec::new());
     let mut at = skip_line_breaks(&data, 0);
     while at < data.len() {
@@ -36,7 +47,7 @@ pub(super) fn find_total_row(source: &Source, name: &str, layout: &Layout) -> Op
             let is_total = columns.any(|(number, (sum, count))| {
                 *count > 1 && (number - *sum).abs() < number.abs() * RELATIVE_TOLERANCE
             });
-            return is_total.then_some(layout.start + at as u64);
+            return Ok(is_total.then_some(layout.start + at as u64));
         }
         for (number, (sum, count)) in columns {
             *sum += number;
@@ -44,7 +55,7 @@ pub(super) fn find_total_row(source: &Source, name: &str, layout: &Layout) -> Op
         }
         at = skip_line_breaks(&data, at + frame.len);
     }
-    None
+    Ok(None)
 }
 
 fn parse_number(field: &[u8], separators: Separators) -> Option<f64> {

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 use regex::Regex;
 use reqwest::Url;
@@ -48,13 +49,60 @@ pub(super) fn read_environment() -> Environment {
         .collect()
 }
 
+/// The section of a job file that names a bucket.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum BucketUse {
+    #[default]
+    Checkpoint,
+    Source,
+    Sink,
+}
+
+impl BucketUse {
+    pub(crate) fn section(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint",
+            Self::Source => "source",
+            Self::Sink => "sink",
+        }
+    }
+
+    pub(crate) fn credentials_key(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint.credentials_file",
+            Self::Source => "source.credentials_file",
+            Self::Sink => "sink.credentials_file",
+        }
+    }
+
+    pub(crate) fn ca_key(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint.ca_file",
+            Self::Source => "source.ca_file",
+            Self::Sink => "sink.ca_file",
+        }
+    }
+}
+
+/// The client of a bucket, and what listings need besides.
+#[derive(Clone)]
+pub(super) struct S3Client {
+    pub(super) store: AmazonS3,
+    pub(super) http: HttpClient,
+    pub(super) bucket_url: String,
+    pub(super) region: String,
+}
+
 /// Connection settings of a bucket, from the job file.
 #[derive(Debug, Default)]
 pub(crate) struct BucketConfig {
+    pub(crate) used_as: BucketUse,
     pub(crate) bucket: String,
     pub(crate) endpoint: Option<Url>,
     pub(crate) region: Option<String>,
     pub(crate) credentials_file: Option<PathBuf>,
+    /// `credentials_file` is where the agent puts a secret.
+    pub(crate) has_secret: bool,
     /// PEM file with the CA certificates to trust, instead of the host's.
     pub(crate) ca_file: Option<PathBuf>,
     /// Always or never use the host's role. If unset, it is the last resort for Amazon S3.
@@ -71,21 +119,41 @@ pub(super) enum ConfigError {
     #[error("{origin}: expected {expected}")]
     Invalid { origin: &'static str, expected: &'static str },
     #[error(
-        "no S3 credentials: set `checkpoint.credentials_file`, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \
-         on every agent; to use the host's role, {0}"
+        "no S3 credentials: set `credentials_secret` or `credentials_file` in [{0}], or AWS_ACCESS_KEY_ID and \
+         AWS_SECRET_ACCESS_KEY on every host; to use the host's role, {1}"
     )]
-    NoCredentials(&'static str),
+    NoCredentials(&'static str, &'static str),
+    #[error("{}.credentials_secret: outside a cluster, put the secret's value into {}", .0, .1.display())]
+    MissingSecret(&'static str, PathBuf),
     #[error("{}", root_cause(.0))]
     Client(object_store::Error),
 }
 
 impl BucketConfig {
-    pub(super) fn build_client(&self, environment: &Environment) -> Result<AmazonS3, ConfigError> {
+    pub(super) fn build_client(&self, environment: &Environment) -> Result<S3Client, ConfigError> {
         install_crypto();
         let builder = self.resolve(environment)?;
         #[cfg(test)]
         tests::assert_loopback_only(&builder);
-        builder.build().map_err(ConfigError::Client)
+
+        let region = builder.get_config_value(&Key::Region).unwrap_or_default();
+        let endpoint = builder.get_config_value(&Key::Endpoint).unwrap_or_else(|| amazon_endpoint(&region));
+        let options = self.resolve_options(environment, endpoint.starts_with("http:"))?;
+        Ok(S3Client {
+            store: builder.build().map_err(ConfigError::Client)?,
+            http: ReqwestConnector::default().connect(&options).map_err(ConfigError::Client)?,
+            bucket_url: format!("{}/{}", endpoint.trim_end_matches('/'), self.bucket),
+            region,
+        })
+    }
+
+    /// Returns the job file keys and values with which another host reaches the same server as this process.
+    pub(crate) fn server_keys(&self) -> Vec<(&'static str, String)> {
+        let Ok(builder) = self.resolve(&read_environment()) else { return Vec::new() };
+        let endpoint = builder.get_config_value(&Key::Endpoint).and_then(|text| Url::parse(&text).ok());
+        let origin = endpoint.filter(|url| url.path() == "/").map(|url| url.origin().ascii_serialization());
+        let keys = [("endpoint", origin), ("region", builder.get_config_value(&Key::Region))];
+        keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
     }
 
     /// Returns the effective settings, without using the network.
@@ -114,11 +182,11 @@ impl BucketConfig {
             return Ok(keys.token.into_iter().fold(builder, AmazonS3Builder::with_token));
         }
         // The region is part of the default host name, so that name is checked too.
-        let endpoint = endpoint.or_else(|| Url::parse(&format!("https://s3.{region}.amazonaws.com")).ok());
+        let endpoint = endpoint.or_else(|| Url::parse(&amazon_endpoint(region)).ok());
         if !self.instance_role.unwrap_or_else(|| endpoint.as_ref().is_some_and(is_amazon_s3)) {
-            return Err(ConfigError::NoCredentials("set `checkpoint.instance_role = true`"));
+            return Err(ConfigError::NoCredentials(self.used_as.section(), "set `instance_role = true`"));
         }
-        configure_role(builder, environment)
+        configure_role(builder, environment, self.used_as)
     }
 
     fn resolve_options(
@@ -128,7 +196,7 @@ impl BucketConfig {
     ) -> Result<ClientOptions, ConfigError> {
         let options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plain);
         let (origin, path) = match (&self.ca_file, environment.get("AWS_CA_BUNDLE")) {
-            (Some(path), _) => ("checkpoint.ca_file", path.as_path()),
+            (Some(path), _) => (self.used_as.ca_key(), path.as_path()),
             (None, Some(path)) => ("AWS_CA_BUNDLE", Path::new(path)),
             // Plain HTTP must work on a host without CA certificates.
             (None, None) => return Ok(options.with_no_system_certificates(is_plain)),
@@ -143,7 +211,11 @@ impl BucketConfig {
 
     fn find_keys(&self, environment: &Environment) -> Result<Option<AccessKeys>, ConfigError> {
         if let Some(path) = &self.credentials_file {
-            return read_keys("checkpoint.credentials_file", path, "default").map(Some);
+            if self.has_secret && !path.exists() {
+                return Err(ConfigError::MissingSecret(self.used_as.section(), path.clone()));
+            }
+            let origin = if self.has_secret { "credentials_secret" } else { self.used_as.credentials_key() };
+            return read_keys(origin, path, "default").map(Some);
         }
         let get = |name: &str| environment.get(name).cloned();
         let is_valid = |text: &str| !text.contains(char::is_control);
@@ -198,7 +270,7 @@ fn read_keys(origin: &'static str, path: &Path, profile: &str) -> Result<AccessK
 /// Returns a value from a file in the format of `~/.aws/credentials`. Lines before any profile belong to `default`.
 fn find_credential<'a>(text: &'a str, profile: &str, name: &str) -> Option<&'a str> {
     let mut current = "default";
-    text.lines().map(str::trim).find_map(|line| {
+    text.trim_start_matches('\u{feff}').lines().map(str::trim).find_map(|line| {
         if line.starts_with('[') {
             current = line.trim_matches(['[', ']']);
         }
@@ -212,6 +284,7 @@ fn find_credential<'a>(text: &'a str, profile: &str, name: &str) -> Option<&'a s
 fn configure_role(
     mut builder: AmazonS3Builder,
     environment: &Environment,
+    used_as: BucketUse,
 ) -> Result<AmazonS3Builder, ConfigError> {
     for (name, key) in ROLE_VARIABLES {
         if let Some(value) = environment.get(name) {
@@ -226,7 +299,7 @@ fn configure_role(
         return Ok(builder);
     }
     if is_true(environment, "AWS_EC2_METADATA_DISABLED") {
-        return Err(ConfigError::NoCredentials("unset AWS_EC2_METADATA_DISABLED"));
+        return Err(ConfigError::NoCredentials(used_as.section(), "unset AWS_EC2_METADATA_DISABLED"));
     }
     Ok(match find_url(environment, &["AWS_EC2_METADATA_SERVICE_ENDPOINT"])? {
         Some(url) => builder.with_metadata_endpoint(url.as_str().trim_end_matches('/')),
@@ -245,6 +318,10 @@ fn find_url(environment: &Environment, names: &[&'static str]) -> Result<Option<
 
 fn is_true(environment: &Environment, name: &str) -> bool {
     environment.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+fn amazon_endpoint(region: &str) -> String {
+    format!("https://s3.{region}.amazonaws.com")
 }
 
 fn is_amazon_s3(url: &Url) -> bool {

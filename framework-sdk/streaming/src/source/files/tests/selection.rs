@@ -72,3 +72,13 @@ fn rotated_files_are_read_oldest_first() {
         ["a.csv.10.gz", "a.csv.2.gz", "a.csv.1", "a.csv", "b.csv-20240301", "b.csv-20240302", "b.csv"];
     assert_eq!(with_files("", &names).drain(9), names);
 }
+
+#[test]
+fn an_input_file_that_cannot_be_examined_is_not_skipped() {
+    let mut watched = Watched::new("finite = true");
+    watched.write("a.csv", "x\n1\n");
+    // Unlike missing permissions, an overlong target fails for root too.
+    std::os::unix::fs::symlink("x".repeat(300), watched.path("b.csv")).unwrap();
+    let error = watched.scan(9).unwrap_err();
+    assert!(error.is_transient() && error.to_string().contains("b.csv"), "{error}");
+}

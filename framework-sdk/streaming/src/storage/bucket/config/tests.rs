@@ -103,8 +103,8 @@ async fn the_instance_role_reaches_another_endpoint_only_on_request() {
         config.build_client(&parse_environment(&variables))
     };
     for (instance_role, more) in [(None, ""), (Some(false), ""), (Some(true), "EC2_METADATA_DISABLED=true")] {
-        assert!(matches!(build(instance_role, more), Err(ConfigError::NoCredentials(_))));
+        assert!(matches!(build(instance_role, more), Err(ConfigError::NoCredentials(..))));
     }
-    build(Some(true), "").unwrap().put(&"k".into(), "v".into()).await.unwrap();
+    build(Some(true), "").unwrap().store.put(&"k".into(), "v".into()).await.unwrap();
     assert_eq!(*tokens.lock().unwrap(), ["t"]);
 }

@@ -1,0 +1,201 @@
+//! Objects as input files: the listing of a prefix by the rules for directories, and the identity of an object.
+//!
+//! One flat listing covers all partitions. It jumps over a directory that is not read, so that costs at most one page.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use ring::digest::{SHA256, digest};
+
+use super::fingerprint::{Fingerprint, read_head};
+use super::index::FileIndex;
+use super::listing::{FileSelection, FileStamp, Listing, MAX_FILES, is_hidden, is_ignored};
+use super::matching::Candidate;
+use crate::job::{Directory, Source};
+use crate::source::error::SourceError;
+use crate::source::format::partition_values;
+use crate::storage::Bucket;
+use crate::storage::bucket::{ListedObject, PageStart, is_valid_segment};
+
+/// Hadoop's older clients mark a directory with an empty object that has this suffix.
+const HADOOP_MARKER_SUFFIX: &str = "_$folder$"; // released
+
+/// Returns what stands for the inode number of an object. It is stored in the file index.
+pub(super) fn object_id(name: &str, etag: &str) -> u64 {
+    hash(name) ^ hash(etag.trim_matches('"'))
+}
+
+fn hash(text: &str) -> u64 {
+    digest(&SHA256, text.as_bytes()).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+pub(super) fn list_objects(
+    bucket: &Bucket,
+    dir: &Directory,
+    selection: &FileSelection,
+    outputs: &[&Path],
+) -> Result<Listing, SourceError> {
+    let root_name = dir.path.display().to_string();
+    let listing = Listing { is_prefix_unused: true, ..Listing::default() };
+    let mut selector = ObjectSelector { dir, selection, outputs, listing, excluded: None };
+
+    let mut next = Some(PageStart::First);
+    let mut jumped_over = None;
+    while let Some(start) = next {
+        let page = bucket.list_page(&dir.path, start).map_err(SourceError::io(&root_name))?;
+        page.objects.into_iter().for_each(|object| selector.add(object));
+        if selector.listing.files.len() > MAX_FILES {
+            return Err(SourceError::TooManyFiles { folder: root_name, limit: MAX_FILES }); // released
+        }
+
+        next = page.next;
+        // Only forward, so that the listing ends even if a jump has no effect.
+        if next.is_some() && selector.excluded > jumped_over {
+            jumped_over.clone_from(&selector.excluded);
+            next = selector.excluded.clone().map(PageStart::AfterDirectory);
+        }
+    }
+    Ok(selector.listing)
+}
+
+/// Builds a listing from objects in the order of their keys.
+struct ObjectSelector<'a> {
+    dir: &'a Directory,
+    selection: &'a FileSelection,
+    outputs: &'a [&'a Path],
+    listing: Listing,
+    /// The directory of the last object, with its final `/`, if that is not read.
+    excluded: Option<String>,
+}
+
+impl ObjectSelector<'_> {
+    fn add(&mut self, object: ListedObject) {
+        self.listing.is_prefix_unused = false;
+        if self.excluded.as_ref().is_some_and(|dir| object.name.starts_with(dir)) {
+            return;
+        }
+        self.excluded = None;
+
+        let holds_output = self.outputs.contains(&self.dir.path.as_path());
+        let mut start = 0;
+        for (end, _) in object.name.match_indices('/') {
+            let path = &object.name[..=end];
+            if !self.enter_directory(path, &object.name[start..end], holds_output) {
+                self.excluded = Some(path.to_owned());
+                return;
+            }
+            start = end + 1;
+        }
+
+        let name = &object.name[start..];
+        let is_marker = object.size == 0 && (name.is_empty() || name.ends_with(HADOOP_MARKER_SUFFIX));
+        if is_marker || is_ignored(name, holds_output) || !self.selection.includes(name) {
+            return;
+        }
+        if is_valid_segment(name)
+            && !is_hidden(name)
+            && self.selection.selects_file(name, self.dir.format.is_some())
+        {
+            let id = object_id(&object.name, &object.etag);
+            let stamp =
+                FileStamp { id, size: object.size, changed_ns: object.modified_ns, provisional: false };
+            self.listing.files.push((object.name, stamp));
+        } else {
+            self.listing.skipped.add(object.name);
+        }
+    }
+
+    /// Returns whether the directory `name` at the relative `path` is read, and counts it if it is skipped.
+    fn enter_directory(&mut self, path: &str, name: &str, holds_output: bool) -> bool {
+        if !is_valid_segment(name) {
+            self.listing.skipped.add(path.to_owned());
+            return false;
+        }
+        if is_ignored(name, holds_output) || self.outputs.contains(&self.dir.path.join(path).as_path()) {
+            return false;
+        }
+
+        let is_read = !is_hidden(name) && self.selection.selects_directory(name);
+        if !is_read && self.dir.include.is_empty() {
+            self.listing.skipped.add(path.to_owned());
+        }
+        is_read
+    }
+}
+
+/// What an object shares with its copy within a partition: the size and the partition values.
+type CopyGroup = (u64, Vec<(String, Option<String>)>);
+
+/// Finds renames in progress. S3 renames by copying and deleting, so a listing can have both names.
+#[derive(Default)]
+pub(super) struct RenameDetector {
+    /// The number of listed objects by the hash of their ETag.
+    etags: BTreeMap<(CopyGroup, u64), usize>,
+    /// An encrypted or multipart copy has another ETag, so the first records that have been read count too.
+    heads: BTreeMap<CopyGroup, BTreeSet<Fingerprint>>,
+}
+
+impl RenameDetector {
+    pub(super) fn new(listing: &Listing, index: &FileIndex, candidates: &[Candidate<'_>]) -> Self {
+        let sizes: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.size).collect();
+        let mut detector = Self::default();
+        for (name, stamp) in listing.files.iter().filter(|(_, stamp)| sizes.contains(&stamp.size)) {
+            let group = (stamp.size, partition_values(name));
+            if let Some(content) = index.get(name).and_then(|entry| entry.content) {
+                detector.heads.entry(group.clone()).or_default().insert(content.head);
+            }
+            *detector.etags.entry((group, stamp.id ^ hash(name))).or_default() += 1;
+        }
+        detector
+    }
+
+    /// Returns whether `candidate` has records, and looks like a copy of another listed object.
+    pub(super) fn has_original(
+        &self,
+        source: &Source,
+        candidate: &Candidate<'_>,
+    ) -> Result<bool, SourceError> {
+        let Candidate { name, stamp, .. } = *candidate;
+        let group = (stamp.size, partition_values(name));
+        let heads = self.heads.get(&group);
+        let shares_etag = self.etags.get(&(group, stamp.id ^ hash(name))).is_some_and(|count| *count > 1);
+        if !shares_etag && heads.is_none() {
+            return Ok(false);
+        }
+
+        let Some(head) = read_head(source, name)? else { return Ok(false) };
+        Ok(shares_etag || heads.is_some_and(|heads| heads.contains(&head)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // MinIO cannot store most of these keys, but Amazon S3 can.
+    #[test]
+    fn keys_that_cannot_be_addressed_are_reported_and_markers_are_not() {
+        let dir = Directory { path: "s3://b/in".into(), recursive: true, ..Directory::default() };
+        let selection = &FileSelection::new(&dir);
+        let mut selector = ObjectSelector {
+            dir: &dir,
+            selection,
+            outputs: &[],
+            listing: Listing::default(),
+            excluded: None,
+        };
+        let hadoop = format!("d{HADOOP_MARKER_SUFFIX}");
+        for name in
+            ["", "../a.csv", "/a.csv", "/b.csv", "a\r.csv", "d.csv/", "d.csv/a.csv", "d//a.csv", &hadoop]
+        {
+            selector.add(ListedObject {
+                name: name.to_owned(),
+                size: 0,
+                etag: String::new(),
+                modified_ns: 0,
+            });
+        }
+        assert!(selector.listing.files.iter().map(|(name, _)| name).eq(["d.csv/a.csv"]));
+        assert_eq!(selector.listing.skipped.describe(), "../, /, a\r.csv, d//");
+    }
+}

@@ -1,0 +1,75 @@
+//! S3 errors: why one attempt of a request failed, and which setting to check.
+
+use std::io;
+
+use object_store::Error;
+use object_store::client::HttpError;
+use reqwest::StatusCode;
+use tepui_proto::text::escape_control;
+
+use super::RESPONSE_TIMEOUT;
+use super::config::ConfigError;
+
+/// Why one attempt of a request failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BucketError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("{}", root_cause(.0))]
+    Store(#[from] Error),
+    #[error("{}", root_cause(.0))]
+    Http(#[from] HttpError),
+    #[error("{}", describe_response(body).unwrap_or_else(|| format!("the server returned {status}")))]
+    Status { status: StatusCode, body: String },
+    #[error("the server does not respond like S3: {0}")]
+    Protocol(&'static str),
+    #[error("no response for {} s", RESPONSE_TIMEOUT.as_secs())]
+    Silent,
+    #[error("the write timed out")]
+    SlowWrite,
+    #[error("{0}")]
+    Runtime(&'static io::Error),
+    #[error("the request task ended without a result")]
+    TaskLost,
+}
+
+impl BucketError {
+    /// Returns the HTTP status, if the server rejected the request.
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Status { status, .. } => Some(*status),
+            Self::Store(Error::NotFound { .. }) => Some(StatusCode::NOT_FOUND),
+            Self::Store(Error::PermissionDenied { .. }) => Some(StatusCode::FORBIDDEN),
+            _ => None,
+        }
+    }
+
+    /// Returns the message, with the keys of the job file's `section` that may be wrong.
+    pub(super) fn explain(&self, section: &str) -> String {
+        let message = escape_control(&self.to_string()).into_owned();
+        let settings = match self.status() {
+            Some(StatusCode::FORBIDDEN) => format!("the credentials of [{section}] and their permissions"),
+            Some(StatusCode::NOT_FOUND) => format!("`{section}.path` and `{section}.endpoint`"),
+            Some(StatusCode::MOVED_PERMANENTLY) => format!("`{section}.region`"),
+            _ if matches!(self, Self::Protocol(_)) => format!("`{section}.endpoint`"),
+            _ => return message,
+        };
+        format!("{}; check {settings}", message.trim_end_matches('.'))
+    }
+}
+
+/// Returns the root cause, without durations or request IDs, because every change of the text is written to the
+/// masters' log.
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    if let Some(inner) = error.source() {
+        return root_cause(inner);
+    }
+    let text = error.to_string();
+    describe_response(&text).unwrap_or(text)
+}
+
+/// Returns the code and message of an error document.
+fn describe_response(text: &str) -> Option<String> {
+    let element = |name: &str| Some(text.split_once(name)?.1.split_once("</")?.0);
+    element("<Code>").map(|code| format!("{code}: {}", element("<Message>").unwrap_or_default()))
+}
