@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use tepui_checkpoints::local::CheckpointLimits;
 use tepui_proto::address;
 use tepui_proto::basic::Credentials;
 use tepui_proto::origin::Origin;
@@ -281,6 +282,8 @@ pub struct Config {
     pub timers: Timers,
     pub limits: Limits,
     pub artifacts: ArtifactLimits,
+    /// Bounds on the checkpoints of streams.
+    pub checkpoints: CheckpointLimits,
     /// For tests: once set, this master's state diverges when it applies the next entry.
     #[doc(hidden)]
     pub inject_divergence: Arc<AtomicBool>,
@@ -362,6 +365,7 @@ impl Config {
             timers: Timers::default(),
             limits: Limits::default(),
             artifacts: ArtifactLimits::default(),
+            checkpoints: CheckpointLimits::default(),
             inject_divergence: Arc::default(),
         }
     }
@@ -429,6 +433,9 @@ impl Config {
             .is_some_and(|timeout| !timeout.is_zero() && timeout < MIN_SUSPICION_TIMEOUT)
         {
             return Err(ConfigError::SuspicionTimeout);
+        }
+        if self.checkpoints.job_bytes_per_second == 0 {
+            return Err(ConfigError::Zero("checkpoint_write_rate"));
         }
         let limits = &self.limits;
         let bounds = [

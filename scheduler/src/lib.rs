@@ -14,6 +14,7 @@
 
 mod acls;
 mod artifacts;
+mod checkpoints;
 mod config;
 mod http;
 mod monitor;

@@ -30,6 +30,7 @@ use tokio_util::task::TaskTracker;
 
 use self::endpoint_file::{prepare_work_dir, write_endpoint};
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
+use crate::checkpoints::CheckpointStore;
 use crate::config::{Config, ConfigError, ProcessInfo};
 use crate::http::access::AuditLog;
 use crate::http::response::chunked_body::ChunkedBodies;
@@ -177,11 +178,12 @@ impl Server {
         security.refresh(&applied_state.latest().registry)?;
         warn_if_exposed(&config, security.tls().mode());
         // Only now is it certain that no other master uses this directory.
-        let artifact_disk = ArtifactDisk::open(&config).map_err(|source| ServerError::File {
-            what: "read the artifacts in",
-            path: config.work_dir.clone(),
-            source,
-        })?;
+        let work_dir = &config.work_dir;
+        let unreadable = |what| move |source| ServerError::File { what, path: work_dir.clone(), source };
+        let artifact_disk = ArtifactDisk::open(&config).map_err(unreadable("read the artifacts in"))?;
+        let tls = security.tls().clone();
+        let checkpoints = CheckpointStore::open(&config, Arc::new(store.clone()), applied_state.clone(), tls)
+            .map_err(unreadable("read the checkpoints in"))?;
         let audit = AuditLog::open(&config, security.clone()).map_err(ServerError::AuditLog)?;
         let addresses = Addresses { api, peer: store.peer_listen_addr(), advertised };
         let members = members(&config, &addresses);
@@ -215,7 +217,7 @@ impl Server {
             security,
             audit,
         };
-        let server = assemble(config, addresses, store, artifact_disk, listener, parts);
+        let server = assemble(config, addresses, store, artifact_disk, checkpoints, listener, parts);
         server.tracker.spawn(server.stop.clone().run_until_cancelled_owned(comparison));
         if let Some(listener) = zookeeper {
             zookeeper::start(listener, &server);
@@ -320,6 +322,7 @@ fn assemble(
     addresses: Addresses,
     store: RaftStore,
     artifact_disk: Arc<ArtifactDisk>,
+    checkpoints: Arc<CheckpointStore>,
     listener: TcpListener,
     parts: Assembly,
 ) -> Server {
@@ -394,7 +397,9 @@ fn assemble(
         stop.clone(),
     );
     artifacts.start_maintenance(applied_state.clone());
+    tracker.spawn(stop.clone().run_until_cancelled_owned(Box::pin(checkpoints.clone().maintain())));
     let app = Arc::new(App {
+        checkpoints,
         artifacts,
         security,
         audit,

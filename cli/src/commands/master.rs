@@ -1,6 +1,7 @@
 //! `tepui master`: builds the master's configuration from its flags and runs it.
 
 mod artifact_flags;
+mod checkpoint_flags;
 pub(super) mod disk_flags;
 pub(super) mod http_flags;
 pub(super) mod offer_flags;
@@ -17,6 +18,7 @@ use tepui_raft_store::Timing;
 use tepui_scheduler::{Config, LogConfig, MasterAddress, Secret, Server, SetVerbosity};
 
 use self::artifact_flags::ArtifactArgs;
+use self::checkpoint_flags::CheckpointArgs;
 use self::disk_flags::DiskArgs;
 use self::http_flags::HttpArgs;
 use self::offer_flags::OfferArgs;
@@ -101,6 +103,8 @@ pub struct MasterArgs {
     disk: DiskArgs,
     #[command(flatten)]
     artifacts: ArtifactArgs,
+    #[command(flatten)]
+    checkpoints: CheckpointArgs,
     #[command(flatten)]
     pub(crate) log: LogArgs,
 }
@@ -276,6 +280,7 @@ fn build_config(args: &MasterArgs) -> anyhow::Result<Config> {
     args.removals.apply(&mut config);
     args.disk.apply(&mut config);
     args.artifacts.apply(&mut config);
+    args.checkpoints.apply(&mut config);
     Ok(config)
 }
 

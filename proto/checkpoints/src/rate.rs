@@ -33,10 +33,20 @@ impl RateLimiter {
             return Err(Refusal::Throttled { wait_ms: delay.as_millis() as u64 });
         }
 
-        let cost_micros = bytes.max(MIN_COST_BYTES).saturating_mul(1_000_000) / self.bytes_per_second;
-        *full_at += Duration::from_micros(cost_micros);
+        *full_at += compute_cost(bytes, self.bytes_per_second);
         Ok(delay)
     }
+
+    /// Takes back the charge for a write that was admitted here, but then refused.
+    pub fn refund(&mut self, driver: &str, bytes: u64) {
+        if let Some(full_at) = self.full_at.get_mut(driver) {
+            *full_at = full_at.saturating_sub(compute_cost(bytes, self.bytes_per_second));
+        }
+    }
+}
+
+fn compute_cost(bytes: u64, bytes_per_second: u64) -> Duration {
+    Duration::from_micros(bytes.max(MIN_COST_BYTES).saturating_mul(1_000_000) / bytes_per_second)
 }
 
 #[cfg(test)]

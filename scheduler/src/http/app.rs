@@ -7,6 +7,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::artifacts::ArtifactStore;
+use crate::checkpoints::CheckpointStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
@@ -34,6 +35,7 @@ pub(crate) struct App {
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) replica: Arc<dyn Replica>,
     pub(crate) artifacts: Arc<ArtifactStore>,
+    pub(crate) checkpoints: Arc<CheckpointStore>,
     pub(crate) operator_events: operator_events::OperatorEventsHandle,
     pub(crate) events: Arc<EventHub>,
     /// The current leader and member list.

@@ -57,6 +57,7 @@ fn sample(app: &App, view: &ReadView) {
     metrics.state_differs.set(i64::from(checks.diverged));
     metrics.offers.set(to_gauge(view.local.as_ref().map_or(0, |local| local.offers.len() as u64)));
     metrics.event_subscribers.set(to_gauge(app.events.subscribers() as u64));
+    metrics.checkpoints.update(&app.checkpoints);
     let (artifacts, artifact_bytes) = app.artifacts.disk.measure();
     metrics.artifacts.set(to_gauge(artifacts as u64));
     metrics.artifact_bytes.set(to_gauge(artifact_bytes));

@@ -31,6 +31,8 @@ pub(crate) enum Route {
     TepuiOperator,
     /// Uploaded files. Both clients and servers call it.
     Artifacts,
+    /// The checkpoint files of streams. Both clients and other masters call it.
+    Checkpoints,
     /// A backup of the replicated state.
     Backup,
     /// A range of a file in a task's sandbox.
@@ -92,6 +94,7 @@ impl Route {
             | Route::Actions
             | Route::Auth(AuthEndpoint::WhoAmI | AuthEndpoint::CanI | AuthEndpoint::Ticket)
             | Route::TepuiOperator
+            | Route::Checkpoints
             | Route::Backup
             | Route::Teardown
             | Route::Machines(_)
@@ -244,6 +247,7 @@ const TABLE: &Table<Route> = &[
     ("tepui/v1/auth/ticket", Tail::None, Route::Auth(AuthEndpoint::Ticket)),
     ("tepui/v1/auth/whoami", Tail::None, Route::Auth(AuthEndpoint::WhoAmI)),
     ("tepui/v1/backup", Tail::None, Route::Backup),
+    ("tepui/v1/checkpoints", Tail::Any, Route::Checkpoints),
     ("tepui/v1/endpoints", Tail::None, Route::Endpoints(DiscoveryFormat::List)),
     ("tepui/v1/endpoints/prometheus", Tail::None, Route::Endpoints(DiscoveryFormat::Prometheus)),
     ("tepui/v1/endpoints/traefik", Tail::None, Route::Endpoints(DiscoveryFormat::Traefik)),

@@ -13,8 +13,8 @@ use tepui_http::{HttpError, response};
 use crate::http::access::{self, Caller, guard, origin};
 use crate::http::api::maintenance::MachineEndpoint;
 use crate::http::api::{
-    actions, agent_link, artifacts, backup, batch_api, diagnostics, discovery, events, files, maintenance,
-    masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
+    actions, agent_link, artifacts, backup, batch_api, checkpoints, diagnostics, discovery, events, files,
+    maintenance, masters, operator_api, resources, sandbox, scheduler_api, secrets, tepui_api, views,
 };
 use crate::http::legacy::{self, teardown};
 use crate::http::middleware::{gzip, redirect};
@@ -76,6 +76,7 @@ async fn handle(
         Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, caller)).await,
         Route::Artifacts => Box::pin(artifacts::handle(app, request, caller)).await,
         Route::Backup => backup::handle(app, request.method()).await,
+        Route::Checkpoints => Box::pin(checkpoints::handle(app, request, caller)).await,
         Route::Sandbox => Box::pin(sandbox::handle(app, request, caller)).await,
         Route::Teardown => Box::pin(teardown::handle(app, request, caller)).await,
         Route::Resources(endpoint) => Box::pin(resources::handle(app, endpoint, request, caller)).await,

@@ -157,6 +157,18 @@ pub(super) fn check_members(rows: &[MasterRow], now_ms: u64) -> Vec<Problem> {
     problems.collect()
 }
 
+/// Reports the masters that lack checkpoint files, given their numbers by node ID.
+pub(super) fn check_copies(missing: impl IntoIterator<Item = (u64, usize)>) -> Vec<Problem> {
+    let problems = missing.into_iter().filter(|(_, count)| *count > 0).map(|(node_id, count)| {
+        let why = format!("it has no intact copy of {count} of the files that streams keep in the cluster");
+        let remedy =
+            "Unless the number falls, read its log. Do not remove or wipe another master until it is 0.";
+        let cause = Cause::new(&why, remedy, "tepui raft status");
+        Problem::new(problem::CHECKPOINT_COPIES, Subject::master(node_id), "lacks checkpoint files", cause)
+    });
+    problems.collect()
+}
+
 /// Checks this master's disk, and asks the members that Raft considers unfit about theirs.
 pub(super) async fn check_disks(app: &App, status: &Status) -> Vec<Problem> {
     let storage = app.replica.storage();

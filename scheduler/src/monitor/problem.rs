@@ -41,6 +41,7 @@ kinds! {
     DRIVER_CRASH_LOOP: "driver_crash_loop", Critical, 0, "a-task-or-driver-fails";
     MASTER_LAGGING: "master_lagging", Warning, 5_000, "a-master-is-down-or-lagging";
     MASTER_DISK: "master_disk", Warning, 0, "a-masters-disk-is-full-or-slow";
+    CHECKPOINT_COPIES: "checkpoint_copies", Warning, 10_000, "a-master-lacks-checkpoint-files";
     AGENT_DISCONNECTED: "agent_disconnected", Warning, 3_000, "an-agent-is-lost";
     TASK_CRASH_LOOP: "task_crash_loop", Warning, 0, "a-task-or-driver-fails";
     TASK_UNHEALTHY: "task_unhealthy", Warning, 0, "a-task-is-unhealthy";

@@ -11,6 +11,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use super::storage::StorageMetrics;
+use crate::checkpoints::CheckpointMetrics;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct StateLabel {
@@ -33,6 +34,7 @@ pub(crate) struct Metrics {
     pub(crate) states_undecided: Gauge,
     pub(crate) state_differs: Gauge,
     pub(crate) offers: Gauge,
+    pub(crate) checkpoints: CheckpointMetrics,
     pub(crate) artifacts: Gauge,
     pub(crate) artifact_bytes: Gauge,
     pub(crate) artifacts_missing: Gauge,
@@ -69,6 +71,7 @@ impl Metrics {
             states_undecided: Gauge::default(),
             state_differs: Gauge::default(),
             offers: Gauge::default(),
+            checkpoints: CheckpointMetrics::default(),
             artifacts: Gauge::default(),
             artifact_bytes: Gauge::default(),
             artifacts_missing: Gauge::default(),
@@ -129,6 +132,7 @@ impl Metrics {
         registry.register("proposals_failed", "proposals that did not commit", self.proposals_failed.clone());
         registry.register("elections", "elections won by this process", self.elections.clone());
         self.storage.register(registry);
+        self.checkpoints.register(registry);
         registry.register("turn_seconds", "time the core spends on one input", self.turn_seconds.clone());
         registry.register(
             "standby_turn_seconds",

@@ -20,7 +20,7 @@ use super::credentials::{self, DRIVER_TOKEN_HEADER, Proof, REGISTER_TOKEN_HEADER
 use super::guard::{self, Guard};
 use super::{origin, session};
 use crate::http::App;
-use crate::http::api::artifacts;
+use crate::http::api::{artifacts, checkpoints};
 use crate::http::middleware::auth::Realm;
 use crate::http::middleware::redirect::{self, NotServing};
 use crate::http::route::Route;
@@ -48,6 +48,7 @@ pub(crate) fn admit(app: &App, route: Route, request: &Request) -> Result<Caller
     let realm = match route {
         Route::Artifacts if artifacts::is_from_server(app, registry, request) => None,
         Route::Artifacts => Some(Realm::first_protected(&app.authentication)),
+        Route::Checkpoints if checkpoints::is_from_master(app, registry, request) => None,
         // The page has the login form.
         Route::Asset(_) if caller.is_tls() => None,
         _ => route.realm(),
@@ -124,7 +125,8 @@ fn authenticate(
     // The sandbox relay needs a ticket to speak for a driver.
     let admits_drivers = realm != Realm::ReadOnly || (route == Route::Sandbox && is_secure);
     let driver_token = get_header(headers, DRIVER_TOKEN_HEADER).filter(|_| admits_drivers);
-    let register_token = get_header(headers, REGISTER_TOKEN_HEADER).filter(|_| route == Route::TepuiOperator);
+    let register_token = get_header(headers, REGISTER_TOKEN_HEADER)
+        .filter(|_| matches!(route, Route::TepuiOperator | Route::Checkpoints));
     let (found, has_unknown_token) = match credentials::verify_user(app, registry, authorization, None) {
         Verification::Valid(identity, proof) => (Some((identity, proof)), false),
         Verification::Unknown => (None, true),

@@ -64,7 +64,8 @@ pub(crate) fn for_route(route: Route) -> Guard {
         | Route::SchedulerBatch
         | Route::Operator
         | Route::TepuiOperator
-        | Route::Artifacts => Guard::PerCall,
+        | Route::Artifacts
+        | Route::Checkpoints => Guard::PerCall,
         Route::Secrets => Guard::Object(Action::ManageSecrets),
         Route::Backup => Guard::Action(Action::CreateBackups),
         Route::Sandbox => Guard::Object(Action::AccessSandboxes),

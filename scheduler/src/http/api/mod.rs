@@ -5,6 +5,7 @@ pub(crate) mod agent_link;
 pub(crate) mod artifacts;
 pub(crate) mod backup;
 pub(crate) mod batch_api;
+pub(crate) mod checkpoints;
 pub(crate) mod diagnostics;
 pub(crate) mod discovery;
 pub(crate) mod events;

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::artifacts::{ArtifactDisk, ArtifactStore};
+use crate::checkpoints::CheckpointStore;
 use crate::config::{Authentication, Limits, ProcessInfo};
 use crate::http::access::AuditLog;
 use crate::http::middleware::rate_limit::CallLimiter;
@@ -191,6 +192,13 @@ impl Fixture {
         let app = App {
             audit: AuditLog::open(&config, security.clone()).unwrap(),
             security,
+            checkpoints: CheckpointStore::open(
+                &config,
+                replica.clone(),
+                applied_state.clone(),
+                Default::default(),
+            )
+            .unwrap(),
             artifacts: ArtifactStore::new(
                 &config,
                 disk,
