@@ -14,7 +14,7 @@ use tepui_sdk::tepui::operator::response::SubmitDriver;
 use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 use tepui_streaming::Job;
 use tepui_streaming::infer::check_input;
-use tepui_streaming::job::read_job_text;
+use tepui_streaming::job::{Input, read_job_text};
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
     apply_defaults, attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable,
@@ -175,6 +175,12 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
                 return Ok(ExitCode::SUCCESS);
             }
             ensure_no_local_run(&job)?;
+            if let Input::Received(receiver) = &job.source.input
+                && let Some(warning) = receiver.access_warning()
+                && args.client.config()?.is_tls()
+            {
+                output::print_status(&format!("warning: {warning}"));
+            }
             executor =
                 Resources::parse(&format!("cpus:{};mem:{}", job.executors.cpus, job.executors.mem_mib)).ok();
             spec

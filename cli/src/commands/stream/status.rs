@@ -9,9 +9,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tepui_proto::restarts;
 use tepui_proto::stream_status::{HISTORY_KEY, LAGS_KEY, REGISTER_KEY, StallNote, WAITING_KEY};
-use tepui_sdk::operator::Client;
+use tepui_sdk::leader_call::CallError;
+use tepui_sdk::operator::{Client, OperatorError};
 use tepui_sdk::tepui::operator::Driver;
 use tepui_streaming::infer::escape_controls;
+use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 
 use super::summary::{Backlog, StreamSummary};
 use crate::args::ClientArgs;
@@ -50,6 +52,9 @@ struct JobReport {
     /// What the stream is currently stalled on, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
     waits_for: Option<String>,
+    /// Where senders reach the live receivers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    receivers: Vec<ReceiverAddress>,
     #[serde(flatten)]
     summary: StreamSummary,
 }
@@ -119,9 +124,28 @@ async fn fetch_stream(client: &Client, driver: &Driver) -> anyhow::Result<JobRep
         restarts: driver.restarts(),
         restarts_by_cause: restarts::by_cause(&driver.attempts),
         waits_for: stall.current_reason(driver.state(), driver.generation()).map(str::to_owned),
+        receivers: fetch_receivers(client, &name, driver).await?,
         summary: StreamSummary::new(&status, now_ms),
         name,
     })
+}
+
+async fn fetch_receivers(
+    client: &Client,
+    job: &str,
+    driver: &Driver,
+) -> anyhow::Result<Vec<ReceiverAddress>> {
+    if drivers::is_terminal(driver) || driver.registers.iter().all(|register| register.key() != RECEIVERS_KEY)
+    {
+        return Ok(Vec::new());
+    }
+
+    match client.state_get(job, RECEIVERS_KEY).await {
+        // Masters before 0.3.0 show this register only to clients that may manage the job.
+        Err(OperatorError::Call(CallError::Refused { status: 403, .. })) => Ok(Vec::new()),
+        // One driver's foreign register must not hide the status of all streams.
+        found => Ok(list_receivers(found.context("read the job's receivers")?.value()).unwrap_or_default()),
+    }
 }
 
 fn render_overview(streams: &[JobReport]) -> String {
@@ -166,6 +190,10 @@ fn render_overview(streams: &[JobReport]) -> String {
     }
     let mut text = table.render();
     for stream in streams {
+        if !stream.receivers.is_empty() {
+            let urls: Vec<&str> = stream.receivers.iter().map(|receiver| receiver.url.as_str()).collect();
+            text.push_str(&format!("\n{} receives at {}\n", stream.name, escape_controls(&urls.join(", "))));
+        }
         if let Some(error) = &stream.summary.last_error {
             text.push_str(&format!("\n{} stopped: {}\n", stream.name, escape_controls(error)));
         }

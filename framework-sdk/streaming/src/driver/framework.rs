@@ -21,7 +21,7 @@ use crate::environment;
 use crate::fail_point;
 use crate::job::{Input, Job};
 use crate::program::attach_program;
-use crate::receiver;
+use crate::receiver::DiskPlacement;
 use crate::stall::{StallReason, StallTracker};
 use crate::storage::shared_dirs::{self, SharedDir};
 
@@ -279,14 +279,11 @@ impl FrameworkScheduler {
 
     async fn tick(&mut self) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
-        if self.has_receivers() && self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL)
+        if self.disks_counted_at.is_none_or(|at| at.elapsed() >= DISK_COUNT_INTERVAL)
+            && let Some(placement) = DiskPlacement::of(&self.job)
         {
-            // Every agent with WALs needs an executor, because no other process can read its disk.
-            if let Ok(disks) = receiver::read_endpoints(&self.job.checkpoint.path) {
-                self.disks_counted_at = Some(Instant::now());
-                let disks = u32::try_from(disks.len()).unwrap_or(u32::MAX);
-                self.fleet.set_desired(self.job.executors.count.max(disks));
-            }
+            self.disks_counted_at = Some(Instant::now());
+            self.fleet.set_desired(placement.desired_executors());
         }
         self.update_fleet(now_ms);
         self.connected.set_health(self.pool_health(now_ms));
@@ -327,7 +324,7 @@ impl FrameworkScheduler {
         self.launch_after.is_some_and(|at| Instant::now() >= at)
     }
 
-    async fn on_offers(&mut self, offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
+    async fn on_offers(&mut self, mut offers: Vec<v1::Offer>) -> Result<(), DriverGone> {
         let now_ms = self.now_ms();
         self.update_fleet(now_ms);
         let spread = self.missing_since.is_none_or(|since| since.elapsed() < SPREAD_TIMEOUT);
@@ -337,6 +334,12 @@ impl FrameworkScheduler {
             true => self.fleet.desired().div_ceil(2),
             false => u32::MAX,
         };
+
+        let placement = DiskPlacement::of(&self.job);
+        if let Some(placement) = &placement {
+            offers.sort_by_key(|offer| !placement.has_disk(offer));
+        }
+
         for offer in offers {
             let Some(id) = offer.id.clone() else { continue };
             let agent = offer.agent_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
@@ -347,6 +350,10 @@ impl FrameworkScheduler {
                 && self.fleet.may_launch_on(now_ms, &agent)
                 && self.fleet.count_on_agent(&agent) < per_agent
             {
+                let running = self.fleet.desired() - self.fleet.missing(now_ms);
+                if placement.as_ref().is_some_and(|placement| !placement.accepts(&offer, running)) {
+                    break;
+                }
                 let Some(taken) = resources::take(&remaining, &self.job.executors) else { break };
                 let Some(rest) = remaining.checked_sub(&taken) else { break };
                 remaining = rest;

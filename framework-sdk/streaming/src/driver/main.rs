@@ -24,6 +24,7 @@ use crate::environment::{self, DriverOptions};
 use crate::fail_point::FailPoint;
 use crate::job::Job;
 use crate::program::Program;
+use crate::receiver::run_registrar;
 use crate::stall::StallTracker;
 use crate::storage::Disk;
 use crate::wire::auth::JobKey;
@@ -152,7 +153,13 @@ pub(super) async fn run(
     let framework = if engine.register().committed.batch == 0 { framework.for_new_job() } else { framework };
     let finished = CancellationToken::new();
     let scheduling = pin!(schedule(framework, subscription, events, finished.clone()));
-    Ok(run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe).await)
+
+    let roster_store = store()?;
+    let registrar = Box::pin(run_registrar(job, &roster_store, environment::own_address().await));
+    tokio::select! {
+        code = run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
+        Err(error) = registrar => Err(error),
+    }
 }
 
 /// Binds the port for executors, and returns it with its address.

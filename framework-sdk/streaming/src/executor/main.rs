@@ -13,12 +13,12 @@ use tokio::time::Instant;
 use tracing::{debug, error, info};
 
 use super::locate::MastersLocator;
+use super::receiving;
 use super::session::{SessionEnd, Worker};
 use super::{DriverLocation, DriverLocator, HighestGeneration};
 use crate::environment;
 use crate::job::{Input, Job};
 use crate::program::Program;
-use crate::receiver::run_receiver;
 use crate::storage::Disk;
 use crate::storage::shared_dirs::{self, SharedDir};
 
@@ -69,12 +69,10 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let client = Client::new(masters).context("create the master client")?;
     let mut highest = HighestGeneration::load(&sandbox).context("read the highest generation")?;
     info!(executor = name, job = job.name, generation = highest.get(), "executor starting");
-    let locator = MastersLocator::new(client, &scope);
+    let locator = MastersLocator::new(client.clone(), &scope);
     let receiving = async {
         let Input::Received(receiver) = &job.source.input else { return std::future::pending().await };
-        let agent = std::env::var("MESOS_SLAVE_ID").unwrap_or_default();
-        let (own_ip, uses_tls) = (environment::own_address().await, environment::executor_uses_tls());
-        let reason = run_receiver(&job, receiver, &agent, own_ip, uses_tls, Disk::DURABLE).await;
+        let reason = Box::pin(receiving::run(&job, receiver, &name, client, &locator)).await;
         // Delay the exit: the driver relaunches immediately, and the problem may persist.
         tokio::time::sleep(RECEIVER_FAILURE_DELAY).await;
         reason

@@ -4,12 +4,14 @@
 //! locate.rs     finds the driver through the job's register
 //! generation.rs the highest generation seen, stored in the sandbox
 //! session.rs    one connection: handshake, run slots, return results
+//! receiving.rs  starts the receiver of an `http` or `tcp` source
 //! main.rs       the locate, connect and serve loop
 //! ```
 
 mod generation;
 mod locate;
 mod main;
+mod receiving;
 mod session;
 
 pub(crate) use generation::GENERATION_FILE;

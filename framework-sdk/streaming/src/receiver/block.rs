@@ -87,6 +87,11 @@ pub(crate) fn parse_lines(bytes: &[u8]) -> impl Iterator<Item = Result<WalLine<'
     })
 }
 
+/// Returns whether a complete block with a valid checksum starts after any newline in `bytes`.
+pub(super) fn contains_valid_block(bytes: &[u8]) -> bool {
+    memchr::memchr_iter(b'\n', bytes).any(|end| valid_prefix_len(&bytes[end + 1..]) > 0)
+}
+
 /// Returns the length of the prefix that consists of complete blocks with valid checksums. The rest is a torn write.
 pub(super) fn valid_prefix_len(bytes: &[u8]) -> usize {
     let mut at = 0;

@@ -14,6 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde_json::json;
+use tepui_tls::ConnectionInfo;
 use tepui_tls::server::ServerLimits;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -49,6 +50,7 @@ struct IngestState {
     /// Reject requests without a sequence number.
     numbered: bool,
     token: Option<String>,
+    requires_tls: bool,
     permits: Arc<Semaphore>,
     budget: Arc<Semaphore>,
 }
@@ -68,6 +70,7 @@ pub(super) fn router(
         format: receiver.format,
         numbered: receiver.numbered,
         token,
+        requires_tls: receiver.tls.is_some(),
         permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
         budget: Arc::new(Semaphore::new(BODY_BUDGET_BYTES)),
     };
@@ -79,6 +82,9 @@ pub(super) fn router(
 }
 
 async fn admit(State(state): State<IngestState>, request: Request, next: Next) -> Response {
+    if state.requires_tls && request.extensions().get::<ConnectionInfo>().is_none_or(|info| !info.tls) {
+        return (StatusCode::FORBIDDEN, "this receiver requires https; nothing was stored\n").into_response();
+    }
     // The port of a receiver that has exited can be reused by another job, which must not acknowledge its records.
     if request.headers().get("tepui-job").is_some_and(|name| name.as_bytes() != state.job_name.as_bytes()) {
         let reason = "this receiver belongs to another job than `Tepui-Job` names; nothing was stored\n";

@@ -14,7 +14,11 @@
 //! wal_store.rs   WAL store: the WALs on one disk
 //! wal_writer.rs  WAL writer: many requests share one replica write and one fsync
 //! wal_server.rs  WAL server, for the job's other processes
-//! wal_client.rs  discovery of WAL servers, and their client
+//! wal_client.rs  client of all WAL servers; failure_detector.rs keeps it from waiting for dead ones
+//! takeover.rs    moves in the WALs of the agent's previous directory
+//! endpoint.rs    the record of a disk; roster.rs is the register that lists them
+//! admission.rs   a receiver announces its disk; registrar.rs is the driver's side
+//! disks.rs       the list in the driver's claim, in savepoints and in placement
 //! http.rs tcp.rs ingestion protocols
 //! body.rs        HTTP bodies → lines: gzip, JSON arrays and pretty-printed JSON
 //! budget.rs      memory budget of HTTP bodies
@@ -25,13 +29,20 @@
 //! A WAL accepts writes only while neither replica is closed. An acknowledgment needs both replicas, so closing one
 //! fences the writer: that replica then holds everything that will ever be acknowledged.
 
+mod admission;
 mod block;
 mod body;
 mod budget;
 mod check;
+mod disks;
+mod endpoint;
+mod failure_detector;
 mod http;
 mod main;
+mod registrar;
+mod roster;
 mod supervision;
+mod takeover;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -43,9 +54,15 @@ mod wal_writer;
 #[cfg(test)]
 pub(crate) use block::encode;
 pub(crate) use block::{InvalidBlockHeader, WalLine, parse_lines};
-pub(crate) use main::run_receiver;
+pub(crate) use disks::{
+    DiskPlacement, describe_stopped_receiver, load_disks, read_disk_files, snapshot_disks,
+};
+pub(crate) use endpoint::WalEndpoint;
+pub(crate) use main::{ReceiverHost, run_receiver};
+pub(crate) use registrar::run_registrar;
+pub use roster::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
 pub(crate) use supervision::{ComponentError, RestartDecision, RestartTracker};
-pub(crate) use wal_client::{WalClient, WalClientError, WalEndpoint, WalInfo, read_endpoints};
+pub(crate) use wal_client::{SharedWalClient, WalClient, WalClientError, WalInfo};
 
 pub use crate::job::{OnExhausted, RestartPolicy, Strategy};
 

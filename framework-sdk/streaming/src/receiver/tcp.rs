@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tepui_sdk::backoff::Backoff;
+use tepui_tls::{MaybeTls, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -40,6 +41,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Accepts senders for as long as it is polled.
 pub(super) async fn serve(
     listener: &TcpListener,
+    tls: &Tls,
     wal: &WalHandle,
     checker: &RecordChecker,
 ) -> std::io::Error {
@@ -50,8 +52,9 @@ pub(super) async fn serve(
             accepted = listener.accept(), if senders.len() < MAX_SENDERS => match accepted {
                 Ok((stream, peer)) => {
                     let (wal, checker, permits) = (wal.clone(), checker.clone(), Arc::clone(&permits));
+                    let tls = tls.clone();
                     senders.spawn(async move {
-                        let result = serve_connection(stream, &wal, &checker, &permits).await;
+                        let result = serve_connection(stream, &tls, &wal, &checker, &permits).await;
                         info!(%peer, ?result, "sender disconnected");
                     });
                 }
@@ -65,11 +68,17 @@ pub(super) async fn serve(
 }
 
 async fn serve_connection(
-    mut stream: TcpStream,
+    stream: TcpStream,
+    tls: &Tls,
     wal: &WalHandle,
     checker: &RecordChecker,
     permits: &Semaphore,
 ) -> std::io::Result<u64> {
+    let (mut stream, connection) = tls.accept(stream).await?;
+    if tls.has_certificate() && !connection.tls {
+        return close_with_error(stream, "this receiver requires TLS; nothing was stored", 0).await;
+    }
+
     let (mut buffer, mut written) = (Vec::new(), 0u64);
     let mut long_record = None;
     loop {
@@ -103,6 +112,7 @@ async fn serve_connection(
             }
             written += u64::from(records);
             timeout(IDLE_TIMEOUT, stream.write_all(format!("{written}\n").as_bytes())).await??;
+            timeout(IDLE_TIMEOUT, stream.flush()).await??;
             if let Some(reason) = rejection {
                 return close_with_error(stream, &format!("record {}: {reason}", written + 1), written).await;
             }
@@ -112,6 +122,8 @@ async fn serve_connection(
                 .await;
         }
         if at_eof {
+            // Without this, a TLS client takes the end of the connection for a truncation.
+            drop(timeout(LINGER_TIMEOUT, stream.shutdown()).await);
             return Ok(written);
         }
         if buffer.len() > MAX_REQUEST_BYTES {
@@ -137,12 +149,12 @@ async fn check_lines(checker: &RecordChecker, lines: Bytes) -> (Bytes, Option<St
 }
 
 /// Reports an error to the sender and closes the connection. Returns `written`.
-async fn close_with_error(mut stream: TcpStream, reason: &str, written: u64) -> std::io::Result<u64> {
+async fn close_with_error(mut stream: MaybeTls, reason: &str, written: u64) -> std::io::Result<u64> {
     // Many senders never read the replies.
     warn!(reason, "closing a sender's connection");
     let line = format!("error: {}\n", reason.replace(['\r', '\n'], " "));
     timeout(LINGER_TIMEOUT, stream.write_all(line.as_bytes())).await??;
-    stream.shutdown().await?;
+    timeout(LINGER_TIMEOUT, stream.shutdown()).await??;
     // Closing a socket with unread input resets the connection, which can discard the reply.
     drop(timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
     Ok(written)
@@ -150,7 +162,7 @@ async fn close_with_error(mut stream: TcpStream, reason: &str, written: u64) -> 
 
 /// Retries until the block is persisted. The socket is not read meanwhile, which applies back-pressure to the sender.
 async fn write_with_retries(wal: &WalHandle, block: Vec<u8>) {
-    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
     loop {
         match wal.write(block.clone()).await {
             Ok(()) => return,

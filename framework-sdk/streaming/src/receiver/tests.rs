@@ -1,9 +1,13 @@
 //! In-process receiver tests over real connections. Agents die and lose their disks under load, and every record must
 //! count exactly once.
 
+mod admission;
 mod rejections;
+mod silence;
+mod tls;
 
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,8 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{WalClient, run_receiver};
-use crate::driver::{Engine, EngineSetup, NoProbe};
+use super::endpoint::EndpointFiles;
+use super::{RECEIVERS_KEY, ReceiverHost, WalClient, WalEndpoint, run_receiver, run_registrar};
+use crate::driver::{Engine, EngineError, EngineSetup, NoProbe};
 use crate::environment::DriverOptions;
 use crate::job::{Input, Job};
 use crate::local::{LocalSlots, MemoryRegister, published_files};
@@ -34,6 +39,8 @@ struct Fixture {
     dir: TempDir,
     job: Job,
     register: MemoryRegister,
+    /// If not, the disks are only in the roster, as with a checkpoint in the cluster.
+    has_endpoint_files: bool,
     http: reqwest::Client,
     /// One runtime per agent, standing in for a process.
     agents: BTreeMap<&'static str, Runtime>,
@@ -60,23 +67,49 @@ impl Fixture {
             .timeout(Duration::from_secs(5))
             .build()
             .unwrap();
-        Self { dir, job, register: MemoryRegister::default(), http, agents: BTreeMap::new() }
+        Self {
+            dir,
+            job,
+            register: MemoryRegister::default(),
+            has_endpoint_files: true,
+            http,
+            agents: BTreeMap::new(),
+        }
     }
 
+    /// Returns the job as a new process has it, which shares no WAL client with the others.
+    fn load_job(&self) -> Job {
+        let job = Job::from_toml_str(self.job.as_toml()).unwrap();
+        if let Input::Received(receiver) = &job.source.input
+            && !self.has_endpoint_files
+        {
+            *receiver.wal_client.0.lock().unwrap() = Some(WalClient::new(&job, None));
+        }
+        job
+    }
+
+    /// Starts a receiver. Agents whose names end in the same digit have the same address.
     fn start(&mut self, agent: &'static str) {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let job = self.job.clone();
+        let job = self.load_job();
+        let store = self.register.writer(0);
         runtime.spawn(async move {
             let Input::Received(receiver) = &job.source.input else {
                 unreachable!("the job has a receiver source")
             };
-            let own_ip = std::net::Ipv4Addr::LOCALHOST.into();
-            // As during a migration, receivers with and without TLS replicate to each other.
-            let uses_tls = agent == "a3";
+            let host = ReceiverHost {
+                agent: agent.to_owned(),
+                agent_address: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, agent[1..].parse().unwrap()))),
+                task: format!("task-{agent}"),
+                own_ip: Ipv4Addr::LOCALHOST.into(),
+                // As during a migration, receivers with and without TLS replicate to each other.
+                uses_tls: agent == "a3",
+                disk: Disk::VOLATILE,
+            };
             panic!(
                 "{agent}: {}",
-                run_receiver(&job, receiver, agent, own_ip, uses_tls, Disk::VOLATILE).await
+                run_receiver(&job, receiver, host, || store.read_note(RECEIVERS_KEY)).await
             );
         });
         self.agents.insert(agent, runtime);
@@ -90,20 +123,32 @@ impl Fixture {
         self.dir.path().join(agent).join(&self.job.name)
     }
 
-    /// Runs one driver generation until it has processed `records` records or `timeout` has elapsed.
-    async fn run_driver(&self, records: u64, timeout: Duration) -> u64 {
+    /// Runs one driver generation until `work` completes.
+    async fn with_driver<T>(&self, work: impl Future<Output = T>) -> Result<T, EngineError> {
+        let job = self.load_job();
         let generation = self.register.next_generation();
         let mut engine = Engine::new(EngineSetup {
-            job: self.job.clone(),
+            job: job.clone(),
             store: self.register.writer(generation),
-            slots: LocalSlots::new(&self.job, Disk::VOLATILE, NoProbe),
+            slots: LocalSlots::new(&job, Disk::VOLATILE, NoProbe),
             probe: NoProbe,
             disk: Disk::VOLATILE,
             generation,
             address: None,
             options: DriverOptions::default(),
         });
-        engine.claim().await.unwrap();
+        engine.claim().await?;
+
+        let store = self.register.writer(generation);
+        tokio::select! {
+            result = Box::pin(engine.run()) => Err(result.unwrap_err()),
+            result = Box::pin(run_registrar(&job, &store, Ipv4Addr::LOCALHOST.into())) => panic!("{result:?}"),
+            output = Box::pin(work) => Ok(output),
+        }
+    }
+
+    /// Runs one driver generation until it has processed `records` records or `limit` has elapsed.
+    async fn run_driver(&self, records: u64, limit: Duration) -> u64 {
         let processed = async {
             // A committed batch may not be published yet.
             let is_done = |register: Register| register.totals.records >= records && register.published;
@@ -111,12 +156,21 @@ impl Fixture {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::select! {
-            result = engine.run() => panic!("{result:?}"),
-            () = sleep(timeout) => {}
-            () = processed => {}
-        }
+        let _ = self.with_driver(timeout(limit, processed)).await.unwrap();
         self.committed().await.totals.records
+    }
+
+    async fn endpoints(&self) -> Vec<WalEndpoint> {
+        if let Some(files) = EndpointFiles::of(&self.job).filter(|_| self.has_endpoint_files) {
+            return files.read().unwrap().unwrap_or_default();
+        }
+        let value = self.register.writer(0).read_note(RECEIVERS_KEY).await.unwrap();
+        super::roster::Roster::decode(&value).unwrap().unwrap_or_default().disks
+    }
+
+    fn edit(&mut self, key: &str, value: impl Into<toml::Value>) {
+        let text = crate::job::edit(self.job.as_toml(), &[(key, value.into())]).unwrap();
+        self.job = Job::from_toml_str(&text).unwrap();
     }
 
     async fn committed(&self) -> Register {
@@ -128,7 +182,7 @@ impl Fixture {
     async fn send_record(&self, agent: &str, n: u64) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let endpoints = WalClient::new(&self.job).unwrap().endpoints().unwrap();
+            let endpoints = self.endpoints().await;
             if let Some(address) = endpoints
                 .into_iter()
                 .find(|endpoint| endpoint.agent == agent)
@@ -136,7 +190,8 @@ impl Fixture {
             {
                 let request =
                     self.http.post(format!("http://{address}/records")).header("tepui-job", &self.job.name);
-                let request = request.header("tepui-sender", agent).header("tepui-number", 1);
+                let request =
+                    request.header("tepui-sender", format!("{agent}-{n}")).header("tepui-number", 1);
                 let response = request.body(format!("{{\"sender\":\"{agent}\",\"n\":{n}}}\n")).send().await;
                 if response.is_ok_and(|response| response.status().is_success()) {
                     return;
@@ -167,9 +222,17 @@ impl Drop for Fixture {
     }
 }
 
+async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// Returns the current ingestion addresses.
 fn listen_addresses(job: &Job) -> Vec<String> {
-    let endpoints = WalClient::new(job).unwrap().endpoints().unwrap();
+    let endpoints = EndpointFiles::of(job).unwrap().read().unwrap().unwrap_or_default();
     endpoints.into_iter().filter_map(|endpoint| endpoint.listens).collect()
 }
 
@@ -345,7 +408,7 @@ async fn unreplicated_invalid_and_unauthenticated_requests_are_rejected() {
         let with = logs.filter(|file| std::fs::read(file.path()).unwrap().ends_with(record.as_bytes()));
         assert_eq!(with.count(), 1, "{agent}");
     }
-    let endpoints = WalClient::new(&fixture.job).unwrap().endpoints().unwrap();
+    let endpoints = fixture.endpoints().await;
     for path in [format!("/{}/logs", endpoints[0].id), "/other/logs".to_owned()] {
         let response =
             fixture.http.get(format!("http://{}{path}", endpoints[0].address)).send().await.unwrap();

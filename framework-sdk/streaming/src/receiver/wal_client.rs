@@ -1,45 +1,30 @@
-//! Discovery of a job's WAL servers, and the HTTP client that reads and replicates their WALs.
+//! WAL client: knows a job's WAL servers, and reads and replicates their WALs over HTTP, authenticated by the job key.
 //!
-//! Each WAL server writes an endpoint file to the shared checkpoint directory. Requests are authenticated with the job
-//! key, which is stored there too.
+//! A process has one client for a job, so its writer, slots and scans share the roster and the suspect servers.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tepui_tls::{Alpn, Expect, Tls};
+use tokio::sync::{Notify, OnceCell, watch};
+use tokio::time::{sleep, timeout};
 
-use crate::job::Job;
-use crate::storage::{FileFault, StorageLocation, hex_sha256, remove_if_present};
+use super::admission::{ANNOUNCE_PATH, Announcement};
+use super::endpoint::{EndpointFiles, WalEndpoint};
+use super::failure_detector::{CHECK_INTERVAL, Suspects, wait_for_silence};
+use super::roster::Roster;
+use crate::job::{Job, Receiver};
+use crate::storage::{FileFault, StorageLocation, hex_sha256};
 use crate::wire::auth::JobKey;
 
-/// Subdirectory of the checkpoint directory that holds the endpoint files.
-const ENDPOINTS_DIR: &str = "receivers";
-/// A WAL server that does not accept a connection within this time is unreachable.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A process that does not respond within this time to a request that needs no disk is frozen.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than the idle timeout of the server.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The endpoint of a WAL server, as stored in its endpoint file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WalEndpoint {
-    /// Disk ID. Successive processes may serve the same disk.
-    pub(crate) id: String,
-    /// `host:port`.
-    pub(crate) address: String,
-    /// The agent whose disk holds the WALs.
-    pub(crate) agent: String,
-    /// The address on which it accepts senders, if it does.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) listens: Option<String>,
-    /// Whether the server requires mutual TLS.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) tls: bool,
-}
 
 /// Status of one WAL, as listed by a WAL server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,88 +41,158 @@ pub(crate) struct WalInfo {
 pub(crate) enum WalClientError {
     #[error("{address} is unreachable: {reason}")]
     Unreachable { address: String, reason: String },
+    #[error("{address} does not respond")]
+    Silent { address: String },
     #[error("{address} returned status {status}: {reason}")]
     Rejected { address: String, status: u16, reason: String },
+}
+
+/// Holds the client that the clones of a job share.
+#[derive(Clone, Default)]
+pub(crate) struct SharedWalClient(pub(super) Arc<Mutex<Option<WalClient>>>);
+
+impl std::fmt::Debug for SharedWalClient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("SharedWalClient")
+    }
 }
 
 /// Client for all WAL servers of one job.
 #[derive(Clone)]
 pub(crate) struct WalClient {
-    checkpoint: PathBuf,
-    job: String,
     http: reqwest::Client,
+    state: Arc<ClientState>,
+}
+
+struct ClientState {
+    job: String,
+    checkpoint: StorageLocation,
+    files: Option<EndpointFiles>,
+    key: OnceCell<JobKey>,
     tls: Tls,
+    roster: watch::Sender<Roster>,
+    refresh: Notify,
+    suspects: Suspects,
 }
 
 impl WalClient {
-    /// Creates the client.
-    ///
-    /// # Errors
-    /// If the HTTP client cannot be built.
-    pub(crate) fn new(job: &Job) -> Result<Self, reqwest::Error> {
+    /// Returns this process's client for the job.
+    pub(crate) fn of(job: &Job, receiver: &Receiver) -> Self {
+        let mut shared = receiver.wal_client.0.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.get_or_insert_with(|| Self::new(job, EndpointFiles::of(job))).clone()
+    }
+
+    pub(super) fn new(job: &Job, files: Option<EndpointFiles>) -> Self {
         let tls = Tls::new();
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls.client_config(Expect::AnyHost, Alpn::Http1))
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .no_proxy()
             .retry(reqwest::retry::never())
-            .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
-            .build()?;
-        Ok(Self { checkpoint: job.checkpoint.path.clone(), job: job.name.clone(), http, tls })
+            .build()
+            .expect("the client's settings are constant and valid");
+
+        let state = ClientState {
+            job: job.name.clone(),
+            checkpoint: job.checkpoint.location(),
+            files,
+            key: OnceCell::new(),
+            tls,
+            roster: watch::Sender::default(),
+            refresh: Notify::new(),
+            suspects: Suspects::default(),
+        };
+        Self { http, state: Arc::new(state) }
     }
 
-    /// Returns the job's TLS settings. The job key is read at the first call, since it may not exist earlier.
-    pub(super) fn load_tls(&self) -> Result<Tls, FileFault> {
-        if !self.tls.has_certificate() {
-            JobKey::load(&StorageLocation::local(&self.checkpoint))?.configure_tls(&self.tls);
-        }
-        Ok(self.tls.clone())
+    /// Returns the job key. It is read once, so that senders do not depend on the checkpoint's availability.
+    pub(super) async fn load_key(&self) -> Result<&JobKey, FileFault> {
+        let load = || async {
+            let key = self.state.checkpoint.run_blocking(JobKey::load).await?;
+            key.configure_tls(&self.state.tls);
+            Ok(key)
+        };
+        self.state.key.get_or_try_init(load).await
+    }
+
+    /// Returns the TLS settings that accept exactly the job's processes.
+    pub(super) async fn load_tls(&self) -> Result<Tls, FileFault> {
+        self.load_key().await?;
+        Ok(self.state.tls.clone())
     }
 
     /// Returns the bearer token for one WAL server. It is valid only for this disk ID at this address.
-    ///
-    /// # Errors
-    /// If the job key cannot be read.
-    pub(super) fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
-        Ok(JobKey::load(&StorageLocation::local(&self.checkpoint))?.mac(&["depot", &self.job, id, address]))
+    pub(super) async fn token(&self, id: &str, address: &str) -> Result<String, FileFault> {
+        Ok(self.load_key().await?.mac(&["depot", &self.state.job, id, address]))
     }
 
-    /// Writes an endpoint file and replaces older ones of the same agent, which has a new disk or a new serving
-    /// process.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub(super) fn announce(&self, endpoint: &WalEndpoint) -> Result<(), FileFault> {
-        let dir = self.checkpoint.join(ENDPOINTS_DIR);
-        std::fs::create_dir_all(&dir).map_err(FileFault::io("create directory", &dir))?;
-        let path = dir.join(format!("{}.json", endpoint.id));
-        let temp_path = dir.join(format!(".{}-{}", endpoint.id, uuid::Uuid::new_v4().simple()));
-        let text = serde_json::to_vec(endpoint).expect("plain data always serializes to JSON");
-        std::fs::write(&temp_path, text)
-            .and_then(|()| std::fs::rename(&temp_path, &path))
-            .map_err(FileFault::io("write", &path))?;
-        for old in
-            self.endpoints()?.into_iter().filter(|old| old.agent == endpoint.agent && old.id != endpoint.id)
-        {
-            remove_if_present(&dir.join(format!("{}.json", old.id)))?;
+    pub(super) fn files(&self) -> Option<&EndpointFiles> {
+        self.state.files.as_ref()
+    }
+
+    pub(super) fn roster(&self) -> &watch::Sender<Roster> {
+        &self.state.roster
+    }
+
+    /// Makes an executor read the roster early.
+    pub(crate) fn request_refresh(&self) {
+        self.state.refresh.notify_one();
+    }
+
+    pub(super) async fn refresh_requested(&self) {
+        self.state.refresh.notified().await;
+    }
+
+    /// Waits until [`Self::endpoints`] is up to date.
+    pub(crate) async fn refresh(&self) {
+        if self.files().is_none() {
+            let mut rosters = self.roster().subscribe();
+            self.request_refresh();
+            // The sender is in `self`, so this cannot fail.
+            let _ = rosters.changed().await;
         }
-        Ok(())
     }
 
     /// Returns all endpoints, including those of unreachable servers. Blocks briefly.
     ///
     /// # Errors
-    /// If the directory cannot be read.
+    /// If the endpoint files cannot be listed.
     pub(crate) fn endpoints(&self) -> Result<Vec<WalEndpoint>, FileFault> {
-        read_endpoints(&self.checkpoint)
+        // A missing directory may be a missing mount, which does not make the disks disappear.
+        let in_files = self.files().map(EndpointFiles::read).transpose()?.flatten();
+        let endpoints = in_files.unwrap_or_else(|| self.roster().borrow().disks.clone());
+
+        self.state.suspects.retain(|address| endpoints.iter().any(|endpoint| endpoint.address == address));
+        Ok(endpoints)
+    }
+
+    /// Makes requests to a server fail at once, until it responds again.
+    pub(super) async fn suspect(&self, endpoint: &WalEndpoint) {
+        let Ok(token) = self.token(&endpoint.id, &endpoint.address).await else { return };
+        let recovery = wait_for_recovery(self.http.clone(), endpoint.clone(), self.url(endpoint, ""), token);
+        self.state.suspects.add(&endpoint.address, recovery);
+    }
+
+    /// Returns whether the server has stopped responding without closing its connections.
+    pub(crate) fn is_suspect(&self, endpoint: &WalEndpoint) -> bool {
+        self.state.suspects.contains(&endpoint.address)
+    }
+
+    /// Sends an announcement to the driver. The job key must have been loaded.
+    pub(super) async fn announce(
+        &self,
+        registrar: SocketAddr,
+        announcement: &Announcement,
+    ) -> Result<(), WalClientError> {
+        let driver = WalEndpoint { address: registrar.to_string(), tls: true, ..WalEndpoint::default() };
+        let request = self.http.post(format!("{}{ANNOUNCE_PATH}", origin(&driver))).json(announcement);
+        exchange(&self.http, &driver, request).await.map(drop)
     }
 
     pub(crate) async fn list(&self, endpoint: &WalEndpoint) -> Result<Vec<WalInfo>, WalClientError> {
-        // A slow server counts as unreachable for now.
-        let response =
-            self.send(endpoint, self.http.get(self.url(endpoint, "")).timeout(LIST_TIMEOUT)).await?;
+        let response = self.send(endpoint, self.http.get(self.url(endpoint, ""))).await?;
         serde_json::from_slice(&response).map_err(|error| unreachable_error(endpoint, &error))
     }
 
@@ -204,8 +259,7 @@ impl WalClient {
     }
 
     fn url(&self, endpoint: &WalEndpoint, log: &str) -> String {
-        let scheme = if endpoint.tls { "https" } else { "http" };
-        let base = format!("{scheme}://{}/{}/logs", endpoint.address, endpoint.id);
+        let base = format!("{}/{}/logs", origin(endpoint), endpoint.id);
         if log.is_empty() { base } else { format!("{base}/{log}") }
     }
 
@@ -214,48 +268,72 @@ impl WalClient {
         endpoint: &WalEndpoint,
         request: reqwest::RequestBuilder,
     ) -> Result<Bytes, WalClientError> {
-        if endpoint.tls {
-            self.load_tls().map_err(|error| unreachable_error(endpoint, &error))?;
+        if endpoint.address.is_empty() {
+            let address = format!("agent {}", endpoint.agent);
+            return Err(WalClientError::Unreachable { address, reason: "it has no receiver yet".to_owned() });
         }
-        let token = self
-            .token(&endpoint.id, &endpoint.address)
-            .map_err(|error| unreachable_error(endpoint, &error))?;
-        let response =
-            request.bearer_auth(token).send().await.map_err(|error| unreachable_error(endpoint, &error))?;
-        let status = response.status();
-        let body = response.bytes().await.map_err(|error| unreachable_error(endpoint, &error))?;
-        if status.is_success() {
-            return Ok(body);
+        if self.is_suspect(endpoint) {
+            return Err(WalClientError::Silent { address: endpoint.address.clone() });
         }
-        let reason = String::from_utf8_lossy(&body).chars().take(200).collect();
-        Err(WalClientError::Rejected { address: endpoint.address.clone(), status: status.as_u16(), reason })
+
+        let token = self.token(&endpoint.id, &endpoint.address).await;
+        let token = token.map_err(|error| unreachable_error(endpoint, &error))?;
+        let result = Box::pin(exchange(&self.http, endpoint, request.bearer_auth(&token))).await;
+
+        if let Err(WalClientError::Silent { .. }) = &result {
+            self.suspect(endpoint).await;
+        }
+        result
     }
 }
 
-/// Returns the endpoints in a checkpoint directory: one per disk that holds or has held WALs of the job.
-///
-/// # Errors
-/// If the directory cannot be read.
-pub(crate) fn read_endpoints(checkpoint: &Path) -> Result<Vec<WalEndpoint>, FileFault> {
-    let dir = checkpoint.join(ENDPOINTS_DIR);
-    let entries = match std::fs::read_dir(&dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(FileFault::io("read", &dir))?,
+/// Sends a request, and waits for the response as long as the server shows signs of life.
+async fn exchange(
+    http: &reqwest::Client,
+    endpoint: &WalEndpoint,
+    request: reqwest::RequestBuilder,
+) -> Result<Bytes, WalClientError> {
+    let silent = || WalClientError::Silent { address: endpoint.address.clone() };
+    let response = async {
+        let response = request.send().await?;
+        Ok::<_, reqwest::Error>((response.status(), response.bytes().await?))
     };
-    let mut endpoints = BTreeMap::new();
-    for entry in entries {
-        let path = entry.map_err(FileFault::io("read", &dir))?.path();
-        if path.extension().is_none_or(|extension| extension != "json") {
-            continue;
+    let frozen = async {
+        sleep(CHECK_INTERVAL).await;
+        // Any status will do, so the servers of every release respond.
+        while timeout(PING_TIMEOUT, http.head(origin(endpoint)).send()).await.is_ok() {
+            sleep(CHECK_INTERVAL).await;
         }
-        // Skip a file that is being replaced; it reappears shortly.
-        let endpoint =
-            std::fs::read(&path).ok().and_then(|text| serde_json::from_slice::<WalEndpoint>(&text).ok());
-        if let Some(endpoint) = endpoint {
-            endpoints.insert(endpoint.id.clone(), endpoint);
-        }
+    };
+
+    let response = tokio::select! {
+        biased;
+        response = response => response,
+        () = wait_for_silence(&endpoint.address) => return Err(silent()),
+        () = frozen => return Err(silent()),
+    };
+    match response {
+        Ok((status, body)) if status.is_success() => Ok(body),
+        Ok((status, body)) => Err(WalClientError::Rejected {
+            address: endpoint.address.clone(),
+            status: status.as_u16(),
+            reason: String::from_utf8_lossy(&body).chars().take(200).collect(),
+        }),
+        Err(error) if error.is_timeout() => Err(silent()),
+        Err(error) => Err(unreachable_error(endpoint, &error)),
     }
-    Ok(endpoints.into_values().collect())
+}
+
+/// Only a listing ends a suspicion. An error does not: the kernel reports a dead neighbor as unreachable at intervals.
+async fn wait_for_recovery(http: reqwest::Client, endpoint: WalEndpoint, list_url: String, token: String) {
+    while exchange(&http, &endpoint, http.get(&list_url).bearer_auth(&token)).await.is_err() {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn origin(endpoint: &WalEndpoint) -> String {
+    let scheme = if endpoint.tls { "https" } else { "http" };
+    format!("{scheme}://{}", endpoint.address)
 }
 
 fn unreachable_error(endpoint: &WalEndpoint, error: &dyn std::error::Error) -> WalClientError {

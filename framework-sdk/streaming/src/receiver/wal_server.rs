@@ -103,7 +103,7 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
         return (StatusCode::FORBIDDEN, "this server requires TLS with the job key").into_response();
     }
     let presented = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let token = match server.client.token(server.store.id(), &server.address) {
+    let token = match server.client.token(server.store.id(), &server.address).await {
         Ok(token) => format!("Bearer {token}"),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
@@ -126,8 +126,13 @@ async fn authenticate(State(server): State<WalServer>, request: Request, next: N
 }
 
 async fn list(State(server): State<WalServer>) -> Response {
+    // The store is locked during an fsync, which must not keep this process from responding to pings.
+    let Ok(logs) = tokio::task::spawn_blocking(move || server.store.list()).await else {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
+
     let current = server.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let logs = server.store.list().into_iter().map(|(name, size, closed)| {
+    let logs = logs.into_iter().map(|(name, size, closed)| {
         let writing = !closed && current.as_ref() == Some(&name);
         WalInfo { name, size, closed, writing }
     });

@@ -6,6 +6,7 @@
 //!             <log>.log     blocks
 //!             <log>.closed  marks a WAL that accepts no more appends
 //!             <log>.part    copy from another disk in progress; ignored until complete
+//!             <log>.corrupt what followed a corrupt block, kept for the operator
 //! ```
 
 use std::collections::BTreeMap;
@@ -60,7 +61,12 @@ impl WalStore {
     /// # Errors
     /// If the directory cannot be used.
     pub(crate) fn open(dir: &Path, disk: Disk) -> Result<Option<Self>, FileFault> {
-        fs::create_dir_all(dir).map_err(FileFault::io("create directory", dir))?;
+        // Each new level needs its own fsync, or a power cut could take the whole directory.
+        let missing: Vec<&Path> = dir.ancestors().take_while(|level| !level.is_dir()).collect();
+        for level in missing.into_iter().rev() {
+            disk.create_dir(level)?;
+        }
+
         let path = dir.join("lock");
         let lock = File::create(&path).map_err(FileFault::io("create", &path))?;
         let lock = match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
@@ -76,7 +82,7 @@ impl WalStore {
                 remove_if_present(&dir.join(&name))?;
             }
             let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".log")) else { continue };
-            logs.insert(name.to_owned(), open_log(dir, name)?);
+            logs.insert(name.to_owned(), open_log(dir, name, disk)?);
         }
         Ok(Some(Self { dir: dir.to_owned(), id, disk, logs: Mutex::new(logs), _lock: lock }))
     }
@@ -111,6 +117,12 @@ impl WalStore {
     /// If earlier pieces are missing, or on an I/O error.
     pub(crate) fn copy(&self, name: &str, at: u64, size: u64, bytes: &[u8]) -> Result<(), WalStoreError> {
         let mut logs = self.lock();
+        // A stale driver's copy must not shorten a replica.
+        if logs.get(name).is_some_and(|log| log.size > size) {
+            drop(logs);
+            return self.close(name).map(drop);
+        }
+
         let (path, part) = (self.path(name)?, self.dir.join(format!("{name}.part")));
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(at == 0).open(&part);
         let file = file.map_err(FileFault::io("create", &part))?;
@@ -231,16 +243,23 @@ impl WalStore {
     }
 }
 
-fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
+/// Returns the disk ID of a WAL directory, if it has one.
+pub(super) fn read_id(dir: &Path) -> Result<Option<String>, FileFault> {
     let path = dir.join("id");
     match fs::read_to_string(&path) {
-        Ok(id) if id.len() == 12 => return Ok(id),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(FileFault::io("read", &path)(error));
-        }
+        Ok(id) if id.len() == 12 => Ok(Some(id)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileFault::io("read", &path)(error)),
         // A power loss interrupted the write, so this ID was never published.
-        _ => {}
+        _ => Ok(None),
     }
+}
+
+fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
+    if let Some(id) = read_id(dir)? {
+        return Ok(id);
+    }
+
+    let path = dir.join("id");
     let id = uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
     let write = || -> io::Result<()> {
         fs::write(&path, &id)?;
@@ -251,15 +270,29 @@ fn load_or_create_id(dir: &Path, disk: Disk) -> Result<String, FileFault> {
     Ok(id)
 }
 
-fn open_log(dir: &Path, name: &str) -> Result<WalFile, FileFault> {
+fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
     let path = dir.join(format!("{name}.log"));
     let file = OpenOptions::new().read(true).write(true).open(&path).map_err(FileFault::io("open", &path))?;
     let bytes = fs::read(&path).map_err(FileFault::io("read", &path))?;
     let size = block::valid_prefix_len(&bytes) as u64;
-    if size < bytes.len() as u64 {
+
+    let tail = &bytes[size as usize..];
+    if block::contains_valid_block(tail) {
+        let kept = dir.join(format!("{name}.corrupt"));
+        let written = fs::write(&kept, tail).and_then(|()| disk.sync_file(&File::open(&kept)?));
+        written.map_err(FileFault::io("write", &kept))?;
+        disk.sync_dir(dir)?;
+        tracing::error!(at = size, kept = %kept.display(), "a WAL is corrupt; only another replica can supply the rest");
+    }
+    if !tail.is_empty() {
         file.set_len(size).map_err(FileFault::io("truncate", &path))?;
     }
-    Ok(WalFile { file, size, closed: dir.join(format!("{name}.closed")).exists() })
+
+    // A killed process may have left blocks in the page cache only. From now on they count as a replica.
+    disk.sync_file(&file).map_err(FileFault::io("fsync", &path))?;
+
+    let marker = dir.join(format!("{name}.closed"));
+    Ok(WalFile { file, size, closed: marker.try_exists().map_err(FileFault::io("stat", &marker))? })
 }
 
 #[cfg(test)]
@@ -268,6 +301,23 @@ mod tests {
 
     fn open(dir: &Path) -> WalStore {
         WalStore::open(dir, Disk::VOLATILE).unwrap().expect("the lock is free")
+    }
+
+    #[test]
+    fn neither_a_shorter_copy_nor_a_corrupt_block_destroys_records() {
+        let dir = tempfile::tempdir().unwrap();
+        let block = block::encode(None, b"a").unwrap().0;
+        let mut blocks = block.repeat(3);
+        let store = open(dir.path());
+        store.append("x", 0, &blocks).unwrap();
+        store.copy("x", 0, block.len() as u64, &block).unwrap();
+        assert_eq!(store.bytes(), blocks.len() as u64);
+        drop(store);
+
+        blocks[2 * block.len() - 2] = b'b';
+        fs::write(dir.path().join("x.log"), &blocks).unwrap();
+        assert_eq!(open(dir.path()).bytes(), block.len() as u64);
+        assert_eq!(fs::read(dir.path().join("x.corrupt")).unwrap(), blocks[block.len()..]);
     }
 
     #[test]

@@ -7,14 +7,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use futures::future::select_ok;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::MAX_REQUEST_BYTES;
-use super::wal_client::{WalClient, WalEndpoint};
+use super::admission::Admission;
+use super::endpoint::WalEndpoint;
+use super::wal_client::WalClient;
 use super::wal_server::CurrentWal;
 use super::wal_store::WalStore;
 
@@ -24,10 +28,16 @@ const QUEUE_CAPACITY: usize = 256;
 const QUEUE_BYTES: u32 = 4 << 20;
 /// Size in bytes at which a new WAL is started. Only whole WALs can be deleted.
 const MAX_WAL_BYTES: u64 = 64 << 20;
+/// How long a request waits for the receiver's admission, which is usually about to arrive.
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How much earlier a preferred replica is asked than the next one.
+const PREFERENCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Why a request was not persisted. It is not acknowledged and may be sent again.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum WriteError {
+    #[error("this receiver is not admitted: {0}")]
+    NotAdmitted(String),
     #[error("no other agent accepts a replica: {0}")]
     NoReplica(String),
     #[error("the backlog of {0} bytes has reached `source.max_backlog`")]
@@ -78,6 +88,7 @@ pub(super) struct WalWriter {
     store: Arc<WalStore>,
     client: WalClient,
     current: CurrentWal,
+    admission: watch::Receiver<Admission>,
     /// Number of replicas, including the local disk.
     copies: u64,
     max_backlog: u64,
@@ -91,6 +102,7 @@ impl WalWriter {
         store: &Arc<WalStore>,
         client: &WalClient,
         current: &CurrentWal,
+        admission: watch::Receiver<Admission>,
         copies: u64,
         max_backlog: u64,
     ) -> (Self, WalHandle) {
@@ -99,6 +111,7 @@ impl WalWriter {
             store: Arc::clone(store),
             client: client.clone(),
             current: Arc::clone(current),
+            admission,
             copies,
             max_backlog,
             entries,
@@ -128,7 +141,17 @@ impl WalWriter {
     }
 
     async fn write(&mut self, blocks: Bytes) -> Result<(), WriteError> {
-        let backlog = self.store.bytes();
+        drop(
+            timeout(ADMISSION_TIMEOUT, self.admission.wait_for(|state| *state == Admission::Admitted)).await,
+        );
+        if let Admission::Pending { reason } = &*self.admission.borrow() {
+            return Err(WriteError::NotAdmitted(reason.clone()));
+        }
+
+        // The store is locked during the fsync of another writer's replica.
+        let store = Arc::clone(&self.store);
+        let backlog = tokio::task::spawn_blocking(move || store.bytes()).await;
+        let backlog = backlog.map_err(|_| WriteError::ShuttingDown)?;
         if backlog >= self.max_backlog {
             // End the WAL, because only ended WALs can be deleted.
             self.end_wal();
@@ -148,7 +171,7 @@ impl WalWriter {
                 }
                 Err(error) => {
                     warn!(log = log.name, %error, "WAL write failed; ending this WAL");
-                    let replica = log.replica.as_ref().map(|replica| replica.id.clone());
+                    let replica = log.replica.as_ref().map(|replica| replica.address.clone());
                     self.end_wal();
                     match error {
                         // Try the other replicas, each once.
@@ -165,28 +188,10 @@ impl WalWriter {
     async fn start_wal(&mut self, failed_replicas: &BTreeSet<String>) -> Result<(), WriteError> {
         let mut replica = None;
         if self.copies > 1 {
-            let endpoints =
-                self.client.endpoints().map_err(|error| WriteError::NoReplica(error.to_string()))?;
-            let mut others: Vec<WalEndpoint> = endpoints
-                .into_iter()
-                .filter(|endpoint| endpoint.id != self.store.id() && !failed_replicas.contains(&endpoint.id))
-                .collect();
-            // Each writer starts with the disk ID after its own, which spreads the replicas.
-            others.sort_by_key(|endpoint| (endpoint.id.as_str() < self.store.id(), endpoint.id.clone()));
-            let mut reason = "no other receiver is running".to_owned();
-            for other in others {
-                match self.client.list(&other).await {
-                    Ok(_) => {
-                        replica = Some(other);
-                        break;
-                    }
-                    Err(error) => reason = error.to_string(),
-                }
-            }
-            if replica.is_none() {
-                return Err(WriteError::NoReplica(reason));
-            }
+            let found = self.find_replica(failed_replicas).await;
+            replica = Some(found.inspect_err(|_| self.client.request_refresh())?);
         }
+
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         self.last_ms = now_ms.max(self.last_ms + 1);
         let other = replica.as_ref().map_or("alone", |replica| replica.id.as_str());
@@ -195,6 +200,29 @@ impl WalWriter {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.clone());
         self.log = Some(OpenWal { name, size: 0, replica });
         Ok(())
+    }
+
+    async fn find_replica(&self, failed_replicas: &BTreeSet<String>) -> Result<WalEndpoint, WriteError> {
+        let mut others = self.client.endpoints().map_err(|error| WriteError::NoReplica(error.to_string()))?;
+        others.retain(|other| other.id != self.store.id() && !failed_replicas.contains(&other.address));
+        if others.is_empty() {
+            return Err(WriteError::NoReplica("no other receiver is running".to_owned()));
+        }
+
+        // Each writer prefers the disk ID after its own, which spreads the replicas.
+        others.sort_by_key(|other| (other.id.as_str() < self.store.id(), other.id.clone()));
+        let mut attempts = Vec::new();
+        for (other, rank) in others.into_iter().zip(0u32..) {
+            attempts.push(Box::pin(async move {
+                tokio::time::sleep(PREFERENCE_DELAY * rank).await;
+                self.client.list(&other).await.map(|_| other)
+            }));
+        }
+
+        match select_ok(attempts).await {
+            Ok((replica, _)) => Ok(replica),
+            Err(error) => Err(WriteError::NoReplica(error.to_string())),
+        }
     }
 
     /// Ends the WAL. The driver repairs and closes its replicas.

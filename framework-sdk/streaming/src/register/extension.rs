@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Register;
 use crate::job::{Input, Job};
+use crate::receiver::WalEndpoint;
 use crate::source::files::IndexSnapshot;
 use crate::storage::FileRef;
 
@@ -34,6 +35,12 @@ pub(crate) struct RegisterExtension {
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,
+    /// The disks that hold the job's WALs, so that a savepoint can find them without the other registers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) wal_disks: Vec<WalEndpoint>,
+    /// An error about acknowledged records. No later driver or error hides it before the next commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) pinned_error: Option<String>,
 }
 
 impl RegisterExtension {

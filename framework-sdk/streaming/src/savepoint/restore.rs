@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use super::manifest::Manifest;
 use super::{STATE_DIR, SavepointError};
 use crate::job::{Input, Job};
+use crate::receiver::{WalEndpoint, read_disk_files};
 use crate::register::{Committed, Register, RegisterExtension};
 use crate::storage::{Disk, FileRef, StorageLocation, names, read_verified, shared_dirs};
 
@@ -53,6 +54,24 @@ impl Savepoint {
         shared_dirs::find_used_dir(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
     }
 
+    /// Returns the disks with the saved job's WALs. Older savepoints leave them to the endpoint files.
+    fn find_wal_disks(&self, job: &Job) -> Result<Vec<WalEndpoint>, SavepointError> {
+        let listed = &self.manifest.extension.wal_disks;
+        if !listed.is_empty() || !matches!(job.source.input, Input::Received(_)) {
+            return Ok(listed.clone());
+        }
+
+        for owner in Job::from_toml_str(&self.manifest.description).iter().chain([job]) {
+            let disks = read_disk_files(owner)?;
+            if !disks.is_empty() {
+                return Ok(disks);
+            }
+        }
+        let detail = "it does not name the agents that hold received records; make `receivers/` of the saved job's \
+                      checkpoint readable on every agent, or take the savepoint again with `tepui stream stop`";
+        Err(SavepointError::Foreign { path: self.dir.clone(), detail: detail.to_owned() })
+    }
+
     /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
     /// crash: the copies are orphans until the register is written.
     pub(crate) fn restore(
@@ -74,6 +93,7 @@ impl Savepoint {
         }
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
         let mut extension = self.manifest.extension.clone();
+        extension.wal_disks = self.find_wal_disks(job)?;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
         }

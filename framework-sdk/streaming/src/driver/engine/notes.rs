@@ -1,8 +1,11 @@
 //! The notes in a job's status: input that was skipped or dropped, and anything else that may surprise an operator.
 
-use super::Engine;
-use crate::job::{Job, OnLate};
+use super::{Engine, MAX_ERROR_CHARS};
+use crate::driver::EngineError;
+use crate::job::{Input, Job, OnLate};
+use crate::receiver;
 use crate::register::{Register, RegisterExtension};
+use crate::source::SourceError;
 
 /// Maximum length of a note in bytes. There are at most ten, so they fit in the register.
 const MAX_NOTE_BYTES: usize = 400;
@@ -16,11 +19,34 @@ impl<S, X, P> Engine<S, X, P> {
             notes.push(format!("these declared columns are in no JSON record, and always null: `{names}`"));
         }
         notes.extend(files.iter().flat_map(|files| files.notes()));
+        notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(job.sink.warnings());
         notes.extend(self.setup.options.note.clone());
         notes.iter_mut().for_each(|note| note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES)));
         extension.notes = notes;
         extension.skipped_files = files.map(|files| files.skipped_files());
+        if let Ok(disks) = receiver::snapshot_disks(job) {
+            extension.wal_disks = disks;
+        }
+    }
+
+    /// Returns the status text of an error that stops the driver. One about acknowledged records stays in that text.
+    pub(super) fn record_error(&mut self, error: &EngineError) -> String {
+        let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+        let may_be_loss = match error {
+            EngineError::Source(SourceError::LostLog { .. } | SourceError::LostRequests { .. }) => true,
+            // A slot does not report the kind of its error.
+            EngineError::Slot(_) => matches!(self.setup.job.source.input, Input::Received(_)),
+            _ => false,
+        };
+        if may_be_loss {
+            self.extension.pinned_error.get_or_insert_with(|| text.clone());
+        }
+
+        match &self.extension.pinned_error {
+            Some(pinned) if *pinned != text => format!("{pinned}; after a restart: {text}"),
+            _ => text,
+        }
     }
 }
 

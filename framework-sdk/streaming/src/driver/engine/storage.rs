@@ -9,6 +9,7 @@ use super::{Engine, SlotExecutor, blocking, millis};
 use crate::driver::EngineError;
 use crate::job::Input;
 use crate::probe::Probe;
+use crate::receiver;
 use crate::register::{
     self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, StoreError,
 };
@@ -42,7 +43,14 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
             extension.resume(&self.setup.job, &register);
             register.generation = own_generation;
-            (register.trouble, register.warning) = (None, None);
+            register.trouble = extension.pinned_error.clone();
+            register.warning = None;
+
+            let job = &self.setup.job;
+            let saved = &extension.wal_disks;
+            Box::pin(receiver::load_disks(job, &self.setup.store, own_generation, saved, disk)).await?;
+            extension.wal_disks = receiver::snapshot_disks(job)?;
+
             register.guarantee = Some(self.setup.job.guarantee().to_string());
             let kind = match self.setup.job.source.input {
                 Input::Files(_) => "files",

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ENDED_PREFIX, SENDER_PREFIX, UNSEEN_KEY};
+use super::{ENDED_PREFIX, LOST_PREFIX, SENDER_PREFIX, UNSEEN_KEY};
 use crate::receiver::{InvalidBlockHeader, WalLine, parse_lines};
 use crate::source::SourceError;
 use crate::source::position::{FilePosition, Position, TOMBSTONE};
@@ -114,9 +114,14 @@ pub(super) fn ended_updates(log: &str, size: u64) -> [Chunk; 2] {
     ]
 }
 
-/// Returns the position update for a WAL whose replicas have all been deleted.
-pub(super) fn deleted_update(log: &str) -> Chunk {
-    position_update(format!("{ENDED_PREFIX}{log}"), TOMBSTONE, None)
+/// Returns the position updates for a WAL that has disappeared. It is not ended: a replica may return with more data.
+pub(super) fn lost_updates(log: &str, offset: u64) -> [Chunk; 2] {
+    [removal_update(log), position_update(format!("{LOST_PREFIX}{log}"), offset, None)]
+}
+
+/// Returns the position update that removes an entry.
+pub(super) fn removal_update(entry: &str) -> Chunk {
+    position_update(entry.to_owned(), TOMBSTONE, None)
 }
 
 /// One WAL, and how far it has been read.

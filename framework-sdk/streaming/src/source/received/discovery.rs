@@ -1,19 +1,13 @@
-//! WAL discovery: lists the WALs on all servers. Servers that were recently unreachable are skipped, to avoid waiting
-//! for them on every scan.
+//! WAL discovery: lists the WALs on all servers.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::Instant;
 use tracing::debug;
 
 use super::replication::WalReplicas;
 use crate::receiver::{WalClient, WalEndpoint};
 use crate::storage::FileFault;
-
-/// An unreachable server is retried after this time, or immediately if its address changes.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The WALs found, and the reachable and unreachable servers.
 #[derive(Debug, Default)]
@@ -23,46 +17,29 @@ pub(super) struct WalListing {
     pub(super) unreachable: Vec<WalEndpoint>,
 }
 
-/// Tracks which servers were unreachable, and when.
-#[derive(Debug, Default)]
-pub(super) struct WalDiscovery {
-    unreachable: BTreeMap<String, Instant>,
-}
+/// Queries the server of every disk. The client does not wait for those that it suspects.
+///
+/// # Errors
+/// If the endpoint files cannot be read.
+pub(super) async fn list_wals(client: &WalClient) -> Result<WalListing, FileFault> {
+    let endpoints = client.endpoints()?;
+    let lists = join_all(endpoints.iter().map(|endpoint| client.list(endpoint))).await;
 
-impl WalDiscovery {
-    /// Queries every server that has an endpoint file.
-    ///
-    /// # Errors
-    /// If the endpoint files cannot be read.
-    pub(super) async fn list_wals(&mut self, client: &WalClient) -> Result<WalListing, FileFault> {
-        let (mut listing, mut queried) = (WalListing::default(), Vec::new());
-        for endpoint in client.endpoints()? {
-            match self.unreachable.get(&endpoint.address) {
-                Some(since) if since.elapsed() < RETRY_DELAY => listing.unreachable.push(endpoint),
-                _ => queried.push(endpoint),
+    let mut listing = WalListing::default();
+    for (endpoint, list) in endpoints.into_iter().zip(lists) {
+        match list {
+            Ok(logs) => {
+                for info in logs {
+                    let replicas = listing.wals.entry(info.name.clone());
+                    replicas.or_insert_with_key(|name| WalReplicas::new(name)).add(&endpoint, info);
+                }
+                listing.reachable.push(endpoint);
+            }
+            Err(error) => {
+                debug!(%error, "WAL server is unreachable");
+                listing.unreachable.push(endpoint);
             }
         }
-        let lists = join_all(queried.iter().map(|endpoint| client.list(endpoint))).await;
-        for (endpoint, list) in queried.into_iter().zip(lists) {
-            match list {
-                Ok(logs) => {
-                    self.unreachable.remove(&endpoint.address);
-                    for info in logs {
-                        let replicas = listing.wals.entry(info.name.clone());
-                        replicas.or_insert_with_key(|name| WalReplicas::new(name)).add(&endpoint, info);
-                    }
-                    listing.reachable.push(endpoint);
-                }
-                Err(error) => {
-                    debug!(%error, "WAL server is unreachable");
-                    self.unreachable.insert(endpoint.address.clone(), Instant::now());
-                    listing.unreachable.push(endpoint);
-                }
-            }
-        }
-        let is_unreachable =
-            |address: &String| listing.unreachable.iter().any(|endpoint| endpoint.address == *address);
-        self.unreachable.retain(|address, _| is_unreachable(address));
-        Ok(listing)
     }
+    Ok(listing)
 }

@@ -8,12 +8,13 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::dedup::{
-    SenderSequences, SequenceGap, WalCursor, deleted_update, ended_updates, unread_update, unseen_update,
+    SenderSequences, SequenceGap, WalCursor, ended_updates, lost_updates, removal_update, unread_update,
+    unseen_update,
 };
-use super::discovery::{WalDiscovery, WalListing};
+use super::discovery::{WalListing, list_wals};
 use super::grace::GraceTimers;
-use super::replication::WalReplicas;
-use super::{ENDED_PREFIX, is_log};
+use super::replication::{WalReplicas, original_disks};
+use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
 use crate::job::{Job, OnGap, Receiver};
 use crate::receiver::{MAX_READ_BYTES, MAX_REQUEST_BYTES, WalClient, WalEndpoint};
 use crate::source::SourceError;
@@ -25,6 +26,8 @@ const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a restarted process to serve its disk again.
 const REPLICATION_DELAY: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of position entries that are kept for WALs on wiped or retired disks.
+const MAX_DEPARTED_WALS: usize = 32;
 
 /// Split enumerator for the WALs of one job.
 pub(crate) struct WalEnumerator {
@@ -32,8 +35,7 @@ pub(crate) struct WalEnumerator {
     on_gap: OnGap,
     /// Number of disks that hold each acknowledged request.
     copies: u64,
-    client: Option<WalClient>,
-    discovery: WalDiscovery,
+    client: WalClient,
     /// Timers for WALs with data on only one disk that has not been re-replicated.
     under_replicated: GraceTimers,
     /// Timers for WALs that are missing although every server responds.
@@ -51,8 +53,7 @@ impl WalEnumerator {
             job: job.clone(),
             on_gap: receiver.on_gap,
             copies: receiver.copies,
-            client: None,
-            discovery: WalDiscovery::default(),
+            client: WalClient::of(job, receiver),
             under_replicated: GraceTimers::default(),
             missing: GraceTimers::default(),
             healthy_since: None,
@@ -71,44 +72,28 @@ impl WalEnumerator {
         limits: ScanLimits,
     ) -> Result<Scan, SourceError> {
         let wal_error = |error: String| SourceError::io("the receiver WALs")(std::io::Error::other(error));
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => WalClient::new(&self.job).map_err(|error| wal_error(error.to_string()))?,
-        };
-        let client = self.client.insert(client).clone();
-        let WalListing { mut wals, reachable, unreachable } =
-            self.discovery.list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
-        if !unreachable.is_empty() {
-            // The unreachable servers may have the missing WALs.
-            self.missing.reset();
-        }
-        let mut updates = Vec::new();
+        let client = self.client.clone();
+        let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
+        let mut updates = expire_entries(position, &listing);
         for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
-            match wals.remove(log) {
-                Some(replicas) => delete_replicas(&client, log, &replicas).await,
-                // No replica is left, and no unreachable server can bring one back.
-                None if unreachable.is_empty() => updates.push(deleted_update(log)),
-                None => {}
+            if let Some(replicas) = listing.wals.remove(log) {
+                delete_replicas(&client, log, &replicas).await;
             }
         }
-        self.missing.next_round();
+
+        let mut hidden = self.check_missing(position, &mut listing, &mut updates)?;
+        let WalListing { wals, reachable, unreachable } = listing;
         // With this many servers unreachable, all replicas of an unknown WAL may be on them.
-        let mut hidden = unreachable.len() as u64 >= self.copies;
-        for (name, offset) in position.iter().filter(|(name, _)| is_log(name) && !wals.contains_key(*name)) {
-            if unreachable.is_empty() && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
-                self.on_wal_lost(name, offset.offset, offset.size)?;
-                updates.extend(ended_updates(name, offset.offset));
-            } else {
-                hidden = true;
-            }
-        }
+        hidden |= unreachable.len() as u64 >= self.copies;
+
         let (mut senders, mut left, mut chunks) =
             (SenderSequences::new(position, now_ms()), limits, Vec::new());
         let mut logs = Vec::new();
         for (name, mut replicas) in wals {
-            let (offset, records) =
-                position.get(&name).map_or((0, 0), |offset| (offset.offset, offset.records));
-            let end = self.readable_end(&client, &name, &mut replicas, offset, &reachable).await;
+            let known = position.get(&name).or_else(|| position.get(&format!("{LOST_PREFIX}{name}")));
+            let (offset, records) = known.map_or((0, 0), |known| (known.offset, known.records));
+            let end =
+                self.readable_end(&client, &name, &mut replicas, offset, &reachable, &unreachable).await;
             logs.push((WalCursor { name, offset, records, end }, replicas));
         }
         self.under_replicated.next_round();
@@ -146,9 +131,42 @@ impl WalEnumerator {
         })
     }
 
+    /// Handles the WALs that no server has, or whose replicas end before data that an earlier scan saw. Returns whether
+    /// any of them may still turn up.
+    fn check_missing(
+        &mut self,
+        position: &Position,
+        listing: &mut WalListing,
+        updates: &mut Vec<Chunk>,
+    ) -> Result<bool, SourceError> {
+        let all_respond = listing.unreachable.is_empty();
+        if !all_respond {
+            self.missing.reset();
+        }
+        self.missing.next_round();
+
+        let mut is_waiting = false;
+        for (name, known) in position.iter().filter(|(name, _)| is_log(name)) {
+            let found = listing.wals.get(name).map(WalReplicas::max_size);
+            if found.is_some_and(|size| size >= known.size) {
+                continue;
+            }
+
+            // A truncated replica must not pass for the whole WAL, which would then be ended and deleted.
+            listing.wals.remove(name);
+            if all_respond && self.missing.observe(name) >= MISSING_DATA_TIMEOUT {
+                self.on_wal_lost(name, known.offset.max(found.unwrap_or(0)), known.size)?;
+                updates.extend(lost_updates(name, known.offset));
+            } else {
+                is_waiting = true;
+            }
+        }
+        Ok(is_waiting)
+    }
+
     /// Returns a message that names the unreachable agents, if any. Changes nothing on their disks.
     pub(crate) async fn check_availability(&mut self) -> Option<String> {
-        let listing = self.discovery.list_wals(self.client.as_ref()?).await.ok()?;
+        let listing = list_wals(&self.client).await.ok()?;
         self.report_unreadable(&listing.unreachable, None)
     }
 
@@ -160,13 +178,15 @@ impl WalEnumerator {
         replicas: &mut WalReplicas,
         at: u64,
         reachable: &[WalEndpoint],
+        unreachable: &[WalEndpoint],
     ) -> u64 {
         if replicas.max_size() <= at.max(replicas.replicated_size()) || replicas.is_being_written() {
             return replicas.replicated_size();
         }
         let waited = self.under_replicated.observe(name);
-        // Wait briefly before copying in full: the other disk often returns quickly and has most of the data.
-        if (replicas.is_replicated() || waited >= REPLICATION_DELAY)
+        // Wait briefly before copying in full: a process often returns quickly with most of the data. A host does not.
+        let has_lost_host = unreachable.iter().any(|disk| name.contains(&disk.id) && client.is_suspect(disk));
+        if (replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY)
             && replicas.repair(client, reachable).await
         {
             return replicas.replicated_size();
@@ -258,8 +278,7 @@ impl WalEnumerator {
             gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
             let more = if holds_watermark {
-                "; no window closes until they return or their endpoint files in \
-                 `<checkpoint>/receivers/` are removed"
+                "; no window closes until they return or are listed in `source.retired_agents`"
             } else {
                 ""
             };
@@ -273,6 +292,31 @@ impl WalEnumerator {
         }
         stall_reason
     }
+}
+
+/// Returns the updates that remove the entries of deleted and lost WALs.
+fn expire_entries(position: &Position, listing: &WalListing) -> Vec<Chunk> {
+    // An unreachable server may bring a replica back.
+    if !listing.unreachable.is_empty() {
+        return Vec::new();
+    }
+
+    let mut updates = Vec::new();
+    let mut departed = BTreeSet::new();
+    for entry in position.keys() {
+        let log = entry.strip_prefix(ENDED_PREFIX).or_else(|| entry.strip_prefix(LOST_PREFIX));
+        let Some(log) = log.filter(|log| !listing.wals.contains_key(*log)) else { continue };
+
+        if original_disks(log).all(|id| listing.reachable.iter().any(|disk| disk.id == id)) {
+            updates.push(removal_update(entry));
+        } else {
+            departed.insert((log, entry));
+        }
+    }
+
+    // So may a disk that was only unmounted, or retired by mistake. Names sort by age.
+    updates.extend(departed.iter().rev().skip(MAX_DEPARTED_WALS).map(|(_, entry)| removal_update(entry)));
+    updates
 }
 
 /// Returns whether a whole WAL is readable. Data being written is not acknowledged yet and will be on both disks

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `<log>` | how far this WAL has been read |
 //! | `ended/<log>` | the WAL is closed and fully read, so its replicas may be deleted |
+//! | `lost/<log>` | how far a WAL was read before all its replicas disappeared, in case one returns |
 //! | `sender/<name>` | the offset is the sequence number of the sender's last accepted request |
 //! | `unseen/` | acknowledged records may be unreadable at the moment, so the watermark is held |
 //!
@@ -30,6 +31,7 @@ pub(crate) use enumerator::sequence_numbers;
 pub(crate) use reader::WalRangeReader;
 
 const ENDED_PREFIX: &str = "ended/";
+const LOST_PREFIX: &str = "lost/";
 const SENDER_PREFIX: &str = "sender/";
 const UNSEEN_KEY: &str = "unseen/";
 

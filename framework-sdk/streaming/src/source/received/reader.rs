@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::job::{Job, OnGap, Receiver};
@@ -18,17 +20,19 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep looking for a range when all agents respond and none has it.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a replica may take before a second one is read too.
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads ranges of a job's WALs.
 pub(crate) struct WalRangeReader {
-    job: Job,
     on_gap: OnGap,
-    client: Option<WalClient>,
+    client: WalClient,
 }
 
 impl WalRangeReader {
     pub(crate) fn new(job: &Job, receiver: &Receiver) -> Self {
-        Self { job: job.clone(), on_gap: receiver.on_gap, client: None }
+        Self { on_gap: receiver.on_gap, client: WalClient::of(job, receiver) }
     }
 
     /// Returns the records of `range`. Blocking: call it from a runtime's blocking thread.
@@ -43,8 +47,11 @@ impl WalRangeReader {
                     Ok(bytes) => return parse_records(range, &bytes),
                     Err(missing) => missing,
                 };
-                let since =
-                    missing.all_responded.then(|| *all_responded_since.get_or_insert_with(Instant::now));
+
+                // An outdated list may lack the disk that has the range.
+                let is_current = timeout(REFRESH_TIMEOUT, self.client.refresh()).await.is_ok();
+                let since = (missing.all_responded && is_current)
+                    .then(|| *all_responded_since.get_or_insert_with(Instant::now));
                 all_responded_since = since;
                 if since.is_some_and(|since| since.elapsed() >= MISSING_DATA_TIMEOUT) {
                     let (log, from, to) = (range.file.clone(), range.start, range.end);
@@ -65,26 +72,32 @@ impl WalRangeReader {
 
     async fn read_any_replica(&mut self, range: &Range) -> Result<Bytes, RangeNotFound> {
         let unknown = |reason: String| RangeNotFound { reason, all_responded: false };
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => WalClient::new(&self.job).map_err(|error| unknown(error.to_string()))?,
-        };
-        let client = self.client.insert(client);
+        let client = &self.client;
         let mut missing = RangeNotFound { reason: "no agent has this WAL".to_owned(), all_responded: true };
         // Try the original replicas first, whose disk IDs are in the WAL's name. Others may have copies too.
         let mut endpoints = client.endpoints().map_err(|error| unknown(error.to_string()))?;
         endpoints.sort_by_key(|endpoint| !range.file.contains(&endpoint.id));
-        for endpoint in &endpoints {
-            match read_replica(client, endpoint, range).await {
-                Ok(bytes) => return Ok(bytes),
-                Err((reason, responded)) => {
+
+        let mut untried = endpoints.iter();
+        let mut reads = FuturesUnordered::new();
+        loop {
+            if reads.len() < 2
+                && let Some(endpoint) = untried.next()
+            {
+                reads.push(read_replica(client, endpoint, range));
+            }
+
+            let Ok(result) = timeout(HEDGE_DELAY, reads.next()).await else { continue };
+            match result {
+                None => return Err(missing),
+                Some(Ok(bytes)) => return Ok(bytes),
+                Some(Err((reason, responded))) => {
                     debug!(reason, log = range.file, "failed to read range; trying another replica");
                     missing.all_responded &= responded;
                     missing.reason = reason;
                 }
             }
         }
-        Err(missing)
     }
 }
 

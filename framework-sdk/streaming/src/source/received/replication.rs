@@ -12,6 +12,11 @@ use crate::receiver::{MAX_APPEND_BYTES, WalClient, WalClientError, WalEndpoint, 
 /// Name suffix of WALs that have no replica, because the job sets `copies = 1`.
 const UNREPLICATED_SUFFIX: &str = "-alone";
 
+/// Returns the IDs of the disks to which a WAL was written. They follow the time in its name.
+pub(super) fn original_disks(log: &str) -> impl Iterator<Item = &str> {
+    log.trim_end_matches(UNREPLICATED_SUFFIX).split('-').skip(1)
+}
+
 /// The reachable replicas of one WAL.
 #[derive(Debug)]
 pub(super) struct WalReplicas {
