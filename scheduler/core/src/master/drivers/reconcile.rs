@@ -177,7 +177,8 @@ impl Supervisor {
                 cx.now.cluster_ms,
             );
             self.suspected.insert(driver.name().to_owned(), driver.generation);
-            self.observe(cx, driver, decision, None);
+            // Runs that host losses cut short would otherwise never reset the backoff of an old crash.
+            self.observe(cx, driver, Decision { backoff_ms: 0, ..decision }, None);
         }
     }
 

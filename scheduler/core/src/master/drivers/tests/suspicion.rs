@@ -50,7 +50,7 @@ fn run(fixture: &mut Fixture, agents: &[&AgentPeer], ms: u64) -> Vec<v1::TaskInf
     for _ in 0..ms / STEP_MS {
         fixture.harness.advance(STEP_MS);
         for agent in agents {
-            for event in fixture.harness.agent_events(agent) {
+            while let Some(event) = fixture.harness.try_agent_event(agent) {
                 if event.r#type() == event::Type::Ping {
                     fixture.harness.pong(agent);
                 }
@@ -170,4 +170,17 @@ fn a_hundred_host_losses_neither_fail_nor_delay_a_driver() {
     }
     let record = fixture.harness.registry.driver("d").unwrap();
     assert_eq!((record.failed_at_ms.len(), record.backoff_ms), (0, 0));
+}
+
+#[test]
+fn a_host_loss_resets_the_backoff_of_an_earlier_crash() {
+    let TwoHosts { mut fixture, mut home, spare, launched } = TwoHosts::new();
+    fixture.exit(&mut home, &launched, 1);
+    assert_eq!(run(&mut fixture, &[&home, &spare], 3_000).len(), 1);
+    let record = fixture.harness.registry.driver("d").unwrap();
+    assert_eq!(record.backoff_ms, 1_000);
+
+    let survivor = if record.agent_id == home.id.as_str() { &spare } else { &home };
+    run(&mut fixture, &[survivor], DETECTION_MS);
+    assert_eq!(fixture.harness.registry.driver("d").unwrap().backoff_ms, 0);
 }
