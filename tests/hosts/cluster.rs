@@ -23,8 +23,6 @@ const ADMIN_FILE: &str = "/var/lib/tepui/master/admin.toml";
 const CLIENT_FILE: &str = "/srv/.config/tepui/client.toml";
 /// Limits how long a partitioned master delays an observation.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// If set, jobs keep their checkpoints in a shared directory, which releases before 0.3.0 need.
-const SHARED_VARIABLE: &str = "TEPUI_HOSTS_SHARED";
 
 pub struct HostCluster {
     pub hosts: Vec<Host>,
@@ -84,7 +82,7 @@ impl HostCluster {
     /// Submits a job file that has no name and no checkpoint.
     pub fn submit(&self, name: &str, job: &str, flags: &str) -> anyhow::Result<()> {
         let mut text = format!("name = '{name}'\n{job}\n");
-        if std::env::var_os(SHARED_VARIABLE).is_some() {
+        if is_older_release() {
             text.push_str(&format!("[checkpoint]\npath = '/run/shared/{name}'\n"));
         }
         fs::write(self.workstation.path("/srv/job.toml"), text)?;
@@ -238,6 +236,11 @@ impl HostCluster {
         fs::copy(self.workstation.path(&path), self.hosts[index].path(&path))?;
         Ok(())
     }
+}
+
+/// Returns whether the executable predates 0.3.0, so that it needs a shared directory and lists no receivers.
+pub(super) fn is_older_release() -> bool {
+    std::env::var_os("TEPUI_HOSTS_SHARED").is_some()
 }
 
 fn api_address(host: &Host) -> String {

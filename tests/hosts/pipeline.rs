@@ -10,6 +10,7 @@ use tepui_testkit::hosts::Site;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::cluster::is_older_release;
 use super::database::Database;
 use super::sender::Sender;
 use super::{HostCluster, StreamProgress, flights, wait_for};
@@ -118,7 +119,7 @@ impl Pipeline {
         self.cluster.find_host(&driver.address)
     }
 
-    /// Waits until the cluster is healthy and a receiver listens on every host.
+    /// Waits until the cluster is healthy, and every host has a receiver that listens and is listed.
     pub async fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
         self.cluster.wait_until_healthy().await?;
         for &address in &self.sender.receivers {
@@ -127,7 +128,11 @@ impl Pipeline {
                 .await
                 .with_context(|| self.cluster.describe())?;
         }
-        Ok(())
+
+        if is_older_release() {
+            return Ok(());
+        }
+        wait_for("the receivers in the status", async || self.check_listed_receivers()).await
     }
 
     /// Stops the input, closes all windows and compares the table with a recount. Returns the number of rows.
@@ -159,6 +164,18 @@ impl Pipeline {
         let expected = flights::recount(&self.sender.ledger().records)?.dead_letters;
         flights::compare(&expected, &found).context("compare the dead letters")?;
         Ok(found.len())
+    }
+
+    fn check_listed_receivers(&self) -> anyhow::Result<()> {
+        let status: Value = serde_json::from_str(&self.cluster.cli("stream status --output json")?)?;
+        let listed = status[0]["receivers"].as_array().context("no receiver is listed")?;
+        for (agent_id, address) in self.cluster.agent_ids.iter().zip(&self.sender.receivers) {
+            let url = format!("http://{address}/records");
+            let is_listed =
+                listed.iter().any(|entry| entry["agent"] == agent_id.value() && entry["url"] == url);
+            anyhow::ensure!(is_listed, "{url} is not among {listed:?}");
+        }
+        Ok(())
     }
 
     async fn wait_for_sender(&mut self) -> anyhow::Result<()> {

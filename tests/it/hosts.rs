@@ -1,12 +1,14 @@
 //! Tests on separate hosts, which share no disk and fail silently.
 
-use std::io::ErrorKind;
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use tepui_testkit::child_process;
 use tepui_testkit::hosts::{Host, is_available};
-use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT};
+use tepui_tests::harness::{MachineLock, WAIT_TIMEOUT, eventually};
 use tepui_tests::hosts::{
     HostCluster, Pipeline, flights, is_postgres_installed, run_in_site, select_executable, wait_for,
 };
@@ -45,15 +47,7 @@ fn flights_are_counted_once_while_each_host_loses_power() -> anyhow::Result<()> 
         }
         assert_eq!(pipeline.count_sent(), 27_004);
         pipeline.verify_table().await?;
-
-        let lists_every_receiver = async || {
-            let status = pipeline.cluster.cli("stream status")?;
-            for host in &pipeline.cluster.hosts {
-                anyhow::ensure!(status.contains(&format!("http://{}:8088/records", host.ip())), "{status}");
-            }
-            Ok(())
-        };
-        wait_for("the receivers in the status", lists_every_receiver).await
+        Ok(())
     })
 }
 
@@ -78,6 +72,27 @@ fn a_disk_is_private_and_survives_a_power_cut_but_not_a_wipe() -> anyhow::Result
         assert_eq!(host.run(list)?, "");
         Ok(())
     })
+}
+
+#[tokio::test]
+async fn a_killed_campaign_leaves_no_files_or_cgroups() -> anyhow::Result<()> {
+    if !is_available() || !is_postgres_installed() {
+        return Ok(());
+    }
+    let mut command = child_process::command(env!("CARGO_BIN_EXE_chaos"));
+    let mut campaign = command.args(["--hosts", "100"]).stdout(Stdio::piped()).spawn()?;
+    let first_line = BufReader::new(campaign.stdout.as_mut().unwrap()).lines().next().unwrap()?;
+    let dir = Path::new(first_line.split_once(" in ").unwrap().1);
+    wait_for("a server", async || Ok(dir.join("logs").metadata()?)).await?;
+
+    campaign.kill()?;
+    campaign.wait()?;
+    eventually("the cleanup", || async { (!dir.exists()).then_some(()) }).await?;
+
+    let pattern = format!("{}-*", dir.file_name().unwrap().display());
+    let cgroups = Command::new("find").args(["/sys/fs/cgroup", "-name", &pattern]).output()?.stdout;
+    assert_eq!(String::from_utf8(cgroups)?, "");
+    Ok(())
 }
 
 #[test]

@@ -8,7 +8,7 @@ remove_cgroups() {
     local parent cgroup
     for parent in "$@"; do
         for cgroup in "$parent/${directory##*/}"-*; do
-            [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete || return
+            [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete || return 1
         done
     done
 }
