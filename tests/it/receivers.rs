@@ -10,11 +10,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tepui::demo::{self, live_view};
 use tepui::live::LiveView;
+use tepui_sdk::operator::Client;
 use tepui_streaming::Job;
-use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, receiver_addresses};
+use tepui_streaming::receiver::{RECEIVERS_KEY, ReceiverAddress, list_receivers};
+use tepui_streaming::testing::Minio;
+use tepui_tests::harness::{self, TestCluster, WAIT_TIMEOUT, eventually};
 use tokio::task::JoinSet;
 
 use crate::TEPUI;
+use crate::drivers::run_tepui;
+use crate::jobs::SubmittedJob;
 
 const JOB: &str = "events";
 const SENDERS: u64 = 3;
@@ -27,16 +32,21 @@ fn job(dir: &std::path::Path) -> anyhow::Result<Job> {
     let text = format!(
         "name = '{JOB}'\n[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/{{agent}}'\nnumbered = true\n\
          columns = [{{ name = 'sender', type = 'int' }}, {{ name = 'n', type = 'int' }}]\n\
-         [sink]\nkind = 'files'\npath = '{root}/out'\n[checkpoint]\npath = '{root}/state'\n\
+         [sink]\nkind = 'files'\npath = '{root}/out'\n\
          [batch]\ninterval_ms = 200\n[executors]\ncount = 3\ncpus = 0.1\n"
     );
     Ok(Job::from_toml_str(&text)?)
 }
 
+async fn find_receivers(operator: &Client) -> anyhow::Result<Vec<ReceiverAddress>> {
+    Ok(list_receivers(operator.state_get(JOB, RECEIVERS_KEY).await?.value())?)
+}
+
 /// Sends requests sequentially, retrying each until a receiver acknowledges it. Continues until the kills are `done`,
 /// because there are no batches without input. Returns the number of records sent.
-async fn send(job: Job, sender: u64, done: Arc<AtomicBool>) -> anyhow::Result<u64> {
+async fn send(operator: Client, sender: u64, done: Arc<AtomicBool>) -> anyhow::Result<u64> {
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(3)).build()?;
+    let mut receivers: Vec<ReceiverAddress> = Vec::new();
     let mut number = 0_u64;
     while number < MIN_REQUESTS || !done.load(Ordering::Relaxed) {
         number += 1;
@@ -47,18 +57,15 @@ async fn send(job: Job, sender: u64, done: Arc<AtomicBool>) -> anyhow::Result<u6
         let deadline = Instant::now() + WAIT_TIMEOUT;
         for attempt in sender.. {
             anyhow::ensure!(Instant::now() < deadline, "request {number} of sender {sender} timed out");
-            let receivers = receiver_addresses(&job);
-            if let Some((_, address)) = receivers.get(usize::try_from(attempt)? % receivers.len().max(1)) {
-                let request = http
-                    .post(format!("http://{address}/records"))
-                    .header("tepui-job", &job.name)
-                    .body(body.clone());
+            if let Some(receiver) = receivers.get(usize::try_from(attempt)? % receivers.len().max(1)) {
+                let request = http.post(&receiver.url).header("tepui-job", JOB).body(body.clone());
                 let request =
                     request.header("tepui-sender", sender.to_string()).header("tepui-number", number);
                 if request.send().await.is_ok_and(|response| response.status().is_success()) {
                     break;
                 }
             }
+            receivers = find_receivers(&operator).await.unwrap_or(receivers);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -91,14 +98,16 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     let mut live = LiveView::follow(test.cluster.masters());
     let (mut senders, done) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for sender in 0..SENDERS {
-        senders.spawn(send(job.clone(), sender, Arc::clone(&done)));
+        senders.spawn(send(test.operator()?, sender, Arc::clone(&done)));
     }
     wait_for_batches(&test, &mut live, "first batches", 3).await?;
 
     // Kill a receiver's host, with everything that runs on it.
-    let (listening, _) =
-        receiver_addresses(&job).pop().ok_or_else(|| anyhow::anyhow!("no receiver is listening"))?;
-    let address = live_view::agent_address(&live, &listening);
+    let listening = find_receivers(&test.operator()?)
+        .await?
+        .pop()
+        .ok_or_else(|| anyhow::anyhow!("no receiver is listening"))?;
+    let address = live_view::agent_address(&live, &listening.agent);
     let agent = test.cluster.agents().iter().position(|candidate| Some(candidate) == address.as_ref());
     let agent = agent.ok_or_else(|| anyhow::anyhow!("no agent at {address:?}"))?;
     test.cluster.kill_agent_host(agent);
@@ -136,5 +145,56 @@ async fn acknowledged_records_count_once_despite_host_driver_and_leader_crashes(
     }
     let duplicates: Vec<_> = counts.iter().filter(|(_, count)| **count > 1).collect();
     assert!(duplicates.is_empty(), "{duplicates:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_receivers_keep_unread_records_when_the_checkpoint_moves() -> anyhow::Result<()> {
+    let test = harness::start(harness::options(TEPUI, 1, 2)).await?;
+    let masters = test.cluster.masters();
+    let http = reqwest::Client::builder().no_proxy().timeout(WAIT_TIMEOUT).build()?;
+    let dir = tempfile::tempdir()?;
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let change = |job: &Job, key, value| {
+        Job::from_toml_str(&tepui_streaming::job::edit(job.as_toml(), &[(key, value)])?)
+    };
+
+    let in_cluster = change(&job(dir.path())?, "executors.count", 2.into())?;
+    let in_directory = change(&in_cluster, "checkpoint.path", path("state").into())?;
+    let minio = tokio::task::block_in_place(|| Minio::start(false));
+    let in_bucket = minio.as_ref().map(|server| server.keep(&in_cluster));
+
+    let send = async |number: u64| {
+        let status = run_tepui(&masters, &["stream", "status", JOB, "--output", "json"]).await.ok()?;
+        let status: serde_json::Value = status.parse().ok()?;
+        let request = http.post(status[0]["receivers"][0]["url"].as_str()?).header("tepui-job", JOB);
+        let request = request.header("tepui-sender", "s").header("tepui-number", number);
+        request.body(format!("{{\"n\":{number}}}")).send().await.ok()?.error_for_status().ok()
+    };
+    let stream = SubmittedJob::new(&test, in_directory, &["Published:1:pause"]).await?;
+    let is_discovered = async || {
+        let response =
+            http.get(format!("http://{}/tepui/v1/endpoints?service={JOB}", masters[0])).send().await;
+        let endpoints: Vec<serde_json::Value> = response.ok()?.json().await.ok()?;
+        (endpoints.len() == 2).then_some(())
+    };
+    eventually("both receivers in service discovery", || Box::pin(is_discovered())).await?;
+    eventually("an acknowledgement", || Box::pin(send(1))).await?;
+    stream.wait_for_pause().await?;
+
+    for (next, number) in [in_cluster].iter().chain(&in_bucket).zip(2..) {
+        eventually("an acknowledgement", || Box::pin(send(number))).await?;
+        let savepoint = path(&format!("savepoint-{number}"));
+        run_tepui(&masters, &["stream", "stop", JOB, "--savepoint", &savepoint]).await?;
+        assert!(!stream.status(&[]).await?.contains("receives at"));
+
+        std::fs::write(path("job.toml"), next.as_toml())?;
+        run_tepui(&masters, &["submit", &path("job.toml"), "--from", &savepoint]).await?;
+        // The repeated request must not count.
+        eventually("an acknowledgement", || Box::pin(send(1))).await?;
+        stream
+            .wait_until("the record from before the move", |register| register.totals.records == number)
+            .await?;
+    }
     Ok(())
 }

@@ -124,10 +124,12 @@ impl Announcer {
 
         let write = move || -> Result<(), FileFault> {
             let Some(files) = client.files() else { return Ok(()) };
-            let known = files.read()?.unwrap_or_default();
-            if is_admitted && known.contains(&endpoint) {
-                return Ok(());
-            }
+            let known = match files.read()? {
+                // The mount may be gone. A directory in its place would list no other disk.
+                None if is_admitted => return Ok(()),
+                Some(known) if is_admitted && known.contains(&endpoint) => return Ok(()),
+                known => known.unwrap_or_default(),
+            };
 
             files.write(&endpoint, disk)?;
             if is_admitted {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::kafka::{MessageFormat, OnGap, Taken};
 use super::restart::{RestartPolicy, read_restart_policy};
+use super::secrets::read_secret_path;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::read_path;
 use crate::receiver::SharedWalClient;
@@ -137,9 +138,4 @@ fn read_tls(section: &mut Section<'_>) -> Option<TlsFiles> {
         (None, None) => {}
     }
     None
-}
-
-fn read_secret_path(section: &mut Section<'_>, stem: &str) -> Option<PathBuf> {
-    let key = format!("{stem}_file");
-    section.has(&key).then(|| read_path(section, &key))
 }

@@ -101,10 +101,15 @@ impl Job {
             SinkTarget::Webhook(webhook) => webhook.password_file.as_deref(),
             _ => None,
         };
+        let receiver = match &self.source.input {
+            Input::Received(receiver) => receiver.credential_paths(),
+            _ => Vec::new(),
+        };
         let credentials = self.credentials_files();
         let names = source
             .into_iter()
             .chain(sink)
+            .chain(receiver.into_iter().map(|(_, path)| path))
             .chain(credentials.iter().map(PathBuf::as_path))
             .filter_map(secret_name);
         let passwords = names.map(|name| format!("{name},file={SECRETS_DIR}/{name}"));
@@ -159,6 +164,21 @@ mod tests {
         let variables = command.environment.unwrap().variables;
         let names: Vec<_> = variables.iter().map(|variable| variable.name()).collect();
         assert_eq!(names, ["a", "b", "c"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
+    }
+
+    #[test]
+    fn the_token_certificate_and_key_of_a_receiver_may_be_secrets() {
+        let text = "name = 'a'\ncheckpoint.path = '/c'\nsink.kind = 'stdout'\n[source]\nkind = 'http'\nwal = '/w'\n\
+                    listen = '127.0.0.1:0'\ncolumns = [{ name = 'k' }]\ntls_cert_secret = 'c'\ntls_key_secret = 'k'";
+        let open = Job::from_toml_str(text).unwrap();
+        let job = Job::from_toml_str(&format!("{text}\ntoken_secret = 't'")).unwrap();
+        let warns =
+            |job: &Job| matches!(&job.source.input, Input::Received(r) if r.access_warning().is_some());
+        assert!(warns(&open) && !warns(&job));
+
+        let variables = driver_spec(&job).unwrap().command.unwrap().environment.unwrap().variables;
+        let names: Vec<_> = variables.iter().skip(1).map(|variable| variable.name()).collect();
+        assert_eq!(names, ["t", "c", "k"].map(|name| format!("TEPUI_SECRET_FILE:.tepui-secrets/{name}")));
     }
 
     #[test]

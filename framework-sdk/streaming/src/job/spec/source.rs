@@ -122,8 +122,10 @@ impl Source {
             Input::Generator(_) => Vec::new(),
             Input::Kafka(topic) => topic.cluster.paths(["source.ca_file", "source.password_file"]),
             Input::Received(receiver) => {
-                let token = receiver.token_file.as_deref().map(|path| ("source.token_file", path));
-                [("source.wal", receiver.wal.as_path())].into_iter().chain(token).collect()
+                let mut paths = vec![("source.wal", receiver.wal.as_path())];
+                paths.extend(receiver.credential_paths());
+                paths.retain(|(_, path)| super::secrets::secret_name(path).is_none());
+                paths
             }
         }
     }
