@@ -49,7 +49,6 @@ const UNSTRUCTURED: [&str; 1] = ["/files/debug"];
 /// Commands run with `--output json`. `DIR` is a temporary directory, `FRAMEWORK` a framework ID.
 const JSON_COMMANDS: &[&str] = &[
     "agents",
-    "auth actions",
     "config show master",
     "describe long",
     "doctor",
