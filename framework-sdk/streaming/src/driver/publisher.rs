@@ -13,7 +13,7 @@ use crate::sink::kafka::KafkaPublisher;
 use crate::sink::postgres::PostgresPublisher;
 use crate::sink::stdout::StdoutPublisher;
 use crate::sink::table::TablePublisher;
-use crate::sink::webhook::WebhookPublisher;
+use crate::sink::webhook::{GENERATIONS_PER_RESTORE, WebhookPublisher};
 use crate::sink::{PublishRetry, Refused};
 use crate::stall::StallTracker;
 use crate::storage::Disk;
@@ -74,7 +74,7 @@ impl Publisher {
         &mut self,
         register: &Register,
         stalls: &StallTracker,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), EngineError> {
         let marked = match self {
             Self::Postgres(sink) => sink.marked_batch,
             Self::Kafka(sink) => {
@@ -88,6 +88,10 @@ impl Publisher {
                 retry.finish();
                 marked
             }
+            // Listing a large sink would delay every failover.
+            Self::Files(sink) if register.generation >= GENERATIONS_PER_RESTORE => {
+                return check_newest_batch(sink.clone(), register.committed.batch).await;
+            }
             _ => return Ok(()),
         };
 
@@ -98,7 +102,7 @@ impl Publisher {
                  state; take a savepoint with `tepui stream stop` and start it under a new name, which repeats the \
                  output after batch {batch}"
             );
-            return Err(Refused { key: "sink", message });
+            return Err(Refused { key: "sink", message }.into());
         }
         Ok(())
     }
@@ -187,6 +191,19 @@ impl Publisher {
         retry.finish();
         Ok(())
     }
+}
+
+/// Fails if a file sink has output after `batch`, which the job would publish again under other names.
+async fn check_newest_batch(sink: FileSink, batch: u64) -> Result<(), EngineError> {
+    let newest = blocking(move || sink.find_newest_batch()).await??.unwrap_or(0);
+    if newest <= batch {
+        return Ok(());
+    }
+    let message = format!(
+        "it already has batch {newest}, but the job is at batch {batch}, so the job was restored from older state; \
+         move the directories after batch={batch:010} away and submit the job again, which rewrites their rows"
+    );
+    Err(Refused { key: "sink.path", message }.into())
 }
 
 async fn publish_files(sink: &FileSink, files: &[OutputFile]) -> Result<(), EngineError> {

@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_BYTES_PER_SECOND: u64 = 100_000;
 /// A restore of the masters advances the generations of all drivers by at least this much.
-const GENERATIONS_PER_RESTORE: u64 = 1_000_000;
+pub(crate) const GENERATIONS_PER_RESTORE: u64 = 1_000_000;
 
 /// Publishes committed batches to one URL.
 pub(crate) struct WebhookPublisher {
