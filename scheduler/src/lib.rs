@@ -14,8 +14,10 @@
 
 mod acls;
 mod artifacts;
+mod backup;
 mod checkpoints;
 mod config;
+mod copy_check;
 mod http;
 mod monitor;
 pub mod offline;

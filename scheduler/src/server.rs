@@ -471,6 +471,7 @@ fn assemble(
     let hub_stop = stop.clone();
     tracker.spawn(async move { hub.run(hub_stop).await });
     tracker.spawn(security::maintain(app.clone()));
+    crate::copy_check::start(&app, &config, &store, &tracker);
     let reloader = Reloader(app.clone());
     let router = http::router::router(app);
     let connection_bounds = connections::Bounds::new(limits.connections);

@@ -77,8 +77,9 @@ pub(crate) fn store_config(config: &Config, me: Peer) -> tepui_raft_store::Confi
     store.secret = config.secret.as_ref().map(|secret| secret.expose().to_owned());
     store.level = config.feature_level;
     store.timing = config.raft_timing;
+    // The copy check asks for the vote.
     store.join = (!config.join.is_empty())
-        .then(|| tepui_raft_store::Join { contacts: config.join.clone(), vote: config.vote });
+        .then(|| tepui_raft_store::Join { contacts: config.join.clone(), vote: false });
     store.disk = config.disk;
     store.faults.clone_from(&config.disk_faults);
     store.leader_contact_timeout = config.timers.leader_contact_timeout;

@@ -41,6 +41,7 @@ mod rolling_restart;
 mod runbook;
 mod savepoints;
 mod standby_reads;
+mod stored_files;
 mod terminals;
 
 /// The binary under test.

@@ -11,10 +11,12 @@ use crate::tepui::operator::call::{self, Type};
 use crate::tepui::operator::{Call, Response, response};
 use crate::transport::Request;
 
-/// A master spends at most five seconds on a change.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A master spends at most three seconds on checking copies, and five on a change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A snapshot of a large state is slow.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(130);
+/// Time for a master to take a snapshot, and to verify or fetch its files.
+const BACKUP_TIMEOUT: Duration = Duration::from_mins(30);
 
 impl Client {
     /// Promotes a learner to voter, waiting for it to catch up with the log.
@@ -27,6 +29,18 @@ impl Client {
     pub async fn raft_remove(&self, node_id: u64) -> Result<(), OperatorError> {
         let raft_remove = Some(call::RaftRemove { node_id: Some(node_id) });
         self.send_raft_change(&Call { raft_remove, ..new_call(Type::RaftRemove) }).await.map(drop)
+    }
+
+    /// Like [`raft_add`](Self::raft_add), even if the learner lacks checkpoint files or artifacts.
+    pub async fn raft_add_without_copies(&self, node_id: u64) -> Result<(), OperatorError> {
+        let raft_add = Some(call::RaftAdd { node_id: Some(node_id) });
+        self.send_without_copies(&Call { raft_add, ..new_call(Type::RaftAdd) }).await
+    }
+
+    /// Like [`raft_remove`](Self::raft_remove), even if the remaining masters lack checkpoint files or artifacts.
+    pub async fn raft_remove_without_copies(&self, node_id: u64) -> Result<(), OperatorError> {
+        let raft_remove = Some(call::RaftRemove { node_id: Some(node_id) });
+        self.send_without_copies(&Call { raft_remove, ..new_call(Type::RaftRemove) }).await
     }
 
     /// Changes the addresses of a master. Both are `host:port`.
@@ -48,6 +62,19 @@ impl Client {
         let request = self.request_with_timeout(&new_call(Type::RaftSnapshot), SNAPSHOT_TIMEOUT);
         let response: Response = self.decode(&self.caller.call_at(address, &request).await?)?;
         response.raft_snapshot.ok_or(OperatorError::Incomplete("raft_snapshot"))
+    }
+
+    /// Like [`backup`](Self::backup), with the checkpoint files and artifacts that the state needs. Masters of release
+    /// 0.2.0 and earlier send only the state.
+    pub async fn backup_with_files(&self, address: &str) -> Result<reqwest::Response, OperatorError> {
+        let request = Request::get("/tepui/v1/backup?files=true").answer_within(BACKUP_TIMEOUT);
+        Ok(self.caller.open_at(address, &request).await?)
+    }
+
+    async fn send_without_copies(&self, call: &Call) -> Result<(), OperatorError> {
+        let request = self.request_with_timeout(call, CHANGE_TIMEOUT).header("tepui-skip-copies", "true");
+        self.caller.call(&request, Repeat::Never, self.deadline()).await?;
+        Ok(())
     }
 
     async fn send_raft_change(&self, call: &Call) -> Result<Response, OperatorError> {

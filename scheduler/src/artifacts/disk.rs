@@ -54,7 +54,7 @@ struct Index {
 impl ArtifactDisk {
     /// Reads the directory, which the first upload creates, and deletes interrupted uploads. Blocks.
     pub(crate) fn open(config: &Config) -> io::Result<Arc<Self>> {
-        let dir = config.work_dir.join("artifacts");
+        let dir = config.work_dir.join(super::DIRECTORY);
         let mut index = Index::default();
         if dir.try_exists()? {
             for entry in fs::read_dir(&dir)? {
@@ -254,7 +254,7 @@ impl ArtifactDisk {
         Ok(())
     }
 
-    fn path(&self, id: ArtifactId) -> PathBuf {
+    pub(crate) fn path(&self, id: ArtifactId) -> PathBuf {
         self.dir.join(id.to_string())
     }
 }

@@ -10,6 +10,7 @@
 //! replication   the quorum of an upload, and copying from other masters
 //! retention     what the registry refers to, and what may be deleted
 //! maintenance   the loops that collect, repair and scrub
+//! sync          repair on demand, for backups and membership changes
 //! ```
 
 mod disk;
@@ -17,6 +18,7 @@ mod error;
 mod maintenance;
 mod replication;
 mod retention;
+mod sync;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -34,10 +36,13 @@ use tokio_util::task::TaskTracker;
 pub(crate) use self::disk::ArtifactDisk;
 pub(crate) use self::error::ArtifactError;
 pub(crate) use self::replication::Durability;
+pub(crate) use self::retention::find_references;
 use crate::config::Config;
 use crate::runtime::replica::Replica;
 use crate::secret::Secret;
 
+/// Name of the store in a master's work directory.
+pub(crate) const DIRECTORY: &str = "artifacts";
 const MAX_UPLOADS: usize = 4;
 const MAX_DOWNLOADS: usize = 16;
 /// Maximum number of artifacts that are verified, or copied from other masters, at once.

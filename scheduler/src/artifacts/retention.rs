@@ -40,7 +40,7 @@ pub(super) struct References {
 
 /// Returns the artifacts of active drivers, executors, framework labels, and tasks that have not reached their agent.
 /// The registry drops a task's command once the agent has it.
-pub(super) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
+pub(crate) fn find_references(registry: &Registry) -> BTreeSet<ArtifactId> {
     let mut ids = BTreeSet::new();
     let mut add = |command: &v1::CommandInfo| {
         ids.extend(command.uris.iter().filter_map(|uri| ArtifactId::from_uri(uri.value())));

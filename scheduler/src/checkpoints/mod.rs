@@ -19,7 +19,8 @@ mod transfer;
 
 pub(crate) use self::metrics::CheckpointMetrics;
 pub(crate) use self::peers::{PEER_HEADER, derive_peer_token};
-pub(crate) use self::store::{CheckpointStore, run_blocking};
+pub(crate) use self::repair::SyncReport;
+pub(crate) use self::store::{CheckpointStore, CollectionPause, run_blocking};
 pub(crate) use self::transfer::drain;
 
 /// Name of the store's directory in the work directory.

@@ -75,7 +75,7 @@ async fn handle(
         Route::AgentLink => Box::pin(agent_link::handle(app, request)).await,
         Route::TepuiOperator => Box::pin(tepui_api::handle(app, request, caller)).await,
         Route::Artifacts => Box::pin(artifacts::handle(app, request, caller)).await,
-        Route::Backup => backup::handle(app, request.method()).await,
+        Route::Backup => backup::handle(app, request.method(), request.uri()).await,
         Route::Checkpoints => Box::pin(checkpoints::handle(app, request, caller)).await,
         Route::Sandbox => Box::pin(sandbox::handle(app, request, caller)).await,
         Route::Teardown => Box::pin(teardown::handle(app, request, caller)).await,

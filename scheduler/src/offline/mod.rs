@@ -5,12 +5,14 @@
 //! former cluster's, so that agents switch over and never go back. The Raft store handles the on-disk layout.
 
 mod error;
+mod files;
 mod keys;
 pub(crate) mod replay;
 
 use std::fs;
-use std::io::Read;
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
@@ -19,8 +21,11 @@ use tepui_scheduler_core::Registry;
 use tepui_scheduler_core::registry::{Bootstrap, Envelope, FEATURE_LEVEL, Operation, Outcome};
 
 pub use self::error::{OfflineError, StateError, UnsupportedLevel};
+use self::files::FileSource;
+pub use self::files::FileSummary;
 pub use self::keys::KeySource;
 use self::replay::Replay;
+use crate::backup::{archive, find_checkpoint_owners};
 use crate::runtime::timers;
 use crate::security::state::{self, CachedState};
 
@@ -70,6 +75,8 @@ pub struct BackupReport {
     pub sha256: String,
     #[serde(flatten)]
     pub contents: StateSummary,
+    #[serde(flatten)]
+    pub files: FileSummary,
 }
 
 /// Verifies a whole backup: every checksum, and that this build can read the state. Blocks the calling thread.
@@ -77,15 +84,40 @@ pub struct BackupReport {
 /// # Errors
 /// Names the file and what is wrong with it.
 pub fn verify_backup(path: &Path) -> Result<BackupReport, OfflineError> {
-    let (info, registry) = read_backup(path)?;
+    let file_error = |source| OfflineError::File { path: path.to_owned(), source };
+    let (info, registry, files) = read_backup(path)?;
     let Position { term, index, .. } = last_position(path, &info)?;
-    let sha256 = file_digest(path).map_err(|source| OfflineError::File { path: path.to_owned(), source })?;
+    let bytes = fs::metadata(path).map_err(file_error)?.len();
+    let sha256 = file_digest(path).map_err(file_error)?;
     let contents = StateSummary::from_registry(&registry);
-    Ok(BackupReport { cluster_id: info.cluster_id, index, term, bytes: info.bytes, sha256, contents })
+    Ok(BackupReport { cluster_id: info.cluster_id, index, term, bytes, sha256, contents, files })
 }
 
-fn read_backup(path: &Path) -> Result<(BackupInfo, Registry), OfflineError> {
-    Ok(tepui_raft_store::read_backup(path, |input| replay::read_registry(input, FEATURE_LEVEL))?)
+/// Reads and verifies an archive or a bare snapshot.
+fn read_backup(path: &Path) -> Result<(BackupInfo, Registry, FileSummary), OfflineError> {
+    let file_error = |source| OfflineError::File { path: path.to_owned(), source };
+    let read_registry = |input: &mut dyn Read| replay::read_registry(input, FEATURE_LEVEL);
+
+    if !archive::is_archive(path).map_err(file_error)? {
+        let (info, registry) = tepui_raft_store::read_backup(path, read_registry)?;
+        let describe =
+            |job: &String| format!("the checkpoint of {job} is not included, so that job cannot resume");
+        let warnings = find_checkpoint_owners(&registry).iter().map(describe).collect();
+        let files = FileSummary::new(&registry, &[], warnings);
+        return Ok((info, registry, files));
+    }
+
+    let contents = archive::read(
+        &mut BufReader::new(fs::File::open(path).map_err(file_error)?),
+        |input, bytes| {
+            tepui_raft_store::read_backup_from(input, bytes, read_registry).map_err(io::Error::other)
+        },
+        |file, content| file.verify(content),
+    );
+    let contents = contents.map_err(file_error)?;
+    let (info, registry) = contents.snapshot;
+    let files = FileSummary::new(&registry, &contents.files, contents.warnings);
+    Ok((info, registry, files))
 }
 
 fn last_position(path: &Path, info: &BackupInfo) -> Result<Position, OfflineError> {
@@ -185,6 +217,8 @@ pub struct BootstrapReport {
     pub term: u64,
     #[serde(flatten)]
     pub contents: StateSummary,
+    #[serde(flatten)]
+    pub files: FileSummary,
 }
 
 /// Bootstraps a cluster from a backup. `work_dir` becomes the working directory of its first master, which has ID
@@ -206,10 +240,10 @@ pub async fn restore(
     }
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || {
-        let (info, registry) = read_backup(&path)?;
-        Ok::<_, OfflineError>((last_position(&path, &info)?, info, registry))
+        let (info, registry, summary) = read_backup(&path)?;
+        Ok::<_, OfflineError>((last_position(&path, &info)?, info, registry, summary))
     });
-    let (last, info, registry) = match read.await {
+    let (last, info, registry, summary) = match read.await {
         Ok(read) => read?,
         Err(error) => {
             return Err(OfflineError::InitialState {
@@ -224,6 +258,7 @@ pub async fn restore(
         last,
         term: 0,
         key,
+        files: FileSource::Backup { path: file.to_owned(), summary },
         registry,
     };
     bootstrap(work_dir, node_id, peer_info, state).await
@@ -235,12 +270,14 @@ fn is_cluster_id(id: &str) -> bool {
 }
 
 /// Bootstraps a cluster in `work_dir` from a surviving master's directory, which is left unchanged. Without
-/// `peer_info`, the first master keeps the survivor's addresses.
+/// `peer_info`, the first master keeps the survivor's addresses. Checkpoint files and artifacts come from all
+/// `survivors`, which must include `source_dir`.
 ///
 /// # Errors
 /// If a master is running in the survivor's directory, a file in it is corrupt, or the new directory is not empty.
 pub async fn recover(
     source_dir: &Path,
+    survivors: Vec<PathBuf>,
     work_dir: &Path,
     peer_info: Option<Peer>,
 ) -> Result<BootstrapReport, OfflineError> {
@@ -255,6 +292,7 @@ pub async fn recover(
         last,
         term: replica.term,
         key: KeySource::File(state::sealing_key_path(source_dir)),
+        files: FileSource::Survivors(survivors),
         registry,
     };
     bootstrap(work_dir, replica.node_id, peer_info, state).await
@@ -269,6 +307,7 @@ struct InitialState {
     /// The highest term known to have had a vote.
     term: u64,
     key: KeySource,
+    files: FileSource,
     registry: Registry,
 }
 
@@ -281,13 +320,16 @@ fn bootstrap(
     state: InitialState,
 ) -> BoxFuture<'_, Result<BootstrapReport, OfflineError>> {
     Box::pin(async move {
-        let InitialState { former_cluster_id, successors, last, term, key, mut registry } = state;
+        let InitialState { former_cluster_id, successors, last, term, key, files, mut registry } = state;
         let file_error = |source| OfflineError::File { path: work_dir.to_owned(), source };
         if work_dir.exists() && fs::read_dir(work_dir).map_err(file_error)?.next().is_some() {
             return Err(OfflineError::NotEmpty(work_dir.to_owned()));
         }
         let sealing_key = keys::prepare(&mut registry, key, work_dir)?;
         fs::create_dir_all(work_dir).map_err(file_error)?;
+        // Before the Raft store, so that no master can start with only some of the files.
+        let files = files.install(&registry, work_dir)?;
+        fence_checkpoint_owners(&mut registry);
         if let Some(key) = sealing_key {
             CachedState::from_settings(&registry.security.settings).install(work_dir, &key)?;
         }
@@ -326,6 +368,21 @@ fn bootstrap(
             index: last.index,
             term: last.term,
             contents,
+            files,
         })
     })
+}
+
+/// Revokes the tokens of drivers whose checkpoints the masters keep, and has them restarted. A driver that has outlived
+/// the former cluster is ahead of its register, and would release the files that this state needs.
+fn fence_checkpoint_owners(registry: &mut Registry) {
+    for name in find_checkpoint_owners(registry) {
+        let Some(mut driver) = registry.driver(&name).filter(|driver| !driver.has_ended()).cloned() else {
+            continue;
+        };
+        let record = Arc::make_mut(&mut driver);
+        record.token_sha256 = rand::random::<[u8; 32]>().to_vec().into();
+        record.replace.get_or_insert_default();
+        registry.drivers.insert(name.into(), driver);
+    }
 }

@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tepui_scheduler_core::{Change, LocalView, Outcome, ProposalId, Registry};
 use tokio::sync::{Notify, watch};
 
+use crate::copy_check::CopyReporter;
 use crate::runtime::launch_gate::LaunchGate;
 use crate::runtime::register_waiters::RegisterWaiters;
 
@@ -58,6 +59,7 @@ pub(crate) struct AppliedState {
     pub(crate) launch_gate: Arc<LaunchGate>,
     /// This master's response to `monitor::DISK_QUERY`.
     pub(crate) disk_report: ArcSwap<Vec<u8>>,
+    pub(crate) copy_reporter: CopyReporter,
     fatal: watch::Sender<Option<String>>,
     security_version: watch::Sender<u64>,
 }
@@ -97,6 +99,7 @@ impl AppliedState {
             register_waiters: RegisterWaiters::default(),
             launch_gate: Arc::default(),
             disk_report: ArcSwap::default(),
+            copy_reporter: CopyReporter::default(),
             fatal: watch::Sender::new(None),
             security_version: watch::Sender::new(0),
         })

@@ -145,6 +145,9 @@ impl StateMachine for Registrar {
         if request == crate::monitor::DISK_QUERY {
             return Bytes::copy_from_slice(&self.applied_state.disk_report.load());
         }
+        if request == crate::copy_check::COPIES_QUERY {
+            return self.applied_state.copy_reporter.respond();
+        }
         self.checker.results.respond(self.node_id, request)
     }
 

@@ -73,7 +73,7 @@ pub(super) fn record_after_power_loss(mut test: TestCluster, name: &str) -> anyh
     test.cluster.kill_agent_host(1);
 
     let mut parts = vec!["master-1/raft", "agent-1/meta", "agent-2/meta", "data"];
-    let optional = ["master-1/artifacts", "agent-1/volumes", "agent-2/volumes"];
+    let optional = ["master-1/artifacts", "master-1/checkpoints", "agent-1/volumes", "agent-2/volumes"];
     parts.extend(optional.into_iter().filter(|part| test.cluster.dir().join(part).exists()));
     let archive = pack(test.cluster.dir(), &parts)?;
     Ok(fs::write(recording_dir()?.join(name), archive)?)

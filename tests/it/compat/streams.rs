@@ -205,14 +205,17 @@ async fn released_streams_resume_from_their_work_directories() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_streams_resume_from_a_released_backup() -> anyhow::Result<()> {
-    let restore = async |test: &TestCluster| {
-        let (cluster, backup) = (&test.cluster, format!("{}/backup", data_path()));
-        fs::remove_dir_all(cluster.master_dir(0))?;
-        let master = format!("1={}", master_address(test)?);
-        let work_dir = cluster.master_dir(0).display().to_string();
-        run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await.map(drop)
-    };
-    on_each_fixture(FIXTURE, restore, assert_running_jobs_resume).await
+    on_each_fixture(FIXTURE, restore_backup, assert_running_jobs_resume).await
+}
+
+/// Replaces the master's work directory by one that is restored from the fixture's backup.
+async fn restore_backup(test: &TestCluster) -> anyhow::Result<()> {
+    let work_dir = test.cluster.master_dir(0).display().to_string();
+    fs::remove_dir_all(&work_dir)?;
+
+    let backup = format!("{}/backup", data_path());
+    let master = format!("1={}", master_address(test)?);
+    run(test, &["raft", "restore", &backup, "--work-dir", &work_dir, "--master", &master]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

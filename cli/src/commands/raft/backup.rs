@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use reqwest::Response;
 use serde::Serialize;
-use tepui_scheduler::offline::{BackupReport, verify_backup};
+use tepui_scheduler::offline::{BackupReport, FileSummary, verify_backup};
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::response::GetRaft;
 
@@ -26,13 +27,13 @@ use crate::output::{self, Table};
   tepui raft backup /backup/tepui-$(date +%F) --masters m1:5050,m2:5050,m3:5050
   tepui raft backup --verify /backup/tepui-2026-11-28 --output json
 
-A backup contains everything submitted to the cluster, including environment variables and driver tokens,
-so the file is readable only by its owner.")]
+A backup contains everything submitted to the cluster, including environment variables, driver tokens,
+uploaded files and the checkpoints that the masters keep, so the file is readable only by its owner.")]
 pub(crate) struct BackupArgs {
     /// Backup file to write, or to check with --verify.
     file: PathBuf,
     /// Check that an existing backup is intact and readable by this build. Contacts no master.
-    #[arg(long, conflicts_with_all = ["force", "from"])]
+    #[arg(long, conflicts_with_all = ["force", "from", "no_files"])]
     verify: bool,
     /// Overwrite the file if it exists.
     #[arg(long)]
@@ -40,6 +41,9 @@ pub(crate) struct BackupArgs {
     /// API address of the master to back up [default: the most up-to-date follower, else the leader].
     #[arg(long, value_name = "HOST:PORT")]
     from: Option<String>,
+    /// Omit uploaded files and checkpoint files. Jobs that need them cannot resume from such a backup.
+    #[arg(long)]
+    no_files: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -72,11 +76,21 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<ExitCode> {
             Some(from) => from,
             None => choose_source(&client, args.client.masters()).await?,
         };
-        let report = take_backup(&client, &from, &args.file, args.force).await?;
+        let response =
+            if args.no_files { client.backup(&from).await } else { client.backup_with_files(&from).await };
+        let response = response.with_context(|| format!("get a backup from {from}"))?;
+        let report = take_backup(response, &from, &args.file, args.force).await?;
         BackupResult { file: args.file, from: Some(from), report }
     };
     output::print(args.client.output, &result, || render(&result))?;
+    print_warnings(&result.report.files);
     Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn print_warnings(files: &FileSummary) {
+    for warning in &files.warnings {
+        output::print_status(&format!("warning: {warning}"));
+    }
 }
 
 /// Returns the follower with the highest applied index, or the leader if no follower responds.
@@ -92,11 +106,16 @@ async fn choose_source(client: &Client, masters: Vec<String>) -> anyhow::Result<
     Ok(best.address)
 }
 
-async fn take_backup(client: &Client, from: &str, file: &Path, force: bool) -> anyhow::Result<BackupReport> {
+async fn take_backup(
+    response: Response,
+    from: &str,
+    file: &Path,
+    force: bool,
+) -> anyhow::Result<BackupReport> {
     let mut name = file.file_name().context("the backup path has no file name")?.to_owned();
     name.push(".partial");
     let partial = file.with_file_name(name);
-    let downloaded = download(client, from, &partial).await;
+    let downloaded = download(response, from, &partial).await;
     let result = match downloaded {
         Ok(report) => finalize(&partial, file, force).map(|()| report),
         Err(error) => Err(error),
@@ -109,8 +128,7 @@ async fn take_backup(client: &Client, from: &str, file: &Path, force: bool) -> a
 }
 
 /// Streams the backup from the master into `partial`, then fsyncs and verifies it.
-async fn download(client: &Client, from: &str, partial: &Path) -> anyhow::Result<BackupReport> {
-    let mut response = client.backup(from).await.with_context(|| format!("get a backup from {from}"))?;
+async fn download(mut response: Response, from: &str, partial: &Path) -> anyhow::Result<BackupReport> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(partial);
     let mut out = BufWriter::new(file.with_context(|| format!("write {}", partial.display()))?);
@@ -156,6 +174,8 @@ fn render(result: &BackupResult) -> String {
         ("frameworks", contents.frameworks.to_string()),
         ("tasks", contents.tasks.to_string()),
         ("drivers", contents.drivers.to_string()),
+        ("checkpoint files", report.files.checkpoint_files.to_string()),
+        ("artifacts", report.files.artifacts.to_string()),
         ("bytes", report.bytes.to_string()),
         ("sha256", report.sha256.clone()),
     ];

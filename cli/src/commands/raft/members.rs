@@ -34,6 +34,9 @@ pub(crate) struct AddArgs {
     /// Node ID of the learner, as shown by `tepui raft status`.
     #[arg(value_name = "NODE_ID")]
     node: u64,
+    /// Do not wait until the learner has all checkpoint files and artifacts. Files can be lost.
+    #[arg(long)]
+    skip_copies: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -43,11 +46,15 @@ pub(crate) struct AddArgs {
 #[command(after_help = "Examples:
   tepui raft remove 2
 The master does not have to be running. If it is, it logs the reason and exits; if it is the leader, it first
-transfers leadership. Its node ID is never reused, and its work directory cannot be used again.")]
+transfers leadership. Its node ID is never reused, and its work directory cannot be used again.
+The command waits up to --timeout until the remaining masters have all checkpoint files and artifacts.")]
 pub(crate) struct RemoveArgs {
     /// Node ID of the master, as shown by `tepui raft status`.
     #[arg(value_name = "NODE_ID")]
     node: u64,
+    /// Do not wait until the remaining masters have all checkpoint files and artifacts. Files can be lost.
+    #[arg(long)]
+    skip_copies: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -133,12 +140,18 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
             );
         }
     }
+    let mut last_reason = String::new();
     loop {
-        let outcome = client.raft_add(args.node).await;
+        let outcome = if args.skip_copies {
+            client.raft_add_without_copies(args.node).await
+        } else {
+            client.raft_add(args.node).await
+        };
         match outcome {
             Ok(()) => break,
             Err(error) if is_retryable(&error) && Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await
+                announce_retry(&error, &mut last_reason);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error).with_context(|| format!("promote master {}", args.node)),
         }
@@ -156,6 +169,7 @@ pub(crate) async fn add(args: AddArgs) -> anyhow::Result<ExitCode> {
 pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
     let client = args.client.client()?;
     let deadline = Instant::now() + args.client.timeout;
+    let mut last_reason = String::new();
     let mut tried = false;
     loop {
         let status = wait_for_leader(&client, &args.client).await?;
@@ -168,13 +182,19 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
             client.raft_transfer(None).await.map(|_| false)
         } else {
             tried = true;
-            client.raft_remove(args.node).await.map(|()| true)
+            let removed = if args.skip_copies {
+                client.raft_remove_without_copies(args.node).await
+            } else {
+                client.raft_remove(args.node).await
+            };
+            removed.map(|()| true)
         };
         match outcome {
             Ok(true) => break,
             Ok(false) => {}
             Err(error) if is_retryable(&error) && Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await
+                announce_retry(&error, &mut last_reason);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error).with_context(|| format!("remove master {}", args.node)),
         }
@@ -254,6 +274,16 @@ async fn wait_for_leader(client: &Client, args: &ClientArgs) -> anyhow::Result<G
             return Err(NoLeader(reason.unwrap_or_else(|| "no master is the leader".to_owned())).into());
         }
         tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Prints what a change is waiting for, unless that is still the same.
+fn announce_retry(error: &OperatorError, last_reason: &mut String) {
+    if let OperatorError::Call(CallError::Unknown(reason)) = error
+        && reason != last_reason
+    {
+        output::print_status(&format!("retrying: {reason}"));
+        last_reason.clone_from(reason);
     }
 }
 

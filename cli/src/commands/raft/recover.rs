@@ -28,7 +28,8 @@ const CONFIRMATION: &str = "recover";
 Use this only after the loss of a majority, and only after stopping every master. Acknowledged writes that
 never reached the survivor are lost. Never start a master of the former cluster again.")]
 pub(crate) struct RecoverArgs {
-    /// Work directories of stopped masters of the same cluster. The most up-to-date one is used.
+    /// Work directories of stopped masters of the same cluster. The most up-to-date one provides the state, and all
+    /// provide checkpoint files and artifacts.
     #[arg(required = true, value_name = "DIR")]
     survivors: Vec<PathBuf>,
     /// Work directory for the new cluster's first master; must be empty or not exist. Without it, the survivors are
@@ -90,7 +91,8 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.yes {
         confirm()?;
     }
-    let cluster = offline::recover(&best.dir, &into, args.master.map(|master| master.peer())).await?;
+    let cluster =
+        offline::recover(&best.dir, args.survivors, &into, args.master.map(|master| master.peer())).await?;
     restore::print_summary(args.output, &cluster)?;
     Ok(ExitCode::SUCCESS)
 }

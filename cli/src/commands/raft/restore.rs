@@ -77,12 +77,15 @@ pub(super) fn print_summary(format: Format, cluster: &BootstrapReport) -> anyhow
             ("agents", cluster.contents.agents.to_string()),
             ("frameworks", cluster.contents.frameworks.to_string()),
             ("tasks", cluster.contents.tasks.to_string()),
+            ("checkpoint files", cluster.files.checkpoint_files.to_string()),
+            ("artifacts", cluster.files.artifacts.to_string()),
         ];
         for (name, value) in rows {
             table.row([name.to_owned(), value]);
         }
         table.render()
     })?;
+    super::backup::print_warnings(&cluster.files);
     let (id, dir) = (cluster.node_id, cluster.dir.display());
     output::print_status(&format!(
         "Start it with: tepui master --node-id {id} --work-dir {dir} …\nNever start a master of the former cluster again, and take a new backup soon."

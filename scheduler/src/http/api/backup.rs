@@ -1,21 +1,27 @@
 //! Backup endpoint, `GET /tepui/v1/backup`: downloads a copy of the replicated state. Any master serves it, without
-//! involving the leader's event loop.
+//! involving the leader's event loop. With `?files=true`, it includes checkpoint files and artifacts.
 //!
 //! The copy is written to disk first and then streamed in chunks at the client's pace, so memory use is bounded
 //! regardless of the size of the state.
 
-use std::io::Read;
+use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use hyper::Method;
+use futures::StreamExt;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::{Method, Uri};
 use tepui_http::HttpError;
-use tepui_raft_store::Backup;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tepui_proto::plain;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 
+use crate::backup::{CapturedBackup, capture};
 use crate::http::App;
 use crate::http::response::error;
 
@@ -23,22 +29,34 @@ use crate::http::response::error;
 pub(crate) const MAX_CONCURRENT: usize = 2;
 /// Size of the chunks that are read and sent.
 const CHUNK_BYTES: usize = 256 << 10;
+/// A download is aborted if the client accepts no chunk for this long.
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 const INDEX_HEADER: HeaderName = HeaderName::from_static("tepui-backup-index");
 
 /// Handles one backup request.
-pub(crate) async fn handle(app: &App, method: &Method) -> Result<Response, HttpError> {
+pub(crate) async fn handle(app: &App, method: &Method, uri: &Uri) -> Result<Response, HttpError> {
     if method != Method::GET {
         return Err(error::method_not_allowed("GET", method));
     }
     let permit = acquire_permit(&app.backup_permits)?;
-    let backup = app.replica.backup().await;
+    let backup = match plain::parameter(uri.query(), "files").as_deref() {
+        None | Some("false") => {
+            app.replica.backup().await.map(CapturedBackup::without_files).map_err(Into::into)
+        }
+        Some("true") => Box::pin(capture(app)).await,
+        Some(_) => return Err(HttpError::bad_request("expecting 'files' to be true or false")),
+    };
     let backup =
         backup.map_err(|error| HttpError::unavailable(format!("failed to create a backup: {error}")))?;
-    let (bytes, index) = (backup.info().bytes, backup.info().last.map_or(0, |last| last.index));
-    let mut response = Response::new(stream_body(&backup, permit));
+
+    let bytes = backup.is_bare().then_some(backup.snapshot.info().bytes);
+    let index = backup.snapshot.info().last.map_or(0, |last| last.index);
+    let mut response = Response::new(stream_body(backup, permit, app.stop.clone()));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
+    if let Some(bytes) = bytes {
+        headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
+    }
     headers.insert(INDEX_HEADER, HeaderValue::from(index));
     Ok(response)
 }
@@ -49,20 +67,37 @@ fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Http
     permits.clone().try_acquire_owned().map_err(|_| busy())
 }
 
-/// Streams the backup. Each chunk is read on a blocking thread once the previous one has been sent.
-fn stream_body(backup: &Backup, permit: OwnedSemaphorePermit) -> Body {
-    let chunks = futures::stream::try_unfold((backup.reader(), permit), |(mut input, permit)| async move {
-        let read = tokio::task::spawn_blocking(move || {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let length = input.read(&mut chunk)?;
-            chunk.truncate(length);
-            Ok::<_, std::io::Error>((chunk, input))
-        });
-        let (chunk, input) = read.await.map_err(std::io::Error::other)??;
-        if chunk.is_empty() {
-            return Ok::<_, std::io::Error>(None);
-        }
-        Ok(Some((Bytes::from(chunk), (input, permit))))
+/// Streams the backup from a blocking thread. An error aborts the response.
+fn stream_body(backup: CapturedBackup, permit: OwnedSemaphorePermit, stop: CancellationToken) -> Body {
+    let (chunks, receiver) = mpsc::channel(1);
+    let writing = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let out = BufWriter::with_capacity(CHUNK_BYTES, BodyWriter { chunks, stop: stop.child_token() });
+        backup.write(out).inspect_err(|error| tracing::warn!(%error, "failed to send a backup"))
     });
-    Body::from_stream(chunks)
+
+    let outcome = futures::stream::once(async { writing.await?.map(|()| Bytes::new()) });
+    Body::from_stream(ReceiverStream::new(receiver).map(io::Result::Ok).chain(outcome))
+}
+
+/// Blocking writer into a response body.
+struct BodyWriter {
+    chunks: mpsc::Sender<Bytes>,
+    /// Cancelled when the master stops, and after a failed write.
+    stop: CancellationToken,
+}
+
+impl Write for BodyWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sending = self.chunks.send_timeout(Bytes::copy_from_slice(bytes), STALL_TIMEOUT);
+        if let Some(Ok(())) = Handle::current().block_on(self.stop.run_until_cancelled(sending)) {
+            return Ok(bytes.len());
+        }
+        self.stop.cancel();
+        Err(io::Error::other("the download stalled or was interrupted"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use hyper::{StatusCode, Uri};
+use hyper::{HeaderMap, StatusCode, Uri};
 use tepui_http::HttpError;
 use tepui_proto::tepui::operator::call::Type;
 use tepui_proto::tepui::operator::response::{self, Type as ResponseType};
 use tepui_proto::tepui::operator::{Call, Response as Message};
 use tepui_raft_store::{HandOverError, Leadership, MembershipError, Peer, RaftStore};
 
+use crate::copy_check::{Obstacle, VoterChange, wait_for_copies};
 use crate::http::App;
 use crate::http::middleware::redirect::{self, NotServing};
 use crate::http::response::error;
@@ -23,6 +24,8 @@ use tepui_proto::MediaType;
 
 /// How long one call waits for a change. A client that wants to wait longer repeats the call.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// With the value `true`, the voters change without waiting for copies of checkpoint files and artifacts.
+const SKIP_COPIES_HEADER: &str = "tepui-skip-copies";
 
 /// Handles a Raft administration call. Returns `None` for other call types.
 pub(crate) async fn handle(
@@ -31,6 +34,7 @@ pub(crate) async fn handle(
     call: &Call,
     media: MediaType,
     uri: &Uri,
+    headers: &HeaderMap,
 ) -> Option<Result<Response, HttpError>> {
     let is_raft_call = matches!(
         kind,
@@ -47,7 +51,33 @@ pub(crate) async fn handle(
     {
         return Some(Ok(not_serving.response(uri)));
     }
+
+    let skips_copies = headers.get(SKIP_COPIES_HEADER).is_some_and(|value| value == "true");
+    if !skips_copies && let Err(error) = ensure_copies(app, store.status().silent, kind, call).await {
+        return Some(Err(error));
+    }
     Some(execute(app, &store, kind, call).await.map(|message| respond::message(media, &message)))
+}
+
+/// Fails unless the voters that a call would leave have the files. `silent` lists the members that Raft cannot reach.
+async fn ensure_copies(app: &App, silent: Vec<u64>, kind: Type, call: &Call) -> Result<(), HttpError> {
+    let change = match kind {
+        Type::RaftAdd => call.raft_add.as_ref().and_then(|add| add.node_id).map(VoterChange::Promote),
+        Type::RaftRemove => {
+            call.raft_remove.as_ref().and_then(|remove| remove.node_id).map(VoterChange::Remove)
+        }
+        _ => None,
+    };
+    let Some(change) = change else { return Ok(()) };
+
+    Box::pin(wait_for_copies(app, change)).await.map_err(|obstacle| match &obstacle {
+        Obstacle::NoMajority(ids) if kind == Type::RaftRemove && ids.iter().all(|id| silent.contains(id)) => {
+            HttpError::new(StatusCode::CONFLICT, obstacle.to_string())
+        }
+        _ => HttpError::unavailable(format!(
+            "{obstacle}. Repeat the command or raise --timeout; --skip-copies accepts the risk of losing these files"
+        )),
+    })
 }
 
 /// Returns where to redirect the call, or `None` on the Raft leader. A leader that is not serving yet may still change

@@ -48,7 +48,7 @@ pub(crate) async fn handle(app: &App, request: Request, caller: &Caller) -> Resu
     if let Some(read) = RegisterRead::from_call(&call)? {
         return read.serve(app, caller, &uri, media, consistent || local).await;
     }
-    if let Some(result) = raft_calls::handle(app, kind, &call, media, &uri).await {
+    if let Some(result) = raft_calls::handle(app, kind, &call, media, &uri, &admitted.parts.headers).await {
         return result;
     }
     let token = admission::header(&admitted.parts.headers, DRIVER_TOKEN_HEADER);
