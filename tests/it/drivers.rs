@@ -1,5 +1,6 @@
 //! Supervised drivers: relaunch after a crash, fencing of stale generations, and consistency of their registers.
 
+mod checkpoint_store;
 mod registers;
 
 use std::path::{Path, PathBuf};

@@ -39,6 +39,8 @@ pub mod protocol;
 pub mod quorum;
 pub mod rate;
 mod retention;
+#[cfg(test)]
+mod tests;
 
 pub use self::format::{Checksum, verify_copy};
 pub use self::ids::{DEAD_LETTERS, DirectoryId, FileId, StoreId};

@@ -91,7 +91,9 @@ impl Caller {
         let Some(name) = self.viewer.driver().filter(|_| !is_in_scope) else { return Ok(caller) };
         let reason = match self.viewer.identity {
             Identity::DriverTask(_) => {
-                format!("this token only allows reading the registers of driver '{name}'")
+                format!(
+                    "this token only allows reading the registers of driver '{name}', and using its checkpoint"
+                )
             }
             _ => format!("the token of driver '{name}' is only for its own framework, registers and lease"),
         };

@@ -4,6 +4,7 @@ mod admission;
 mod authentication;
 mod backup;
 mod batch_api;
+mod checkpoints;
 mod contract;
 mod contract_bytes;
 mod contract_order;
