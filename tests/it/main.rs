@@ -11,6 +11,7 @@ mod benches;
 mod chaos;
 mod cli_reference;
 mod clients;
+mod cluster_checkpoints;
 mod compat;
 mod conformance;
 mod dashboard;

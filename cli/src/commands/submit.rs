@@ -17,8 +17,8 @@ use tepui_streaming::infer::check_input;
 use tepui_streaming::job::{Input, read_job_text};
 use tepui_streaming::local::ensure_no_local_run;
 use tepui_streaming::submit::{
-    apply_defaults, attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable,
-    inherit_default_resources, inherit_memory, inherit_savepoint,
+    apply_defaults, attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec,
+    ensure_resumable, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
 };
 
 use super::secret::SecretFlags;
@@ -55,8 +55,8 @@ pub struct SubmitArgs {
     /// Take a savepoint of the existing job in this directory before replacing it. Requires --replace.
     #[arg(long, requires = "replace", value_name = "DIR")]
     savepoint: Option<PathBuf>,
-    /// Start the job from the savepoint in this directory, which every agent must be able to access. Only for a job
-    /// that has no committed position yet.
+    /// Upload the savepoint in this directory and start the job from it. The job must be new, or be moving its
+    /// checkpoint after `tepui stream stop --savepoint`.
     #[arg(long, requires = "job", conflicts_with = "replace", value_name = "DIR")]
     from: Option<PathBuf>,
     /// Driver name, for a command [default: the program's name].
@@ -157,24 +157,32 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
     let mut executor = None;
     let mut spec = match &args.job {
         Some(path) => {
-            let job = read_job(path)?.with_identity(args.user.as_deref(), &args.secrets.secret)?;
+            let job = read_job(path)?;
+            let local_run = ensure_no_local_run(&job);
+            let job = job.with_identity(args.user.as_deref(), &args.secrets.secret)?;
             let mut spec = driver_spec(&job)?;
             if let Some(dir) = &args.from {
                 // `--check` contacts no cluster.
-                if !args.check {
-                    ensure_not_started(&args.client.client()?, &job.name).await?;
+                if args.check {
+                    check_savepoint(&job, dir)?;
+                } else if let Some(warning) =
+                    Box::pin(attach_savepoint(&args.client.client()?, &mut spec, &job, dir)).await?
+                {
+                    output::print_status(&format!("warning: {warning}"));
                 }
-                begin_from(&mut spec, &job, dir)?;
             }
             if args.check {
                 output::print_status(&check_input(&job)?.to_string());
-                if let Err(error) = ensure_no_local_run(&job) {
+                for warning in list_sharing_warnings(&job, &local_files) {
+                    output::print_status(&format!("warning: {warning}"));
+                }
+                if let Err(error) = local_run {
                     output::print_status(&format!("warning: {error}"));
                 }
                 output::print_status(&format!("{} is a valid job, {}", job.name, job.guarantee()));
                 return Ok(ExitCode::SUCCESS);
             }
-            ensure_no_local_run(&job)?;
+            local_run?;
             if let Input::Received(receiver) = &job.source.input
                 && let Some(warning) = receiver.access_warning()
                 && args.client.config()?.is_tls()
@@ -199,6 +207,9 @@ pub async fn run(args: SubmitArgs) -> anyhow::Result<ExitCode> {
             inherit_default_resources(&client, &mut spec).await?;
         }
         inherit_memory(&client, &mut spec).await?;
+        for warning in Box::pin(check_storage(&client, &spec)).await? {
+            output::print_status(&format!("warning: {warning}"));
+        }
         let register =
             client.state_get(spec.name(), REGISTER_KEY).await.context("look up the job's position")?;
         if serde_json::from_slice::<StreamStatus>(register.value()).is_ok_and(|status| status.finished) {

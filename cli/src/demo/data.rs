@@ -38,7 +38,7 @@ pub fn write_files(dir: &Path) -> anyhow::Result<DemoFiles> {
         let path = files.input.join(format!("{day}.csv"));
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
     }
-    fs::write(&files.job, job(&files, dir)?).with_context(|| format!("write {}", files.job.display()))?;
+    fs::write(&files.job, job(&files)?).with_context(|| format!("write {}", files.job.display()))?;
     Ok(files)
 }
 
@@ -70,13 +70,11 @@ fn split_by_day(month: &str) -> anyhow::Result<BTreeMap<String, String>> {
 }
 
 /// Returns the example job with its directories replaced by the demo's.
-fn job(files: &DemoFiles, dir: &Path) -> anyhow::Result<String> {
+fn job(files: &DemoFiles) -> anyhow::Result<String> {
     let mut job: toml::Table = JOB.parse().context("parse the embedded job")?;
-    for (section, key, value) in [
-        ("source", "path", files.input.as_path()),
-        ("sink", "path", files.output.as_path()),
-        ("checkpoint", "path", &dir.join("checkpoint")),
-    ] {
+    for (section, key, value) in
+        [("source", "path", files.input.as_path()), ("sink", "path", files.output.as_path())]
+    {
         let table = job
             .get_mut(section)
             .and_then(toml::Value::as_table_mut)

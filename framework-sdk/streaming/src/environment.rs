@@ -7,16 +7,21 @@ use std::path::PathBuf;
 use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use tepui_sdk::environment::{CA_CERT, REGISTER_TOKEN};
+use tepui_sdk::environment::{CA_CERT, DriverEnvironment, MASTERS, REGISTER_TOKEN, parse_masters};
+use tepui_sdk::operator::Client;
 use tepui_sdk::v1;
 use tracing::warn;
 
 use crate::job::Job;
+use crate::savepoint::SavepointUpload;
+use crate::storage::cluster::ClusterAccess;
 
 /// Base64 of the job's TOML.
 pub(crate) const JOB: &str = "TEPUI_JOB";
 /// Directory of the savepoint that the job starts from.
 pub(crate) const SAVEPOINT: &str = "TEPUI_SAVEPOINT";
+/// SHA-256 of that savepoint's manifest, if the savepoint was uploaded to the masters.
+pub(crate) const SAVEPOINT_UPLOAD: &str = "TEPUI_SAVEPOINT_UPLOAD";
 /// If set, the driver only publishes committed output and runs no batch.
 pub(crate) const PUBLISH_ONLY: &str = "TEPUI_RESTS";
 /// Set by a driver that requires TLS from its executors. An executor's own CA says nothing about its driver, which may
@@ -50,6 +55,8 @@ pub(crate) fn executor_uses_tls() -> bool {
 pub(crate) struct DriverOptions {
     /// The savepoint to start from, unless the job has already started.
     pub(crate) savepoint: Option<PathBuf>,
+    /// The source of the savepoint's files that this host lacks.
+    pub(crate) savepoint_upload: Option<SavepointUpload>,
     /// Publish-only mode: publish committed output, then exit.
     pub(crate) publish_only: bool,
     /// A note about this driver, for the job's status.
@@ -60,7 +67,9 @@ pub(crate) struct DriverOptions {
 
 /// Reads this driver's start options.
 pub(crate) fn driver_options() -> DriverOptions {
+    let upload = std::env::var(SAVEPOINT_UPLOAD).ok().zip(DriverEnvironment::from_env().ok());
     DriverOptions {
+        savepoint_upload: upload.map(|(manifest_sha256, driver)| SavepointUpload { manifest_sha256, driver }),
         savepoint: std::env::var_os(SAVEPOINT).map(PathBuf::from),
         publish_only: std::env::var_os(PUBLISH_ONLY).is_some(),
         ..DriverOptions::default()
@@ -74,11 +83,22 @@ pub(crate) fn encode(job: &Job) -> String {
 /// Reads this process's job from the environment.
 pub(crate) fn job() -> anyhow::Result<Job> {
     let text = std::env::var(JOB).with_context(|| format!("environment variable {JOB} is not set"))?;
-    let job = decode(&text)?;
-    if job.artifacts.is_empty() {
-        return Ok(job);
+    let mut job = decode(&text)?;
+    if !job.artifacts.is_empty() {
+        job = job.with_sandbox(&std::env::current_dir().context("locate the sandbox")?)?;
     }
-    Ok(job.with_sandbox(&std::env::current_dir().context("locate the sandbox")?)?)
+
+    if let Some(cluster) = job.checkpoint.cluster() {
+        let masters =
+            std::env::var(MASTERS).with_context(|| format!("environment variable {MASTERS} is not set"))?;
+        let client = Client::new(parse_masters(&masters)).context("create the master client")?;
+        let access = match DriverEnvironment::from_env() {
+            Ok(environment) => ClusterAccess::Driver(environment),
+            Err(_) => ClusterAccess::Executor { register_token: std::env::var(REGISTER_TOKEN).ok() },
+        };
+        cluster.connect(client, &job.name, access);
+    }
+    Ok(job)
 }
 
 /// Decodes a job written by [`encode`].

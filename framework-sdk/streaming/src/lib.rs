@@ -15,6 +15,7 @@
 //! parquet/    Parquet, for source and sink          storage/    files in the cluster, a directory or a bucket
 //!
 //! submit.rs, environment.rs   job → driver specification; the environment of drivers and executors
+//! checkpoint.rs               an operator's access to dead letters and stored files
 //! stall.rs                    reports why a stream is stalled
 //! value.rs, time.rs           column types and values; timestamps
 //! kafka.rs                    connections, for source and sink
@@ -23,6 +24,7 @@
 //! ```
 
 mod batch;
+pub mod checkpoint;
 pub mod driver;
 mod environment;
 pub mod executor;

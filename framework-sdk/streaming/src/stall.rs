@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ pub(crate) enum StallReason {
     Receivers,
     Checkpoint,
     Bucket,
+    Cluster,
     Sink,
 }
 
@@ -39,6 +41,7 @@ impl StallReason {
             Self::Receivers => "its receivers",
             Self::Checkpoint => "its state",
             Self::Bucket => "its bucket",
+            Self::Cluster => "its checkpoint",
             Self::Sink => "its sink",
         }
     }
@@ -51,7 +54,10 @@ struct Stall {
 
 /// The current waits of one driver.
 #[derive(Clone, Default)]
-pub(crate) struct StallTracker(Arc<Mutex<BTreeMap<StallReason, Stall>>>);
+pub(crate) struct StallTracker {
+    stalls: Arc<Mutex<BTreeMap<StallReason, Stall>>>,
+    published_batch: Arc<AtomicU64>,
+}
 
 impl StallTracker {
     /// Starts a wait, unless one is in progress. Call it before a request, because a hanging request reports no error.
@@ -68,6 +74,11 @@ impl StallTracker {
         }
     }
 
+    /// Records that a batch is published. A savepoint needs proof of that, and a stalled job has no next commit.
+    pub(crate) fn set_published(&self, batch: u64) {
+        self.published_batch.store(batch, Ordering::Relaxed);
+    }
+
     /// Keeps the register up to date. Readers trust it only for the running generation, so a dead driver needs no
     /// cleanup.
     pub(crate) async fn run_reporter(&self, store: &impl RegisterStore, generation: u64) -> Infallible {
@@ -77,7 +88,9 @@ impl StallTracker {
             sleep(CHECK_INTERVAL).await;
             let text = self.describe();
             if reported.as_ref() != Some(&text) {
-                let document = json!({ "format": 1, "generation": generation, "for": text });
+                let published = self.published_batch.load(Ordering::Relaxed);
+                let document =
+                    json!({ "format": 1, "generation": generation, "for": text, "published": published });
                 let written = store.note(WAITING_KEY, document.to_string().into_bytes()).await;
                 reported = written
                     .inspect_err(|error| debug!(%error, "failed to report a stall; will retry"))
@@ -99,7 +112,7 @@ impl StallTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<StallReason, Stall>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

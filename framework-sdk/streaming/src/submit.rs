@@ -3,6 +3,7 @@
 
 mod defaults;
 mod files;
+mod storage;
 
 use std::path::Path;
 
@@ -14,6 +15,7 @@ use tepui_sdk::tepui::operator::{DriverSpec, Supervise, supervise};
 pub use self::defaults::{SubmitterDefaults, apply_defaults, find_defaults};
 pub use self::files::attach_files;
 pub(crate) use self::files::{find_previous, upload_program};
+pub use self::storage::{attach_savepoint, check_savepoint, check_storage, list_sharing_warnings};
 use crate::driver::{EXIT_DATA, memory, scalars};
 use crate::environment;
 use crate::job::{Job, JobError, edit};
@@ -116,6 +118,14 @@ pub async fn inherit_savepoint(client: &Client, spec: &mut DriverSpec) -> anyhow
         return Ok(None);
     }
     environment::set(spec.command.get_or_insert_default(), environment::SAVEPOINT, dir.to_owned());
+    if let Some(sha256) = before.and_then(|command| environment::get(command, environment::SAVEPOINT_UPLOAD))
+    {
+        environment::set(
+            spec.command.get_or_insert_default(),
+            environment::SAVEPOINT_UPLOAD,
+            sha256.to_owned(),
+        );
+    }
     Ok(Some(dir.to_owned()))
 }
 

@@ -1,9 +1,11 @@
 //! `tepui stream`: subcommands that create, run, inspect and manage streaming jobs. `process.rs` has the entry points
 //! of a job's driver and executors.
 
+mod dead_letters;
 mod init;
 mod plan;
 pub(crate) mod process;
+mod purge;
 mod run;
 mod run_view;
 pub(crate) mod savepoint;
@@ -37,6 +39,10 @@ enum StreamCommand {
     Scale(scale::ScaleArgs),
     /// Stop a job after all its committed output has been published to the sink.
     Stop(stop::StopArgs),
+    /// Print the bad and late records that a job has set aside.
+    DeadLetters(dead_letters::DeadLettersArgs),
+    /// Delete the checkpoint that the masters keep for a stopped job.
+    Purge(purge::PurgeArgs),
 }
 
 /// Runs a subcommand.
@@ -52,5 +58,7 @@ pub async fn run(args: StreamArgs) -> anyhow::Result<ExitCode> {
         StreamCommand::Savepoint(args) => savepoint::run(args).await,
         StreamCommand::Scale(args) => scale::run(args).await,
         StreamCommand::Stop(args) => stop::run(args).await,
+        StreamCommand::DeadLetters(args) => Box::pin(dead_letters::run(args)).await,
+        StreamCommand::Purge(args) => Box::pin(purge::run(args)).await,
     }
 }

@@ -64,7 +64,7 @@ struct RunReport<'a> {
 }
 
 pub(super) async fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let job = read_job(&args.job)?;
+    let job = read_job(&args.job)?.for_local_run();
     let name = &job.name;
     if (args.fresh || args.clean) && LocalRun::delete(&job)? {
         print_status(&format!("deleted the previous run of {name}"));

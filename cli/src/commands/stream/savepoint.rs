@@ -9,7 +9,6 @@ use anyhow::Context;
 use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::Driver;
 use tepui_streaming::Job;
-use tepui_streaming::register::{REGISTER_KEY, StoreError};
 use tepui_streaming::{savepoint, submit};
 
 use crate::args::ClientArgs;
@@ -22,10 +21,10 @@ pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Flags of `tepui stream savepoint`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
-  tepui stream savepoint clicks /shared/savepoints/monday
-  tepui submit copy.toml --from /shared/savepoints/monday     start another job from it
+  tepui stream savepoint clicks savepoints/monday
+  tepui submit copy.toml --from savepoints/monday     start another job from it
 
-Run this on a host that can access the job's `checkpoint.path`.")]
+If the job has a `checkpoint.path`, this host must be able to read it.")]
 pub(super) struct SavepointArgs {
     /// Job name. The job keeps running.
     name: String,
@@ -48,12 +47,8 @@ pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Res
     let (driver, job) = find_job(client, name).await?;
     // A terminated driver publishes no more output, so there is nothing to wait for.
     let timeout = if drivers::is_terminal(&driver) { Duration::ZERO } else { PUBLISH_TIMEOUT };
-    let read = async || {
-        let found = client.state_get(name, REGISTER_KEY).await;
-        found.map(|found| found.value().to_vec()).map_err(|error| StoreError(error.to_string()))
-    };
     let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
-    let taken = savepoint::take(&job, &dir, timeout, read)
+    let taken = Box::pin(savepoint::take_from_masters(client, &job, &dir, timeout))
         .await
         .with_context(|| format!("take a savepoint of {name}"))?;
     let (batch, records) = (taken.committed.batch, taken.totals.records);

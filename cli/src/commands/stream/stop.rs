@@ -21,13 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:
   tepui stream stop clicks
-  tepui stream stop clicks --savepoint /shared/savepoints/last
+  tepui stream stop clicks --savepoint savepoints/last
 
 `tepui submit` with the same job name resumes the job.")]
 pub(super) struct StopArgs {
     /// Job name.
     name: String,
-    /// After stopping, take a savepoint in this new directory, from which a job with another name can start.
+    /// After stopping, take a savepoint in this new directory, from which another job can start, or this one with
+    /// another checkpoint.
     #[arg(long, value_name = "DIR")]
     savepoint: Option<PathBuf>,
     #[command(flatten)]

@@ -3,6 +3,7 @@
 //! A slot commits nothing, so running it twice only leaves a second set of staged files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 
 use tepui_proto::stream_status::RecordSample;
 
@@ -18,6 +19,7 @@ use crate::sink::{EncodedRows, rejection_reason};
 use crate::source::decode::{DecodeError, Row};
 use crate::source::{RangeReader, RawRecords, SourceError};
 use crate::state::{self, RowBuffer, StateError};
+use crate::storage::shared_dirs::{self, SharedDir};
 use crate::storage::{Disk, StorageLocation, names};
 use crate::value::Value;
 
@@ -93,7 +95,8 @@ impl SlotRunner {
             let range = &*task.locate(range);
             let (mut at, mut records) = (range.start, 0);
             while at < range.end {
-                let piece = self.reader.read(range, head, &mut at).map_err(source_failure)?;
+                let piece =
+                    self.reader.read(range, head, &mut at).map_err(|error| read_failure(&self.job, error))?;
                 records += match &piece {
                     RawRecords::Lines(content) => self.process_lines(range, content, task, &mut progress)?,
                     RawRecords::Messages(messages) => {
@@ -327,6 +330,16 @@ pub(super) fn decode_error(error: Box<DecodeError>) -> Box<RecordError> {
 
 pub(super) fn source_failure(error: SourceError) -> SlotFailure {
     SlotFailure { transient: error.is_transient(), message: error.to_string() }
+}
+
+/// The driver has seen every planned file, so one that is missing here may be on the driver's host only.
+fn read_failure(job: &Job, error: SourceError) -> SlotFailure {
+    let is_missing = matches!(&error, SourceError::Io { source, .. } if source.kind() == ErrorKind::NotFound);
+    let mut failure = source_failure(error);
+    if is_missing && shared_dirs::list_shared(job).contains(&SharedDir::Source) {
+        failure.message += &format!("; all agents must share {}", SharedDir::Source.describe(job));
+    }
+    failure
 }
 
 fn state_failure(error: StateError) -> SlotFailure {

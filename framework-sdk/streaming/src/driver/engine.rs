@@ -13,6 +13,7 @@ mod early_merge;
 mod notes;
 mod planning;
 mod storage;
+mod sweep;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -39,7 +40,7 @@ use crate::sink::files::FileSink;
 use crate::source::{Range, Scan, SourceError, SplitEnumerator};
 use crate::stall::{StallReason, StallTracker};
 use crate::state::{ShardedState, StateError};
-use crate::storage::{Disk, shared_dirs};
+use crate::storage::{Disk, FileRef, shared_dirs};
 
 /// Maximum length in characters of an error or warning stored in the register.
 const MAX_ERROR_CHARS: usize = 1000;
@@ -95,7 +96,7 @@ pub(crate) struct Engine<S, X, P> {
     extension: RegisterExtension,
     version: u64,
     /// Files that the register's last encoding refers to.
-    spilled: Vec<String>,
+    spilled: Vec<FileRef>,
     history: BatchHistory,
     details: DetailsWriter,
     pacer: Pacer,
@@ -284,6 +285,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         batch::validate_results(&plan, &results)?;
         let mut extension = self.extension.clone();
         extension.files = extension.planned_files.take();
+        extension.paths = shared_dirs::list_paths(&self.setup.job);
         let absent = results.iter().map(|result| &result.absent_columns).chain([&extension.absent_columns]);
         extension.absent_columns = absent.flatten().cloned().reduce(|left, right| &left & &right);
         // They are written only after the commit.
@@ -408,7 +410,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if let Publisher::Kafka(sink) = &mut self.publisher {
             sink.legacy = self.extension.legacy;
         }
-        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await
+        self.publisher.publish(&self.register, &self.setup.store, &self.setup.probe, &self.stalls).await?;
+        self.stalls.set_published(self.register.committed.batch);
+        Ok(())
     }
 }
 

@@ -38,7 +38,8 @@ pub enum EngineError {
     )]
     Used(PathBuf),
     #[error(
-        "{0}; `checkpoint.path` must be the same directory on every agent and contain all of the job's files"
+        "{0}; `checkpoint.path` must be the same directory on every agent and contain all of the job's files, \
+         or be left out if the job has always had its checkpoint in the cluster and was not purged"
     )]
     NoState(FileFault),
     #[error(transparent)]

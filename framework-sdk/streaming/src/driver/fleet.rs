@@ -198,6 +198,13 @@ impl Fleet {
         self.unshared_agents.get(agent).is_none_or(|(_, at_ms)| now_ms.saturating_sub(*at_ms) >= EXCLUSION_MS)
     }
 
+    /// Returns whether a new job has tried another agent than its driver's, but none has found the directories yet.
+    pub(super) fn awaits_sharing(&self) -> bool {
+        let has_tried = !self.unshared_agents.is_empty()
+            || self.tasks.values().any(|executor| executor.agent != self.driver_agent);
+        self.driver_agent.is_some() && !self.sharing_confirmed && has_tried
+    }
+
     /// Returns whether no executor can work outside the driver's agent: every one launched elsewhere missed a shared
     /// directory, and no other agent has taken one since.
     pub(super) fn has_no_usable_agent(&self, now_ms: u64) -> bool {
@@ -314,6 +321,19 @@ mod tests {
 
     fn names(targets: Vec<KillTarget>) -> Vec<String> {
         targets.into_iter().map(|(task, _)| task).collect()
+    }
+
+    #[test]
+    fn a_new_job_waits_until_another_agent_has_found_its_directories() {
+        let mut fleet = Fleet::new("job", 1, 2).with_driver_agent(Some("a1".into()));
+        let near = fleet.launch(0, Some("a1".into()));
+        assert!(!fleet.awaits_sharing(), "there may be no other agent");
+
+        let far = fleet.launch(0, Some("a2".into()));
+        connect(&mut fleet, 10, &[&near]);
+        assert!(fleet.awaits_sharing());
+        connect(&mut fleet, 20, &[&near, &far]);
+        assert!(!fleet.awaits_sharing());
     }
 
     #[test]

@@ -260,11 +260,34 @@ impl FrameworkScheduler {
         } else {
             String::new()
         };
+        let remedy = self.fleet.unshared_agents().next().map_or("", |(_, dir)| dir.remedy());
         let text = format!(
-            "executors did not find the driver's directories, which all agents must share: {}{more}",
+            "executors did not find the driver's directories, which all agents must share: {}{more}; {remedy}",
             named.join(", ")
         );
         if self.fleet.has_no_usable_agent(now_ms) { Err(SlotFailure::fatal(text)) } else { Ok(Some(text)) }
+    }
+
+    /// Says why a new job does not run its first batch yet. Until then, its paths can still be changed freely.
+    fn describe_hold(&self, now_ms: u64) -> Option<String> {
+        if !self.fleet.awaits_sharing() {
+            return None;
+        }
+        if self.fleet.unshared_agents().len() > 0 {
+            return self.pool_health(now_ms).unwrap_or_else(|failure| Some(failure.message));
+        }
+        let dirs: Vec<_> =
+            shared_dirs::list_shared(&self.job).iter().map(|dir| dir.describe(&self.job)).collect();
+        (!dirs.is_empty())
+            .then(|| format!("no other agent has confirmed yet that it shares {}", dirs.join(" and ")))
+    }
+
+    /// Agents that lack a directory get no executor, which must not be reported as a lack of resources.
+    fn describe_missing_receivers(&self, now_ms: u64) -> Option<String> {
+        match self.pool_health(now_ms) {
+            Ok(warning) => self.describe_hold(now_ms).or(warning).or_else(|| self.shortage()),
+            Err(failure) => Some(failure.message),
+        }
     }
 
     /// Describes the executor shortage, if no offer has fit the missing executors for a while.
@@ -287,10 +310,14 @@ impl FrameworkScheduler {
         }
         self.update_fleet(now_ms);
         self.connected.set_health(self.pool_health(now_ms));
+        self.connected.hold.send_replace(self.describe_hold(now_ms));
         if let Input::Received(receiver) = &self.job.source.input {
             // With too few receivers, senders are rejected, so no batch exists that would report the stall.
             let too_few = (self.connected.executors().len() as u64) < receiver.copies;
-            self.stalls.set(StallReason::Receivers, self.shortage().filter(|_| too_few).as_deref());
+            self.stalls.set(
+                StallReason::Receivers,
+                self.describe_missing_receivers(now_ms).filter(|_| too_few).as_deref(),
+            );
         }
         for (task, agent) in self.fleet.take_surplus(now_ms) {
             info!(task, "killing executor that is surplus or did not connect");

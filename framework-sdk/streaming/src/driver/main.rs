@@ -1,6 +1,7 @@
 //! Entry point of the driver process. Runs the engine, the executor listener, the framework scheduler and the lease
 //! concurrently until one of them ends.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 
@@ -8,8 +9,9 @@ use anyhow::Context;
 use futures::future::BoxFuture;
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost};
-use tepui_sdk::scheduler;
+use tepui_sdk::operator::Client;
 use tepui_sdk::state::RegisterClient;
+use tepui_sdk::{checkpoints, scheduler};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -17,6 +19,7 @@ use tracing::{error, info, warn};
 use super::engine::{Engine, EngineSetup};
 use super::error::EngineError;
 use super::framework::{self, FrameworkError, FrameworkScheduler};
+use super::host_check;
 use super::masters_register::MastersRegister;
 use super::memory::{self, MemoryDecision};
 use super::pool::{self, Admission, ConnectedExecutors, Listener, PoolSlots};
@@ -25,8 +28,10 @@ use crate::fail_point::FailPoint;
 use crate::job::Job;
 use crate::program::Program;
 use crate::receiver::run_registrar;
+use crate::register::RegisterStore;
 use crate::stall::StallTracker;
 use crate::storage::Disk;
+use crate::storage::cluster::{ClusterAccess, ClusterStorage, OUTPUT_DIR, RetentionRule, STATE_DIR};
 use crate::wire::auth::JobKey;
 
 /// The job has finished: the masters do not launch the driver again.
@@ -93,6 +98,7 @@ pub(super) async fn run(
     options: DriverOptions,
 ) -> anyhow::Result<u8> {
     let probe = FailPoint::from_env(environment.generation)?;
+    let may_have_moved = options.savepoint.is_some() && !job.checkpoint.is_in_cluster();
     let publish_only = options.publish_only;
     let (listener, address) = listen().await?;
     let (pool_events, inbox) = pool::event_channel();
@@ -105,12 +111,23 @@ pub(super) async fn run(
         probe,
         disk: Disk::DURABLE,
         generation: environment.generation,
-        address: Some(address),
+        address: Some(address.clone()),
         options,
     });
     let stalls = engine.stalls();
     let lease = Lease::from_environment(environment)?.fenced(connected.suspicion_timeout.clone());
     let mut lease = pin!(keep_lease_and_report(lease, &stalls, store()?, environment.generation, probe));
+
+    let register = store()?;
+    let missing_dir = tokio::select! {
+        missing_dir = host_check::check(job, &address, &register) => missing_dir?,
+        code = &mut lease => return Ok(code),
+    };
+    if let Some(reason) = missing_dir {
+        error!("{reason}");
+        return Ok(EXIT_FAILED);
+    }
+
     let checkpoint = job.checkpoint.location();
     checkpoint.retry_forever(stalls.clone());
     let key = tokio::select! {
@@ -142,6 +159,13 @@ pub(super) async fn run(
         }
         Err(error) => return Ok(exit_code(Err(error))),
     }
+    if may_have_moved {
+        tokio::select! {
+            released = release_former_store(environment, &register, engine.register().committed.batch) => released?,
+            code = &mut lease => return Ok(code),
+        }
+    }
+
     let (subscription, handle, events) =
         scheduler::Driver::builder(framework::framework_info(job, environment))
             .masters(environment.masters.clone())
@@ -160,6 +184,23 @@ pub(super) async fn run(
         code = run_with_executors(&mut engine, listener, scheduling, lease, &finished, probe) => Ok(code),
         Err(error) = registrar => Err(error),
     }
+}
+
+/// Lets the masters delete the state and output of a job whose checkpoint has moved out of the cluster.
+async fn release_former_store(
+    environment: &DriverEnvironment,
+    register: &MastersRegister,
+    batch: u64,
+) -> anyhow::Result<()> {
+    // After an error, the next generation tries again.
+    if register.read_note(checkpoints::REGISTER_KEY).await.is_ok_and(|record| !record.is_empty()) {
+        let former = ClusterStorage::default();
+        let client = Client::new(environment.masters.clone())?;
+        former.connect(client, &environment.name, ClusterAccess::Driver(environment.clone()));
+        let release = |dir| RetentionRule::new(dir, batch, environment.generation, BTreeSet::new());
+        former.retain_later(vec![release(STATE_DIR), release(OUTPUT_DIR)]);
+    }
+    Ok(())
 }
 
 /// Binds the port for executors, and returns it with its address.

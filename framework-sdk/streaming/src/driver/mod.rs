@@ -21,6 +21,7 @@ mod error;
 mod fleet;
 mod framework;
 mod history;
+mod host_check;
 mod main;
 mod masters_register;
 pub(crate) mod memory;

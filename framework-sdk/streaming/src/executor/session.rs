@@ -191,8 +191,13 @@ impl Worker {
 
             match message {
                 ToExecutor::Ping => {
+                    let response =
+                        match self.job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()) {
+                            Some(delay) => FromExecutor::Waiting { delay },
+                            None => FromExecutor::Pong,
+                        };
                     // If the queue is full, its messages serve as heartbeats.
-                    let _ = responses.try_send(FromExecutor::Pong);
+                    let _ = responses.try_send(response);
                 }
                 ToExecutor::Run { task } if task.generation == generation => {
                     debug!(batch = task.batch, slot = task.slot, "slot started");

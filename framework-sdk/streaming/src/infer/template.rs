@@ -31,7 +31,7 @@ name = "{name}"
 kind = "files"
 path = {path}
 {keys}finite = true  # false keeps watching for new files and new lines
-on_bad_record = "fail"  # or "skip", or "dead_letter" to keep them in the checkpoint directory
+on_bad_record = "fail"  # or "skip", or "dead_letter" to set them aside
 
 # The types are inferred from {records} records. There are text, int, decimal, float, bool and time.
 {columns}
@@ -40,9 +40,6 @@ on_bad_record = "fail"  # or "skip", or "dead_letter" to keep them in the checkp
 kind = "files"
 path = "output/{name}"
 format = "csv"  # or "tsv", "jsonl", "parquet"
-
-[checkpoint]
-path = "checkpoint/{name}"
 "#
     )
 }

@@ -89,7 +89,11 @@ impl Job {
             }
         }
         add("sink", describe_sink(&self.sink));
-        add("state", self.checkpoint.path.display().to_string());
+        if self.checkpoint.is_in_cluster() {
+            add("state", "in the cluster, on a majority of the masters".to_owned());
+        } else {
+            add("state", self.checkpoint.path.display().to_string());
+        }
         let interval = format_duration(self.batch.interval.as_millis());
         let grows = !self.has_max_records() && crate::batch::pacing::can_grow(self);
         let backlog = match (self.has_batch_interval(), grows) {

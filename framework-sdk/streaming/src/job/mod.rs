@@ -46,6 +46,7 @@ pub(crate) use parse::validate::{MAX_BATCH_RECORDS, MAX_COLUMNS};
 pub(crate) use spec::artifact::JobArtifact;
 pub use spec::bucket::BucketAccess;
 pub use spec::call::Call;
+pub(crate) use spec::checkpoint::CLUSTER_SCHEME;
 pub use spec::checkpoint::Checkpoint;
 pub use spec::directory::{Compression, Dialect, Directory, FileFormat, LinePattern};
 pub use spec::generator::Generator;

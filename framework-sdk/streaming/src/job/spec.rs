@@ -97,7 +97,8 @@ impl Job {
             .map(|(key, path)| (key, toml::Value::String(base.join(path).display().to_string())))
             .collect();
         let changes: Vec<_> = changes.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
-        let job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        let mut job = Self::from_toml_str(&edit(&self.text, &changes)?)?;
+        job.checkpoint.local_dir = base.join(&self.checkpoint.local_dir);
         Ok(Self { functions: self.functions.clone(), ..job })
     }
 

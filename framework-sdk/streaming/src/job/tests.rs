@@ -367,9 +367,7 @@ fn kafka_settings_are_validated_and_their_paths_resolved() {
 #[test]
 fn all_problems_are_reported_together() {
     let found = problems("");
-    for key in
-        ["name", "source.kind", "source.path", "source.columns", "sink.kind", "sink.path", "checkpoint.path"]
-    {
+    for key in ["name", "source.kind", "source.path", "source.columns", "sink.kind", "sink.path"] {
         assert!(
             found.iter().any(|problem| problem.starts_with(&format!("{key}: missing"))),
             "{key}: {found:?}"
@@ -447,7 +445,6 @@ fn s3_checkpoints_are_validated_and_not_resolved_as_paths() {
         (VALID_JOB, "checkpoint.endpoint", "host:9000"),
         (VALID_JOB, "checkpoint.endpoint", "https://user:secret@host"),
         (VALID_JOB, "checkpoint.region", "far away"),
-        (include_str!("../../../../examples/events.toml"), "checkpoint.path", "s3://b"),
     ] {
         let found = problems(&with(job, key, value));
         assert!(matches!(&found[..], [problem] if problem.starts_with(key)), "{value}: {found:?}");

@@ -52,6 +52,7 @@ impl LocalRun {
     /// # Errors
     /// If the job needs a cluster, its directories are in use, or it cannot resume.
     pub fn open(job: &Job, max_preview_rows: usize) -> Result<Self, LocalRunError> {
+        let job = &job.for_local_run();
         let dir = lock_dir(job)?;
         // These sinks store the ID of the run before its first commit.
         let is_known_to_sink = matches!(job.sink.target, SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
@@ -86,6 +87,7 @@ impl LocalRun {
     /// # Errors
     /// If the job is running, or a file cannot be removed.
     pub fn delete(job: &Job) -> Result<bool, LocalRunError> {
+        let job = &job.for_local_run();
         lock_dir(job)?.delete_run(job)
     }
 

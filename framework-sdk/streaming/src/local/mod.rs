@@ -65,6 +65,7 @@ const JOB: &str = r#"
 /// # Errors
 /// Any error that stops the engine, or if the job calls functions that its program lacks.
 pub async fn run(job: &Job) -> Result<Register, EngineError> {
+    let job = &job.for_local_run();
     run_standalone(job, LocalSlots::new(job, Disk::DURABLE, NoProbe)).await
 }
 
@@ -73,6 +74,7 @@ pub async fn run(job: &Job) -> Result<Register, EngineError> {
 /// # Errors
 /// As for `run`, and if a slot's output, state or counts differ between the two runs.
 pub async fn check(job: &Job) -> Result<Register, EngineError> {
+    let job = &job.for_local_run();
     let slots = || LocalSlots::new(job, Disk::DURABLE, NoProbe);
     run_standalone(job, DeterminismCheck(slots(), slots())).await
 }
@@ -109,6 +111,7 @@ pub(crate) async fn run_with_options<P: Probe + Clone>(
     disk: Disk,
     options: DriverOptions,
 ) -> Result<Register, EngineError> {
+    let job = &job.for_local_run();
     let slots = LocalSlots::new(job, disk, probe.clone());
     Box::pin(run_engine(job, register, generation, slots, probe, disk, options)).await
 }

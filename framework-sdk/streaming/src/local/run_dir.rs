@@ -18,7 +18,7 @@ use tepui_proto::stream_status::CommitStatus;
 
 use super::error::LocalRunError;
 use crate::driver::EngineError;
-use crate::job::Job;
+use crate::job::{Job, SinkTarget};
 use crate::sink::files::FileSink;
 use crate::storage::{Disk, FileFault, StorageLocation, names, remove_if_present, shared_dirs};
 
@@ -33,6 +33,14 @@ const ID_FILE: &str = "run-id";
 /// # Errors
 /// If it does.
 pub fn ensure_no_local_run(job: &Job) -> Result<(), LocalRunError> {
+    // Without a common checkpoint, only a sink that remembers its batches can be in conflict.
+    let remembers =
+        matches!(job.sink.target, SinkTarget::Files | SinkTarget::Postgres(_) | SinkTarget::Kafka(_));
+    if job.checkpoint.is_in_cluster() && !remembers {
+        return Ok(());
+    }
+
+    let job = job.for_local_run();
     let dir = job.checkpoint.path.join(DIR_NAME);
     if [REGISTER_FILE, DELETING_FILE].iter().any(|name| dir.join(name).exists()) {
         return Err(LocalRunError::HasLocalRun(job.checkpoint.path.clone()));

@@ -21,8 +21,9 @@ use crate::executor::executor_main;
 use crate::infer::check_input;
 use crate::job::{Job, edit, read_job_text};
 use crate::submit::{
-    attach_files, begin_from, driver_spec, ensure_not_started, ensure_resumable, find_previous,
-    inherit_default_resources, inherit_memory, inherit_savepoint, upload_program,
+    attach_files, attach_savepoint, check_savepoint, check_storage, driver_spec, ensure_resumable,
+    find_previous, inherit_default_resources, inherit_memory, inherit_savepoint, list_sharing_warnings,
+    upload_program,
 };
 
 /// How long to look for a leading master.
@@ -73,8 +74,8 @@ struct SubmitArgs {
     /// If a driver with this name is still active, restart it with this job file and this program.
     #[arg(long)]
     replace: bool,
-    /// Start the job from this savepoint directory, which every agent must be able to read. Only for a job that has no
-    /// position yet.
+    /// Upload the savepoint in this directory and start the job from it. The job must be new, or be moving its
+    /// checkpoint after `tepui stream stop --savepoint`.
     #[arg(long, conflicts_with = "replace", value_name = "DIR")]
     from: Option<PathBuf>,
     /// User to run the driver and executors as, on agents that run as root. Overrides the job's `user`.
@@ -139,16 +140,20 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     };
     if let Some(dir) = &args.from {
         // --check does not contact the cluster.
-        if !args.check {
-            ensure_not_started(&client()?, name).await?;
+        if args.check {
+            check_savepoint(&job, dir)?;
+        } else if let Some(warning) = Box::pin(attach_savepoint(&client()?, &mut spec, &job, dir)).await? {
+            print_stderr(&format!("warning: {warning}"));
         }
-        begin_from(&mut spec, &job, dir)?;
     }
     for warning in job.expression_warnings().into_iter().chain(job.sink.warnings()) {
         print_stderr(&format!("warning: {warning}"));
     }
     if args.check {
         print_stderr(&check_input(&job)?.to_string());
+        for warning in list_sharing_warnings(&job, &files) {
+            print_stderr(&format!("warning: {warning}"));
+        }
         print_stderr(&format!("{name} is a valid job, {}", job.guarantee()));
         return Ok(());
     }
@@ -164,6 +169,9 @@ async fn submit(args: &SubmitArgs, program: &Program) -> anyhow::Result<()> {
     }
     inherit_default_resources(&client, &mut spec).await?;
     inherit_memory(&client, &mut spec).await?;
+    for warning in Box::pin(check_storage(&client, &spec)).await? {
+        print_stderr(&format!("warning: {warning}"));
+    }
     if args.from.is_none()
         && let Some(dir) = inherit_savepoint(&client, &mut spec).await?
     {

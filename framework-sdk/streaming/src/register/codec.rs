@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::document::Register;
 use super::extension::RegisterExtension;
-use crate::storage::{Disk, FileFault, FileRef, StorageLocation, read_verified};
+use crate::storage::{FileFault, FileRef, StorageLocation, read_verified};
 
 /// Format version of the document. Older versions can still be read. Version 2 has sharded state, and version 3 the
 /// fingerprints of files.
@@ -44,13 +44,11 @@ struct Document<'a> {
     extension: &'a RegisterExtension,
 }
 
-/// Encodes a register. `spill_name` returns a new file name in `dir` for each spilled part.
+/// Encodes a register. `spill` stores a part in the state directory.
 pub(crate) fn encode(
     register: &Register,
     extension: &RegisterExtension,
-    disk: Disk,
-    dir: &StorageLocation,
-    mut spill_name: impl FnMut() -> String,
+    mut spill: impl FnMut(&[u8]) -> Result<FileRef, FileFault>,
 ) -> Result<Vec<u8>, CodecError> {
     let document = Document { register, extension };
     let mut bytes = serde_json::to_vec(&document)?;
@@ -65,11 +63,20 @@ pub(crate) fn encode(
         }
         let Some(part) = value.pointer_mut(pointer).filter(|part| !part.is_null()) else { continue };
         let content = serde_json::to_vec(part)?;
-        let reference = disk.write_new(dir, &spill_name(), &content)?;
+        let reference = spill(&content)?;
         *part = serde_json::json!({ FILE_KEY: reference });
         bytes = serde_json::to_vec(&value)?;
     }
     if bytes.len() > MAX_REGISTER_BYTES { Err(CodecError::TooLarge(bytes.len())) } else { Ok(bytes) }
+}
+
+/// Returns the files that hold the spilled parts of an encoded register.
+pub(crate) fn list_spilled(bytes: &[u8]) -> Vec<FileRef> {
+    let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    SPILLABLE
+        .iter()
+        .filter_map(|pointer| FileRef::deserialize(value.pointer(pointer)?.get(FILE_KEY)?).ok())
+        .collect()
 }
 
 /// Decodes a register and loads its spilled parts.
@@ -99,6 +106,7 @@ mod tests {
     use super::*;
     use crate::job::Job;
     use crate::source::{FilePosition, Position, Range};
+    use crate::storage::Disk;
 
     fn register(files: u64) -> Register {
         let job = Job::from_toml_str(
@@ -128,30 +136,25 @@ mod tests {
         for (files, spilled) in [(3, 0), (5000, 1)] {
             let register = register(files);
             let mut count = 0;
-            let bytes = encode(
-                &register,
-                &RegisterExtension::default(),
-                Disk::VOLATILE,
-                &StorageLocation::local(dir.path()),
-                || {
-                    count += 1;
-                    format!("part-{files}-{count}")
-                },
-            )
+            let bytes = encode(&register, &RegisterExtension::default(), |part| {
+                count += 1;
+                Disk::VOLATILE.write_new(
+                    &StorageLocation::local(dir.path()),
+                    &format!("part-{files}-{count}"),
+                    part,
+                )
+            })
             .unwrap();
+            assert_eq!(list_spilled(&bytes).len(), spilled);
             assert!(bytes.len() <= SPILL_ABOVE_BYTES);
             assert_eq!(
                 (decode(&bytes, &StorageLocation::local(dir.path())).unwrap().0, count),
                 (register, spilled)
             );
         }
-        let bytes = encode(
-            &register(5000),
-            &RegisterExtension::default(),
-            Disk::VOLATILE,
-            &StorageLocation::local(dir.path()),
-            || "changed".into(),
-        )
+        let bytes = encode(&register(5000), &RegisterExtension::default(), |part| {
+            Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), "changed", part)
+        })
         .unwrap();
         std::fs::write(dir.path().join("changed"), "{}").unwrap();
         assert!(

@@ -1,7 +1,8 @@
 //! The fields that format 3 adds to the register. They are stored beside those of [`Register`], a released struct that
 //! cannot grow.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,10 @@ pub(crate) struct RegisterExtension {
     pub(crate) absent_columns: Option<BTreeSet<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_files: Option<u64>,
+    /// Where the checkpoint and the shared directories were at the last commit, by job file key. Empty if an older
+    /// release wrote the register.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) paths: BTreeMap<String, PathBuf>,
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,

@@ -10,16 +10,18 @@ mod codec;
 mod document;
 mod extension;
 mod store;
+mod summary;
 #[cfg(test)]
 mod tests;
 
 pub use crate::state::{Shard, StateRefs};
 pub use codec::{CodecError, FORMAT, MAX_REGISTER_BYTES};
-pub(crate) use codec::{decode, encode};
+pub(crate) use codec::{decode, encode, list_spilled};
 pub(crate) use document::MAX_STATS;
 pub use document::{BatchStats, Committed, DriverAddress, OutputFile, Plan, Register, SlotRanges, Totals};
 pub(crate) use extension::RegisterExtension;
 pub use store::{CasOutcome, RegisterStore, StoreError, Versioned};
+pub(crate) use summary::RegisterSummary;
 use tepui_proto::stream_status;
 
 /// Key of the register within the scope of the job's name.

@@ -120,8 +120,10 @@ fn encode_full_register() -> Vec<u8> {
         skipped_files: Some(39),
         ..Default::default()
     };
-    encode(&register, &extension, Disk::VOLATILE, &StorageLocation::local(dir.path()), || "unused".into())
-        .unwrap()
+    encode(&register, &extension, |part| {
+        Disk::VOLATILE.write_new(&StorageLocation::local(dir.path()), "unused", part)
+    })
+    .unwrap()
 }
 
 /// Asserts that every field of `read`, at any depth, is set and equals the same field of `stored`.

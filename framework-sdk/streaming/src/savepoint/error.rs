@@ -40,7 +40,8 @@ pub enum SavepointError {
     Used(PathBuf),
     #[error(
         "job `{0}` has a position already and can only resume from it; \
-         give the new job another `name` and its own directories"
+         give the new job another `name` and its own directories, or to move the checkpoint of this one, \
+         use the savepoint of `tepui stream stop --savepoint`"
     )]
     HasPosition(String),
     #[error(transparent)]
@@ -54,6 +55,6 @@ pub enum SavepointError {
 impl SavepointError {
     /// Returns whether a retry may succeed. An unreadable file may have been swept, or be temporarily inaccessible.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::File(FileFault::Io { .. }) | Self::Codec(CodecError::Part(FileFault::Io { .. })))
+        matches!(self, Self::File(error) | Self::Codec(CodecError::Part(error)) if !error.is_final())
     }
 }

@@ -1,6 +1,5 @@
 //! The savepoint manifest, `savepoint.json`. It is written last, so a directory without it is not a savepoint.
 
-use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,7 @@ use crate::storage::{Disk, FileFault, FileRef, StorageLocation, hex_sha256};
 
 /// Format version of the file. It increases with that of the register, which the file contains.
 const FORMAT: u32 = 3;
-const FILE_NAME: &str = "savepoint.json";
+pub(super) const FILE_NAME: &str = "savepoint.json";
 
 /// The on-disk envelope. The checksum covers the exact text of `savepoint`, so any modification is detected.
 #[derive(Serialize, Deserialize)]
@@ -49,14 +48,13 @@ impl Manifest {
         disk.write_new(&StorageLocation::local(dir), FILE_NAME, &text).map(drop)
     }
 
-    pub(super) fn read(dir: &Path) -> Result<Self, SavepointError> {
+    pub(super) fn parse(dir: &Path, text: &[u8]) -> Result<Self, SavepointError> {
         let path = dir.join(FILE_NAME);
         let invalid = |error: serde_json::Error| SavepointError::Foreign {
             path: path.clone(),
             detail: error.to_string(),
         };
-        let text = fs::read(&path).map_err(FileFault::io("read", &path))?;
-        let envelope: Envelope = serde_json::from_slice(&text).map_err(invalid)?;
+        let envelope: Envelope = serde_json::from_slice(text).map_err(invalid)?;
         if !(1..=FORMAT).contains(&envelope.format) {
             return Err(SavepointError::UnknownFormat { path, found: envelope.format });
         }

@@ -7,12 +7,14 @@
 //! ```
 //!
 //! A savepoint holds no output. It is only taken of a batch whose output is published, so a job that starts from it has
-//! nothing left to publish. Its batches and commit markers count from 1, like those of any new job.
+//! nothing left to publish. Its batches and commit markers count from 1, like those of any new job. Only a job
+//! that moves its own checkpoint keeps counting.
 //!
 //! ```text
 //! take.rs      a job's register and state files → a savepoint directory
 //! manifest.rs  savepoint.json
 //! restore.rs   a savepoint directory → the initial register of a compatible job
+//! transfer.rs  a savepoint directory → the masters → the driver's host
 //! error.rs     errors
 //! ```
 
@@ -20,10 +22,12 @@ mod error;
 mod manifest;
 mod restore;
 mod take;
+mod transfer;
 
 pub use error::SavepointError;
 pub use restore::Savepoint;
-pub use take::take;
+pub use take::{take, take_from_masters};
+pub(crate) use transfer::SavepointUpload;
 
 /// Subdirectory of a savepoint that holds the state files.
 const STATE_DIR: &str = "state";

@@ -1,19 +1,26 @@
 //! Restoring a savepoint: verifies it, checks that a job is compatible, and builds the job's initial register.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::manifest::Manifest;
-use super::{STATE_DIR, SavepointError};
+use super::manifest::{FILE_NAME, Manifest};
+use super::{STATE_DIR, SavepointError, SavepointUpload};
 use crate::job::{Input, Job};
 use crate::receiver::{WalEndpoint, read_disk_files};
-use crate::register::{Committed, Register, RegisterExtension};
-use crate::storage::{Disk, FileRef, StorageLocation, names, read_verified, shared_dirs};
+use crate::register::{Committed, Register, RegisterExtension, RegisterSummary};
+use crate::storage::cluster::{self, RetentionRule};
+use crate::storage::{
+    Disk, FileFault, FileRef, StorageLocation, hex_sha256, is_plain_name, names, read_verified, shared_dirs,
+};
 
 /// A savepoint whose files have all been verified.
 #[derive(Clone, Debug)]
 pub struct Savepoint {
-    dir: PathBuf,
-    manifest: Manifest,
+    pub(super) dir: PathBuf,
+    pub(super) manifest: Manifest,
+    /// Of the manifest file.
+    pub(super) sha256: String,
+    upload: Option<SavepointUpload>,
 }
 
 impl Savepoint {
@@ -22,11 +29,40 @@ impl Savepoint {
     /// # Errors
     /// If `dir` holds no savepoint, a corrupt one, or one in an unsupported format.
     pub fn open(dir: &Path) -> Result<Self, SavepointError> {
-        let manifest = Manifest::read(dir)?;
-        for reference in manifest.state_files() {
-            read_verified(&StorageLocation::local(dir).join(STATE_DIR), reference)?;
+        let savepoint = Self::locate(dir, None)?;
+        for reference in savepoint.manifest.state_files() {
+            savepoint.read_file(reference)?;
         }
-        Ok(Self { dir: dir.to_owned(), manifest })
+        Ok(savepoint)
+    }
+
+    /// Reads only the manifest. The other files are verified when they are restored.
+    pub(crate) fn locate(dir: &Path, upload: Option<SavepointUpload>) -> Result<Self, SavepointError> {
+        let path = dir.join(FILE_NAME);
+        let text = match &upload {
+            Some(upload) => upload.read(&path, &upload.manifest_sha256, 0)?,
+            None => std::fs::read(&path).map_err(FileFault::io("read", &path))?,
+        };
+        Ok(Self {
+            dir: dir.to_owned(),
+            manifest: Manifest::parse(dir, &text)?,
+            sha256: hex_sha256(&text),
+            upload,
+        })
+    }
+
+    fn read_file(&self, file: &FileRef) -> Result<Vec<u8>, FileFault> {
+        let dir = StorageLocation::local(&self.dir).join(STATE_DIR);
+        if !is_plain_name(&file.name) {
+            return Err(FileFault::corrupt(
+                &dir.path,
+                "the manifest references a file outside this directory",
+            ));
+        }
+        match &self.upload {
+            Some(upload) => upload.read(&dir.path.join(&file.name), &file.sha256, file.bytes),
+            None => read_verified(&dir, file),
+        }
     }
 
     /// Checks that `job` can start from this savepoint.
@@ -34,6 +70,44 @@ impl Savepoint {
     /// # Errors
     /// If the job's topology is incompatible, or its directories are in use.
     pub fn check(&self, job: &Job) -> Result<(), SavepointError> {
+        self.check_compatible(job)?;
+        shared_dirs::find_used_dir(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
+    }
+
+    /// Returns whether this is a savepoint of `job` from when its checkpoint was somewhere else.
+    pub(crate) fn is_move_of(&self, job: &Job) -> bool {
+        let saved = Job::from_toml_str(&self.manifest.description);
+        saved.is_ok_and(|saved| saved.name == job.name && saved.checkpoint.path != job.checkpoint.path)
+    }
+
+    /// Checks that `job` can continue with this savepoint in a new checkpoint. It must be of the job's last commit:
+    /// with an older one, output would be repeated.
+    pub(crate) fn check_move(&self, job: &Job, register: &RegisterSummary) -> Result<(), SavepointError> {
+        let saved = &self.manifest.register;
+        let is_last_commit = saved.job == register.job
+            && saved.committed.batch == register.committed.batch
+            && saved.committed.state == register.committed.state
+            && saved.totals == register.totals;
+        if !is_last_commit || !self.is_move_of(job) {
+            return Err(SavepointError::HasPosition(register.job.clone()));
+        }
+        self.check_compatible(job)?;
+        if job.checkpoint.is_in_cluster() {
+            return Ok(());
+        }
+
+        // An earlier attempt of this move leaves files of the same batch.
+        let is_foreign =
+            |name: &String| names::batch_of(name).is_some_and(|batch| batch != saved.committed.batch);
+        let dir = job.checkpoint.state_dir();
+        match dir.list() {
+            Ok(files) if files.iter().any(is_foreign) => Err(SavepointError::Used(dir.path)),
+            Err(error) if !error.is_absent() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_compatible(&self, job: &Job) -> Result<(), SavepointError> {
         let register = &self.manifest.register;
         if !job.can_resume(&register.topology_hash) {
             let saved = Job::from_toml_str(&self.manifest.description);
@@ -51,7 +125,7 @@ impl Savepoint {
         if matches!(job.source.input, Input::Received(_)) && job.name != register.job {
             return Err(SavepointError::Received(register.job.clone()));
         }
-        shared_dirs::find_used_dir(job)?.map_or(Ok(()), |dir| Err(SavepointError::Used(dir)))
+        Ok(())
     }
 
     /// Returns the disks with the saved job's WALs. Older savepoints leave them to the endpoint files.
@@ -73,23 +147,36 @@ impl Savepoint {
     }
 
     /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
-    /// crash: the copies are orphans until the register is written.
+    /// crash: the copies are orphans until the register is written. A job that has the register `moved` keeps its
+    /// batch number and run ID, which its sink knows.
     pub(crate) fn restore(
         &self,
         job: &Job,
+        moved: Option<&RegisterSummary>,
         generation: u64,
         disk: Disk,
     ) -> Result<(Register, RegisterExtension), SavepointError> {
-        self.check(job)?;
-        let (from, to) = (StorageLocation::local(&self.dir).join(STATE_DIR), job.checkpoint.state_dir());
+        match moved {
+            Some(register) => self.check_move(job, register)?,
+            None => self.check(job)?,
+        }
+
+        let batch = moved.map_or(0, |register| register.committed.batch);
+        if let Some(cluster) = job.checkpoint.cluster() {
+            // The copies of a driver that crashed here could otherwise fill the store.
+            let rule = RetentionRule::new(cluster::STATE_DIR, batch, generation, BTreeSet::new());
+            cluster.retain(&job.checkpoint.path, &[rule])?;
+        }
+
+        let to = job.checkpoint.state_dir();
         let copy = |reference: &FileRef| {
-            let content = read_verified(&from, reference)?;
-            disk.write_new(&to, &names::unique(0, generation, "savepoint"), &content)
+            disk.write_new(&to, &names::unique(batch, generation, "savepoint"), &self.read_file(reference)?)
         };
         let saved = &self.manifest.register;
         let mut state = saved.committed.state.clone();
         for shard in &mut state.shards {
-            (shard.base, shard.batch) = (shard.base.as_ref().map(copy).transpose()?, 0);
+            shard.base = shard.base.as_ref().map(copy).transpose()?;
+            shard.batch = batch;
         }
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
         let mut extension = self.manifest.extension.clone();
@@ -97,14 +184,20 @@ impl Savepoint {
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
         }
-        let register = Register {
+        extension.paths = shared_dirs::list_paths(job);
+
+        let mut register = Register {
             source: saved.source.clone(),
             from: Some(self.dir.clone()),
-            committed: Committed { batch: 0, state, ..saved.committed.clone() },
+            committed: Committed { batch, state, ..saved.committed.clone() },
             limit_records: saved.limit_records,
             totals: saved.totals,
             ..Register::initial(job)
         };
+        if let Some(moved) = moved {
+            register.run.clone_from(&moved.run);
+            register.published = true;
+        }
         Ok((register, extension))
     }
 }

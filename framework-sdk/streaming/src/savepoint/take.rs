@@ -1,21 +1,22 @@
 //! Taking a savepoint of a running or stopped job.
 //!
 //! The register references immutable files, so copying them is enough. But a running job deletes them after later
-//! commits, so all are opened first: an open file stays readable. If one is deleted before it is opened, the register
-//! is read again.
+//! commits, so if one is gone, the register is read again and the files that it adds are copied.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
+use tepui_sdk::operator::Client;
 use tokio::time::{Instant, sleep};
 
 use super::manifest::Manifest;
 use super::{STATE_DIR, SavepointError};
 use crate::job::Job;
-use crate::register::{self, Committed, Register, StoreError};
-use crate::storage::{self, Disk, FileFault, StorageLocation};
+use crate::register::{self, Committed, REGISTER_KEY, Register, StoreError, WAITING_KEY};
+use crate::storage::cluster::ClusterAccess;
+use crate::storage::{self, Disk, FileFault, FileRef, StorageLocation};
 
 const DISK: Disk = Disk::DURABLE;
 /// Maximum number of attempts to open the state files before the job deletes them.
@@ -24,6 +25,37 @@ const MAX_ATTEMPTS: u32 = 20;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that the output is published.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Like [`take`], for a job that was submitted to the masters of `client`. It also reads a checkpoint in the cluster,
+/// for which it needs a multi-threaded runtime.
+///
+/// # Errors
+/// As for [`take`].
+pub async fn take_from_masters(
+    client: &Client,
+    job: &Job,
+    dir: &Path,
+    timeout: Duration,
+) -> Result<Register, SavepointError> {
+    if let Some(cluster) = job.checkpoint.cluster() {
+        cluster.connect(client.clone(), &job.name, ClusterAccess::Operator);
+    }
+    take(job, dir, timeout, async || read_register(client, &job.name).await).await
+}
+
+/// Reads a job's register, and marks its last batch as published if a stalled driver has reported that.
+async fn read_register(client: &Client, job: &str) -> Result<Vec<u8>, StoreError> {
+    let stall = client.state_get(job, WAITING_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+    let stored = client.state_get(job, REGISTER_KEY).await.map_err(|error| StoreError(error.to_string()))?;
+
+    let stall: Value = serde_json::from_slice(stall.value()).unwrap_or_default();
+    let mut register: Value = serde_json::from_slice(stored.value()).unwrap_or_default();
+    if stall["published"].is_u64() && stall["published"] == register["committed"]["batch"] {
+        register["published"] = true.into();
+        return Ok(register.to_string().into_bytes());
+    }
+    Ok(stored.value().to_vec())
+}
 
 /// Takes a savepoint of `job` in `dir`, which must not exist, and returns the saved register. `read` returns the
 /// register's latest value, or an empty one if there is none. Waits up to `timeout` for the output of the savepoint's
@@ -40,11 +72,11 @@ pub async fn take(
     read: impl AsyncFn() -> Result<Vec<u8>, StoreError>,
 ) -> Result<Register, SavepointError> {
     let (mut attempt, start) = (1, Instant::now());
-    let (pending, manifest) = loop {
-        let pending = PendingSavepoint::create(dir)?;
+    let pending = PendingSavepoint::create(dir)?;
+    let manifest = loop {
         let register = read().await?;
         match copy_state(job, &register, &pending.path) {
-            Ok(manifest) => break (pending, manifest),
+            Ok(manifest) => break manifest,
             Err(error)
                 if error.is_transient() && attempt < MAX_ATTEMPTS && start.elapsed() < RETRY_TIMEOUT =>
             {
@@ -83,18 +115,8 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
     if register.committed.batch == 0 {
         return Err(SavepointError::Nothing);
     }
-    // Open the oldest first: they are deleted first, and opening is slow in a bucket.
-    let mut files: Vec<_> = register.committed.state.files().chain(extension.state_files()).collect();
-    files.sort_by_key(|file| &file.name);
-    let opened: Vec<_> = files
-        .into_iter()
-        .map(|file| Ok::<_, FileFault>((file, dir.open(&file.name)?)))
-        .collect::<Result<_, _>>()?;
-    let state = StorageLocation::local(pending).join(STATE_DIR);
-    DISK.prepare(&state)?;
-    for (reference, file) in opened {
-        DISK.write_new(&state, &reference.name, &storage::read_and_verify(file, &dir, reference)?)?;
-    }
+    let files = register.committed.state.files().chain(extension.state_files()).collect();
+    copy_files(&dir, files, &StorageLocation::local(pending).join(STATE_DIR))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(Manifest {
         taken_at: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
@@ -112,6 +134,46 @@ fn copy_state(job: &Job, register: &[u8], pending: &Path) -> Result<Manifest, Sa
             ..register
         },
     })
+}
+
+/// Makes `to` hold exactly `files`. It keeps the copies of earlier attempts, so that it catches up with a running job.
+fn copy_files(
+    from: &StorageLocation,
+    mut files: Vec<&FileRef>,
+    to: &StorageLocation,
+) -> Result<(), FileFault> {
+    if !files.iter().all(|file| storage::is_plain_name(&file.name)) {
+        return Err(FileFault::corrupt(&from.path, "the register references a file outside this directory"));
+    }
+
+    DISK.prepare(to)?;
+    for name in to.list()? {
+        match files.iter().position(|file| file.name == name) {
+            Some(index) => _ = files.swap_remove(index),
+            None => to.remove(&[name])?,
+        }
+    }
+
+    let write = |file: &FileRef, content: Vec<u8>| {
+        let Err(error) = DISK.write_new(to, &file.name, &content) else { return Ok(()) };
+        // The next attempt must not take a partial copy for a whole one.
+        let path = to.path.join(&file.name);
+        storage::remove_if_present(&path).map_err(|_| FileFault::corrupt(&path, error.to_string()))?;
+        Err(error)
+    };
+
+    // The oldest are deleted first.
+    files.sort_by_key(|file| &file.name);
+    if !from.is_directory() {
+        return storage::read_each(from, &files, |index, content| write(files[index], content));
+    }
+
+    // An open file stays readable.
+    let opened = files.iter().map(|file| from.open(&file.name)).collect::<Result<Vec<_>, _>>()?;
+    for (file, opened) in files.into_iter().zip(opened) {
+        write(file, storage::read_and_verify(opened, from, file)?)?;
+    }
+    Ok(())
 }
 
 /// Returns whether the register shows that `batch` is published. A batch is always published before the next is

@@ -9,7 +9,7 @@ use crate::kafka::KafkaFault;
 pub enum SourceError {
     #[error("failed to read {file}: {source}")]
     Io { file: String, source: io::Error },
-    #[error("source.path: {path} does not exist")]
+    #[error("source.path: {path} does not exist; on a cluster, all agents must share it")]
     Absent { path: String },
     #[error(
         "{file} has shrunk from {was} to {is} bytes after it was read; \

@@ -55,10 +55,6 @@ impl StateRefs {
         self.bases().chain(&self.deltas)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
-        self.files().map(|reference| reference.name.as_str())
-    }
-
     /// Returns the shards to compact after `batch`. Shards take turns, oldest first, so that no batch has to write all
     /// of them: with eight shards, one is due each time the newest base gets an eighth closer to a limit.
     pub(super) fn due_shards(&self, batch: u64) -> Vec<usize> {

@@ -7,7 +7,7 @@ use super::rows::read_rows;
 use crate::job::Checkpoint;
 use crate::ops::{GroupId, GroupTable, SeenKeys, StatefulOperators, merge_sorted};
 use crate::register::Committed;
-use crate::storage::{Disk, FileRef, StorageLocation, names, read_verified};
+use crate::storage::{Disk, FileRef, StorageLocation, names, read_each, read_verified};
 use crate::value::Value;
 
 /// Number of a file's groups that are divided among the shards and merged in one step.
@@ -46,13 +46,16 @@ impl ShardedState {
         let shards = (0..checkpoint.shards).map(|_| (operators.new_table(), SeenKeys::new())).collect();
         let mut state =
             Self { operators, dir, shards, refs: refs.clone(), watermark_ms: committed.watermark_ms };
-        for base in refs.shards.iter().filter_map(|shard| shard.base.as_ref()) {
-            state.merge_file(base, &[], false)?;
-        }
-        for (position, delta) in refs.deltas.iter().enumerate() {
-            let covered: Vec<bool> = refs.shards.iter().map(|shard| shard.covers > position).collect();
-            state.merge_file(delta, &covered, false)?;
-        }
+
+        let files: Vec<_> = refs.files().collect();
+        let bases = files.len() - refs.deltas.len();
+        read_each(&checkpoint.state_dir(), &files, |index, content| {
+            let covered = match index.checked_sub(bases) {
+                Some(position) => refs.shards.iter().map(|shard| shard.covers > position).collect(),
+                None => Vec::new(),
+            };
+            state.merge_file(files[index], &content, &covered, false)
+        })?;
         state.expire(committed.watermark_ms);
         Ok(state)
     }
@@ -64,7 +67,8 @@ impl ShardedState {
     /// Merges a delta. Deltas must be merged in input order.
     pub(crate) fn add(&mut self, reference: &FileRef) -> Result<(), StateError> {
         self.refs.deltas.push(reference.clone());
-        self.merge_file(reference, &[], self.is_running())
+        let content = read_verified(&self.dir, reference)?;
+        self.merge_file(reference, &content, &[], self.is_running())
     }
 
     /// Reads the row file of a slot and returns the number of duplicates. The other rows are recorded in `delta`, and
@@ -181,12 +185,12 @@ impl ShardedState {
     fn merge_file(
         &mut self,
         reference: &FileRef,
+        content: &[u8],
         covered: &[bool],
         tracks_updates: bool,
     ) -> Result<(), StateError> {
         let is_needed = |hash: u32| covered.is_empty() || !covered[hash as usize % covered.len()];
-        let content = read_verified(&self.dir, reference)?;
-        let mut reader = StateReader::new(&reference.name, &content)?;
+        let mut reader = StateReader::new(&reference.name, content)?;
         let layout = self.shards[0].0.layout().clone();
         // Old files have windows that are closed by now. An ended session may be a part of one that is still open.
         let cutoff_ms = self.find_cutoff().filter(|_| !layout.has_sessions);

@@ -61,9 +61,12 @@ impl Disk {
         name: &str,
         content: &[u8],
     ) -> Result<(), FileFault> {
-        match dir.length(name) {
-            Err(error) if error.is_absent() => self.prepare(dir)?,
-            found => return found.map(drop),
+        // The cluster cannot confirm that a file is absent while a master is down.
+        if dir.cluster().is_none() {
+            match dir.length(name) {
+                Err(error) if error.is_absent() => self.prepare(dir)?,
+                found => return found.map(drop),
+            }
         }
         dir.backend().write_if_absent(self, &dir.path.join(name), content)
     }

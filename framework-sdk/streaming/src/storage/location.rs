@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::backend::Backend;
+use super::cluster::ClusterStorage;
 use super::directory::Directory;
 use super::{Bucket, FileFault, StoredFile};
 use crate::stall::StallTracker;
@@ -13,6 +14,7 @@ use crate::stall::StallTracker;
 pub(crate) enum Storage {
     Directory,
     Bucket(Arc<Bucket>),
+    Cluster(Arc<ClusterStorage>),
 }
 
 /// A directory, or a prefix in another kind of storage.
@@ -36,10 +38,15 @@ impl StorageLocation {
         matches!(self.storage, Storage::Directory)
     }
 
+    pub(crate) fn cluster(&self) -> Option<&ClusterStorage> {
+        if let Storage::Cluster(cluster) = &self.storage { Some(cluster) } else { None }
+    }
+
     pub(super) fn backend(&self) -> &dyn Backend {
         match &self.storage {
             Storage::Directory => &Directory,
             Storage::Bucket(bucket) => &**bucket,
+            Storage::Cluster(cluster) => &**cluster,
         }
     }
 

@@ -8,12 +8,15 @@
 //! backend.rs       the interface of the backends:
 //!   directory.rs     a file system
 //!   bucket.rs        S3
+//!   cluster/         the masters
+//! read_ahead.rs    concurrent reads
 //! names.rs         unique names, and the removal of orphans
 //! shared_dirs.rs   checks that the job's processes see the same directories
 //! ```
 
 mod backend;
 pub(crate) mod bucket;
+pub(crate) mod cluster;
 mod directory;
 mod disk;
 mod error;
@@ -21,6 +24,7 @@ mod file_ref;
 mod input_file;
 mod location;
 pub(crate) mod names;
+mod read_ahead;
 pub(crate) mod shared_dirs;
 
 pub(crate) use backend::StoredFile;
@@ -32,3 +36,4 @@ pub use file_ref::FileRef;
 pub(crate) use file_ref::{fetch_verified, hex_sha256, read_and_verify, read_verified};
 pub(crate) use input_file::InputFile;
 pub(crate) use location::{Storage, StorageLocation};
+pub(crate) use read_ahead::read_each;

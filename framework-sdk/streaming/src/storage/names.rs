@@ -15,6 +15,27 @@ pub(crate) fn unique(batch: u64, generation: u64, purpose: &str) -> String {
     format!("b{batch:010}-g{generation:06}-{purpose}-{}", uuid::Uuid::new_v4().simple())
 }
 
+/// Returns the prefix of the names of a batch.
+pub(crate) fn batch_prefix(batch: u64) -> String {
+    format!("b{batch:010}")
+}
+
+/// Returns prefixes that match exactly the names of `batch` from generations before `generation`: at most nine for each
+/// digit. Returns none if they could match a successor with more digits; a restore adds a million generations.
+pub(crate) fn older_prefixes(batch: u64, generation: u64) -> Vec<String> {
+    let digits = format!("{generation:06}");
+    if (100_000..1_000_000).contains(&generation) || generation >= 9_000_000 {
+        return Vec::new();
+    }
+    let mut prefixes = Vec::new();
+    for (position, digit) in digits.char_indices() {
+        prefixes.extend(
+            ('0'..digit).map(|lower| format!("{}-g{}{lower}", batch_prefix(batch), &digits[..position])),
+        );
+    }
+    prefixes
+}
+
 /// Removes the files in `dir` that belong to `batch` or an older one and are not in `keep`, and returns their
 /// number. Files of generations after `generation` are kept, because a stale driver does not know what its successors
 /// need.
@@ -50,6 +71,19 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn prefixes_match_only_older_generations() {
+        for own in [1, 9, 10, 123, 1000, 1_000_012] {
+            let prefixes = older_prefixes(7, own);
+            for generation in (0..1200).chain(1_000_000..1_000_020) {
+                let matches =
+                    |batch| prefixes.iter().any(|prefix| unique(batch, generation, "x").starts_with(prefix));
+                assert_eq!(matches(7), generation < own, "{generation} and {own}");
+                assert!(!matches(8));
+            }
+        }
+    }
 
     #[test]
     fn only_old_unreferenced_files_are_swept() {

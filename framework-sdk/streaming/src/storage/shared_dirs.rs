@@ -8,12 +8,14 @@
 //! Each driver uses a new name. So a copy of a directory is not mistaken for the original, and no network file system
 //! has a cached negative lookup for it. Old sentinel files are swept with the other files of their batch.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use tepui_proto::final_exit;
 use tracing::debug;
 
-use crate::job::Job;
+use crate::job::{Input, Job};
+use crate::register::RegisterSummary;
 use crate::sink::files::FileSink;
 use crate::storage::{Disk, FileFault, StorageLocation, names};
 
@@ -23,18 +25,40 @@ pub(crate) enum SharedDir {
     Checkpoint,
     /// Where output is staged.
     Sink,
+    Source,
 }
 
 impl SharedDir {
-    const ALL: [Self; 2] = [Self::Checkpoint, Self::Sink];
+    const ALL: [Self; 3] = [Self::Checkpoint, Self::Sink, Self::Source];
+
+    fn key(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint.path",
+            Self::Sink => "sink.path",
+            Self::Source => "source.path",
+        }
+    }
+
+    fn path(self, job: &Job) -> &Path {
+        match (self, &job.source.input) {
+            (Self::Checkpoint, _) => &job.checkpoint.path,
+            (Self::Sink, _) => &job.sink.path,
+            (Self::Source, Input::Files(dir)) => &dir.path,
+            (Self::Source, _) => Path::new(""),
+        }
+    }
 
     /// Describes the directory for messages, by job file key and path.
     pub(crate) fn describe(self, job: &Job) -> String {
-        let (key, path) = match self {
-            Self::Checkpoint => ("checkpoint.path", &job.checkpoint.path),
-            Self::Sink => ("sink.path", &job.sink.path),
-        };
-        format!("`{key}` ({})", path.display())
+        format!("`{}` ({})", self.key(), self.path(job).display())
+    }
+
+    /// Says what to do if the directory is not shared.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "mount it on every agent, or omit it to keep the checkpoint in the cluster",
+            Self::Sink | Self::Source => "mount it on every agent, or use an s3:// path",
+        }
     }
 
     /// Returns the exit code by which an executor reports this directory as missing. Without the shared directories it
@@ -43,6 +67,7 @@ impl SharedDir {
         match self {
             Self::Checkpoint => 66,
             Self::Sink => 73,
+            Self::Source => 72,
         }
     }
 
@@ -52,12 +77,49 @@ impl SharedDir {
         Self::ALL.into_iter().find(|dir| dir.exit_code() == code)
     }
 
-    fn location(self, job: &Job) -> StorageLocation {
-        match self {
+    /// Returns where the sentinel file goes. The source may be read-only, and every process sees the same cluster.
+    fn sentinel_dir(self, job: &Job) -> Option<StorageLocation> {
+        let location = match self {
             Self::Checkpoint => job.checkpoint.state_dir(),
             Self::Sink => FileSink::new(job, Disk::DURABLE).staging().to_owned(),
-        }
+            Self::Source => return None,
+        };
+        location.cluster().is_none().then_some(location)
     }
+}
+
+/// Returns the job's directories that are in a file system.
+pub(crate) fn list_shared(job: &Job) -> Vec<SharedDir> {
+    let is_local = |dir: &SharedDir| job.paths().any(|(key, _)| key == dir.key());
+    SharedDir::ALL.into_iter().filter(is_local).collect()
+}
+
+/// Returns the paths that a commit records, by job file key.
+pub(crate) fn list_paths(job: &Job) -> BTreeMap<String, PathBuf> {
+    let dirs = list_shared(job).into_iter().chain([SharedDir::Checkpoint]);
+    // JSON cannot hold a path that is not UTF-8.
+    dirs.map(|dir| (dir.key().to_owned(), dir.path(job).display().to_string().into())).collect()
+}
+
+/// Returns a directory of the job's last commit in which this host finds no trace of an earlier driver.
+pub(crate) fn find_foreign_dir(job: &Job, register: &RegisterSummary) -> Option<SharedDir> {
+    let is_unchanged = |dir: &SharedDir| {
+        register.paths.is_empty() || register.paths.get(dir.key()).is_some_and(|path| path == dir.path(job))
+    };
+    list_shared(job).into_iter().filter(is_unchanged).find(|dir| {
+        let Some(location) = dir.sentinel_dir(job) else {
+            return !register.finished && is_missing(dir.path(job));
+        };
+        match location.list() {
+            // A sentinel file stays until the job has finished.
+            Ok(files) => !register.finished && files.iter().all(|name| names::batch_of(name).is_none()),
+            Err(error) => error.is_absent(),
+        }
+    })
+}
+
+fn is_missing(path: &Path) -> bool {
+    path.try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Writes a sentinel file to each shared directory and returns its name. It belongs to `batch`, the last committed one.
@@ -71,8 +133,8 @@ pub(crate) fn write_sentinels(
     generation: u64,
 ) -> Result<String, FileFault> {
     let name = names::unique(batch, generation, "mark");
-    for dir in SharedDir::ALL {
-        disk.write_new(&dir.location(job), &name, b"")?;
+    for dir in SharedDir::ALL.into_iter().filter_map(|dir| dir.sentinel_dir(job)) {
+        disk.write_new(&dir, &name, b"")?;
     }
     Ok(name)
 }
@@ -80,6 +142,9 @@ pub(crate) fn write_sentinels(
 /// Returns the name of the job that owns the checkpoint directory. The first caller becomes the owner.
 pub(crate) fn claim_owner(job: &Job) -> Result<String, FileFault> {
     const OWNER_FILE: &str = "owner";
+    if job.checkpoint.is_in_cluster() {
+        return Ok(job.name.clone());
+    }
     let location = job.checkpoint.location();
     Disk::DURABLE.write_if_absent(&location, OWNER_FILE, format!("{}\n", job.name).as_bytes())?;
     let name = std::io::read_to_string(location.open(OWNER_FILE)?);
@@ -101,7 +166,8 @@ pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
         (sink.staging().clone(), is_batch_file),
         (sink.root().clone(), |name| name.starts_with("batch=")),
     ];
-    for (dir, is_used) in dirs {
+    // A store in the cluster belongs to one register.
+    for (dir, is_used) in dirs.into_iter().filter(|(dir, _)| dir.cluster().is_none()) {
         let names = match dir.list() {
             Err(error) if error.is_absent() => continue,
             names => names?,
@@ -113,24 +179,26 @@ pub(crate) fn find_used_dir(job: &Job) -> Result<Option<PathBuf>, FileFault> {
     Ok(None)
 }
 
-/// Returns the first directory that lacks this sentinel file. Returns `None` if there is no name to check. An
-/// unreadable directory does not count, since it may be temporarily unavailable.
+/// Returns the first directory that lacks this sentinel file, or a missing source. Returns `None` if there is no name
+/// to check. An unreadable directory does not count, since it may be temporarily unavailable.
 pub(crate) async fn find_unshared_dir(job: &Job, mark: Option<&str>) -> Option<SharedDir> {
     for dir in SharedDir::ALL {
         let mark = mark?.to_owned();
-        match dir.location(job).run_blocking(move |location| location.length(&mark)).await {
+        let Some(location) = dir.sentinel_dir(job) else { continue };
+        match location.run_blocking(move |location| location.length(&mark)).await {
             Ok(_) => {}
             Err(error) if error.is_absent() => return Some(dir),
             Err(error) => debug!(%error, "failed to check the driver's sentinel file"),
         }
     }
-    None
+
+    let source = list_shared(job).into_iter().find(|dir| *dir == SharedDir::Source)?;
+    let path = source.path(job).to_owned();
+    tokio::task::spawn_blocking(move || is_missing(&path)).await.ok()?.then_some(source)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     fn job(dir: &Path) -> Job {
@@ -143,14 +211,14 @@ mod tests {
     async fn only_the_same_directory_has_the_sentinel_file() {
         let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (job, other) = (job(here.path()), job(there.path()));
-        for dir in SharedDir::ALL {
-            std::fs::create_dir_all(dir.location(&job).path).unwrap();
+        for dir in list_shared(&job) {
+            std::fs::create_dir_all(dir.sentinel_dir(&job).unwrap().path).unwrap();
         }
         let mark = write_sentinels(&job, Disk::VOLATILE, 3, 1).unwrap();
         assert_eq!(find_unshared_dir(&job, Some(&mark)).await, None);
         assert_eq!(find_unshared_dir(&other, Some(&mark)).await, Some(SharedDir::Checkpoint));
         assert_eq!(find_unshared_dir(&other, None).await, None, "the driver is from an older build");
-        std::fs::remove_file(SharedDir::Sink.location(&job).path.join(&mark)).unwrap();
+        std::fs::remove_file(SharedDir::Sink.sentinel_dir(&job).unwrap().path.join(&mark)).unwrap();
         assert_eq!(find_unshared_dir(&job, Some(&mark)).await, Some(SharedDir::Sink));
     }
 

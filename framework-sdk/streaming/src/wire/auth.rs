@@ -1,9 +1,11 @@
 //! Mutual authentication of a job's driver and executors, with a shared job key in the checkpoint directory.
 //!
 //! The key is created once per job and is readable only by its owner, or in a bucket by any reader of the prefix. It is
-//! never put in the register or in a task's environment, which dashboards display.
+//! never put in the register or in a task's environment, which dashboards display. A checkpoint in the cluster
+//! has a secret of its own, which serves as the key.
 
 use std::io;
+use std::path::Path;
 
 use sha2::{Digest, Sha256};
 use tepui_tls::Tls;
@@ -21,6 +23,9 @@ pub(crate) struct JobKey(Vec<u8>);
 impl JobKey {
     /// Reads the key, or creates it if this is the job's first driver.
     pub(crate) fn load_or_create(location: &StorageLocation) -> Result<Self, FileFault> {
+        if location.cluster().is_some() {
+            return Self::load(location);
+        }
         let fresh = format!("1 {}\n", hex::encode(rand::random::<[u8; KEY_BYTES]>()));
         Disk::DURABLE.write_if_absent(location, KEY_FILE, fresh.as_bytes())?;
         Self::load(location)
@@ -28,6 +33,9 @@ impl JobKey {
 
     /// Reads the key.
     pub(crate) fn load(location: &StorageLocation) -> Result<Self, FileFault> {
+        if let Some(cluster) = location.cluster() {
+            return Self::parse(&cluster.read_secret(&location.path)?, &location.path);
+        }
         let path = location.path.join(KEY_FILE);
         let text = io::read_to_string(location.open(KEY_FILE)?).map_err(FileFault::io("read", &path))?;
         let Some((format, key)) = text.trim_end().split_once(' ') else {
@@ -36,8 +44,12 @@ impl JobKey {
         if format != "1" {
             return Err(FileFault::corrupt(&path, format!("unsupported format {format}, expected format 1")));
         }
+        Self::parse(key, &path)
+    }
+
+    fn parse(key: &str, path: &Path) -> Result<Self, FileFault> {
         if key.len() != 2 * KEY_BYTES {
-            return Err(FileFault::corrupt(&path, "wrong key length"));
+            return Err(FileFault::corrupt(path, "wrong key length"));
         }
         Ok(Self(key.as_bytes().to_vec()))
     }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::batch::{SlotFailure, SlotResult, SlotTask};
+use crate::storage::cluster::StoreDelay;
 
 /// From an executor to its driver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +32,10 @@ pub(crate) enum FromExecutor {
         mac: String,
     },
     Pong,
+    /// Replaces `Pong` while the masters' checkpoint store holds the executor up. Older drivers run no such jobs.
+    Waiting {
+        delay: StoreDelay,
+    },
     Done {
         done: SlotResult,
     },

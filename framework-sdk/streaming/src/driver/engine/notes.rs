@@ -21,6 +21,9 @@ impl<S, X, P> Engine<S, X, P> {
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(receiver::describe_stopped_receiver(job));
         notes.extend(job.sink.warnings());
+        notes.extend(
+            job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),
+        );
         notes.extend(self.setup.options.note.clone());
         notes.iter_mut().for_each(|note| note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES)));
         extension.notes = notes;
@@ -57,6 +60,7 @@ fn late_note(job: &Job, late: u64) -> Option<String> {
         _ => format!("{late} late records are"),
     };
     let remedy = match job.source.event_time.as_ref()?.on_late {
+        OnLate::DeadLetter if job.checkpoint.is_in_cluster() => "see `tepui stream dead-letters`",
         OnLate::DeadLetter => "see dead-letters/ in the checkpoint directory",
         OnLate::Drop => {
             "in `source.event_time`, `on_late = \"dead_letter\"` keeps such records, and a new job with a longer \

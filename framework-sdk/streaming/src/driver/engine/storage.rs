@@ -1,9 +1,9 @@
-//! The engine's storage: claims, reads and writes the register, and removes the files that it no longer refers to.
+//! The engine's storage: claims, reads and writes the register.
 
-use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use tokio::time::Instant;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::{Engine, SlotExecutor, blocking, millis};
 use crate::driver::EngineError;
@@ -11,10 +11,10 @@ use crate::job::Input;
 use crate::probe::Probe;
 use crate::receiver;
 use crate::register::{
-    self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, StoreError,
+    self, CasOutcome, DriverAddress, Register, RegisterExtension, RegisterStore, RegisterSummary, StoreError,
 };
 use crate::savepoint::{Savepoint, SavepointError};
-use crate::storage::{names, shared_dirs};
+use crate::storage::{FileRef, hex_sha256, names, shared_dirs};
 
 /// Maximum number of attempts to claim a register that is being written concurrently.
 const MAX_CLAIM_ATTEMPTS: u32 = 100;
@@ -33,10 +33,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         })
         .await??;
         for _ in 0..MAX_CLAIM_ATTEMPTS {
-            let (version, (mut register, mut extension)) = match self.setup.store.get().await? {
-                None => (0, self.initial_register().await?),
-                Some(found) => (found.version, self.decode(found.value).await?),
-            };
+            let stored = self.setup.store.get().await?;
+            let version = stored.as_ref().map_or(0, |stored| stored.version);
+            let (mut register, mut extension) = self.load_register(stored.map(|stored| stored.value)).await?;
             let own_generation = self.setup.generation;
             if register.generation > own_generation {
                 return Err(EngineError::Fenced { mine: own_generation, current: register.generation });
@@ -71,6 +70,9 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
                 CasOutcome::Ok { version } => {
                     info!(generation = own_generation, batch = register.committed.batch, "register claimed");
                     self.set_register(register, extension, version, spilled);
+                    if !self.register.finished {
+                        self.release_cluster_files();
+                    }
                     return Ok(self.register.finished);
                 }
                 CasOutcome::Conflict { version } => {
@@ -84,13 +86,46 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Err(StoreError("failed to claim it: too many concurrent writes".to_owned()).into())
     }
 
-    // This takes effect only when the register is created, which happens once. So a savepoint is never restored twice.
-    async fn initial_register(&self) -> Result<(Register, RegisterExtension), EngineError> {
-        let (job, generation, disk) = (self.setup.job.clone(), self.setup.generation, self.setup.disk);
-        let Some(savepoint) = self.setup.options.savepoint.clone() else {
-            return Ok((Register::initial(&job), RegisterExtension::default()));
+    /// Returns the register to claim. A savepoint takes effect only with that claim, so it is never restored twice.
+    async fn load_register(
+        &mut self,
+        stored: Option<Vec<u8>>,
+    ) -> Result<(Register, RegisterExtension), EngineError> {
+        let job = self.setup.job.clone();
+        let savepoint = self.setup.options.savepoint.clone();
+        let Some(stored) = stored else {
+            return match savepoint {
+                Some(dir) => self.restore(dir, None).await,
+                None => Ok((Register::initial(&job), RegisterExtension::default())),
+            };
         };
-        Ok(blocking(move || Savepoint::open(&savepoint)?.restore(&job, generation, disk)).await??)
+
+        if let Some((dir, summary)) = savepoint.zip(RegisterSummary::parse(&stored)) {
+            let is_moving = match summary.checkpoint_path() {
+                Some(path) => *path != job.checkpoint.path,
+                None => summary.from.as_ref() != Some(&dir),
+            };
+            if is_moving {
+                return self.restore(dir, Some(summary)).await;
+            }
+        }
+        self.spilled = register::list_spilled(&stored);
+        self.decode(stored).await
+    }
+
+    /// Restores a savepoint into a new job, or into the new checkpoint of the job that has register `moved`.
+    async fn restore(
+        &self,
+        dir: PathBuf,
+        moved: Option<RegisterSummary>,
+    ) -> Result<(Register, RegisterExtension), EngineError> {
+        let job = self.setup.job.clone();
+        let upload = self.setup.options.savepoint_upload.clone();
+        let generation = self.setup.generation;
+        let disk = self.setup.disk;
+        let restore =
+            move || Savepoint::locate(&dir, upload)?.restore(&job, moved.as_ref(), generation, disk);
+        Ok(blocking(restore).await??)
     }
 
     /// Writes the sentinel files by which executors verify the shared directories. A driver that runs no batches needs
@@ -136,7 +171,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         register: Register,
         extension: RegisterExtension,
         version: u64,
-        spilled: Vec<String>,
+        spilled: Vec<FileRef>,
     ) {
         self.register = register;
         self.extension = extension;
@@ -144,47 +179,36 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.spilled = spilled;
     }
 
-    // Staged files can be removed two commits after their batch, and all of them once the job has finished.
-    pub(super) async fn sweep(&mut self) {
-        let committed = &self.register.committed;
-        let batch = if self.register.finished { committed.batch } else { committed.batch.saturating_sub(2) };
-        let driver = self.register.driver.as_ref().filter(|_| !self.register.finished);
-        let keep: BTreeSet<String> = committed
-            .state
-            .names()
-            .chain(self.extension.state_files().map(|file| file.name.as_str()))
-            .chain(self.spilled.iter().map(String::as_str))
-            .chain(driver.and_then(|driver| driver.mark.as_deref()))
-            .map(str::to_owned)
-            .collect();
-        let (staging, state) = (self.sink.staging().to_owned(), self.setup.job.checkpoint.state_dir());
-        let generation = self.setup.generation;
-        let swept = blocking(move || {
-            let staged = names::sweep(&staging, batch, generation, &keep)?;
-            Ok::<_, EngineError>(staged + names::sweep(&state, batch, generation, &keep)?)
-        });
-        match swept.await {
-            Ok(Ok(0)) => {}
-            Ok(Ok(count)) => debug!(count, "removed orphaned files"),
-            Ok(Err(error)) | Err(error) => warn!(%error, "failed to remove orphaned files"),
-        }
-    }
-
+    /// Returns the encoded register and its spilled parts. Unchanged parts are not written again, so that a job whose
+    /// storage is full can still be stopped.
     async fn encode(
         &self,
         register: &Register,
         extension: &RegisterExtension,
-    ) -> Result<(Vec<u8>, Vec<String>), EngineError> {
-        let (register, extension, disk) = (register.clone(), extension.clone(), self.setup.disk);
+    ) -> Result<(Vec<u8>, Vec<FileRef>), EngineError> {
+        let register = register.clone();
+        let extension = extension.clone();
+        let stored = self.spilled.clone();
         let dir = self.setup.job.checkpoint.state_dir();
-        let (batch, generation) = (register.committed.batch, self.setup.generation);
+        let disk = self.setup.disk;
+        let generation = self.setup.generation;
+
         let encoded = blocking(move || {
-            let mut names = Vec::new();
-            let bytes = register::encode(&register, &extension, disk, &dir, || {
-                names.push(names::unique(batch, generation, "register"));
-                names.last().cloned().unwrap_or_default()
+            let mut spilled = Vec::new();
+            let bytes = register::encode(&register, &extension, |part| {
+                let sha256 = hex_sha256(part);
+                let file = match stored.iter().find(|file| file.sha256 == sha256) {
+                    Some(file) => file.clone(),
+                    None => disk.write_new(
+                        &dir,
+                        &names::unique(register.committed.batch, generation, "register"),
+                        part,
+                    )?,
+                };
+                spilled.push(file.clone());
+                Ok(file)
             })?;
-            Ok::<_, EngineError>((bytes, names))
+            Ok::<_, EngineError>((bytes, spilled))
         });
         encoded.await?
     }

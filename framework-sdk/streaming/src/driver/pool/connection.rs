@@ -40,7 +40,7 @@ impl Connection {
         let missed_pings = AtomicU32::new(0);
         // Reading and writing are separate futures, so that a send never cancels a partly read frame.
         tokio::select! {
-            reason = receive(self.id, reader, self.events, &missed_pings) => reason,
+            reason = receive(self.id, reader, self.events, &missed_pings, &self.connected) => reason,
             reason = send(self.id, writer, self.frames, &missed_pings, &self.connected) => reason,
         }
     }
@@ -51,6 +51,7 @@ async fn receive(
     mut reader: ReadHalf<MaybeTls>,
     events: mpsc::Sender<PoolEvent>,
     missed_pings: &AtomicU32,
+    connected: &ConnectedExecutors,
 ) -> String {
     loop {
         let message = match timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await {
@@ -61,7 +62,14 @@ async fn receive(
         missed_pings.store(0, Ordering::Relaxed);
 
         let event = match message {
-            FromExecutor::Pong => continue,
+            FromExecutor::Pong => {
+                connected.set_store_delay(id, None);
+                continue;
+            }
+            FromExecutor::Waiting { delay } => {
+                connected.set_store_delay(id, Some(delay));
+                continue;
+            }
             FromExecutor::Done { done } => PoolEvent::Done { connection: id, result: Box::new(done) },
             FromExecutor::Failed { attempt, failure } => {
                 PoolEvent::Failed { connection: id, attempt, failure }

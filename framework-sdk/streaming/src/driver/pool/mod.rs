@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 use crate::batch::{SlotFailure, SlotResult};
+use crate::storage::cluster::StoreDelay;
 use crate::wire::ToExecutor;
 
 pub(crate) use listener::{Admission, Listener};
@@ -55,6 +56,8 @@ pub(crate) struct ConnectedExecutors {
     members: Arc<Mutex<BTreeMap<ConnectionId, Member>>>,
     changes: watch::Sender<u64>,
     health: watch::Sender<PoolHealth>,
+    /// Why no slot may start yet.
+    pub(super) hold: watch::Sender<Option<String>>,
     /// The leader's suspicion timeout, which the lease publishes and which applies to executors too.
     pub(super) suspicion_timeout: watch::Sender<Option<Duration>>,
 }
@@ -65,6 +68,7 @@ struct Member {
     outbox: mpsc::Sender<ToExecutor>,
     /// It has not responded to pings for the suspicion timeout.
     is_silent: bool,
+    store_delay: Option<StoreDelay>,
 }
 
 impl Default for ConnectedExecutors {
@@ -74,6 +78,7 @@ impl Default for ConnectedExecutors {
             members: Arc::default(),
             changes: watch::Sender::new(0),
             health,
+            hold: watch::Sender::new(None),
             suspicion_timeout: watch::Sender::new(None),
         }
     }
@@ -127,6 +132,17 @@ impl ConnectedExecutors {
         self.health.borrow().clone()
     }
 
+    fn set_store_delay(&self, connection: ConnectionId, delay: Option<StoreDelay>) {
+        if let Some(member) = self.lock().get_mut(&connection) {
+            member.store_delay = delay;
+        }
+    }
+
+    /// Returns the worst delay that an executor reports.
+    fn store_delay(&self) -> Option<StoreDelay> {
+        self.lock().values().filter_map(|member| member.store_delay.clone()).min()
+    }
+
     /// Asks every executor to exit.
     pub(crate) fn stop_all(&self, reason: &str) {
         for member in self.lock().values() {
@@ -136,7 +152,10 @@ impl ConnectedExecutors {
     }
 
     fn join(&self, connection: ConnectionId, executor: &str, outbox: mpsc::Sender<ToExecutor>) {
-        self.lock().insert(connection, Member { executor: executor.to_owned(), outbox, is_silent: false });
+        self.lock().insert(
+            connection,
+            Member { executor: executor.to_owned(), outbox, is_silent: false, store_delay: None },
+        );
         self.changes.send_modify(|count| *count += 1);
     }
 

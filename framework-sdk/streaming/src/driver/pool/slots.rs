@@ -13,6 +13,7 @@ use crate::batch::{SlotFailure, SlotResult};
 use crate::driver::{BatchWork, Point, Probe, SlotExecutor};
 use crate::job::RestartPolicy;
 use crate::stall::{StallReason, StallTracker};
+use crate::storage::cluster::StoreDelay;
 use crate::wire::ToExecutor;
 
 /// Interval between checks for slow slots.
@@ -20,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between warnings about unfinished slots.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const NO_EXECUTORS: &str = "none is connected; check that an agent has room for `executors.cpus` and \
-    `executors.mem` and can read `checkpoint.path`, and see the stderr of running executors";
+    `executors.mem` and shares the job's directories, and see the stderr of running executors";
 
 struct Executor {
     name: String,
@@ -148,7 +149,10 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
         let mut reported = 0;
         loop {
             self.connected.health()?;
-            self.start_attempts(&mut scheduler);
+            let hold = self.connected.hold.borrow().clone();
+            if hold.is_none() {
+                self.start_attempts(&mut scheduler);
+            }
             while let Some(result) = scheduler.result(reported) {
                 work.early_results.report(result);
                 reported += 1;
@@ -157,7 +161,11 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
                 stalls.set(StallReason::Executors, None);
                 return Ok(results);
             }
-            let stall_reason = if self.executors.is_empty() {
+            let stall_reason = if hold.is_some() {
+                hold
+            } else if let Some(delay) = self.connected.store_delay() {
+                Some(delay.describe())
+            } else if self.executors.is_empty() {
                 Some(self.warning().unwrap_or_else(|| NO_EXECUTORS.to_owned()))
             } else if start.elapsed() >= WARNING_INTERVAL {
                 scheduler.describe_unfinished()
@@ -184,6 +192,7 @@ impl<P: Probe> SlotExecutor for PoolSlots<P> {
     }
 
     fn warning(&self) -> Option<String> {
-        self.connected.health().ok().flatten()
+        let throttled = self.connected.store_delay().filter(|delay| *delay == StoreDelay::Throttled);
+        self.connected.health().ok().flatten().or(throttled.map(|delay| delay.describe()))
     }
 }

@@ -84,7 +84,7 @@ fn read_job(mut root: Section<'_>, text: &str) -> Job {
         .has("deduplicate")
         .then(|| root.section("deduplicate", |s| Deduplicate::read(s, &columns, source.finite)));
     let aggregate = aggregate::read_aggregate(&mut root, &columns, source.event_time.is_some());
-    let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &source.input));
+    let checkpoint = root.section("checkpoint", |s| Checkpoint::read(s, &name));
     let output = output_columns(columns, aggregate.as_ref());
     let sink = root.section("sink", |s| read_sink(s, &output, &checkpoint.path));
     let (has_batch_interval, has_max_records, batch) =

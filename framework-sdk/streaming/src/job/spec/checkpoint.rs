@@ -5,46 +5,64 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::bucket::read_bucket_access;
-use super::source::Input;
 use crate::job::parse::section::Section;
 use crate::job::parse::validate::parse_local_path;
+use crate::job::{Job, SinkTarget};
 use crate::storage::bucket::BucketUse;
+use crate::storage::cluster::{ClusterStorage, OUTPUT_DIR, STATE_DIR};
 use crate::storage::{Bucket, Storage, StorageLocation};
 
-/// Where state is stored: an S3 bucket, or a directory that every agent of the job mounts at the same path.
+pub(crate) const CLUSTER_SCHEME: &str = "cluster://";
+/// Hidden, so that a job that reads its own directory does not take it for input.
+const LOCAL_DIR: &str = ".checkpoint";
+
+/// Where state is stored: in the cluster, an S3 bucket, or a directory that every agent mounts at the same path.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
-    /// The directory, or `s3://bucket/prefix`.
+    /// The directory, `s3://bucket/prefix`, or `cluster://job` if the job file names no path.
     pub path: PathBuf,
     /// Number of keyed state shards, 1 to 32, each with its own base file. May change between driver generations.
     pub shards: usize,
     pub(crate) storage: Storage,
+    /// What replaces the cluster in a local run.
+    pub(crate) local_dir: PathBuf,
 }
 
 impl Checkpoint {
-    pub(crate) fn read(section: &mut Section<'_>, input: &Input) -> Self {
-        let text = section.text("path");
+    pub(crate) fn read(section: &mut Section<'_>, job: &str) -> Self {
         let shards = usize::try_from(section.integer("shards", 8, 1, 32)).unwrap_or(1);
+        let local_dir = Path::new(LOCAL_DIR).join(job);
+        if !section.has("path") {
+            let path = Path::new(CLUSTER_SCHEME).join(job);
+            return Self { path, shards, storage: Storage::Cluster(Arc::default()), local_dir };
+        }
+
+        let text = section.text("path");
         let Some(rest) = text.strip_prefix("s3://") else {
             let path = parse_local_path(section, "path", &text, "local paths, file:// URIs and s3:// URIs");
-            return Self { path, shards, storage: Storage::Directory };
+            return Self { path, shards, storage: Storage::Directory, local_dir };
         };
-        if matches!(input, Input::Received(_)) {
-            section.report(
-                "path",
-                "must be a shared directory, not a bucket, for http and tcp sources: \
-                 receivers discover each other through it",
-            );
-        }
         let storage =
             Storage::Bucket(Arc::new(Bucket::new(read_bucket_access(section, rest, BucketUse::Checkpoint))));
-        Self { path: text.into(), shards, storage }
+        Self { path: text.into(), shards, storage, local_dir }
     }
 
     /// Returns the local paths in this section, each with its job file key.
     pub(crate) fn paths(&self) -> Vec<(&'static str, &Path)> {
+        if self.is_in_cluster() {
+            return Vec::new();
+        }
         let Storage::Bucket(bucket) = &self.storage else { return vec![("checkpoint.path", &self.path)] };
         bucket.config.paths()
+    }
+
+    /// Returns whether the masters store the checkpoint, as they do if the job file names no path.
+    pub fn is_in_cluster(&self) -> bool {
+        self.cluster().is_some()
+    }
+
+    pub(crate) fn cluster(&self) -> Option<&ClusterStorage> {
+        if let Storage::Cluster(cluster) = &self.storage { Some(cluster) } else { None }
     }
 
     pub(crate) fn location(&self) -> StorageLocation {
@@ -52,10 +70,26 @@ impl Checkpoint {
     }
 
     pub(crate) fn state_dir(&self) -> StorageLocation {
-        self.location().join("state")
+        self.location().join(STATE_DIR)
     }
 
     pub(crate) fn dead_letter_dir(&self) -> StorageLocation {
         self.location().join("dead-letters")
+    }
+}
+
+impl Job {
+    /// Returns the job as it runs without a cluster. If it has no `checkpoint.path`, it gets `.checkpoint/<name>`,
+    /// relative to the directory given to [`Job::with_base`].
+    pub fn for_local_run(&self) -> Self {
+        let mut job = self.clone();
+        if self.checkpoint.cluster().is_some_and(|cluster| !cluster.is_connected()) {
+            job.checkpoint.path.clone_from(&self.checkpoint.local_dir);
+            job.checkpoint.storage = Storage::Directory;
+            if !matches!(job.sink.target, SinkTarget::Files) {
+                job.sink.path = job.checkpoint.path.join(OUTPUT_DIR);
+            }
+        }
+        job
     }
 }

@@ -7,6 +7,7 @@
 //! rule (which alone stops most stale drivers); for tables and topics, the commit markers. Both the recount and
 //! `recount.py` must then find errors.
 
+mod cluster;
 mod objects;
 mod stateful;
 
@@ -27,6 +28,7 @@ use crate::local::{MemoryRegister, published_files, run_generation};
 use crate::ops::tests::reference;
 use crate::register::{RegisterStore, TABLE_KEY};
 use crate::storage::Disk;
+use crate::storage::cluster::memory::MemoryStore;
 use crate::testing::{Apache, Broker, EACH_ONCE, Minio, Postgres as Server, recount_lines, seeds};
 
 const MAX_GENERATIONS: u32 = 12;
@@ -81,11 +83,12 @@ struct Scenario {
     disk: Disk,
     /// If set, state is stored here instead of in a directory.
     bucket: Option<Arc<Minio>>,
+    is_in_cluster: bool,
 }
 
 impl Scenario {
     fn new(sink_kind: SinkKind) -> Self {
-        Self { sink_kind, fenced: true, disk: Disk::WITH_SMALL_PARTS, bucket: None }
+        Self { sink_kind, fenced: true, disk: Disk::WITH_SMALL_PARTS, bucket: None, is_in_cluster: false }
     }
 }
 
@@ -312,6 +315,7 @@ async fn run_with_faults(
     let (mut tasks, outcomes) = (JoinSet::new(), Outcomes::default());
     let mut stale_drivers: Vec<(u64, Arc<Notify>)> = Vec::new();
     let mut report = SeedReport::default();
+    let cluster = MemoryStore::default();
     loop {
         report.generations += 1;
         let generation = register.next_generation();
@@ -331,6 +335,7 @@ async fn run_with_faults(
         let probe =
             ChaosProbe { fault, remaining: Arc::new(AtomicU32::new(count)), paused, resume: resume.clone() };
         let (job, writer) = (build_job(rng), register.clone());
+        let job = if scenario.is_in_cluster { cluster.keep(&job) } else { job };
         let (all_outcomes, disk) = (outcomes.clone(), scenario.disk);
         tasks.spawn(async move {
             let result = run_generation(&job, &writer, generation, probe, disk).await.map(drop);

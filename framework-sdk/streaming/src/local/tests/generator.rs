@@ -15,6 +15,7 @@ async fn the_sums_match_their_closed_forms() {
     // The example's one minute of records, with event times compressed by a factor of 100.
     let changes = [
         ("source.records_per_second", Value::Integer(100_000)),
+        ("sink", Value::Table(toml::toml! { kind = "files" path = "out" })),
         ("window.size", Value::String("100ms".into())),
         ("batch.interval_ms", Value::Integer(20)),
     ];

@@ -1,6 +1,8 @@
 //! Savepoint tests: taking one from a running job, starting from it under another name, and rejecting incompatible or
 //! corrupt ones.
 
+mod moves;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;

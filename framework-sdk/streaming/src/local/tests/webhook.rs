@@ -11,6 +11,7 @@ use crate::driver::{EngineError, Point, Probe, Stopped};
 use crate::job::Job;
 use crate::local::{MemoryRegister, run_generation};
 use crate::storage::Disk;
+use crate::storage::cluster::memory::MemoryStore;
 use crate::testing::Minio;
 
 const JOB: &str = "name = 'hook'\nslots = 2\n[source]\nkind = 'files'\npath = '{root}/in'\nfinite = true\n\
@@ -30,11 +31,11 @@ impl Probe for StopOnce {
 }
 
 /// Runs `job` to completion, starting a new driver after each stop.
-async fn run(job: &Job) -> Result<(), EngineError> {
+async fn run(job: impl Fn() -> Job) -> Result<(), EngineError> {
     let (register, probe) = (MemoryRegister::default(), StopOnce::default());
     loop {
         let generation = register.next_generation();
-        match run_generation(job, &register, generation, probe.clone(), Disk::VOLATILE).await {
+        match run_generation(&job(), &register, generation, probe.clone(), Disk::VOLATILE).await {
             Err(EngineError::Stopped(_)) => {}
             result => return result.map(drop),
         }
@@ -70,7 +71,7 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<(String, Stri
 /// Runs a job over 40 records. `respond` returns the status for the n-th request, or `None` to disconnect. Returns the
 /// request bodies by key.
 async fn run_with_server(
-    bucket: Option<&Minio>,
+    set_checkpoint: impl Fn(&Job) -> Job,
     respond: impl Fn(usize) -> Option<&'static str>,
 ) -> (Result<(), EngineError>, BTreeMap<String, Vec<String>>) {
     let dir = tempfile::tempdir().unwrap();
@@ -81,7 +82,6 @@ async fn run_with_server(
     let url = format!("http://{}/in", listener.local_addr().unwrap());
     let text = JOB.replace("{root}", &dir.path().display().to_string()).replace("{url}", &url);
     let job = Job::from_toml_str(&text).unwrap();
-    let job = bucket.map(|server| server.keep(&job)).unwrap_or(job);
     let (mut received, mut count) = (BTreeMap::<String, Vec<String>>::new(), 0);
     let hook = async {
         loop {
@@ -96,7 +96,7 @@ async fn run_with_server(
         }
     };
     let result = tokio::select! {
-        result = run(&job) => result,
+        result = run(|| set_checkpoint(&job)) => result,
         () = hook => unreachable!("it serves forever"),
     };
     (result, received)
@@ -104,7 +104,7 @@ async fn run_with_server(
 
 #[tokio::test]
 async fn each_part_is_retried_with_the_same_key_until_accepted() {
-    let (result, received) = run_with_server(None, |count| match count {
+    let (result, received) = run_with_server(Job::clone, |count| match count {
         2 => Some("503 Service Unavailable"),
         4 => Some("429 Too Many Requests"),
         // Accepted, but the response is lost.
@@ -134,7 +134,15 @@ async fn each_part_is_retried_with_the_same_key_until_accepted() {
 #[tokio::test]
 async fn accepted_parts_are_not_resent_when_staged_in_a_bucket() {
     let Some(server) = Minio::start(false) else { return };
-    let (result, received) = run_with_server(Some(&server), |_| Some("204 No Content")).await;
+    let (result, received) = run_with_server(|job| server.keep(job), |_| Some("204 No Content")).await;
+    result.unwrap();
+    assert_eq!(received.values().map(Vec::len).collect::<Vec<_>>(), [1; 8]);
+}
+
+#[tokio::test]
+async fn accepted_parts_are_not_resent_when_staged_in_the_cluster() {
+    let store = MemoryStore::default();
+    let (result, received) = run_with_server(|job| store.keep(job), |_| Some("204 No Content")).await;
     result.unwrap();
     assert_eq!(received.values().map(Vec::len).collect::<Vec<_>>(), [1; 8]);
 }
@@ -142,7 +150,7 @@ async fn accepted_parts_are_not_resent_when_staged_in_a_bucket() {
 #[tokio::test]
 async fn an_address_that_refuses_stops_the_job() {
     for status in ["400 Bad Request", "301 Moved Permanently"] {
-        let (result, _) = run_with_server(None, |_| Some(status)).await;
+        let (result, _) = run_with_server(Job::clone, |_| Some(status)).await;
         let error = result.unwrap_err();
         let expected = format!("/1/0 with {status}; check the URL and the server's log");
         assert!(matches!(error, EngineError::Sink(_)) && error.to_string().ends_with(&expected), "{error}");

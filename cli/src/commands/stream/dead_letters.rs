@@ -1,0 +1,77 @@
+//! `tepui stream dead-letters`: prints the bad and late records that a job has set aside, and deletes them on request.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use tepui_streaming::checkpoint::DeadLetterFiles;
+
+use super::run_view::format_count;
+use super::savepoint::find_job;
+use crate::args::ClientArgs;
+use crate::output::{self, print_status};
+
+/// Flags of `tepui stream dead-letters`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tepui stream dead-letters clicks | jq -r .reason
+  tepui stream dead-letters clicks --purge >> bad.jsonl
+
+The output is always JSON Lines. If the job has a `checkpoint.path`, this host must be able to read it.")]
+pub(super) struct DeadLettersArgs {
+    /// Job name.
+    name: String,
+    /// Delete the dead letters after printing them, to free their space.
+    #[arg(long)]
+    purge: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(super) async fn run(args: DeadLettersArgs) -> anyhow::Result<ExitCode> {
+    let client = args.client.client()?;
+    let (_, job) = find_job(&client, &args.name).await?;
+    let files = DeadLetterFiles::list(&client, &job).await.context("list the dead letters")?;
+    for master in files.unreachable_masters() {
+        print_status(&format!("warning: master {master} did not respond, so the list may be incomplete"));
+    }
+
+    let mut count = 0;
+    for name in files.names() {
+        let content = files.read(name).await.with_context(|| format!("read {name}"))?;
+        let text = escape_json_controls(&String::from_utf8_lossy(&content));
+        output::print_text(&text)?;
+        count += text.lines().count() as u64;
+    }
+
+    if count == 0 {
+        print_status(&format!("{} has no dead letters", job.name));
+    } else if args.purge {
+        sync_stdout().context("write the dead letters; none was deleted")?;
+        files.purge().await.context("delete the dead letters")?;
+        print_status(&format!("deleted {}", format_count(count, "dead letter")));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Escapes the control characters that JSON allows in strings, because a terminal may act on them.
+fn escape_json_controls(lines: &str) -> String {
+    let mut escaped = String::with_capacity(lines.len());
+    for character in lines.chars() {
+        if character.is_control() && character != '\n' {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// Makes redirected output durable, since it is about to be the only copy.
+fn sync_stdout() -> io::Result<()> {
+    io::stdout().flush()?;
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if stdout.metadata()?.is_file() { stdout.sync_all() } else { Ok(()) }
+}

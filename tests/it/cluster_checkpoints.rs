@@ -1,0 +1,131 @@
+//! Streams whose checkpoint is in the cluster: the size bound, savepoints, moves and dead letters, with real processes.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+use tepui_streaming::local::published_files;
+use tepui_tests::harness::{self, TestCluster};
+
+use crate::TEPUI;
+use crate::drivers::run_tepui;
+
+const JOB: &str = "name = 'sums'
+    slots = 2
+    batch.interval_ms = 50
+    supervision = { max_restarts = 0, on_exhausted = 'stop' }
+    sink = { kind = 'files', path = 'out' }
+    aggregate.values = [{ function = 'sum', column = 'n', as = 'sum' }]
+    [source]
+    kind = 'files'
+    path = 'in'
+    columns = [{ name = 'n', type = 'int' }]
+    on_bad_record = 'dead_letter'\n";
+
+struct Fixture {
+    test: TestCluster,
+    dir: PathBuf,
+}
+
+impl Fixture {
+    async fn start() -> anyhow::Result<Self> {
+        let mut options = harness::options(TEPUI, 1, 1);
+        options.master_args.push("--checkpoint-job-size=1MiB".to_owned());
+        let test = harness::start(options).await?;
+
+        let dir = test.cluster.dir().join("job");
+        fs::create_dir_all(dir.join("in"))?;
+        fs::write(dir.join("cluster.toml"), JOB)?;
+        fs::write(dir.join("directory.toml"), format!("{JOB}[checkpoint]\npath = 'state'"))?;
+        Ok(Self { test, dir })
+    }
+
+    /// Runs a command, in which `./` is the job's directory.
+    async fn run(&self, line: &str) -> anyhow::Result<String> {
+        let base = format!("{}/", self.dir.display());
+        let words: Vec<_> = line.split(' ').map(|word| word.replace("./", &base)).collect();
+        run_tepui(&self.test.cluster.masters(), &words.iter().map(String::as_str).collect::<Vec<_>>()).await
+    }
+
+    /// Adds an input file with a bad record and the number.
+    fn add_input(&self, number: u64, bad_record: &str) -> anyhow::Result<()> {
+        fs::write(self.dir.join("new"), format!("n\n{bad_record}\n{number}\n"))?;
+        Ok(fs::rename(self.dir.join("new"), self.dir.join(format!("in/{number}.csv")))?)
+    }
+
+    async fn wait_for_sums(&self, expected: &[&str]) -> anyhow::Result<()> {
+        let files = harness::eventually("the next sum", || async {
+            published_files(&self.dir.join("out")).ok().filter(|files| files.len() >= expected.len())
+        })
+        .await?;
+        let text = files.iter().map(fs::read_to_string).collect::<Result<String, _>>()?;
+        assert_eq!(text.lines().filter(|line| *line != "sum").collect::<Vec<_>>(), expected);
+        Ok(())
+    }
+
+    async fn read_status(&self) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str::<Value>(&self.run("stream status sums -o json").await?)?[0].take())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_waits_at_the_size_bound_until_its_dead_letters_are_purged() -> anyhow::Result<()> {
+    let fixture = Fixture::start().await?;
+    fixture.add_input(1, &"x".repeat(600_000))?;
+    fixture.run("submit ./cluster.toml").await?;
+    fixture.wait_for_sums(&["1"]).await?;
+
+    fixture.add_input(2, &"y".repeat(600_000))?;
+    harness::eventually("a status that points to S3", || async {
+        fixture.read_status().await.ok()?["waits_for"].as_str()?.contains("S3").then_some(())
+    })
+    .await?;
+    fixture.run("stream savepoint sums ./at-the-bound").await?;
+
+    let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums --purge").await?)?;
+    assert_eq!(letter["file"], "1.csv");
+    fixture.wait_for_sums(&["1", "3"]).await?;
+    let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums").await?)?;
+    assert_eq!(letter["file"], "2.csv");
+    assert_eq!(fixture.read_status().await?["generation"], 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_moves_out_of_the_cluster_and_back_with_uploaded_savepoints() -> anyhow::Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.add_input(1, "one\u{9b}")?;
+    fixture.run("submit ./cluster.toml").await?;
+    fixture.wait_for_sums(&["1"]).await?;
+
+    let error = fixture.run("submit --replace ./directory.toml").await.unwrap_err().to_string();
+    assert!(error.contains("its checkpoint is in the cluster"), "{error}");
+    fixture.run("stream purge sums --yes").await.unwrap_err();
+
+    // The driver starts only when the directory is gone, as if it were on another host.
+    fixture.run("stream stop sums --savepoint ./saved").await?;
+    fixture.test.cluster.kill_agent(0);
+    fixture.run("submit ./directory.toml --from ./saved").await?;
+    fs::remove_dir_all(fixture.dir.join("saved"))?;
+    fixture.test.cluster.start_agent(0)?;
+    fixture.add_input(2, "two")?;
+    fixture.wait_for_sums(&["1", "3"]).await?;
+
+    let letters = fixture.run("stream dead-letters sums").await?;
+    assert_eq!(letters.lines().count(), 2, "{letters}");
+    assert!(letters.contains("one\\u009b") && !letters.contains('\u{9b}'), "{letters}");
+
+    fixture.run("stream stop sums --savepoint ./saved").await?;
+    let error = fixture.run("submit ./cluster.toml").await.unwrap_err().to_string();
+    assert!(error.contains("previous `checkpoint.path`"), "{error}");
+    fs::remove_dir_all(fixture.dir.join("state"))?;
+    fixture.run("submit ./cluster.toml --from ./saved").await?;
+    fixture.add_input(4, "four")?;
+    fixture.wait_for_sums(&["1", "3", "7"]).await?;
+
+    fixture.run("stream stop sums").await?;
+    fixture.run("stream purge sums").await.unwrap_err();
+    fixture.run("stream purge sums --yes").await?;
+    assert_eq!(fixture.run("stream dead-letters sums").await?, "");
+    Ok(())
+}
