@@ -70,6 +70,16 @@ impl ReadContent {
         Ok(Some(Self { head, opening, all: hasher.advance(offset)?, tail: Fingerprint::default() }))
     }
 
+    /// Adds `next`, the byte after this content, to the head if it is the line ending that the only record lacked.
+    /// Otherwise the longer file would not be recognized under another name.
+    pub(super) fn complete_head(self, source: &Source, name: &str, next: u8) -> Result<Self, SourceError> {
+        if self.head != self.all || !matches!(next, b'\r' | b'\n') {
+            return Ok(self);
+        }
+        let head = self.head.extend(&[next]);
+        Ok(if read_head(source, name)? == Some(head) { Self { head, ..self } } else { self })
+    }
+
     pub(super) fn extend(self, bytes: &[u8]) -> Self {
         let tail = Fingerprint::default().extend(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
         let room = (self.head.length() + OPENING_BYTES).saturating_sub(self.all.length()) as usize;

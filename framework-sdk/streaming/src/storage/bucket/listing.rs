@@ -16,8 +16,6 @@ use super::config::S3Client;
 use super::error::BucketError;
 use super::{Bucket, read_body, within_timeout};
 
-/// Unit tests get small pages, so that a few objects fill several.
-const PAGE_KEYS: usize = if cfg!(test) { 10 } else { 1000 };
 /// A page has at most 1,000 keys of 1,024 bytes, each of which may be encoded as three.
 const MAX_PAGE_BYTES: u64 = 8 << 20;
 
@@ -85,13 +83,16 @@ pub(super) async fn request_page(
     start: PageStart,
 ) -> Result<Page, BucketError> {
     let prefix = if dir.as_ref().is_empty() { String::new() } else { format!("{dir}/") };
-    let mut url = format!("{}?list-type=2&encoding-type=url&max-keys={PAGE_KEYS}", client.bucket_url);
+    let mut url = format!("{}?list-type=2&encoding-type=url", client.bucket_url);
     let mut append = |name: &str, value: &str| {
         url.push_str(&format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
     };
     append("prefix", &prefix);
     if depth == Depth::Children {
         append("delimiter", "/");
+    } else if cfg!(test) {
+        // So that a few objects fill several pages.
+        append("max-keys", "10");
     }
     match start {
         PageStart::First => {}
