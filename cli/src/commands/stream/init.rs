@@ -16,7 +16,8 @@ use crate::output::{self, Table, print_status};
   tepui stream init sales.csv
   tepui stream init /var/log/nginx/access.log --job requests.toml")]
 pub(super) struct InitArgs {
-    /// Input file or directory: CSV, TSV, JSON Lines, plain lines or Parquet. Text may be compressed with gzip or zstd.
+    /// Input file, directory or `s3://bucket/prefix`: CSV, TSV, JSON Lines, plain lines or Parquet. Text may be
+    /// compressed with gzip or zstd. S3 is accessed with the `AWS_*` variables.
     path: PathBuf,
     /// Job file to create. An existing file is never overwritten.
     #[arg(long, default_value = "job.toml", value_name = "FILE")]

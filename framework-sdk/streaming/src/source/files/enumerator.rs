@@ -346,7 +346,9 @@ impl FileEnumerator {
             entry.done = records.at_end;
             let Some(first_end) = records.ends.first() else { break };
             let content = match entry.content {
-                Some(content) if content.all.length() == records.start => { content.complete_head(&self.source, name, records.data[0])? }
+                Some(content) if content.all.length() == records.start => {
+                    content.complete_head(&self.source, name, records.data[0])?
+                }
                 _ if file.header.length() == records.start => {
                     ReadContent::new(file.header, &records.data[..*first_end])
                 }
