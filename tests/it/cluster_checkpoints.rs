@@ -127,5 +127,7 @@ async fn a_job_moves_out_of_the_cluster_and_back_with_uploaded_savepoints() -> a
     fixture.run("stream purge sums").await.unwrap_err();
     fixture.run("stream purge sums --yes").await?;
     assert_eq!(fixture.run("stream dead-letters sums").await?, "");
+    let error = fixture.run("submit ./cluster.toml").await.unwrap_err().to_string();
+    assert!(error.contains("was purged"), "{error}");
     Ok(())
 }

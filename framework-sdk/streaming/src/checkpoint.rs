@@ -15,6 +15,8 @@ use crate::storage::{FileFault, StorageLocation, names};
 
 /// Sorts after every name of a state or output file.
 const ABOVE_ALL_BATCHES: &str = "z";
+/// The store's directory that has a file `<directory>.<bound>` for each purge.
+const PURGE_MARKERS: &str = "purged";
 
 /// The dead letter files of a job's committed batches, at the time of the listing.
 pub struct DeadLetterFiles {
@@ -36,9 +38,9 @@ impl DeadLetterFiles {
     pub async fn list(client: &Client, job: &Job) -> anyhow::Result<Self> {
         let register =
             client.state_get(&job.name, REGISTER_KEY).await.context("look up the job's position")?;
-        let batch = RegisterSummary::parse(register.value()).unwrap_or_default().committed.batch;
+        let register = RegisterSummary::parse(register.value()).unwrap_or_default();
         let start = format!("{}-{}", job.name, names::batch_prefix(0));
-        let end = format!("{}-{}", job.name, names::batch_prefix(batch + 1));
+        let end = format!("{}-{}", job.name, names::batch_prefix(register.committed.batch + 1));
         let committed = start..end.clone();
 
         let mut files = Self {
@@ -65,6 +67,10 @@ impl DeadLetterFiles {
             }
         }
 
+        for batch in register.moved_batches {
+            let prefix = format!("{}-{}", job.name, names::batch_prefix(batch));
+            files.in_store.retain(|name, _| !name.starts_with(&prefix));
+        }
         files.in_store.retain(|name, _| committed.contains(name));
         files.in_dir.retain(|name| committed.contains(name));
         Ok(files)
@@ -131,6 +137,12 @@ pub async fn purge(client: &Client, name: &str) -> anyhow::Result<bool> {
     }
     store.purge(DEAD_LETTERS, &format!("{name}-{ABOVE_ALL_BATCHES}")).await?;
     Ok(true)
+}
+
+/// Returns whether [`purge`] has closed the job's store.
+pub(crate) async fn is_purged(client: &Client, name: &str) -> Result<bool, CheckpointError> {
+    let Some(store) = open_store(client, name).await? else { return Ok(false) };
+    Ok(store.list(PURGE_MARKERS).await?.files.contains_key(&format!("{STATE_DIR}.{ABOVE_ALL_BATCHES}")))
 }
 
 async fn open_store(client: &Client, name: &str) -> Result<Option<CheckpointClient>, CheckpointError> {

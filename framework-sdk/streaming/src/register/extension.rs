@@ -37,6 +37,10 @@ pub(crate) struct RegisterExtension {
     /// release wrote the register.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) paths: BTreeMap<String, PathBuf>,
+    /// The first batch after each move to a directory or bucket. Its dead letters in the cluster are from a plan that
+    /// the move dropped.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) moved_batches: BTreeSet<u64>,
     /// What an operator should know about the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) notes: Vec<String>,

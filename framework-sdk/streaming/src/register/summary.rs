@@ -1,6 +1,6 @@
 //! The fields of a register that can be read without its checkpoint, which may hold other parts of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -22,6 +22,7 @@ pub(crate) struct RegisterSummary {
     pub(crate) totals: Totals,
     /// See [`super::RegisterExtension::paths`].
     pub(crate) paths: BTreeMap<String, PathBuf>,
+    pub(crate) moved_batches: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]

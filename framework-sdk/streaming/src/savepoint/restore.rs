@@ -13,6 +13,9 @@ use crate::storage::{
     Disk, FileFault, FileRef, StorageLocation, hex_sha256, is_plain_name, names, read_verified, shared_dirs,
 };
 
+/// Number of moves that a register remembers.
+const MAX_MOVED_BATCHES: usize = 100;
+
 /// A savepoint whose files have all been verified.
 #[derive(Clone, Debug)]
 pub struct Savepoint {
@@ -185,6 +188,16 @@ impl Savepoint {
             *segment = copy(segment)?;
         }
         extension.paths = shared_dirs::list_paths(job);
+        if moved.is_none() {
+            extension.moved_batches.clear();
+        } else if job.checkpoint.is_in_cluster() {
+            extension.moved_batches.remove(&(batch + 1));
+        } else {
+            extension.moved_batches.insert(batch + 1);
+        }
+        if extension.moved_batches.len() > MAX_MOVED_BATCHES {
+            extension.moved_batches.pop_first();
+        }
 
         let mut register = Register {
             source: saved.source.clone(),

@@ -10,6 +10,7 @@ use tepui_sdk::operator::Client;
 use tepui_sdk::tepui::operator::DriverSpec;
 
 use super::{ensure_not_started, job_of};
+use crate::checkpoint::is_purged;
 use crate::environment;
 use crate::job::{CLUSTER_SCHEME, Job};
 use crate::register::{REGISTER_KEY, RegisterSummary};
@@ -119,6 +120,13 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
             job.name
         );
     }
+
+    // If the store is unavailable, the driver finds out later.
+    anyhow::ensure!(
+        !job.checkpoint.is_in_cluster() || !Box::pin(is_purged(client, &job.name)).await.unwrap_or(false),
+        "the checkpoint of {} was purged; give the job another `name`, to start from scratch or with `--from`",
+        job.name
+    );
 
     // A user who may not list the agents gets every warning.
     let agents = client.get_agents().await.unwrap_or_default().agents;
