@@ -157,7 +157,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         if let Err(error) = &result
             && (error.is_final() || matches!(error, EngineError::State(_) | EngineError::Source(_)))
         {
-            let last_error = Some(error.to_string().chars().take(MAX_ERROR_CHARS).collect());
+            let last_error = Some(self.record_error(error));
             let register = Register { trouble: last_error, ..self.register.clone() };
             match timeout(LAST_ERROR_TIMEOUT, self.write_register(register)).await {
                 Ok(Ok(_)) => {}
@@ -301,6 +301,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         let mut register = batch::next_register(&self.register, outcome, next)?;
         self.publisher.screen(&self.setup.job, self.setup.disk, &mut register, &self.stalls).await?;
         self.update_notes(&register, &mut extension);
+        register.trouble = None;
+        extension.pinned_error = None;
         register.unread_bytes = scan.unread_bytes;
         let (records, delay_ms) = (plan.records, self.delay_ms);
         let stats = BatchStats { records, ms, delay_ms, ..register.batch_stats(now_ms()) };
