@@ -75,6 +75,8 @@ pub(super) enum Spread {
 enum AttemptState {
     Unsent,
     Running,
+    /// A retry that has started after the deadline.
+    RunningLate,
     RetryAt(Instant),
     Served,
     OldRelease,
@@ -86,7 +88,7 @@ pub(super) struct FanOut<'a> {
     request: Request,
     spread: Spread,
     started_at: Instant,
-    /// No retry starts after this.
+    /// After this, retries continue only while an earlier attempt is running, which the call waits for anyway.
     deadline: Instant,
     attempts: BTreeMap<String, AttemptState>,
     running: FuturesUnordered<BoxFuture<'static, (String, MasterReply)>>,
@@ -168,9 +170,10 @@ impl<'a> FanOut<'a> {
     fn start_due_attempts(&mut self) -> Option<Instant> {
         let preferred = self.pool.lock().preferred.clone();
         loop {
+            let is_extended = self.attempts.values().any(|state| *state == AttemptState::Running);
             let waiting = self.attempts.iter().filter_map(|(address, state)| match *state {
                 AttemptState::Unsent => Some((self.started_at, address)),
-                AttemptState::RetryAt(at) if at <= self.deadline => Some((at, address)),
+                AttemptState::RetryAt(at) if at <= self.deadline || is_extended => Some((at, address)),
                 _ => None,
             });
             let (mut due_at, address) = waiting.min_by_key(|(at, address)| (*at, **address != preferred))?;
@@ -186,7 +189,11 @@ impl<'a> FanOut<'a> {
     }
 
     fn start(&mut self, address: String) {
-        self.attempts.insert(address.clone(), AttemptState::Running);
+        let state = match self.attempts.get(&address) {
+            Some(AttemptState::RetryAt(at)) if *at > self.deadline => AttemptState::RunningLate,
+            _ => AttemptState::Running,
+        };
+        self.attempts.insert(address.clone(), state);
         self.progress.send_replace(Instant::now());
 
         let transport = self.pool.client.caller().transport().clone();

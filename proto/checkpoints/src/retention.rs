@@ -65,6 +65,11 @@ impl Retention {
 
         next.discard.extend(self.discard.iter().cloned());
         next.discard.retain(|prefix| *prefix > next.floor || next.floor.starts_with(prefix));
+
+        // A prefix sorts directly before those that it covers.
+        let mut prefixes = Vec::from_iter(next.discard);
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
+        next.discard = prefixes.into_iter().collect();
         Ok(next)
     }
 }

@@ -115,7 +115,7 @@ impl<D: Disk> LocalStore<D> {
         let mut index = lock(&self.index);
         if let Some(copy) = index.get(file).filter(|copy| copy.serial == opened.serial && copy.state != state)
         {
-            index.set(file, StoredCopy { state, ..copy });
+            index.set(file, StoredCopy { state, bytes: opened.bytes, ..copy });
         }
     }
 }
@@ -142,7 +142,8 @@ impl<D: Disk> CopyReader<D> {
         let chunk = self.decoder.read_chunk();
         let chunk = chunk.map_err(|error| self.local.record_fault(&self.file, self.copy, error))?;
         if self.is_finished() {
-            self.local.set_state(&self.file, self.copy, CopyState::Intact);
+            let verified = StoredCopy { bytes: self.checksum().bytes, ..self.copy };
+            self.local.set_state(&self.file, verified, CopyState::Intact);
         }
         Ok(chunk)
     }

@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use super::index::{CopyState, StoredCopy};
 use super::{CheckpointLimits, Disk, LocalStore, lock};
 use crate::format::HEADER_BYTES;
 use crate::{DirectoryId, FileId, StoreId, verify_copy};
@@ -37,7 +38,9 @@ impl<D: Disk> LocalStore<D> {
             let path = format!("{directory}/{entry}");
             let recovered =
                 if name == entry { self.index_copy(&file) } else { self.recover_write(&path, &file) };
-            recovered.map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
+            if recovered.is_err() {
+                self.index_unreadable(&file);
+            }
         }
 
         if !mutant!("recover_without_directory_sync") {
@@ -67,6 +70,15 @@ impl<D: Disk> LocalStore<D> {
         let bytes = self.disk.measure_file(&file.to_string())?.saturating_sub(HEADER_BYTES);
         lock(&self.index).add(file, bytes);
         Ok(())
+    }
+
+    /// Leaves a file to the repair, which also reports it. One bad file must not keep a voter from starting.
+    fn index_unreadable(&self, file: &FileId) {
+        let mut index = lock(&self.index);
+        if index.get(file).is_none() {
+            let serial = index.next_serial();
+            index.set(file, StoredCopy { bytes: 0, state: CopyState::Unreadable, serial, garbage: None });
+        }
     }
 
     /// Makes a directory durable, and only then adds it to the index.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::master::{CommittedState, SimulatedMaster};
-use crate::local::{CheckpointLimits, GARBAGE_GRACE, WriteOrigin};
+use crate::local::{CheckpointLimits, Disk, GARBAGE_GRACE, LocalStore, WriteOrigin};
 use crate::{Checksum, FileId, Refusal, Retention, StoreRecord, verify_copy};
 
 const NOW: Duration = Duration::ZERO;
@@ -128,6 +128,33 @@ fn a_snapshot_of_the_registry_is_outdated_once_a_peer_has_collected_past_it() {
     };
     assert_eq!(plan_at(NOW), (1, false));
     assert_eq!(plan_at(GARBAGE_GRACE), (0, true));
+}
+
+#[test]
+fn a_master_starts_with_an_unreadable_file_and_keeps_it() {
+    let fixture = Fixture::new();
+    let path = "web-a.1/state/b1";
+    fixture.put(path, 1).unwrap();
+    let disk = fixture.master.local.disk();
+    disk.rename(path, &format!("{path}~1")).unwrap();
+
+    disk.0.borrow_mut().fails_reads = true;
+    let local = LocalStore::open(disk.clone(), CheckpointLimits::default()).unwrap();
+    assert_eq!(local.plan_repair(&fixture.state, &BTreeMap::new()).missing.len(), 1);
+
+    disk.0.borrow_mut().fails_reads = false;
+    let local = LocalStore::open(disk.clone(), CheckpointLimits::default()).unwrap();
+    local.verify(&path.parse().unwrap()).unwrap();
+}
+
+#[test]
+fn a_rule_drops_the_prefixes_that_its_floor_or_a_shorter_prefix_covers() {
+    let rule = |floor: &str, prefixes: &str| {
+        Retention::new(floor, []).discard(prefixes.split(' ').map(str::to_owned))
+    };
+    let rules = [("state", rule("b1", "b1-g1 b2-g10 b2-g11 b2-g20")), ("state", rule("b2", "b2-g1"))];
+    let record = Fixture::new().record("web-a").advance(&rules).unwrap().unwrap();
+    assert_eq!(record.rules["state"], rule("b2", "b2-g1 b2-g20"));
 }
 
 #[test]

@@ -90,8 +90,13 @@ pub(crate) fn is_from_master(app: &App, registry: &Registry, request: &Request) 
     {
         return true;
     }
-    app.security.mode(registry) != SecurityMode::Strict
-        && constant_time_eq(token.as_bytes(), derive_peer_token(app.secret.as_ref()).as_bytes())
+
+    // Without a secret the token proves nothing, so it counts only where the repair has no other way.
+    let accepts_token = match app.security.mode(registry) {
+        SecurityMode::Off => app.secret.is_some() || app.replica.members().borrow().list.len() > 1,
+        mode => mode != SecurityMode::Strict && app.secret.is_some(),
+    };
+    accepts_token && constant_time_eq(token.as_bytes(), derive_peer_token(app.secret.as_ref()).as_bytes())
 }
 
 async fn dispatch(app: &App, request: Request, caller: &Caller) -> Result<Response, RequestError> {

@@ -61,6 +61,13 @@ async fn only_the_driver_and_those_who_manage_it_reach_its_files() {
 }
 
 #[tokio::test]
+async fn a_single_master_without_a_cluster_secret_accepts_no_peer() {
+    let master = start(SecurityMode::Off, true);
+    let response = master.post_as(&(PEER_HEADER, derive_peer_token(None)), PATH, &json!({})).await;
+    assert_eq!(response.status(), 401);
+}
+
+#[tokio::test]
 async fn a_viewer_cannot_read_the_secret() {
     let master = start_with_store();
     let get = json!({"scope": "ana-job", "key": REGISTER_KEY});
