@@ -53,7 +53,7 @@ fn job_key_for(code: &str, table: Option<&str>) -> Option<&'static str> {
         // No unique index over these columns.
         ("42P10", _) => Some("sink.key"),
         // In the temporary table, only the key columns are NOT NULL.
-        ("23502", _) if table == Some(sql::TEMP_TABLE) => Some("sink.key"),
+        ("23502", _) if table == Some(sql::TEMP_TABLE.trim_matches('"')) => Some("sink.key"),
         // Rejected on connect: failed authorization, or an unknown database.
         (_, "28" | "3D") => Some("sink.url"),
         // Errors in data, constraints, schemas, names and privileges, or raised by views and triggers. 54 and 55000: a

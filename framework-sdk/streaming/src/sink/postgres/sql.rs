@@ -19,8 +19,9 @@ const SILENT_DRIVER_TIMEOUTS: &str = "SET LOCAL idle_in_transaction_session_time
 pub(super) const CREATE_MARKER_TABLE: &str = "CREATE TABLE IF NOT EXISTS tepui_stream_commit (job text PRIMARY KEY, run text NOT NULL, \
      batch bigint NOT NULL, committed_at timestamptz NOT NULL DEFAULT now())";
 pub(super) const MARKER_TABLE: &str = "tepui_stream_commit";
-/// The temporary table of a transaction. Earlier releases leave `tepui_stream_rows` in the sessions of a pooler.
-pub(super) const TEMP_TABLE: &str = "tepui_stream_batch";
+/// The temporary table of a transaction, quoted. It would hide a target of the same name, but no target's name has a
+/// dot. Earlier releases leave `tepui_stream_rows` in the sessions of a pooler.
+pub(super) const TEMP_TABLE: &str = r#""tepui.batch""#;
 
 /// The statements that depend on the job.
 pub(super) struct Statements {
