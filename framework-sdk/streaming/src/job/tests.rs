@@ -275,8 +275,8 @@ fn stateful_settings_are_part_of_the_topology_and_the_plan() {
 #[test]
 fn external_sinks_are_validated_and_report_their_guarantee() {
     let (head, tail) = VALID_JOB.split_once("[sink]").unwrap();
-    let (_, tail) = tail.split_once("[checkpoint]").unwrap();
-    let with = |sink: &str| format!("{head}[sink]\n{sink}\n[checkpoint]{tail}");
+    let (_, tail) = tail.split_once("[batch]").unwrap();
+    let with = |sink: &str| format!("{head}[sink]\n{sink}\n[checkpoint]\npath = 'checkpoint/flights'\n[batch]{tail}");
     let postgres = "kind = 'postgres'\ntable = 't'\nurl = ";
     for (sink, expected) in [
         ("kind = 'postgres'\nurl = 'postgres://u@h/d'", "sink.table: missing"),

@@ -7,7 +7,7 @@
 //!
 //! Publishing gives the staged file its published name, which fails if that name exists, and then removes the staged
 //! name. It is idempotent, so a recovering or stale driver may repeat it: a committed register references the files of
-//! only one attempt, and a published file is never replaced. S3 has no links, so there a conditional write makes a copy.
+//! only one attempt, and a published file is never replaced. S3 has no links, so a conditional write makes a copy.
 //!
 //! Readers look at `batch=*/part-*`. The files of the newest batch must stay in place, because a recovering driver
 //! expects them.

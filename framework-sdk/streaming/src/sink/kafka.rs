@@ -226,7 +226,7 @@ impl KafkaPublisher {
                     "sink.brokers",
                     format!(
                         "marker topic {} belongs to a different job named `{}`; to start from scratch, \
-                         submit the job with a new `name` and a new `checkpoint.path`",
+                         submit the job with a new `name`, and a new `checkpoint.path` if it has one",
                         self.marker_topic, self.job
                     ),
                 ));
