@@ -196,6 +196,7 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         self.load_state().await?;
         self.stalls.set(StallReason::Checkpoint, None);
         self.publish().await?;
+        Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
         let mut due = Instant::now();
         while !self.register.finished {

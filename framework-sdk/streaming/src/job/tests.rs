@@ -276,7 +276,9 @@ fn stateful_settings_are_part_of_the_topology_and_the_plan() {
 fn external_sinks_are_validated_and_report_their_guarantee() {
     let (head, tail) = VALID_JOB.split_once("[sink]").unwrap();
     let (_, tail) = tail.split_once("[batch]").unwrap();
-    let with = |sink: &str| format!("{head}[sink]\n{sink}\n[checkpoint]\npath = 'checkpoint/flights'\n[batch]{tail}");
+    let with = |sink: &str| {
+        format!("{head}[sink]\n{sink}\n[checkpoint]\npath = 'checkpoint/flights'\n[batch]{tail}")
+    };
     let postgres = "kind = 'postgres'\ntable = 't'\nurl = ";
     for (sink, expected) in [
         ("kind = 'postgres'\nurl = 'postgres://u@h/d'", "sink.table: missing"),
