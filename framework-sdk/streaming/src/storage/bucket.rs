@@ -7,6 +7,7 @@ mod config;
 mod error;
 mod listing;
 mod object_reader;
+mod request;
 
 use std::io::{self, Cursor, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -66,6 +66,15 @@ impl Fixture {
     }
 }
 
+/// Serves a mock on loopback, and returns its endpoint and its task.
+async fn serve(mock: axum::Router) -> (String, tokio::task::JoinSet<std::io::Result<()>>) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let mut server = tokio::task::JoinSet::new();
+    server.spawn(axum::serve(listener, mock).into_future());
+    (endpoint, server)
+}
+
 async fn resume(job: &Job, register: &MemoryRegister) -> Result<(), EngineError> {
     run_generation(job, register, register.next_generation(), NoProbe, Disk::VOLATILE).await.map(drop)
 }

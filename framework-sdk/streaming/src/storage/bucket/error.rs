@@ -44,6 +44,11 @@ impl BucketError {
         }
     }
 
+    /// Returns whether the response has the error code of a missing object, and not that of a missing bucket.
+    pub(super) fn is_missing_key(&self) -> bool {
+        matches!(self, Self::Status { body, .. } if body.contains("<Code>NoSuchKey</Code>"))
+    }
+
     /// Returns the message, with the keys of the job file's `section` that may be wrong.
     pub(super) fn explain(&self, section: &str) -> String {
         let message = escape_control(&self.to_string()).into_owned();

@@ -6,15 +6,13 @@
 use std::io;
 use std::path::Path;
 
-use object_store::aws::AwsAuthorizer;
-use object_store::client::{HttpRequest, HttpRequestBody};
 use object_store::path::Path as Key;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
 
 use super::config::S3Client;
 use super::error::BucketError;
-use super::{Bucket, read_body, within_timeout};
+use super::{Bucket, read_body};
 
 /// A page has at most 1,000 keys of 1,024 bytes, each of which may be encoded as three.
 const MAX_PAGE_BYTES: u64 = 8 << 20;
@@ -100,18 +98,9 @@ pub(super) async fn request_page(
         PageStart::AfterDirectory(name) => append("start-after", &format!("{prefix}{name}{}", char::MAX)),
     }
 
-    let mut request = HttpRequest::new(HttpRequestBody::empty());
-    *request.uri_mut() = url.parse().map_err(|_| BucketError::Protocol("the listing's URL is invalid"))?;
-    let credential = within_timeout(client.store.credentials().get_credential()).await??;
-    AwsAuthorizer::new(&credential, "s3", &client.region).try_authorize(&mut request, None)?;
-
-    let response = within_timeout(client.http.execute(request)).await??;
-    let status = response.status();
+    let response = client.get(&url, &[]).await?;
     let body = read_body(response.into_body().bytes_stream(), Vec::new(), MAX_PAGE_BYTES).await?;
-    let body = String::from_utf8_lossy(&body).into_owned();
-    if !status.is_success() {
-        return Err(BucketError::Status { status, body });
-    }
+    let body = String::from_utf8_lossy(&body);
     parse_page(&body, &prefix).ok_or(BucketError::Protocol("its listing is invalid"))
 }
 

@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt};
 
-use super::error::BucketError;
-use super::{Bucket, if_present, read_object, within_timeout};
+use super::Bucket;
+use super::request::ObjectPart;
 
 const MIN_BLOCK_BYTES: u64 = 64 << 10;
 const MAX_BLOCK_BYTES: u64 = 4 << 20;
@@ -47,21 +46,12 @@ impl ObjectReader {
     }
 
     fn open_with(bucket: &Arc<Bucket>, path: &Path, block_bytes: u64) -> io::Result<Self> {
-        let (etag, size, block) = bucket.with_retries(path, async move |client, key| {
-            let options = GetOptions { range: Some((0..block_bytes).into()), ..GetOptions::default() };
-            let (metadata, block) =
-                match if_present(within_timeout(client.store.get_opts(&key, options)).await?) {
-                    Ok(Ok(object)) => (object.meta.clone(), read_object(object).await?),
-                    Ok(Err(absent)) => return Ok(Err(absent)),
-                    // An empty object satisfies no range.
-                    Err(error) => match within_timeout(client.store.head(&key)).await? {
-                        Ok(metadata) if metadata.size == 0 => (metadata, Bytes::new()),
-                        _ => return Err(error.into()),
-                    },
-                };
-            let etag = metadata.e_tag.ok_or(BucketError::Protocol("it sends no ETag"))?;
-            Ok(Ok((etag, metadata.size, block)))
-        })??;
+        let first = bucket.with_retries(path, async move |client, key| {
+            client.get_range(&key, 0..block_bytes, None).await
+        })?;
+        let Some(ObjectPart { etag, size, content: block }) = first else {
+            return Err(io::Error::new(ErrorKind::NotFound, "no such object"));
+        };
 
         let version = ObjectVersion {
             bucket: bucket.clone(),
@@ -157,22 +147,11 @@ impl ObjectReader {
 
 impl ObjectVersion {
     fn download(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let etag = Some(self.etag.clone());
-        let block = self.bucket.with_retries(&self.path, async move |client, key| {
-            let options =
-                GetOptions { range: Some(range.into()), if_match: etag.clone(), ..GetOptions::default() };
-            match if_present(within_timeout(client.store.get_opts(&key, options)).await?) {
-                // A server may ignore the condition.
-                Ok(Ok(object)) if object.meta.e_tag == etag => read_object(object).await.map(Some),
-                Ok(_) | Err(Error::Precondition { .. }) => Ok(None),
-                // It may also reject a range beyond the end of a shorter version first.
-                Err(error) => match within_timeout(client.store.head(&key)).await? {
-                    Ok(metadata) if metadata.e_tag != etag => Ok(None),
-                    _ => Err(error.into()),
-                },
-            }
+        let etag = self.etag.clone();
+        let part = self.bucket.with_retries(&self.path, async move |client, key| {
+            client.get_range(&key, range, Some(&etag)).await
         })?;
-        block.ok_or_else(|| {
+        part.filter(|part| part.size == self.size).map(|part| part.content).ok_or_else(|| {
             io::Error::new(ErrorKind::NotFound, "the object was replaced or deleted while it was read")
         })
     }

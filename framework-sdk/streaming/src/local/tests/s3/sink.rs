@@ -46,10 +46,7 @@ async fn a_server_without_conditional_writes_is_rejected() {
     // Every write succeeds, and the object has the content of the second one.
     let mock =
         axum::Router::new().fallback(async |_: String| ([("etag", "1")], "<R><Deleted><Key/></Deleted></R>"));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let mut server = tokio::task::JoinSet::new();
-    server.spawn(axum::serve(listener, mock).into_future());
+    let (endpoint, _server) = serve(mock).await;
 
     let Some(fixture) = Fixture::new() else { return };
     let sink =

@@ -181,6 +181,18 @@ async fn an_outage_within_a_response_makes_the_job_wait() {
     assert!(fixture.rows("out") == values);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_is_read_whatever_its_metadata() {
+    let headers = [("etag", "1"), ("content-disposition", "attachment; filename=é.csv")];
+    let mock = axum::Router::new().fallback(move || std::future::ready((headers, "text")));
+    let (endpoint, _server) = serve(mock).await;
+
+    let Some(fixture) = Fixture::new() else { return };
+    let job = fixture.job("in", "out", &[("source.endpoint", endpoint.into())]);
+    let Input::Files(dir) = &job.source.input else { unreachable!() };
+    assert_eq!(io::read_to_string(dir.location().open_input("a").unwrap()).unwrap(), "text");
+}
+
 #[test]
 fn a_check_names_the_wrong_setting() {
     let Some(fixture) = Fixture::new() else { return };
