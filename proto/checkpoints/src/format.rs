@@ -1,5 +1,5 @@
 //! File format of a copy: `TEPUICK1`, the content's length (8 bytes) and CRC-32C (4 bytes), both little-endian, and
-//! the content.
+//! the content. The CRC is inverted, because otherwise a header of zeros would describe an intact empty file.
 
 use std::io::{self, Read};
 
@@ -25,7 +25,7 @@ impl Checksum {
     }
 
     pub(crate) fn to_header(self) -> Vec<u8> {
-        [&MAGIC[..], &self.bytes.to_le_bytes(), &self.crc32c.to_le_bytes()].concat()
+        [&MAGIC[..], &self.bytes.to_le_bytes(), &(!self.crc32c).to_le_bytes()].concat()
     }
 }
 
@@ -56,7 +56,7 @@ impl<R: Read> CopyDecoder<R> {
         }
 
         let bytes = u64::from_le_bytes(read_array(&mut file)?);
-        let crc32c = u32::from_le_bytes(read_array(&mut file)?);
+        let crc32c = !u32::from_le_bytes(read_array(&mut file)?);
         Ok(Self { file, seen: Checksum::default(), expected: Checksum { bytes, crc32c }, is_verified: false })
     }
 

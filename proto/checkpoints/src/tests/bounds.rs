@@ -158,9 +158,15 @@ fn a_rule_drops_the_prefixes_that_its_floor_or_a_shorter_prefix_covers() {
 }
 
 #[test]
+fn a_torn_header_is_not_an_empty_file() {
+    assert!(verify_copy([&b"TEPUICK1"[..], &[0; 12]].concat().as_slice()).is_err());
+    verify_copy(Checksum::of(b"").to_header().as_slice()).unwrap();
+}
+
+#[test]
 fn format_1_opens() {
-    // 0xe3069283 is the standard check value of CRC-32C.
-    let copy = b"TEPUICK1\x09\0\0\0\0\0\0\0\x83\x92\x06\xe3123456789";
+    // The header has the inverse of 0xe3069283, the standard check value of CRC-32C.
+    let copy = b"TEPUICK1\x09\0\0\0\0\0\0\0\x7c\x6d\xf9\x1c123456789";
     verify_copy(&copy[..]).unwrap();
     assert!((0..copy.len()).all(|length| verify_copy(&copy[..length]).is_err()));
     assert!(verify_copy([&copy[..], b"0"].concat().as_slice()).is_err());
