@@ -258,6 +258,25 @@ impl Fleet {
         targets
     }
 
+    /// Returns the working executors that share their agent with an older one, each once. They arise from a launch
+    /// before reconciliation. In a job with receivers they have no disk, and keep another agent from getting one.
+    pub(super) fn take_duplicates(&mut self) -> Vec<KillTarget> {
+        let mut working: Vec<String> = self.working().cloned().collect();
+        let own_prefix = format!("{}-x{}-", self.job, self.generation);
+        working.sort_by_key(|task| task.starts_with(&own_prefix));
+
+        let mut agents = BTreeSet::new();
+        let mut targets = Vec::new();
+        for task in working {
+            let Some(executor) = self.tasks.get_mut(&task) else { continue };
+            if executor.agent.is_some() && !agents.insert(executor.agent.clone()) {
+                executor.killed = true;
+                targets.push((task, executor.agent.clone()));
+            }
+        }
+        targets
+    }
+
     /// Records the launch of an executor on `agent` and returns its task ID.
     pub(super) fn launch(&mut self, now_ms: u64, agent: Option<String>) -> String {
         self.launched += 1;
@@ -334,6 +353,19 @@ mod tests {
         assert!(fleet.awaits_sharing());
         connect(&mut fleet, 20, &[&near, &far]);
         assert!(!fleet.awaits_sharing());
+    }
+
+    #[test]
+    fn an_executor_launched_beside_an_unreconciled_one_makes_room_for_another_agent() {
+        let mut fleet = Fleet::new("job", 10, 2);
+        let duplicate = fleet.launch(0, Some("a1".into()));
+        fleet.on_status(10, "job-x9-1", Some("a1".into()), TaskState::TaskRunning);
+        connect(&mut fleet, 20, &[&duplicate, "job-x9-1"]);
+        assert_eq!(fleet.missing(20), 0);
+
+        assert_eq!(names(fleet.take_duplicates()), [duplicate]);
+        assert_eq!(fleet.missing(20), 1);
+        assert!(fleet.take_duplicates().is_empty());
     }
 
     #[test]

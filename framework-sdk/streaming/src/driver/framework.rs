@@ -319,7 +319,10 @@ impl FrameworkScheduler {
                 self.describe_missing_receivers(now_ms).filter(|_| too_few).as_deref(),
             );
         }
-        for (task, agent) in self.fleet.take_surplus(now_ms) {
+
+        let mut surplus = if self.has_receivers() { self.fleet.take_duplicates() } else { Vec::new() };
+        surplus.extend(self.fleet.take_surplus(now_ms));
+        for (task, agent) in surplus {
             info!(task, "killing executor that is surplus or did not connect");
             self.kill(&task, agent).await?;
         }
