@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::environment::DriverEnvironment;
-use crate::operator::Client;
+use crate::leader_call::CallError;
+use crate::operator::{Client, OperatorError};
 use crate::operator::tepui_client::renew_lease;
 use crate::transport::SetupError;
 
@@ -130,6 +131,7 @@ impl Lease {
 
     /// Retries until one renewal succeeds, and returns when it was sent.
     async fn renew(&mut self, renewed_at: Instant) -> Result<Instant, LeaseLost> {
+let mut unanswered = 0_u32;
         loop {
             // Check expiry first: after the whole process was paused, it must not act on an expired lease.
             let expires_at = self.lost_at(renewed_at);
@@ -138,8 +140,9 @@ impl Lease {
                 return Err(LeaseLost::Expired { unrenewed_ms: milliseconds(renewed_at.elapsed()) });
             }
             let call = renew_lease(&self.name, self.generation);
-            // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout.
-            let attempt_timeout = self.renewal_interval.min(self.max_silence());
+            // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout. But a leader
+// that is found again and again is only slow, and gets the full time to respond.
+let attempt_timeout = if unanswered > 1 { self.renewal_interval } else { self.renewal_interval.min(self.max_silence()) };
             let deadline = expires_at.min(sent_at + attempt_timeout);
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
@@ -164,6 +167,8 @@ impl Lease {
                     return Err(LeaseLost::Replaced { generation: self.generation.saturating_add(1) });
                 }
                 Ok(Err(error)) => {
+let was_sent = matches!(error, OperatorError::Call(CallError::Unknown(_)));
+unanswered = if was_sent { unanswered + 1 } else { 0 };
                     warn!(%error, "failed to renew the driver's lease, retrying");
                     tokio::time::sleep_until(expires_at.min(Instant::now() + attempt_timeout / 10)).await;
                 }
