@@ -13,8 +13,8 @@ use tracing::{debug, warn};
 
 use crate::environment::DriverEnvironment;
 use crate::leader_call::CallError;
-use crate::operator::{Client, OperatorError};
 use crate::operator::tepui_client::renew_lease;
+use crate::operator::{Client, OperatorError};
 use crate::transport::SetupError;
 
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
@@ -131,7 +131,7 @@ impl Lease {
 
     /// Retries until one renewal succeeds, and returns when it was sent.
     async fn renew(&mut self, renewed_at: Instant) -> Result<Instant, LeaseLost> {
-let mut unanswered = 0_u32;
+        let mut unanswered = 0_u32;
         loop {
             // Check expiry first: after the whole process was paused, it must not act on an expired lease.
             let expires_at = self.lost_at(renewed_at);
@@ -141,8 +141,12 @@ let mut unanswered = 0_u32;
             }
             let call = renew_lease(&self.name, self.generation);
             // A new attempt resets all backoffs, which could otherwise outlast the suspicion timeout. But a leader
-// that is found again and again is only slow, and gets the full time to respond.
-let attempt_timeout = if unanswered > 1 { self.renewal_interval } else { self.renewal_interval.min(self.max_silence()) };
+            // that is found again and again is only slow, and gets the full time to respond.
+            let attempt_timeout = if unanswered > 1 {
+                self.renewal_interval
+            } else {
+                self.renewal_interval.min(self.max_silence())
+            };
             let deadline = expires_at.min(sent_at + attempt_timeout);
             let renewal = self.client.tepui_with(&call, Some(&self.token), deadline);
             match tokio::time::timeout_at(expires_at, renewal).await {
@@ -167,8 +171,8 @@ let attempt_timeout = if unanswered > 1 { self.renewal_interval } else { self.re
                     return Err(LeaseLost::Replaced { generation: self.generation.saturating_add(1) });
                 }
                 Ok(Err(error)) => {
-let was_sent = matches!(error, OperatorError::Call(CallError::Unknown(_)));
-unanswered = if was_sent { unanswered + 1 } else { 0 };
+                    let was_sent = matches!(error, OperatorError::Call(CallError::Unknown(_)));
+                    unanswered = if was_sent { unanswered + 1 } else { 0 };
                     warn!(%error, "failed to renew the driver's lease, retrying");
                     tokio::time::sleep_until(expires_at.min(Instant::now() + attempt_timeout / 10)).await;
                 }

@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
+use tepui_sdk::MasterDetector;
 use tepui_sdk::environment::DriverEnvironment;
 use tepui_sdk::lease::{Lease, LeaseLost};
 use tepui_sdk::operator::Client;
 use tepui_sdk::state::RegisterClient;
+use tepui_sdk::transport::Transport;
 use tepui_sdk::{checkpoints, scheduler};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -43,6 +46,8 @@ pub const EXIT_DATA: u8 = 65;
 /// Another generation has taken over. This process is stale and has changed nothing since.
 pub const EXIT_REPLACED: u8 = 75;
 
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Runs the hidden `stream-driver` subcommand of `program`, configured by environment variables. Returns the exit code.
 ///
 /// # Errors
@@ -58,7 +63,7 @@ fn boxed_main(program: &Program) -> BoxFuture<'_, anyhow::Result<u8>> {
 }
 
 async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
-    let environment = DriverEnvironment::from_env()?;
+    let mut environment = DriverEnvironment::from_env()?;
     let job = environment::job().context("read the job")?;
     anyhow::ensure!(
         job.name == environment.name,
@@ -78,6 +83,7 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
         }
     };
     info!(job = job.name, generation = environment.generation, "driver starting");
+    Box::pin(put_leader_first(&mut environment.masters)).await?;
     let mut options = environment::driver_options();
     match Box::pin(memory::adjust(&job, &environment)).await {
         Ok(MemoryDecision::Run(note)) => options.note = note,
@@ -89,6 +95,16 @@ async fn main_from_environment(program: &Program) -> anyhow::Result<u8> {
     let code = Box::pin(run(&job, &environment, options)).await?;
     info!(code, "driver exiting");
     Ok(code)
+}
+
+/// Spares each client of this driver and its executors the wait for a first master that has lost power.
+async fn put_leader_first(masters: &mut [String]) -> anyhow::Result<()> {
+    let transport = Transport::new()?;
+    let detector = MasterDetector::new(masters.to_vec());
+    if let Ok(Ok(leader)) = tokio::time::timeout(LEADER_LOOKUP_TIMEOUT, detector.locate(&transport)).await {
+        masters.sort_by_key(|master| *master != leader);
+    }
+    Ok(())
 }
 
 /// Runs one driver generation and returns its exit code.
