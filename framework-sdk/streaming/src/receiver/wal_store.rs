@@ -282,7 +282,7 @@ fn open_log(dir: &Path, name: &str, disk: Disk) -> Result<WalFile, FileFault> {
         let written = fs::write(&kept, tail).and_then(|()| disk.sync_file(&File::open(&kept)?));
         written.map_err(FileFault::io("write", &kept))?;
         disk.sync_dir(dir)?;
-        tracing::error!(at = size, kept = %kept.display(), "a WAL is corrupt; only another replica can supply the rest");
+        tracing::error!(at = size, kept = %kept.display(), "a WAL is corrupt; the rest needs another replica");
     }
     if !tail.is_empty() {
         file.set_len(size).map_err(FileFault::io("truncate", &path))?;

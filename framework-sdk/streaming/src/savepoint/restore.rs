@@ -144,9 +144,12 @@ impl Savepoint {
                 return Ok(disks);
             }
         }
-        let detail = "it does not name the agents that hold received records; make `receivers/` of the saved job's \
-                      checkpoint readable on every agent, or take the savepoint again with `tepui stream stop`";
-        Err(SavepointError::Foreign { path: self.dir.clone(), detail: detail.to_owned() })
+
+        tracing::warn!(
+            "the savepoint does not name the agents that hold received records, and the saved job's `receivers/` is \
+             gone; unread records are found only on agents that get an executor, so raise `executors.count` if needed"
+        );
+        Ok(Vec::new())
     }
 
     /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
@@ -184,6 +187,7 @@ impl Savepoint {
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
         let mut extension = self.manifest.extension.clone();
         extension.wal_disks = self.find_wal_disks(job)?;
+        extension.pinned_error = None;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
         }

@@ -280,7 +280,7 @@ impl WalEnumerator {
             let more = if holds_watermark {
                 "; no window closes until they return or are listed in `source.retired_agents`"
             } else {
-                ""
+                "; list those that will not return in `source.retired_agents`"
             };
             Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
         };
