@@ -28,6 +28,8 @@ const FREEZE_DELAY: Duration = Duration::from_millis(30);
 pub(crate) enum CaptureError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    #[error("failed to verify the checkpoint files: {0}")]
+    Verify(String),
     #[error("this master does not keep up with the streams' checkpoints; {ADVICE}")]
     Outdated,
     #[error("this master lacks {0} checkpoint files ({1}); {ADVICE}")]
@@ -89,6 +91,8 @@ impl CapturedBackup {
 
 /// Captures a backup with files. It needs no quorum.
 pub(crate) async fn capture(app: &App) -> Result<CapturedBackup, CaptureError> {
+    app.checkpoints.verify_live().await.map_err(|refusal| CaptureError::Verify(refusal.to_string()))?;
+
     for _ in 1..MAX_ATTEMPTS {
         match try_capture(app).await {
             Err(CaptureError::Outdated | CaptureError::MissingCheckpoints(..)) => {}
@@ -113,7 +117,7 @@ async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
     }
 
     if !owners.is_empty() {
-        if report.missing > 0 {
+        if report.missing > report.lost.len() {
             return Err(CaptureError::MissingCheckpoints(report.missing, report.failure.unwrap_or_default()));
         }
         if !report.has_majority {
@@ -124,7 +128,16 @@ async fn try_capture(app: &App) -> Result<CapturedBackup, CaptureError> {
             return Err(CaptureError::Outdated);
         }
 
-        for id in app.checkpoints.list_live(&before.registry) {
+        // One job's lost file must not prevent the backup of all others.
+        if let Some(first) = report.lost.first() {
+            let count = report.lost.len();
+            backup.warnings.push(format!(
+                "checkpoint files without an intact copy are omitted: {count}, the first is {first}"
+            ));
+        }
+        for id in
+            app.checkpoints.list_live(&before.registry).into_iter().filter(|id| !report.lost.contains(id))
+        {
             let path = app.checkpoints.path_of(&id);
             backup.checkpoint_files.push((StoredFile::Checkpoint(id), path));
         }

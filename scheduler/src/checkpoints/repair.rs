@@ -1,6 +1,6 @@
 //! Repair pass: fetches the live files that other masters have and this one lacks, and reports what remains.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -20,6 +20,8 @@ const MAX_CONCURRENT_FETCHES: usize = 4;
 pub(crate) struct SyncReport {
     /// Number of live files that are known to exist, and have no intact copy here.
     pub(crate) missing: usize,
+    /// Those of them of which no master that responds has an intact copy.
+    pub(crate) lost: BTreeSet<FileId>,
     /// The voters whose inventory is unknown.
     pub(crate) unreachable: Vec<NodeId>,
     /// Whether the inventories of a majority of the voters are known, including this master's.
@@ -87,7 +89,9 @@ impl CheckpointStore {
         });
         let plan = planned.await?;
 
+        let lost = plan.missing.iter().filter(|(_, sources)| sources.is_empty());
         let mut report = SyncReport {
+            lost: lost.map(|(file, _)| file.clone()).collect(),
             missing: plan.missing.len() + omitted,
             has_majority: 2 * unreachable.len() < view.voters.len(),
             unreachable,
@@ -154,6 +158,17 @@ impl CheckpointStore {
             };
         }
         result
+    }
+
+    /// Reads every live copy, so that the next pass repairs the corrupt ones.
+    pub(crate) async fn verify_live(&self) -> Result<(), Refusal> {
+        self.with_local(|local, catalog, _| {
+            for file in local.list_live(catalog).iter().filter(|file| local.has_intact(file)) {
+                report_fault(file, local.verify(file));
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Marks the live copies that were deleted or truncated on the disk, without reading their content.

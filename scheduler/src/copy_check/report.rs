@@ -25,6 +25,7 @@ const MAX_LISTED_ARTIFACTS: usize = 10_000;
 /// The result of a repair pass.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct CopyReport {
+    /// Without those that no running master can provide.
     pub(super) missing_checkpoint_files: usize,
     /// Without those that certainly no master has.
     pub(super) missing_artifacts: BTreeSet<String>,
@@ -95,7 +96,7 @@ async fn run_pass(app: &App) -> CopyStatus {
                 .unwrap_or_else(|| format!("cannot list the files of masters {:?}", report.unreachable)),
         ),
         Ok(report) => CopyStatus::Checked(CopyReport {
-            missing_checkpoint_files: report.missing,
+            missing_checkpoint_files: report.missing.saturating_sub(report.lost.len()),
             missing_artifacts: failures.keys().map(ToString::to_string).collect(),
             unheard: report.unreachable,
             membership,

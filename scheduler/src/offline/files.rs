@@ -81,14 +81,21 @@ fn salvage(survivors: &[PathBuf], registry: &Registry, work_dir: &Path) -> io::R
     let mut installed = BTreeSet::new();
     let mut warnings = BTreeMap::new();
     for survivor in survivors {
-        for file in list_files(survivor)? {
+        for name in list_files(survivor)? {
+            // After a power loss, an acknowledged checkpoint file can still have its temporary name, `NAME~N`.
+            let final_name = name.split('~').next().unwrap_or_default();
+            let Some(file) = StoredFile::parse(final_name) else { continue };
             if installed.contains(&file) {
                 continue;
             }
-            let source = survivor.join(file.to_string());
+            let source = survivor.join(&name);
             if let Err(error) = File::open(&source).and_then(|mut content| file.verify(&mut content)) {
-                warnings
-                    .insert(file, format!("no survivor has an intact copy of {}: {error}", source.display()));
+                if name == final_name {
+                    warnings.insert(
+                        file,
+                        format!("no survivor has an intact copy of {}: {error}", source.display()),
+                    );
+                }
                 continue;
             }
 
@@ -103,8 +110,8 @@ fn salvage(survivors: &[PathBuf], registry: &Registry, work_dir: &Path) -> io::R
     Ok(FileSummary::new(registry, &Vec::from_iter(installed), warnings.into_values().collect()))
 }
 
-/// Lists the complete files in a master's stores.
-fn list_files(work_dir: &Path) -> io::Result<Vec<StoredFile>> {
+/// Lists the files in a master's stores, relative to its work directory.
+fn list_files(work_dir: &Path) -> io::Result<Vec<String>> {
     let mut files = Vec::new();
     let mut pending = StoredFile::DIRECTORIES.map(str::to_owned).to_vec();
     while let Some(dir) = pending.pop() {
@@ -123,7 +130,7 @@ fn list_files(work_dir: &Path) -> io::Result<Vec<StoredFile>> {
             if entry.file_type()?.is_dir() && entry.file_name() != "lost+found" {
                 pending.push(name);
             } else {
-                files.extend(StoredFile::parse(&name));
+                files.push(name);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! A running stream resumes from a backup, and from surviving masters.
 
 use std::fs;
+use std::path::PathBuf;
 
 use anyhow::Context;
 use serde_json::{Value, json};
@@ -9,11 +10,17 @@ use tepui_sdk::tepui::operator::DriverState;
 use tepui_tests::harness::eventually;
 
 use super::StreamCluster;
+use crate::membership::join_master;
 
 /// Returns `ID=HOST:PEER_PORT/API_PORT` of the first master.
 fn first_master(cluster: &StreamCluster) -> String {
     let servers = &cluster.test.cluster;
     format!("1={}", servers.masters()[0].replace(':', &format!(":{}/", servers.peer_ports()[0])))
+}
+
+fn list_state_files(cluster: &StreamCluster) -> anyhow::Result<Vec<PathBuf>> {
+    let store = fs::read_dir(cluster.path("master-1/checkpoints"))?.next().context("a store")??;
+    fs::read_dir(store.path().join("state"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
 async fn check_backup_without_files(cluster: &StreamCluster) -> anyhow::Result<()> {
@@ -90,6 +97,11 @@ async fn recovery_takes_intact_files_from_every_survivor() -> anyhow::Result<()>
         "corrupt",
     )?;
     fs::remove_dir_all(cluster.path("master-2/checkpoints"))?;
+    // A power loss undoes the renames.
+    for path in list_state_files(&cluster)? {
+        fs::rename(&path, format!("{}~1", path.display()))?;
+        fs::write(format!("{}-torn~2", path.display()), "")?;
+    }
 
     let report = cluster.run("raft recover master-1 master-2 --into recovered --yes -o json").await?;
     let report: Value = serde_json::from_str(&report)?;
@@ -101,4 +113,20 @@ async fn recovery_takes_intact_files_from_every_survivor() -> anyhow::Result<()>
     cluster.test.cluster.start_master(master)?;
     cluster.wait_until("a driver of the new cluster", |register| register.generation > 1_000_000).await?;
     cluster.stop_and_recount().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_files_prevent_neither_a_backup_nor_a_second_master() -> anyhow::Result<()> {
+    let mut cluster = StreamCluster::start(1).await?;
+    cluster.run("stream stop numbers").await?;
+    for path in list_state_files(&cluster)? {
+        // The master may be collecting it.
+        if let Ok(metadata) = fs::metadata(&path) {
+            fs::write(&path, vec![0; usize::try_from(metadata.len())?])?;
+        }
+    }
+
+    let report = cluster.run("raft backup backup -o json").await?;
+    assert!(report.contains("without an intact copy are omitted"), "{report}");
+    join_master(&mut cluster.test, &[1, 2]).await.map(drop)
 }

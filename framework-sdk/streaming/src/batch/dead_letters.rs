@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::bad_record::{FatalRecordError, RecordError};
 use super::task::SlotTask;
 use crate::job::Job;
+use crate::sink::webhook::GENERATIONS_PER_RESTORE;
 use crate::storage::{Disk, FileFault, names, remove_if_present};
 
 /// Maximum number of bad records per slot. With more, the input is probably not what the job expects.
@@ -86,7 +87,14 @@ impl DeadLetters {
             return Ok(());
         }
         let (dir, staging) = (job.checkpoint.dead_letter_dir(), job.checkpoint.state_dir());
-        let name = format!("{}-b{:010}-s{:05}.jsonl", job.name, task.batch, task.slot);
+        // A backup can hold the files of batches after its register, which the restored job plans differently.
+        let restores = task.generation / GENERATIONS_PER_RESTORE;
+        let suffix = if restores > 0 && job.checkpoint.is_in_cluster() {
+            format!("-r{restores}")
+        } else {
+            String::new()
+        };
+        let name = format!("{}-b{:010}-s{:05}{suffix}.jsonl", job.name, task.batch, task.slot);
         if !dir.is_directory() {
             return disk.write_if_absent(&dir, &name, &self.lines);
         }
