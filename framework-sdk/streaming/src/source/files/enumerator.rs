@@ -14,6 +14,7 @@ use std::time::{Instant, SystemTime};
 use super::fingerprint::{ContentHasher, Fingerprint, ReadContent};
 use super::index::{FileIndex, IndexSnapshot, TrackedFile};
 use super::listing::{self, FileSelection, FileStamp, SkippedFiles};
+use super::objects::RenameDetector;
 use super::open_file::{OpenFile, is_sealed};
 use super::reconcile::{ContentVerifier, PAUSE_FACTOR, RENAME_HINT, Reconciler, SETTLE_TIME, tolerate};
 use crate::job::{Directory, Job, Source};
@@ -45,7 +46,7 @@ pub(crate) struct FileEnumerator {
     index: FileIndex,
     /// The index has yet to be built from a position of release 0.1.0.
     needs_migration: bool,
-    verifier: ContentVerifier,
+verifier: ContentVerifier, renames: RenameDetector,
     /// The files that may have unread records, in reading order, each with its unread bytes.
     queue: VecDeque<(String, u64)>,
     skipped: SkippedFiles,
@@ -73,7 +74,7 @@ impl FileEnumerator {
             state_dir: job.checkpoint.state_dir(),
             index: FileIndex::new(FileSelection::new(dir)),
             needs_migration: false,
-            verifier: ContentVerifier::default(),
+            verifier: ContentVerifier::default(), renames: RenameDetector::default(),
             queue: VecDeque::new(),
             skipped: SkippedFiles::default(),
             is_prefix_unused: false,
@@ -227,9 +228,9 @@ impl FileEnumerator {
         if self.source.finite && self.index.is_empty() && position.is_empty() {
             listing.ensure_readable(&self.dir)?;
         }
-        let Self { source, index, verifier, .. } = self;
+        let Self { source, index, verifier, renames, .. } = self;
         let mut reconciler =
-            Reconciler { source, dir: &self.dir, index, verifier, listing: &listing, now, postponed: None };
+            Reconciler { source, dir: &self.dir, index, verifier, renames, listing: &listing, now, postponed: None };
         let migrates = self.needs_migration;
         if migrates {
             reconciler.migrate(position)?;
@@ -248,7 +249,7 @@ impl FileEnumerator {
         unread.sort_by_cached_key(|(name, _)| listing::reading_order(name));
         self.queue =
             unread.into_iter().map(|(name, file)| (name.to_owned(), self.unread_bytes(name, file))).collect();
-        let is_large = listing.files.len() > ALWAYS_LISTED_FILES;
+        let is_large = listing.files.len().max(listing.listed_keys) > ALWAYS_LISTED_FILES;
         self.next_listing_at = is_large.then(|| Instant::now() + listing_time * PAUSE_FACTOR);
         Ok(self.postponed.is_none())
     }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use ring::digest::{SHA256, digest};
 
@@ -11,6 +12,7 @@ use super::fingerprint::{Fingerprint, read_head};
 use super::index::FileIndex;
 use super::listing::{FileSelection, FileStamp, Listing, MAX_FILES, is_hidden, is_ignored};
 use super::matching::Candidate;
+use super::reconcile::SETTLE_TIME;
 use crate::job::{Directory, Source};
 use crate::source::error::SourceError;
 use crate::source::format::partition_values;
@@ -19,6 +21,9 @@ use crate::storage::bucket::{ListedObject, PageStart, is_valid_segment};
 
 /// Hadoop's older clients mark a directory with an empty object that has this suffix.
 const HADOOP_MARKER_SUFFIX: &str = "_$folder$"; // released
+/// An older object is not the target of a rename in progress. Its date comes from the server's clock, and may be the
+/// start of a long copy.
+const MAX_COPY_AGE: Duration = Duration::from_secs(86_400);
 
 /// Returns what stands for the inode number of an object. It is stored in the file index.
 pub(super) fn object_id(name: &str, etag: &str) -> u64 {
@@ -70,7 +75,8 @@ struct ObjectSelector<'a> {
 
 impl ObjectSelector<'_> {
     fn add(&mut self, object: ListedObject) {
-        self.listing.is_prefix_unused = false;
+self.listing.is_prefix_unused = false;
+self.listing.listed_keys += 1;
         if self.excluded.as_ref().is_some_and(|dir| object.name.starts_with(dir)) {
             return;
         }
@@ -129,43 +135,52 @@ type CopyGroup = (u64, Vec<(String, Option<String>)>);
 /// Finds renames in progress. S3 renames by copying and deleting, so a listing can have both names.
 #[derive(Default)]
 pub(super) struct RenameDetector {
-    /// The number of listed objects by the hash of their ETag.
-    etags: BTreeMap<(CopyGroup, u64), usize>,
+/// When each suspected copy was first listed, by its ID.
+suspected_at: BTreeMap<u64, SystemTime>,
+/// The hashed ETags of the objects that are read.
+etags: BTreeSet<(CopyGroup, u64)>,
     /// An encrypted or multipart copy has another ETag, so the first records that have been read count too.
     heads: BTreeMap<CopyGroup, BTreeSet<Fingerprint>>,
 }
 
 impl RenameDetector {
-    pub(super) fn new(listing: &Listing, index: &FileIndex, candidates: &[Candidate<'_>]) -> Self {
-        let sizes: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.size).collect();
-        let mut detector = Self::default();
-        for (name, stamp) in listing.files.iter().filter(|(_, stamp)| sizes.contains(&stamp.size)) {
-            let group = (stamp.size, partition_values(name));
-            if let Some(content) = index.get(name).and_then(|entry| entry.content) {
-                detector.heads.entry(group.clone()).or_default().insert(content.head);
-            }
-            *detector.etags.entry((group, stamp.id ^ hash(name))).or_default() += 1;
-        }
-        detector
-    }
+/// Prepares for the new objects of a listing.
+pub(super) fn refresh(&mut self, index: &FileIndex, candidates: &[Candidate<'_>]) {
+let ids: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.id).collect();
+self.suspected_at.retain(|id, _| ids.contains(id));
+self.etags.clear();
+self.heads.clear();
 
-    /// Returns whether `candidate` has records, and looks like a copy of another listed object.
-    pub(super) fn has_original(
-        &self,
-        source: &Source,
-        candidate: &Candidate<'_>,
-    ) -> Result<bool, SourceError> {
-        let Candidate { name, stamp, .. } = *candidate;
-        let group = (stamp.size, partition_values(name));
-        let heads = self.heads.get(&group);
-        let shares_etag = self.etags.get(&(group, stamp.id ^ hash(name))).is_some_and(|count| *count > 1);
-        if !shares_etag && heads.is_none() {
-            return Ok(false);
-        }
+let sizes: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.size).collect();
+for (name, entry) in index.present().filter(|(_, entry)| sizes.contains(&entry.stamp.size)) {
+let group = (entry.stamp.size, partition_values(name));
+if let Some(content) = entry.content {
+self.heads.entry(group.clone()).or_default().insert(content.head);
+}
+self.etags.insert((group, entry.stamp.id ^ hash(name)));
+}
+}
 
-        let Some(head) = read_head(source, name)? else { return Ok(false) };
-        Ok(shares_etag || heads.is_some_and(|heads| heads.contains(&head)))
-    }
+/// Returns whether `candidate` must wait, because it looks like a copy whose original may yet be deleted.
+pub(super) fn must_wait(&mut self, source: &Source, candidate: &Candidate<'_>, now: SystemTime) -> Result<bool, SourceError> {
+let Candidate { name, stamp, .. } = *candidate;
+let group = (stamp.size, partition_values(name));
+let heads = self.heads.get(&group);
+let shares_etag = !self.etags.insert((group, stamp.id ^ hash(name)));
+if (!shares_etag && heads.is_none()) || !stamp.changed_within(MAX_COPY_AGE, now) {
+return Ok(false);
+}
+if let Some(since) = self.suspected_at.get(&stamp.id) {
+return Ok(now < *since + SETTLE_TIME);
+}
+
+let Some(head) = read_head(source, name)? else { return Ok(false) };
+let is_suspect = shares_etag || heads.is_some_and(|heads| heads.contains(&head));
+if is_suspect {
+self.suspected_at.insert(stamp.id, now);
+}
+Ok(is_suspect)
+}
 }
 
 #[cfg(test)]

@@ -98,6 +98,7 @@ pub(super) struct Reconciler<'a> {
     pub(super) dir: &'a Directory,
     pub(super) index: &'a mut FileIndex,
     pub(super) verifier: &'a mut ContentVerifier,
+pub(super) renames: &'a mut RenameDetector,
     pub(super) listing: &'a Listing,
     pub(super) now: SystemTime,
     /// A file that was left for a later listing.
@@ -164,16 +165,15 @@ impl<'a> Reconciler<'a> {
             (self.index.gone().take_while(|_| !unmatched.is_empty()))
                 .map(|(key, _)| (classify(former_name(key)).uncompressed.to_owned(), key.clone()))
                 .collect();
-        let may_see_renames =
-            self.dir.bucket.is_some() && unmatched.iter().any(|new| self.is_settling(new.stamp));
-        let renames = may_see_renames.then(|| RenameDetector::new(self.listing, self.index, &unmatched));
-        for candidate in unmatched {
-            if let Some(renames) = &renames
-                && self.is_settling(candidate.stamp)
-            {
-                let has_original = renames.has_original(self.source, &candidate);
-                if self.postpone_on_error(has_original, candidate.name, candidate.stamp)? != Some(false) {
-                    self.postponed = Some(candidate.name.to_owned());
+let awaits_renames = self.dir.bucket.is_some() && !self.source.finite;
+if awaits_renames {
+self.renames.refresh(self.index, &unmatched);
+}
+for candidate in unmatched {
+if awaits_renames {
+let must_wait = self.renames.must_wait(self.source, &candidate, self.now);
+if self.postpone_on_error(must_wait, candidate.name, candidate.stamp)? != Some(false) {
+self.postponed = Some(candidate.name.to_owned());
                     continue;
                 }
             }
