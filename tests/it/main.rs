@@ -40,6 +40,7 @@ mod receivers;
 mod recovery;
 mod rolling_restart;
 mod runbook;
+mod s3_files;
 mod savepoints;
 mod standby_reads;
 mod stored_files;

@@ -46,7 +46,8 @@ pub(crate) struct FileEnumerator {
     index: FileIndex,
     /// The index has yet to be built from a position of release 0.1.0.
     needs_migration: bool,
-verifier: ContentVerifier, renames: RenameDetector,
+    verifier: ContentVerifier,
+    renames: RenameDetector,
     /// The files that may have unread records, in reading order, each with its unread bytes.
     queue: VecDeque<(String, u64)>,
     skipped: SkippedFiles,
@@ -74,7 +75,8 @@ impl FileEnumerator {
             state_dir: job.checkpoint.state_dir(),
             index: FileIndex::new(FileSelection::new(dir)),
             needs_migration: false,
-            verifier: ContentVerifier::default(), renames: RenameDetector::default(),
+            verifier: ContentVerifier::default(),
+            renames: RenameDetector::default(),
             queue: VecDeque::new(),
             skipped: SkippedFiles::default(),
             is_prefix_unused: false,
@@ -229,8 +231,16 @@ impl FileEnumerator {
             listing.ensure_readable(&self.dir)?;
         }
         let Self { source, index, verifier, renames, .. } = self;
-        let mut reconciler =
-            Reconciler { source, dir: &self.dir, index, verifier, renames, listing: &listing, now, postponed: None };
+        let mut reconciler = Reconciler {
+            source,
+            dir: &self.dir,
+            index,
+            verifier,
+            renames,
+            listing: &listing,
+            now,
+            postponed: None,
+        };
         let migrates = self.needs_migration;
         if migrates {
             reconciler.migrate(position)?;

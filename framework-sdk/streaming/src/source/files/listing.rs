@@ -191,8 +191,8 @@ pub(super) struct Listing {
     pub(super) skipped: SkippedFiles,
     /// No key has the prefix, which is the closest that S3 has to a missing directory.
     pub(super) is_prefix_unused: bool,
-/// The number of keys that S3 returned, including those that are not input.
-pub(super) listed_keys: usize,
+    /// The number of keys that S3 returned, including those that are not input.
+    pub(super) listed_keys: usize,
 }
 
 impl Listing {

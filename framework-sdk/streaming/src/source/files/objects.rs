@@ -75,8 +75,8 @@ struct ObjectSelector<'a> {
 
 impl ObjectSelector<'_> {
     fn add(&mut self, object: ListedObject) {
-self.listing.is_prefix_unused = false;
-self.listing.listed_keys += 1;
+        self.listing.is_prefix_unused = false;
+        self.listing.listed_keys += 1;
         if self.excluded.as_ref().is_some_and(|dir| object.name.starts_with(dir)) {
             return;
         }
@@ -135,52 +135,57 @@ type CopyGroup = (u64, Vec<(String, Option<String>)>);
 /// Finds renames in progress. S3 renames by copying and deleting, so a listing can have both names.
 #[derive(Default)]
 pub(super) struct RenameDetector {
-/// When each suspected copy was first listed, by its ID.
-suspected_at: BTreeMap<u64, SystemTime>,
-/// The hashed ETags of the objects that are read.
-etags: BTreeSet<(CopyGroup, u64)>,
+    /// When each suspected copy was first listed, by its ID.
+    suspected_at: BTreeMap<u64, SystemTime>,
+    /// The hashed ETags of the objects that are read.
+    etags: BTreeSet<(CopyGroup, u64)>,
     /// An encrypted or multipart copy has another ETag, so the first records that have been read count too.
     heads: BTreeMap<CopyGroup, BTreeSet<Fingerprint>>,
 }
 
 impl RenameDetector {
-/// Prepares for the new objects of a listing.
-pub(super) fn refresh(&mut self, index: &FileIndex, candidates: &[Candidate<'_>]) {
-let ids: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.id).collect();
-self.suspected_at.retain(|id, _| ids.contains(id));
-self.etags.clear();
-self.heads.clear();
+    /// Prepares for the new objects of a listing.
+    pub(super) fn refresh(&mut self, index: &FileIndex, candidates: &[Candidate<'_>]) {
+        let ids: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.id).collect();
+        self.suspected_at.retain(|id, _| ids.contains(id));
+        self.etags.clear();
+        self.heads.clear();
 
-let sizes: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.size).collect();
-for (name, entry) in index.present().filter(|(_, entry)| sizes.contains(&entry.stamp.size)) {
-let group = (entry.stamp.size, partition_values(name));
-if let Some(content) = entry.content {
-self.heads.entry(group.clone()).or_default().insert(content.head);
-}
-self.etags.insert((group, entry.stamp.id ^ hash(name)));
-}
-}
+        let sizes: BTreeSet<u64> = candidates.iter().map(|candidate| candidate.stamp.size).collect();
+        for (name, entry) in index.present().filter(|(_, entry)| sizes.contains(&entry.stamp.size)) {
+            let group = (entry.stamp.size, partition_values(name));
+            if let Some(content) = entry.content {
+                self.heads.entry(group.clone()).or_default().insert(content.head);
+            }
+            self.etags.insert((group, entry.stamp.id ^ hash(name)));
+        }
+    }
 
-/// Returns whether `candidate` must wait, because it looks like a copy whose original may yet be deleted.
-pub(super) fn must_wait(&mut self, source: &Source, candidate: &Candidate<'_>, now: SystemTime) -> Result<bool, SourceError> {
-let Candidate { name, stamp, .. } = *candidate;
-let group = (stamp.size, partition_values(name));
-let heads = self.heads.get(&group);
-let shares_etag = !self.etags.insert((group, stamp.id ^ hash(name)));
-if (!shares_etag && heads.is_none()) || !stamp.changed_within(MAX_COPY_AGE, now) {
-return Ok(false);
-}
-if let Some(since) = self.suspected_at.get(&stamp.id) {
-return Ok(now < *since + SETTLE_TIME);
-}
+    /// Returns whether `candidate` must wait, because it looks like a copy whose original may yet be deleted.
+    pub(super) fn must_wait(
+        &mut self,
+        source: &Source,
+        candidate: &Candidate<'_>,
+        now: SystemTime,
+    ) -> Result<bool, SourceError> {
+        let Candidate { name, stamp, .. } = *candidate;
+        let group = (stamp.size, partition_values(name));
+        let heads = self.heads.get(&group);
+        let shares_etag = !self.etags.insert((group, stamp.id ^ hash(name)));
+        if (!shares_etag && heads.is_none()) || !stamp.changed_within(MAX_COPY_AGE, now) {
+            return Ok(false);
+        }
+        if let Some(since) = self.suspected_at.get(&stamp.id) {
+            return Ok(now < *since + SETTLE_TIME);
+        }
 
-let Some(head) = read_head(source, name)? else { return Ok(false) };
-let is_suspect = shares_etag || heads.is_some_and(|heads| heads.contains(&head));
-if is_suspect {
-self.suspected_at.insert(stamp.id, now);
-}
-Ok(is_suspect)
-}
+        let Some(head) = read_head(source, name)? else { return Ok(false) };
+        let is_suspect = shares_etag || heads.is_some_and(|heads| heads.contains(&head));
+        if is_suspect {
+            self.suspected_at.insert(stamp.id, now);
+        }
+        Ok(is_suspect)
+    }
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ pub(super) struct Reconciler<'a> {
     pub(super) dir: &'a Directory,
     pub(super) index: &'a mut FileIndex,
     pub(super) verifier: &'a mut ContentVerifier,
-pub(super) renames: &'a mut RenameDetector,
+    pub(super) renames: &'a mut RenameDetector,
     pub(super) listing: &'a Listing,
     pub(super) now: SystemTime,
     /// A file that was left for a later listing.
@@ -165,15 +165,15 @@ impl<'a> Reconciler<'a> {
             (self.index.gone().take_while(|_| !unmatched.is_empty()))
                 .map(|(key, _)| (classify(former_name(key)).uncompressed.to_owned(), key.clone()))
                 .collect();
-let awaits_renames = self.dir.bucket.is_some() && !self.source.finite;
-if awaits_renames {
-self.renames.refresh(self.index, &unmatched);
-}
-for candidate in unmatched {
-if awaits_renames {
-let must_wait = self.renames.must_wait(self.source, &candidate, self.now);
-if self.postpone_on_error(must_wait, candidate.name, candidate.stamp)? != Some(false) {
-self.postponed = Some(candidate.name.to_owned());
+        let awaits_renames = self.dir.bucket.is_some() && !self.source.finite;
+        if awaits_renames {
+            self.renames.refresh(self.index, &unmatched);
+        }
+        for candidate in unmatched {
+            if awaits_renames {
+                let must_wait = self.renames.must_wait(self.source, &candidate, self.now);
+                if self.postpone_on_error(must_wait, candidate.name, candidate.stamp)? != Some(false) {
+                    self.postponed = Some(candidate.name.to_owned());
                     continue;
                 }
             }

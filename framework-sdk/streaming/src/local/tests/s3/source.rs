@@ -88,8 +88,8 @@ fn uploading_again_extending_and_renaming_repeat_no_record() {
     assert_eq!(scan(&mut files, SystemTime::now() + HOUR).unwrap(), "");
 
     fixture.put("in/c.csv", "x\n1\n2");
-assert_eq!(scan(&mut files, SystemTime::now() + HOUR).unwrap(), "", "a slow copy has an old date");
-assert_eq!(scan(&mut files, SystemTime::now() + 2 * HOUR).unwrap(), "12", "a lasting copy counts");
+    assert_eq!(scan(&mut files, SystemTime::now() + HOUR).unwrap(), "", "a slow copy has an old date");
+    assert_eq!(scan(&mut files, SystemTime::now() + 2 * HOUR).unwrap(), "12", "a lasting copy counts");
 
     fixture.put("in/c.csv", "x\n1\n23");
     let error = scan(&mut files, SystemTime::now()).unwrap_err();
