@@ -199,6 +199,8 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
         Box::pin(self.publisher.check_marker(&self.register, &self.stalls)).await?;
         self.setup.probe.reach(Point::Recovered, self.register.committed.batch).await?;
         let mut due = Instant::now();
+        // Input has piled up during the restart, so the first new plan is already overdue.
+        let mut is_resuming = self.register.committed.batch > 0;
         while !self.register.finished {
             let started = Instant::now();
             self.delay_ms = millis(started.saturating_duration_since(due));
@@ -208,11 +210,17 @@ impl<S: RegisterStore, X: SlotExecutor, P: Probe> Engine<S, X, P> {
             }
             Box::pin(self.details.flush(&self.setup.store, self.register.finished)).await;
             due = started + self.setup.job.batch.interval;
-            if self.register.plan.as_ref().is_some_and(|plan| self.pacer.is_due(&self.setup.job, plan)) {
+            if self
+                .register
+                .plan
+                .as_ref()
+                .is_some_and(|plan| is_resuming || self.pacer.is_due(&self.setup.job, plan))
+            {
                 due = due.min(Instant::now());
             } else if !self.register.finished {
                 tokio::time::sleep_until(due).await;
             }
+            is_resuming = false;
         }
         self.sweep().await;
         for note in &self.extension.notes {
