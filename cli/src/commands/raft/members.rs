@@ -196,13 +196,24 @@ pub(crate) async fn remove(args: RemoveArgs) -> anyhow::Result<ExitCode> {
                 announce_retry(&error, &mut last_reason);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(error) => return Err(error).with_context(|| format!("remove master {}", args.node)),
+            Err(error) => {
+                // The leader may have completed an interrupted attempt since the status was read.
+                if member && !is_retryable(&error) && has_left(&client, &args).await {
+                    break;
+                }
+                return Err(error).with_context(|| format!("remove master {}", args.node));
+            }
         }
     }
     output::print(args.client.output, &ChangeResult::new(args.node), || {
         format!("master {} removed; its node ID will not be reused\n", args.node)
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn has_left(client: &Client, args: &RemoveArgs) -> bool {
+    let status = wait_for_leader(client, &args.client).await;
+    status.is_ok_and(|status| status.members.iter().all(|member| member.node_id() != args.node))
 }
 
 /// Changes a master's address in the cluster membership.
