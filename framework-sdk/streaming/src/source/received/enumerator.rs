@@ -13,7 +13,7 @@ use super::dedup::{
 };
 use super::discovery::{WalListing, list_wals};
 use super::grace::GraceTimers;
-use super::replication::{WalReplicas, original_disks};
+use super::replication::{WalReplicas, original_disks, run_concurrently};
 use super::{ENDED_PREFIX, LOST_PREFIX, is_log};
 use crate::job::{Job, OnGap, Receiver};
 use crate::receiver::{MAX_READ_BYTES, MAX_REQUEST_BYTES, WalClient, WalEndpoint};
@@ -75,11 +75,13 @@ impl WalEnumerator {
         let client = self.client.clone();
         let mut listing = list_wals(&client).await.map_err(|error| wal_error(error.to_string()))?;
         let mut updates = expire_entries(position, &listing);
+        let mut deletions = Vec::new();
         for log in position.keys().filter_map(|name| name.strip_prefix(ENDED_PREFIX)) {
             if let Some(replicas) = listing.wals.remove(log) {
-                delete_replicas(&client, log, &replicas).await;
+                deletions.push(delete_replicas(&client, log, replicas));
             }
         }
+        run_concurrently(deletions).await;
 
         let mut hidden = self.check_missing(position, &mut listing, &mut updates)?;
         let WalListing { wals, reachable, unreachable } = listing;
@@ -89,31 +91,31 @@ impl WalEnumerator {
         let (mut senders, mut left, mut chunks) =
             (SenderSequences::new(position, now_ms()), limits, Vec::new());
         let mut logs = Vec::new();
-        for (name, mut replicas) in wals {
+        for (name, replicas) in wals {
             let known = position.get(&name).or_else(|| position.get(&format!("{LOST_PREFIX}{name}")));
             let (offset, records) = known.map_or((0, 0), |known| (known.offset, known.records));
-            let end =
-                self.readable_end(&client, &name, &mut replicas, offset, &reachable, &unreachable).await;
+            let end = replicas.replicated_size();
             logs.push((WalCursor { name, offset, records, end }, replicas));
         }
-        self.under_replicated.next_round();
+        self.repair_wals(&mut logs, &reachable, &unreachable).await;
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
         let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
         let stall_reason = self.report_unreadable(&unreachable, gap.as_ref());
         hidden |= !logs.iter().all(is_fully_readable);
         updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
+
+        let mut closings = Vec::new();
         for ((log, replicas), before) in logs.iter().zip(&before) {
             if log.offset < log.end {
                 // The watermark must wait for the unread data.
                 chunks.push(unread_update(log));
-            } else if log.offset == *before
-                && log.offset >= replicas.max_size()
-                && replicas.close(&client, log.offset).await
-            {
+            } else if log.offset == *before && log.offset >= replicas.max_size() {
                 // Only if this scan read nothing from it: records just read must be processed first.
-                updates.extend(ended_updates(&log.name, log.offset));
+                closings.push(end_wal(&client, log, replicas));
             }
         }
+        updates.extend(run_concurrently(closings).await.into_iter().flatten());
+
         // Commit even without records. Otherwise processed WALs would stay on disk until the next record arrives.
         let moved = logs.iter().zip(&before).any(|((log, _), before)| log.offset > *before);
         let must_commit = moved || !updates.is_empty();
@@ -170,29 +172,32 @@ impl WalEnumerator {
         self.report_unreadable(&listing.unreachable, None)
     }
 
-    /// Returns how far a WAL may be read, re-replicating it first if necessary.
-    async fn readable_end(
+    /// Re-replicates the unread data that only one disk has, and extends the cursors over it.
+    async fn repair_wals(
         &mut self,
-        client: &WalClient,
-        name: &str,
-        replicas: &mut WalReplicas,
-        at: u64,
+        logs: &mut [(WalCursor, WalReplicas)],
         reachable: &[WalEndpoint],
         unreachable: &[WalEndpoint],
-    ) -> u64 {
-        if replicas.max_size() <= at.max(replicas.replicated_size()) || replicas.is_being_written() {
-            return replicas.replicated_size();
+    ) {
+        let client = &self.client;
+        let mut repairs = Vec::new();
+        for wal in logs {
+            if is_fully_readable(wal) {
+                continue;
+            }
+
+            let (log, replicas) = wal;
+            let waited = self.under_replicated.observe(&log.name);
+            // Wait briefly before copying in full: a process often returns with most of the data. A host does not.
+            let has_lost_host =
+                unreachable.iter().any(|disk| log.name.contains(&disk.id) && client.is_suspect(disk));
+            if replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY {
+                repairs.push(repair_wal(client, log, replicas, reachable, waited));
+            }
         }
-        let waited = self.under_replicated.observe(name);
-        // Wait briefly before copying in full: a process often returns quickly with most of the data. A host does not.
-        let has_lost_host = unreachable.iter().any(|disk| name.contains(&disk.id) && client.is_suspect(disk));
-        if (replicas.is_replicated() || has_lost_host || waited >= REPLICATION_DELAY)
-            && replicas.repair(client, reachable).await
-        {
-            return replicas.replicated_size();
-        }
-        // If no agent can take a replica, waiting longer does not make the data safer.
-        if waited >= MISSING_DATA_TIMEOUT { replicas.max_size() } else { replicas.replicated_size() }
+
+        run_concurrently(repairs).await;
+        self.under_replicated.next_round();
     }
 
     /// Reads the WALs in turn, repeating while progress in one unblocks another. Returns a remaining sequence gap, if
@@ -325,7 +330,32 @@ fn is_fully_readable((log, replicas): &(WalCursor, WalReplicas)) -> bool {
     log.offset.max(log.end) >= replicas.max_size() || replicas.is_being_written()
 }
 
-async fn delete_replicas(client: &WalClient, log: &str, replicas: &WalReplicas) {
+/// Re-replicates a WAL that has lacked a replica for `waited`, and sets how far it may be read.
+async fn repair_wal(
+    client: &WalClient,
+    log: &mut WalCursor,
+    replicas: &mut WalReplicas,
+    reachable: &[WalEndpoint],
+    waited: Duration,
+) {
+    if replicas.repair(client, reachable).await {
+        log.end = replicas.replicated_size();
+    } else if waited >= MISSING_DATA_TIMEOUT {
+        // If no agent can take a replica, waiting longer does not make the data safer.
+        log.end = replicas.max_size();
+    }
+}
+
+/// Closes a processed WAL. Returns the updates that end it, or none if it may have more data.
+async fn end_wal(client: &WalClient, log: &WalCursor, replicas: &WalReplicas) -> Vec<Chunk> {
+    if replicas.close(client, log.offset).await {
+        Vec::from_iter(ended_updates(&log.name, log.offset))
+    } else {
+        Vec::new()
+    }
+}
+
+async fn delete_replicas(client: &WalClient, log: &str, replicas: WalReplicas) {
     for endpoint in replicas.endpoints() {
         if let Err(error) = client.delete(endpoint, log).await {
             debug!(%error, log, "failed to delete WAL; will retry");

@@ -4,6 +4,7 @@
 //! re-replicated first; otherwise it could be lost with that disk after being planned.
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use tracing::{debug, info};
 
 use super::dedup::WalCursor;
@@ -11,6 +12,13 @@ use crate::receiver::{MAX_APPEND_BYTES, WalClient, WalClientError, WalEndpoint, 
 
 /// Name suffix of WALs that have no replica, because the job sets `copies = 1`.
 const UNREPLICATED_SUFFIX: &str = "-alone";
+/// Maximum number of WALs that are copied, closed or deleted at once. A copy buffers up to [`MAX_APPEND_BYTES`].
+const MAX_CONCURRENT_WALS: usize = 4;
+
+/// Runs operations on different WALs, a few at a time, and returns their results in order.
+pub(super) async fn run_concurrently<F: Future>(operations: Vec<F>) -> Vec<F::Output> {
+    stream::iter(operations).buffered(MAX_CONCURRENT_WALS).collect().await
+}
 
 /// Returns the IDs of the disks to which a WAL was written. They follow the time in its name.
 pub(super) fn original_disks(log: &str) -> impl Iterator<Item = &str> {
@@ -139,5 +147,26 @@ impl WalReplicas {
             }
         }
         max_size.is_some_and(|size| at >= size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_bounded_number_of_operations_run_at_once() {
+        let started = Cell::new(0);
+        let operations = (0..20).map(|_| async {
+            started.set(started.get() + 1);
+            std::future::pending::<()>().await;
+        });
+
+        assert!(run_concurrently(operations.collect()).now_or_never().is_none());
+        assert_eq!(started.get(), MAX_CONCURRENT_WALS);
     }
 }
