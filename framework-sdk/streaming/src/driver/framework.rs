@@ -21,7 +21,7 @@ use crate::environment;
 use crate::fail_point;
 use crate::job::{Input, Job};
 use crate::program::attach_program;
-use crate::receiver::DiskPlacement;
+use crate::receiver::{DiskPlacement, is_agent_probe, list_agent_probes, on_agent_probe};
 use crate::stall::{StallReason, StallTracker};
 use crate::storage::shared_dirs::{self, SharedDir};
 
@@ -34,6 +34,7 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long executors may be unplaced before the shortage is reported.
 const SHORTAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 const DISK_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const AGENT_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Decline filter while no executor is missing. Offers are revived when one is needed.
 const REFUSE_SECONDS: f64 = 600.0;
@@ -107,6 +108,8 @@ pub(crate) struct FrameworkScheduler {
     revived: bool,
     /// When the receivers' disks were last counted.
     disks_counted_at: Option<Instant>,
+    /// When the master was last asked about the agents of unreachable disks.
+    agents_probed_at: Instant,
 }
 
 impl FrameworkScheduler {
@@ -136,6 +139,7 @@ impl FrameworkScheduler {
             missing_since: None,
             revived: false,
             disks_counted_at: None,
+            agents_probed_at: Instant::now(),
         }
     }
 
@@ -191,6 +195,7 @@ impl FrameworkScheduler {
                 info!(again, "subscribed");
             }
             Event::Offers(offers) => self.on_offers(offers).await?,
+            Event::Update(status) if is_agent_probe(&status) => on_agent_probe(&self.job, &status),
             Event::Update(status) => {
                 let task = status.task_id.as_ref().map(|id| id.value().to_owned()).unwrap_or_default();
                 let agent = status.agent_id.as_ref().map(|id| id.value().to_owned());
@@ -336,7 +341,18 @@ impl FrameworkScheduler {
                 self.handle.revive(Vec::new()).await?;
             }
         }
-        Ok(())
+        self.probe_agents().await
+    }
+
+    /// Asks at intervals whether the agents of unreachable disks are marked gone.
+    async fn probe_agents(&mut self) -> Result<(), DriverGone> {
+        if self.agents_probed_at.elapsed() < AGENT_PROBE_INTERVAL {
+            return Ok(());
+        }
+
+        self.agents_probed_at = Instant::now();
+        let probes = list_agent_probes(&self.job);
+        if probes.is_empty() { Ok(()) } else { self.handle.reconcile(probes).await }
     }
 
     fn update_fleet(&mut self, now_ms: u64) {

@@ -33,6 +33,7 @@ pub(crate) async fn load_disks(
     roster.registrar = None;
     roster.scheme = receiver.scheme().to_owned();
     roster.disks.retain(|endpoint| !is_retired(endpoint));
+    roster.gone_agents.retain(|agent| !receiver.retired_agents.contains(agent));
 
     let mirrored = roster.mirror_of.take();
     if let Some(files) = client.files() {

@@ -19,6 +19,7 @@
 //! endpoint.rs    the record of a disk; roster.rs is the register that lists them
 //! admission.rs   a receiver announces its disk; registrar.rs is the driver's side
 //! disks.rs       the list in the driver's claim, in savepoints and in placement
+//! gone.rs        retires the disks of agents that are marked gone
 //! http.rs tcp.rs ingestion protocols
 //! body.rs        HTTP bodies → lines: gzip, JSON arrays and pretty-printed JSON
 //! budget.rs      memory budget of HTTP bodies
@@ -37,6 +38,7 @@ mod check;
 mod disks;
 mod endpoint;
 mod failure_detector;
+mod gone;
 mod http;
 mod main;
 mod registrar;
@@ -58,6 +60,7 @@ pub(crate) use disks::{
     DiskPlacement, describe_stopped_receiver, load_disks, read_disk_files, snapshot_disks,
 };
 pub(crate) use endpoint::WalEndpoint;
+pub(crate) use gone::{describe_gone_agents, is_agent_probe, list_agent_probes, on_agent_probe};
 pub(crate) use main::{ReceiverHost, run_receiver};
 pub(crate) use registrar::run_registrar;
 pub use roster::{RECEIVERS_KEY, ReceiverAddress, list_receivers};

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::admission::{ANNOUNCE_PATH, Announcement};
+use super::gone::remove_gone_files;
 use super::roster::{MAX_DISKS, RECEIVERS_KEY};
 use super::wal_client::WalClient;
 use super::wal_server;
@@ -136,7 +137,12 @@ async fn publish(job: &str, client: &WalClient, store: &impl RegisterStore) -> I
         };
 
         match write.await {
-            Ok(()) => drop(rosters.wait_for(|current| *current != roster).await),
+            Ok(()) => {
+                if let Err(error) = remove_gone_files(client, &roster) {
+                    warn!(%error, "failed to remove the endpoint file of a gone agent");
+                }
+                drop(rosters.wait_for(|current| *current != roster).await);
+            }
             Err(error) => {
                 warn!(%error, "failed to write the list of receivers; will retry");
                 sleep(RETRY_DELAY).await;

@@ -34,6 +34,9 @@ pub(super) struct Roster {
     pub(super) disks: Vec<WalEndpoint>,
     /// Addresses of the WAL servers that respond to the driver.
     pub(super) live: BTreeSet<String>,
+    /// The latest agents whose disks were retired because an operator marked them gone, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) gone_agents: Vec<String>,
 }
 
 /// Where senders reach one receiver.
@@ -93,6 +96,11 @@ impl Roster {
         self.disks.push(endpoint.clone());
         self.disks.sort_by(|left, right| left.id.cmp(&right.id));
         true
+    }
+
+    /// Returns whether the disk's agent is marked gone. A receiver that still responds is read until it exits.
+    pub(super) fn is_gone(&self, disk: &WalEndpoint) -> bool {
+        self.gone_agents.contains(&disk.agent) && !self.live.contains(&disk.address)
     }
 
     /// Returns the live receivers for service discovery.

@@ -2,6 +2,7 @@
 //! count exactly once.
 
 mod admission;
+mod gone;
 mod rejections;
 mod silence;
 mod tls;

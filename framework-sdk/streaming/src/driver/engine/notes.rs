@@ -20,6 +20,7 @@ impl<S, X, P> Engine<S, X, P> {
         }
         notes.extend(files.iter().flat_map(|files| files.notes()));
         notes.extend(receiver::describe_stopped_receiver(job));
+        notes.extend(receiver::describe_gone_agents(job));
         notes.extend(job.sink.warnings());
         notes.extend(
             job.checkpoint.cluster().and_then(|cluster| cluster.find_delay()).map(|delay| delay.describe()),

@@ -283,9 +283,9 @@ impl WalEnumerator {
             gap.map(|gap| format!("request {} of sender {} has not been found yet", gap.missing, gap.sender))
         } else {
             let more = if holds_watermark {
-                "; no window closes until they return or are listed in `source.retired_agents`"
+                "; no window closes until they return or are listed in `source.retired_agents` or marked gone"
             } else {
-                "; list those that will not return in `source.retired_agents`"
+                "; list those that will not return in `source.retired_agents`, or mark them gone"
             };
             Some(format!("the WALs on these agents are unreachable: {}{more}", agents.join(", ")))
         };
