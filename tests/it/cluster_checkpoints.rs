@@ -82,7 +82,7 @@ async fn a_job_waits_at_the_size_bound_until_its_dead_letters_are_purged() -> an
     .await?;
     fixture.run("stream savepoint sums ./at-the-bound").await?;
 
-    let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums --purge").await?)?;
+    let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums --purge --yes").await?)?;
     assert_eq!(letter["file"], "1.csv");
     fixture.wait_for_sums(&["1", "3"]).await?;
     let letter: Value = serde_json::from_str(&fixture.run("stream dead-letters sums").await?)?;

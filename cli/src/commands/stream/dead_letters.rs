@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -26,11 +27,21 @@ pub(super) struct DeadLettersArgs {
     /// Delete the dead letters after printing them, to free their space.
     #[arg(long)]
     purge: bool,
+    /// Purge even if the output is a pipe, whose reader may not get every dead letter.
+    #[arg(long, requires = "purge")]
+    yes: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 pub(super) async fn run(args: DeadLettersArgs) -> anyhow::Result<ExitCode> {
+    if args.purge && !args.yes && is_pipe(io::stdout()).context("inspect the standard output")? {
+        anyhow::bail!(
+            "the output is a pipe, so --purge could delete dead letters that were never read; \
+             redirect it to a file, or add --yes"
+        );
+    }
+
     let client = args.client.client()?;
     let (_, job) = find_job(&client, &args.name).await?;
     let files = DeadLetterFiles::list(&client, &job).await.context("list the dead letters")?;
@@ -74,4 +85,24 @@ fn sync_stdout() -> io::Result<()> {
     io::stdout().flush()?;
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     if stdout.metadata()?.is_file() { stdout.sync_all() } else { Ok(()) }
+}
+
+/// Returns whether a successful write may only have reached a buffer. Some shells build pipelines from sockets.
+fn is_pipe(output: impl AsFd) -> io::Result<bool> {
+    let kind = File::from(output.as_fd().try_clone_to_owned()?).metadata()?.file_type();
+    Ok(kind.is_fifo() || kind.is_socket())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn pipes_and_sockets_are_told_from_files() {
+        assert!(is_pipe(io::pipe().unwrap().1).unwrap());
+        assert!(is_pipe(UnixStream::pair().unwrap().0).unwrap());
+        assert!(!is_pipe(tempfile::tempfile().unwrap()).unwrap());
+    }
 }
