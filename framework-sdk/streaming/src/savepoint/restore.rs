@@ -145,11 +145,20 @@ impl Savepoint {
             }
         }
 
-        tracing::warn!(
-            "the savepoint does not name the agents that hold received records, and the saved job's `receivers/` is \
-             gone; unread records are found only on agents that get an executor, so raise `executors.count` if needed"
-        );
         Ok(Vec::new())
+    }
+
+    /// Returns a warning if `job` has receivers, and this host cannot tell which agents hold their WALs.
+    pub(crate) fn describe_unknown_disks(&self, job: &Job) -> Option<String> {
+        let has_receivers = matches!(job.source.input, Input::Received(_));
+        if !has_receivers || self.find_wal_disks(job).is_ok_and(|disks| !disks.is_empty()) {
+            return None;
+        }
+
+        let warning = "the savepoint does not name the agents that hold received records, and this host cannot read \
+            them from the saved job's `receivers/`; without it, unread records are found only on agents that get an \
+            executor, so raise `executors.count` if needed";
+        Some(warning.to_owned())
     }
 
     /// Copies the state into the job's checkpoint location and returns its initial register. Safe to repeat after a
@@ -187,6 +196,9 @@ impl Savepoint {
         state.deltas = state.deltas.iter().map(copy).collect::<Result<_, _>>()?;
         let mut extension = self.manifest.extension.clone();
         extension.wal_disks = self.find_wal_disks(job)?;
+        if let Some(warning) = self.describe_unknown_disks(job) {
+            tracing::warn!("{warning}");
+        }
         extension.pinned_error = None;
         for segment in extension.files.iter_mut().flat_map(|index| &mut index.segments) {
             *segment = copy(segment)?;
@@ -216,5 +228,32 @@ impl Savepoint {
             register.published = true;
         }
         Ok((register, extension))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_savepoint_without_disks_needs_the_endpoint_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().display();
+        let description = format!(
+            "name = 'old'\n[source]\nkind = 'http'\nlisten = '127.0.0.1:0'\nwal = '{root}/wal'\n\
+             columns = [{{ name = 'n' }}]\n[sink]\nkind = 'files'\npath = '{root}/out'\n\
+             [checkpoint]\npath = '{root}/state'\n"
+        );
+        let job = Job::from_toml_str(&description).unwrap();
+        let register = Register::initial(&job);
+        let manifest =
+            Manifest { taken_at: 0, description, register, extension: RegisterExtension::default() };
+        let savepoint = Savepoint { dir: PathBuf::new(), manifest, sha256: String::new(), upload: None };
+        assert!(savepoint.describe_unknown_disks(&job).unwrap().contains("`executors.count`"));
+
+        let receivers = job.checkpoint.path.join("receivers");
+        std::fs::create_dir_all(&receivers).unwrap();
+        std::fs::write(receivers.join("d.json"), r#"{"id":"d","address":"","agent":"a"}"#).unwrap();
+        assert_eq!(savepoint.describe_unknown_disks(&job), None);
     }
 }

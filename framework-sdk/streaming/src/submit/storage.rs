@@ -43,12 +43,12 @@ pub async fn attach_savepoint(
     };
     checked.with_context(|| format!("{} cannot start from {}", job.name, dir.display()))?;
 
+    let mut warnings = Vec::from_iter(savepoint.describe_unknown_disks(job));
     let command = spec.command.get_or_insert_default();
     environment::set(command, environment::SAVEPOINT, dir.display().to_string());
     match savepoint.upload(client).await {
         Ok(sha256) => {
             environment::set(command, environment::SAVEPOINT_UPLOAD, sha256);
-            Ok(None)
         }
         // A shared directory works without the upload, whatever the masters' release, limits and permissions.
         Err(
@@ -56,13 +56,14 @@ pub async fn attach_savepoint(
             @ (ArtifactError::Unsupported | ArtifactError::NotStored { .. } | ArtifactError::Masters(_)),
         ) => {
             let error = anyhow::Error::from(error);
-            Ok(Some(format!(
+            warnings.push(format!(
                 "every agent must be able to read {}, which was not uploaded: {error:#}",
                 dir.display()
-            )))
+            ));
         }
-        Err(error) => Err(error).context("upload the savepoint"),
+        Err(error) => return Err(error).context("upload the savepoint"),
     }
+    Ok((!warnings.is_empty()).then(|| warnings.join("; also, ")))
 }
 
 /// Makes those checks of [`attach_savepoint`] that need no cluster.
