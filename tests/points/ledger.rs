@@ -87,6 +87,13 @@ impl TaskLedger {
     pub(super) fn record_update(&mut self, status: &v1::TaskStatus) {
         let id = status.task_id.as_ref().map_or("", v1::TaskId::value);
         let Some(entry) = self.entries.get_mut(id) else { return };
+
+        // A repeated KILL can arrive after the master has removed the task, and is then answered like a reconciliation.
+        let was_killed = entry.updates.last().is_some_and(|last| last.state() == v1::TaskState::TaskKilled);
+        if was_killed && status.uuid.is_none() && status.reason() == v1::task_status::Reason::Reconciliation {
+            return;
+        }
+
         // The agent resends an update until it receives the acknowledgement.
         let known = entry.updates.iter().any(|known| known.uuid.is_some() && known.uuid == status.uuid);
         if !known {
