@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde_json::Value;
+use tepui_scheduler_testing::{launch_group, resources};
 use tepui_sdk::tepui::operator::DriverState;
+use tepui_sdk::v1;
 use tepui_sdk::v1::TaskState::{TaskFinished, TaskRunning};
 use tepui_streaming::Job;
 use tepui_tests::harness::{
@@ -169,6 +171,8 @@ impl Probe {
             framework.launch(vec![task(id, command)]).await?;
             framework.wait_state(id, state).await?;
         }
+        launch_half_finished_group(&mut framework).await?;
+
         let operator = probe.test.operator()?;
         for call in [
             r#"{"type":"UPDATE_WEIGHTS","update_weights":{"weight_infos":[{"role":"web","weight":2}]}}"#,
@@ -290,6 +294,35 @@ impl Probe {
         }
         Ok(output.stdout)
     }
+}
+
+/// Leaves a running executor with a completed task. A command's executor is in that state only for a moment.
+async fn launch_half_finished_group(framework: &mut TestFramework) -> anyhow::Result<()> {
+    // An offer may hold only what a finished task has freed.
+    let mut offer = framework.offer().await?;
+    while !offer.resources.iter().any(|resource| resource.name() == "disk") {
+        framework.handle.decline(offer.id.into_iter().collect(), Some(0.0)).await?;
+        offer = framework.offer().await?;
+    }
+
+    let executor = v1::ExecutorInfo {
+        r#type: Some(v1::executor_info::Type::Default as i32),
+        executor_id: Some(v1::ExecutorId { value: Some("group".to_owned()) }),
+        framework_id: Some(framework.id.clone()),
+        resources: resources("cpus:0.1;mem:128;disk:16"),
+        ..Default::default()
+    };
+    let member = |id, command| v1::TaskInfo {
+        agent_id: offer.agent_id.clone(),
+        executor: Some(executor.clone()),
+        ..task(id, command)
+    };
+    let group = launch_group(vec![member("setup", "true"), member("server", "exec sleep 1000")]);
+
+    let no_filter = Some(v1::Filters { refuse_seconds: Some(0.0) });
+    framework.handle.accept(offer.id.into_iter().collect(), vec![group], no_filter).await?;
+    framework.wait_state("setup", TaskFinished).await?;
+    Ok(())
 }
 
 /// Reads the initial snapshot of the event stream: one event for each object, then `ready`.
