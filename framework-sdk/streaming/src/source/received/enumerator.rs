@@ -100,8 +100,11 @@ impl WalEnumerator {
         self.repair_wals(&mut logs, &reachable, &unreachable).await;
         let before: Vec<u64> = logs.iter().map(|(log, _)| log.offset).collect();
         let gap = self.read(&client, &mut logs, &mut senders, &mut left, &mut chunks, &unreachable).await?;
-        let stall_reason = self.report_unreadable(&unreachable, gap.as_ref());
         hidden |= !logs.iter().all(is_fully_readable);
+
+        // An unreachable server holds nothing up while the others have all of its data.
+        let unreadable = self.report_unreadable(&unreachable, gap.as_ref());
+        let stall_reason = if hidden || gap.is_some() { unreadable } else { None };
         updates.extend(unseen_update(position, hidden && self.job.uses_watermark()));
 
         let mut closings = Vec::new();
