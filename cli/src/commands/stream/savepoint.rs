@@ -45,6 +45,8 @@ pub(super) async fn run(args: SavepointArgs) -> anyhow::Result<ExitCode> {
 /// Fails if the job does not exist, has no committed state, or its files are not accessible from this host.
 pub(crate) async fn take(client: &Client, name: &str, dir: &Path) -> anyhow::Result<()> {
     let (driver, job) = find_job(client, name).await?;
+    ensure_credentials(&job)?;
+
     // A terminated driver publishes no more output, so there is nothing to wait for.
     let timeout = if drivers::is_terminal(&driver) { Duration::ZERO } else { PUBLISH_TIMEOUT };
     let dir = std::path::absolute(dir).context("resolve the savepoint path")?;
@@ -64,4 +66,14 @@ pub(super) async fn find_job(client: &Client, name: &str) -> anyhow::Result<(Dri
     let job = submit::job_of(&spec).with_context(|| format!("read the job of driver {name}"))?;
     let job = job.with_context(|| format!("driver {name} is not a streaming job"))?;
     Ok((driver, job))
+}
+
+/// Fails if the job's checkpoint is in a bucket whose secret this host lacks.
+pub(super) fn ensure_credentials(job: &Job) -> anyhow::Result<()> {
+    let Some(file) = job.checkpoint.find_missing_secret() else { return Ok(()) };
+    anyhow::bail!(
+        "a savepoint is copied from the bucket, and only tasks get `checkpoint.credentials_secret`; \
+         put its value into {}",
+        file.display()
+    )
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use tepui_sdk::artifacts;
 use tepui_sdk::tepui::operator::DriverState;
+use tepui_streaming::job::Input;
 use tepui_streaming::submit::publish_only;
 use tokio::time::{Instant, sleep};
 
@@ -39,8 +40,9 @@ pub(super) struct StopArgs {
 /// finished, all committed output has reached the sink and no batch is in progress.
 pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
     let (client, name) = (args.client.client()?, args.name.as_str());
-    let (driver, _) = savepoint::find_job(&client, name).await?;
+    let (driver, job) = savepoint::find_job(&client, name).await?;
     if let Some(dir) = &args.savepoint {
+        savepoint::ensure_credentials(&job).context("the job was not stopped")?;
         anyhow::ensure!(!dir.exists(), "{} already exists; the job was not stopped", dir.display());
         if let Some(parent) = dir.parent() {
             std::fs::create_dir_all(parent)
@@ -77,6 +79,13 @@ pub(super) async fn run(args: StopArgs) -> anyhow::Result<ExitCode> {
         sleep(POLL_INTERVAL).await;
     }
     output::print_status(&format!("{name} has stopped; all committed output is published"));
+    if matches!(job.source.input, Input::Received(_)) {
+        output::print_status(
+            "warning: records that were acknowledged but not yet committed stay in the WALs on the agents until the \
+             job resumes; a savepoint does not contain them",
+        );
+    }
+
     if let Some(dir) = &args.savepoint {
         savepoint::take(&client, name, dir).await?;
     }

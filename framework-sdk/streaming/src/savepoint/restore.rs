@@ -95,7 +95,9 @@ impl Savepoint {
             return Err(SavepointError::HasPosition(register.job.clone()));
         }
         self.check_compatible(job)?;
-        if job.checkpoint.is_in_cluster() {
+
+        // The driver repeats this check, and has the secret.
+        if job.checkpoint.is_in_cluster() || job.checkpoint.find_missing_secret().is_some() {
             return Ok(());
         }
 

@@ -61,6 +61,13 @@ impl Checkpoint {
         self.cluster().is_some()
     }
 
+    /// Returns the file that this process lacks to open a bucket with `credentials_secret`. Only tasks are given it.
+    pub fn find_missing_secret(&self) -> Option<&Path> {
+        let Storage::Bucket(bucket) = &self.storage else { return None };
+        let file = bucket.config.credentials_file.as_deref()?;
+        (bucket.config.has_secret && !file.exists()).then_some(file)
+    }
+
     pub(crate) fn cluster(&self) -> Option<&ClusterStorage> {
         if let Storage::Cluster(cluster) = &self.storage { Some(cluster) } else { None }
     }
@@ -91,5 +98,23 @@ impl Job {
             }
         }
         job
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_secret_is_missing_outside_a_task() {
+        let find = |access: &str| {
+            let text = format!(
+                "name = 'a'\nsource.kind = 'generator'\nsink.kind = 'stdout'\n[checkpoint]\npath = 's3://b/a'\n{access}"
+            );
+            Job::from_toml_str(&text).unwrap().checkpoint.find_missing_secret().map(Path::to_owned)
+        };
+
+        assert!(find("credentials_secret = 's3'").unwrap().ends_with(".tepui-secrets/s3"));
+        assert_eq!(find("credentials_file = '/none'"), None);
     }
 }
