@@ -206,12 +206,21 @@ async fn unplaced_executors_are_reported(test: &TestCluster, root: &Path) -> any
 async fn unreachable_wals_are_reported(test: &TestCluster, root: &Path) -> anyhow::Result<()> {
     let stream = SubmittedJob::new(test, receiver_job(root, "away")?, &[]).await?;
     stream.send(Some(1), &record(1)).await?;
-    // Simulate the WAL endpoint file left by an agent that never returns.
-    let endpoint_file = stream.job.checkpoint.path.join("receivers/absent.json");
-    fs::write(root.join("card"), r#"{"id":"absent","address":"127.0.0.1:1","agent":"absentee"}"#)?;
-    fs::rename(root.join("card"), &endpoint_file)?;
+
+    // Simulate the WAL endpoint files of two agents that never return. Together they may hide both copies of a WAL.
+    let mut endpoint_files = Vec::new();
+    for id in ["absent1", "absent2"] {
+        let file = stream.job.checkpoint.path.join(format!("receivers/{id}.json"));
+        let endpoint = format!(r#"{{"id":"{id}","address":"127.0.0.1:1","agent":"absentee-{id}"}}"#);
+        fs::write(root.join("card"), endpoint)?;
+        fs::rename(root.join("card"), &file)?;
+        endpoint_files.push(file);
+    }
     stream.wait_for_stall(Some("absentee")).await?;
-    fs::remove_file(endpoint_file)?;
+
+    for file in endpoint_files {
+        fs::remove_file(file)?;
+    }
     stream.wait_for_stall(None).await?;
     stream.stop().await.map(drop)
 }
