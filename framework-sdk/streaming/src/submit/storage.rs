@@ -134,7 +134,7 @@ pub async fn check_storage(client: &Client, spec: &DriverSpec) -> anyhow::Result
     let mut hosts = BTreeSet::new();
     for agent in agents.iter().filter(|agent| agent.active()) {
         let host = agent.agent_info.as_ref().map_or("", |info| info.hostname());
-        let is_old = agent.version() == OLD_AGENT_VERSION && agent.version() != env!("CARGO_PKG_VERSION");
+        let is_old = agent.version() == OLD_AGENT_VERSION;
         anyhow::ensure!(
             !job.checkpoint.is_in_cluster() || job.binary.is_some() || !is_old,
             "{} has no `checkpoint.path`, but the agent on {host} is older than 0.3.0 and needs one; \
