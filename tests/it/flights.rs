@@ -15,6 +15,8 @@ use crate::drivers::run_tepui;
 use crate::jobs::signal;
 
 const JOB: &str = "flights";
+/// With the strongest back-pressure that the job allows, it needs about 160 batches.
+const MAX_BATCHES: u64 = 400;
 
 /// A cluster that is streaming the month of departures.
 struct FlightsStream {
@@ -75,7 +77,16 @@ impl FlightsStream {
 
     /// Waits for the stream to finish and recounts its output.
     async fn assert_exactly_once(&mut self) -> anyhow::Result<()> {
-        self.wait("the stream to finish", |live| live_view::driver(live, JOB).state == "FINISHED").await?;
+        // The timeout applies to each batch. For all of them together, it would assert the machine's speed.
+        let is_finished = |live: &LiveView| live_view::driver(live, JOB).state == "FINISHED";
+        while !is_finished(&self.live) {
+            let batch = live_view::stream(&self.live, JOB).batch;
+            assert!(batch < MAX_BATCHES, "the stream does not finish");
+
+            let what = format!("a batch after {batch}, or the end of the stream");
+            self.wait(&what, |live| is_finished(live) || live_view::stream(live, JOB).batch > batch).await?;
+        }
+
         let count = demo::recount(&self.files.input, &self.files.output)?;
         assert!(
             count.is_correct(),

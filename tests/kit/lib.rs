@@ -7,6 +7,7 @@
 
 pub mod child_process;
 pub mod container_tools;
+mod cpu_weight;
 pub mod hosts;
 pub mod image;
 mod kafka;
@@ -15,6 +16,7 @@ mod ports;
 mod recount;
 pub mod registry;
 
+pub use cpu_weight::balance_cpu_weight;
 pub use kafka::KafkaServer;
 pub use memory::{peak_rss, pss};
 pub use ports::reserve_port;
